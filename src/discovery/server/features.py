@@ -22,7 +22,8 @@ class ServerFeatures:
     def __init__(self, store: StateStore, install: Callable[[ModuleType], Any]) -> None:
         schema = store.schema
         self._features = {feature.name: feature for feature in schema.features}
-        self._store = store
+        self._used = set(store.used_capabilities)
+        """Capabilities that the state has used. It is a copy, because calls such as pings must not wait for a long entry."""
         self._install = install
         self._installed: dict[str, Any] = {}
         self._by_method: dict[str, str] = {method: feature.name for feature in schema.features for method in feature.methods}
@@ -57,7 +58,7 @@ class ServerFeatures:
 
     async def load_used(self) -> None:
         """Return when all features that the state uses are installed."""
-        while used := self._waiting.keys() & self._store.used_capabilities:
+        while used := self._waiting.keys() & self._used:
             await self.load(self._waiting[min(used)])
 
     async def find_external_data(self, capabilities: Collection[str]) -> ExternalData | None:
@@ -71,12 +72,10 @@ class ServerFeatures:
                 return found
         return None
 
-    def notice_changes(self) -> None:
-        """Wake `run` if the state has begun to use a feature that is not installed.
-
-        Call it whenever log entries have been applied.
-        """
-        if not self._waiting.keys().isdisjoint(self._store.used_capabilities):
+    def notice_changes(self, store: StateStore) -> None:
+        """Wake `run` if the state has begun to use another capability. Call it after each log entry."""
+        if not store.used_capabilities <= self._used:
+            self._used |= store.used_capabilities
             self._is_needed.set()
 
     async def run(self) -> None:

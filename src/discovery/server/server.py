@@ -200,7 +200,8 @@ class Server:
         self.confirm_consistency = dispatcher.confirm_consistency
         self.holds_lease: Callable[[], bool] = partial(dispatcher.may_read, "leader")
         self.context = self._create_context(agent_options)
-        self.context.on_applied += (self._announce_cluster_id, self._features.notice_changes, self._apply_restriction)
+        self.context.on_applied += (self._announce_cluster_id, self._apply_restriction)
+        self.replica.reader.on_applied.append(self._features.notice_changes)
         self.raft_node.peer_access.is_removed = lambda peer: any(each.is_removed(peer) for each in self.context.protections)
         self._add_endpoints()
         self.publisher = publisher = Publisher(self.context)

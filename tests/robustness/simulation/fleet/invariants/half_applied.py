@@ -23,7 +23,6 @@ _NOT_STATE: Final = frozenset({"schema", "watches", "drops", "tracked_results", 
 """Attributes of the store that are not replicated data. Code often takes them before it awaits `finish_entry`."""
 _RANGE_TABLE: Final = "One step replaces the whole table of ranges."
 HARMLESS_READERS: Final = {
-    "ServerFeatures.load_used": "A feature that is installed early does no harm, and the next call finds a missed one.",
     "CapabilityGate.require": "All servers must know a capability that a committed entry uses.",
     "Snapshots._measure_state": "The sizes only decide when a snapshot is due.",
     "Snapshots._is_outdated": "It reads only whether a restore is in progress. `Snapshots.take` asks again after the entry.",
