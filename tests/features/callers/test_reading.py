@@ -1,15 +1,23 @@
 """`/v1/callers` in whole clusters: the inputs of an answer, the way to a server with records, and other datacenters."""
 
+import asyncio
 import json
 import signal
 from functools import partial
 from pathlib import Path
 from typing import Final
+from unittest.mock import Mock
 
 import pytest
+from msgspec.structs import replace
 
 from discovery.features.callers.answer import RESTART_SECONDS
+from discovery.features.callers.schema import CALLERS_READ, ReadRequest
+from discovery.model.records import HealthCheck, NodeService
+from discovery.model.rpc import methods
+from discovery.model.rpc.requests import RegisterManyRequest, RegisterRequest
 from tests.framework.agents import BackEnd, Cluster, run_agent, running
+from tests.framework.server_rig import start_cluster
 from tests.framework.waiting import until
 
 from .helpers import ENABLED, ask, list_lacking, list_uses, register, run_cluster, wait_for_reports
@@ -43,6 +51,32 @@ def test_questions_use_the_catalog_and_the_members(tmp_path: Path) -> None:
         client.kill()
         until(lambda: list_lacking(server, "service=web") == [("c1", "down")], "the failed agent in the answer")
         assert list_uses(server, "service=web") == [("Web", "c1")]
+
+
+async def test_answers_never_list_services_of_a_failed_bulk_registration(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("discovery.replication.replica.APPLY_BUDGET", 0.0)
+    node = RegisterRequest(node="external", address="10.0.0.1")
+    valid = [replace(node, service=NodeService(service=f"web{number}")) for number in range(200)]
+    invalid = replace(node, checks=[HealthCheck(check_id="lost", service_id="missing")])
+    async with start_cluster(tmp_path, 1) as cluster:
+        leader = await cluster.wait_for_reconciliation()
+        collector = await leader.server.context.load_feature("callers")
+        await leader.call(methods.CATALOG_REGISTER, replace(node, service=NodeService(service="db")))
+        writes = []
+
+        async def load_while_registering() -> list[bytes]:
+            request = RegisterManyRequest(registrations=[*valid, invalid])
+            writes.append(asyncio.create_task(leader.call(methods.CATALOG_REGISTER_MANY, request)))
+            while not leader.server.store.catalog.services.any_instance("web0"):
+                assert not writes[0].done()
+                await asyncio.sleep(0)
+            return []
+
+        collector.store = Mock(is_behind=False, load=load_while_registering)
+        answer = (await leader.call(CALLERS_READ, ReadRequest(unused=True))).answer
+        assert (await writes[0]).errors
+        assert answer is not None
+        assert answer.unused == ["db"]
 
 
 @pytest.mark.effect_of("callers.enabled")

@@ -162,8 +162,8 @@ class Collector:
         record = await asyncio.to_thread(_decode, report, now)
         if record is None:
             return ReportReply(time=runtime.time())
-        find = self._server.store.catalog.services.any_instance
-        known = {each.service for each in record.entries if not each.is_known and find(each.service)}
+        unknown = {each.service for each in record.entries if not each.is_known}
+        known = await self._server.reader.read(lambda state: set(filter(state.catalog.services.any_instance, unknown)))
         if sequence := await store.put_report(r.mark_known(record, known) if known else record, now):
             self._urgent = max(self._urgent, sequence)
             await self._notify()

@@ -17,7 +17,9 @@ from discovery.model.records import CONSUL_SERVICE, SERF_CHECK_ID
 from discovery.model.server_members import ALIVE, FAILED, ServerMember, is_current
 from discovery.server.access.call import SELF_CHECKED
 from discovery.server.context import ServerContext
-from discovery.tasks import in_batches, run_in_steps, runtime
+from discovery.state.containers.tables import Steps
+from discovery.state.store import StateStore
+from discovery.tasks import runtime
 
 from .answer import Cluster, compute, to_key
 from .collector import Collector
@@ -65,9 +67,13 @@ class Reader:
         names = [name for name in known if name != own]
         replies = await asyncio.gather(*(self._ask_datacenter(name, request) for name in names))
         others = dict(zip(names, replies, strict=True))
+
+        def answer(store: StateStore, records: list[bytes]) -> Steps[ReadReply]:
+            cluster = yield from self._describe_cluster(store)
+            return (yield from compute(request, identity, cluster, map(decode, records), others))
+
         async with self._turns:
-            records = map(decode, await self._collector.load())
-            return await run_in_steps(compute(request, identity, await self._describe_cluster(), records, others))
+            return await self._server.reader.read_in_steps(answer, await self._collector.load())
 
     async def _ask_datacenter(self, name: str, request: ReadRequest) -> ReadReply:
         dispatcher = self._server.dispatcher
@@ -77,30 +83,31 @@ class Reader:
                 return await dispatcher.call_datacenter(name, CALLERS_READ, request)
         return ReadReply()
 
-    async def _describe_cluster(self) -> Cluster:
+    def _describe_cluster(self, store: StateStore) -> Steps[Cluster]:
+        """Describe the cluster. The functions in the result read the store, so use it only within the same read."""
         server = self._server
-        catalog = server.store.catalog
+        catalog = store.catalog
         instances = catalog.services
         agents: dict[str, str] = {}
         addresses: dict[str, str] = {}
-        async for nodes in in_batches(list(catalog.nodes.rows.values())):
-            for node in nodes:
-                if has_agent := catalog.find_check(node.node, SERF_CHECK_ID) is not None:
-                    agents[to_key(node.node)] = node.node
-                if node.address and (has_agent or node.address not in addresses):
-                    addresses[node.address] = node.node
+        for node in list(catalog.nodes.rows.values()):
+            yield
+            if has_agent := catalog.find_check(node.node, SERF_CHECK_ID) is not None:
+                agents[to_key(node.node)] = node.node
+            if node.address and (has_agent or node.address not in addresses):
+                addresses[node.address] = node.node
         services = {to_key(name): name for name in instances.by_connect_name}
         applications: set[str] = set()
-        async for names in in_batches(list(instances.by_name)):
-            for name in names:
-                if instance := instances.any_instance(name):
-                    services[to_key(name)] = instance.service
-                if name != CONSUL_SERVICE and any(not instances.rows[key].kind for key in instances.by_name[name]):
-                    applications.add(to_key(name))
-        exports = (server.store.config_entries.find(EXPORTED_SERVICES, "default") or {}).get("Services") or ()
+        for name in list(instances.by_name):
+            yield
+            if instance := instances.any_instance(name):
+                services[to_key(name)] = instance.service
+            if name != CONSUL_SERVICE and any(not instances.rows[key].kind for key in instances.by_name[name]):
+                applications.add(to_key(name))
+        exports = (store.config_entries.find(EXPORTED_SERVICES, "default") or {}).get("Services") or ()
 
         def describe_token(accessor: str) -> str:
-            token = server.store.acl.tokens.rows.get(fold(accessor))
+            token = store.acl.tokens.rows.get(fold(accessor))
             return "" if token is None else token.description
 
         # Names can differ only in case, and the member that runs must win.

@@ -8,7 +8,9 @@ function that uses one of its attributes. The history fails unless that function
 table from the store before the pause is not found.
 """
 
+import asyncio
 import contextlib
+import random
 import sys
 from collections.abc import Callable, Iterator
 from types import FrameType
@@ -17,7 +19,8 @@ from unittest import mock
 
 from discovery.replication import replica
 from discovery.state.store import StateStore
-from tests.robustness.simulation.fleet.fleet import Fleet, Part
+from tests.robustness.simulation.fleet.fleet import Fleet, Machine, Part
+from tests.robustness.simulation.fleet.steps import operation
 
 _NOT_STATE: Final = frozenset({"schema", "watches", "drops", "tracked_results", "feed"})
 """Attributes of the store that are not replicated data. Code often takes them before it awaits `finish_entry`."""
@@ -78,11 +81,32 @@ class HalfApplied(Part):
         super().__init__(fleet)
         self._patches = contextlib.ExitStack()
 
+    def configure(self, machine: Machine) -> None:
+        machine.config["callers"] = {"enabled": True}
+
     def prepare(self) -> None:
         _PausedStore.readers.clear()
         self._patches.enter_context(mock.patch.object(replica, "APPLY_BUDGET", 0.0))
         for name in ("apply_in_steps", "install_snapshot"):
             self._patches.enter_context(mock.patch.object(StateStore, name, _watch_pauses(getattr(StateStore, name))))
+
+    @operation(3)
+    def read_callers_during_failing_write(self, rng: random.Random) -> None:
+        self.fleet.run(self._read_callers_during_failing_write(self.fleet.pick(rng)))
+
+    async def _read_callers_during_failing_write(self, machine: Machine) -> None:
+        node = {"Node": "rejected", "Address": "192.0.2.10"}
+        valid = [{**node, "Service": {"Service": f"rejected{number}"}} for number in range(20)]
+        invalid = {**node, "Check": {"Name": "lost", "ServiceID": "missing"}}
+
+        async def read(delay_seconds: float) -> None:
+            await asyncio.sleep(delay_seconds)
+            response = await machine.send("GET", "/v1/callers?unused")
+            assert response.status == 200 or self.fleet.is_disturbed, f"callers on {machine}: {response}"
+            assert b'"rejected0"' not in response.body, f"callers on {machine} lists a service of a failed write: {response}"
+
+        write = machine.send("PUT", "/v1/catalog/register/bulk", [*valid, invalid])
+        await asyncio.gather(write, *(read(number * 0.001) for number in range(20)))
 
     def close(self) -> None:
         self._patches.close()
