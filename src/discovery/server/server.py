@@ -40,6 +40,7 @@ from discovery.replication.quorum_monitor import RECOVERY_ADVICE, QuorumMonitor
 from discovery.replication.raft_node import Storage
 from discovery.replication.replica import Replica
 from discovery.replication.snapshots import SnapshotPolicy
+from discovery.state.store import StateStore
 from discovery.tasks import keep_running, runtime
 from discovery.telemetry import Metrics, fields
 from discovery.telemetry.rate_limited_log import RateLimitedLog
@@ -200,8 +201,7 @@ class Server:
         self.confirm_consistency = dispatcher.confirm_consistency
         self.holds_lease: Callable[[], bool] = partial(dispatcher.may_read, "leader")
         self.context = self._create_context(agent_options)
-        self.context.on_applied += (self._announce_cluster_id, self._apply_restriction)
-        self.replica.reader.on_applied.append(self._features.notice_changes)
+        self.replica.reader.on_applied.append(self._on_applied)
         self.raft_node.peer_access.is_removed = lambda peer: any(each.is_removed(peer) for each in self.context.protections)
         self._add_endpoints()
         self.publisher = publisher = Publisher(self.context)
@@ -551,7 +551,9 @@ class Server:
         handlers = self.context.uncertified_endpoints
         return RpcServer(lambda method, request: handlers[method](request), {method: method for method in handlers})
 
-    def _apply_restriction(self) -> None:
+    def _on_applied(self, store: StateStore) -> None:
+        self._announce_cluster_id()
+        self._features.notice_changes(store)
         if self._gate.end_refused_calls(self._rpc):
             self._grpc.shut_down()
 
