@@ -257,7 +257,7 @@ class Primary:
             raise PrimaryReplaced(self.name)
         if not await self._reader.read(_has_marks, found) and self._replica.leader_ready:
             await self._add_marks(known, found)
-        if found and await self._reader.read(_has_marks, found):
+        if await self._reader.read(_has_marks, found) and found:
             self._origin_matched.set()
 
     async def _is_same_origin(self, known: list[str], found: list[str]) -> bool:
