@@ -78,8 +78,9 @@ async def test_stored_texts_are_not_parsed(tmp_path: Path) -> None:
     async with start_cluster(tmp_path, 1) as cluster:
         (only,) = cluster.nodes
         await store(only, SESSION, QUERY, TEMPLATE)
+        only.server.duties.sessions.stop()
         with count_work() as work:
-            only.server.duties.sessions.start()
+            only.server.duties.sessions.update(only.server.store)
             assert await renew(only, SESSION.id)
             reply = await only.call(methods.PREPARED_QUERY_EXECUTE, r.PreparedQueryExecuteRequest(query_id_or_name="q"))
         assert work.calls < MAX_CALLS
@@ -94,7 +95,8 @@ async def test_session_does_not_expire_early(tmp_path: Path) -> None:
         await store(only, replace(SESSION, ttl=ZEROS + "24h"), replace(SESSION, id=uuid(4), ttl=ZEROS))
         timers = only.server.duties.sessions
         now = asyncio.get_running_loop().time()
-        timers.start()
+        timers.stop()
+        timers.update(only.server.store)
         assert list(timers._timers) == [SESSION.id]
         assert timers._timers[SESSION.id].when() >= now + 2 * 86400
 
