@@ -574,7 +574,7 @@ class Server:
         self._tasks.spawn(keep_running(self._network.watch_gossip))
         self._tasks.spawn(keep_running(self._network.watch_calls))
         self._tasks.spawn(keep_running(self._rebalance_datacenters))
-        self._tasks.spawn(keep_running(self.identities.uses.save_regularly, lambda: self.store.acl.tokens.rows))
+        self._tasks.spawn(keep_running(self.identities.uses.save_regularly, self.replica.reader))
 
     async def _rebalance_datacenters(self) -> None:
         """Regularly choose new servers for calls to other datacenters, to spread the load and use servers that returned."""

@@ -6,13 +6,14 @@ restart.
 
 import asyncio
 import logging
-from collections.abc import Callable, Container
 from pathlib import Path
 from typing import Final
 
 import msgspec
 
 from discovery.model.acl import TokenUse
+from discovery.replication.store_reader import StoreReader
+from discovery.state.store import StateStore
 from discovery.storage.files import atomic_write
 from discovery.tasks import DATA_THREADS
 from discovery.telemetry import fields
@@ -54,16 +55,15 @@ class TokenUseLog:
         self._since = stored.recorded_since
         self.last_uses = stored.last_uses or {}
 
-    async def save_regularly(self, existing: Callable[[], Container[str]]) -> None:
-        """Save the record every hour, and drop deleted tokens from it.
-
-        `existing` returns the accessors of all existing tokens.
-        """
+    async def save_regularly(self, reader: StoreReader) -> None:
+        """Save the record every hour, and drop deleted tokens from it."""
         while True:
             await asyncio.sleep(_SAVE_SECONDS)
-            present = existing()
-            self.last_uses = {accessor: time for accessor, time in self.last_uses.items() if accessor in present}
+            await reader.read(self._drop_deleted)
             await self.save()
+
+    def _drop_deleted(self, store: StateStore) -> None:
+        self.last_uses = {accessor: time for accessor, time in self.last_uses.items() if accessor in store.acl.tokens.rows}
 
     async def save(self) -> None:
         if self._file is None:
