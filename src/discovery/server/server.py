@@ -40,6 +40,7 @@ from discovery.replication.quorum_monitor import RECOVERY_ADVICE, QuorumMonitor
 from discovery.replication.raft_node import Storage
 from discovery.replication.replica import Replica
 from discovery.replication.snapshots import SnapshotPolicy
+from discovery.state.store import StateStore
 from discovery.tasks import keep_running, runtime
 from discovery.telemetry import Metrics, fields
 from discovery.telemetry.rate_limited_log import RateLimitedLog
@@ -192,9 +193,7 @@ class Server:
         self._network = NetworkWatch(self.replica, gossip, self._leader_link, self._dialer, book.find)
         self.autopilot = self._create_autopilot()
         self.duties = self._create_leader_duties()
-        self._restores = Restores(
-            self.replica, self.store, self.duties, self._features.find_external_data, gossip.announce_restore
-        )
+        self._restores = Restores(self.replica, self.duties, self._features.find_external_data, gossip.announce_restore)
         self._archive = self._create_archive()
         self.dispatcher = dispatcher = group.dispatcher
         self.read_now = dispatcher.read_now
@@ -202,9 +201,7 @@ class Server:
         self.confirm_consistency = dispatcher.confirm_consistency
         self.holds_lease: Callable[[], bool] = partial(dispatcher.may_read, "leader")
         self.context = self._create_context(agent_options)
-        self.context.on_applied += (self._announce_cluster_id, self._features.notice_changes, self._apply_restriction)
-        if self.identities.missing_copies is not None:
-            self.context.on_applied.append(self.identities.missing_copies.drop_copied)
+        self.replica.reader.on_applied.append(self._on_applied)
         self.raft_node.peer_access.is_removed = lambda peer: any(each.is_removed(peer) for each in self.context.protections)
         self._add_endpoints()
         self.publisher = publisher = Publisher(self.context)
@@ -258,14 +255,13 @@ class Server:
             self._primary = Primary(
                 options=options.access,
                 replica=replica,
-                store=self.store,
                 call=self._datacenters.call,
                 metrics=self._metrics,
                 log=self._log,
             )
-            missing = MissingCopies(self.store, self._primary.call)
+            missing = MissingCopies(replica.reader, self._primary.call)
         return ServerIdentityResolver(
-            self.store,
+            replica.reader,
             options.access,
             datacenter=options.datacenter,
             log=DecisionLog(runtime.time),
@@ -321,7 +317,6 @@ class Server:
         options = self._options
         return Autopilot(
             replica=self.replica,
-            store=self.store,
             servers=self._servers.list_all,
             options=AutopilotOptions(
                 settings=options.autopilot,
@@ -337,7 +332,6 @@ class Server:
     def _create_leader_duties(self) -> LeaderDuties:
         reconciler = Reconciler(
             replica=self.replica,
-            store=self.store,
             datacenter=self._options.datacenter,
             members=self._gossip.members,
             has_contact=self.raft_node.has_contact,
@@ -356,7 +350,6 @@ class Server:
         )
         return LeaderDuties(
             replica=self.replica,
-            store=self.store,
             reconciler=reconciler,
             autopilot=self.autopilot,
             cluster_id=ClusterIdCreator(
@@ -414,9 +407,7 @@ class Server:
         members = self._gossip.members
         replicator = None
         if options.access.enabled and self._primary is not None:
-            replicator = AclReplicator(
-                replica=self.replica, store=self.store, options=options.access, primary=self._primary, log=self._log
-            )
+            replicator = AclReplicator(replica=self.replica, options=options.access, primary=self._primary, log=self._log)
         return ServerContext(
             options=options,
             agent_options=agent_options,
@@ -428,7 +419,6 @@ class Server:
             access=options.access,
             access_duty=AccessDuty(
                 replica=self.replica,
-                store=self.store,
                 options=options.access,
                 datacenter=options.datacenter,
                 servers=self._servers.list_all,
@@ -492,7 +482,6 @@ class Server:
             datacenter=self._options.datacenter,
             replica=self.replica,
             snapshots=self.raft_node.snapshots,
-            store=self.store,
             directory=self._options.directory,
             dialer=self._dialer,
             forwarder=self._forwarder,
@@ -562,7 +551,9 @@ class Server:
         handlers = self.context.uncertified_endpoints
         return RpcServer(lambda method, request: handlers[method](request), {method: method for method in handlers}, admit=None)
 
-    def _apply_restriction(self) -> None:
+    def _on_applied(self, store: StateStore) -> None:
+        self._announce_cluster_id()
+        self._features.notice_changes(store)
         if self._gate.end_refused_calls(self._rpc):
             self._grpc.shut_down()
 
@@ -583,7 +574,7 @@ class Server:
         self._tasks.spawn(keep_running(self._network.watch_gossip))
         self._tasks.spawn(keep_running(self._network.watch_calls))
         self._tasks.spawn(keep_running(self._rebalance_datacenters))
-        self._tasks.spawn(keep_running(self.identities.uses.save_regularly, lambda: self.store.acl.tokens.rows))
+        self._tasks.spawn(keep_running(self.identities.uses.save_regularly, self.replica.reader))
 
     async def _rebalance_datacenters(self) -> None:
         """Regularly choose new servers for calls to other datacenters, to spread the load and use servers that returned."""

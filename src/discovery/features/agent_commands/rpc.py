@@ -11,12 +11,14 @@ from discovery.base.errors import DiscoveryError, InvalidRequest, NotFound
 from discovery.base.identifiers import fold
 from discovery.model.agentless import has_controller
 from discovery.model.authors import COMMAND_PREFIX
+from discovery.model.records import Node
 from discovery.model.rpc.requests import Empty, NodeSpecificRequest, QueryMeta
 from discovery.model.server_members import ALIVE, STATUS_NAMES, parse_capabilities
 from discovery.server.access.call import OPEN, Call, Rule
 from discovery.server.access.catalog_writes import require_on_node
 from discovery.server.context import ServerContext
 from discovery.server.execution.blocking_queries import BlockingQueries
+from discovery.state.store import StateStore
 from discovery.tasks import authors, runtime
 
 from . import schema as a
@@ -60,26 +62,28 @@ class _Commands:
 
     def __init__(self, server: ServerContext) -> None:
         self._replica = server.replica
-        self._store = server.store
+        self._reader = server.reader
         self._members = server.members
         self._authors = server.command_authors
         self._build_reply = server.build_reply
         # Every agent waits for commands all the time, which must not count in the metric of blocking queries.
         self._blocking_queries = BlockingQueries(
-            server.store, server.rng, finish_entry=server.replica.finish_entry, catch_up=server.dispatcher.confirm_consistency
+            server.reader, server.rng, catch_up=server.dispatcher.confirm_consistency, is_frozen=lambda: False
         )
         self._pending: dict[str, _PendingCommand] = {}
 
     async def send(self, request: a.SendRequest) -> a.CommandResult:
+        stored = await self._reader.read(lambda store: store.catalog.find_node(request.node))
         try:
             a.validate_command(request.command)
-            self._require_agent(request.node)
+            self._require_agent(request.node, stored)
         except DiscoveryError as error:
             return a.CommandResult(error=error.text, status=error.status)
         if len(self._pending) >= _MAX_PENDING:
             return a.CommandResult(error=f"{_MAX_PENDING} commands are waiting for their agents, try again later", status=429)
         row = a.StoredCommand(id=runtime.create_uuid(), node=fold(request.node), command=request.command, owner=request.owner)
-        abandoned = [each for each in self._store.feature(CommandState).table.rows if each not in self._pending]
+        command_ids = await self._reader.read(lambda store: list(store.feature(CommandState).table.rows))
+        abandoned = [each for each in command_ids if each not in self._pending]
         pending = self._pending[row.id] = _PendingCommand(request.node)
         self._authors[COMMAND_PREFIX + row.id] = authors.get_author()
         try:
@@ -91,12 +95,12 @@ class _Commands:
         finally:
             del self._pending[row.id], self._authors[COMMAND_PREFIX + row.id]
 
-    def _require_agent(self, node: str) -> None:
+    def _require_agent(self, node: str, stored: Node | None) -> None:
         """Raise `DiscoveryError` unless the node has a live agent that takes commands."""
         folded = fold(node)
         members = [member for member in self._members() if fold(member.name) == folded]
         if not members:
-            if (stored := self._store.catalog.find_node(node)) is None:
+            if stored is None:
                 raise NotFound(f'Unknown node "{node}"')
             step = _CHANGE_POD if has_controller(stored) else "Change it in the catalog instead."
             raise InvalidRequest(f'Node "{node}" has no agent that could execute the command. {step}')
@@ -117,7 +121,7 @@ class _Commands:
         return self._build_reply(QueryMeta, request, result.index)
 
     async def take(self, request: a.TakeRequest) -> a.TakenCommands:
-        rows = self._store.feature(CommandState).list_for_node(request.node).value
+        rows = await self._reader.read(lambda store: store.feature(CommandState).list_for_node(request.node).value)
         if rows:
             await self._replica.propose(a.AgentCommandChange([row.id for row in rows]))
         taken = []
@@ -138,26 +142,26 @@ class _Commands:
 # --- Rules: a command needs the same permission as the request to the agent itself ---
 
 
-def _check_node(call: Call) -> None:
-    require_on_node(call, NODE, Access.WRITE, call.request.node)
+def _check_node(store: StateStore, call: Call) -> None:
+    require_on_node(store, call, NODE, Access.WRITE, call.request.node)
 
 
-def _check_send(call: Call) -> None:
-    if owner := _find_owner(call):
+def _check_send(store: StateStore, call: Call) -> None:
+    if owner := _find_owner(store, call):
         call.require_stored(SERVICE, Access.WRITE, owner, call.request.command.service_id)
     else:
-        _check_node(call)
+        _check_node(store, call)
 
 
-def _add_owner(call: Call) -> a.SendRequest:
+def _add_owner(store: StateStore, call: Call) -> a.SendRequest:
     """Tell the agent what `_check_send` has permitted, because the catalog may differ from the agent's own services."""
     request: a.SendRequest = call.request
-    return replace(request, owner=_find_owner(call))
+    return replace(request, owner=_find_owner(store, call))
 
 
-def _find_owner(call: Call) -> str:
+def _find_owner(store: StateStore, call: Call) -> str:
     """Return the name of the service that the command applies to. Empty: the catalog has none."""
     request: a.SendRequest = call.request
-    check = call.store.catalog.find_check(request.node, request.command.check_id)
-    service = call.store.catalog.find_service(request.node, (check or request.command).service_id)
+    check = store.catalog.find_check(request.node, request.command.check_id)
+    service = store.catalog.find_service(request.node, (check or request.command).service_id)
     return service.service if service is not None else ""

@@ -25,6 +25,7 @@ from discovery.base.identifiers import Address, fold
 from discovery.model.server_members import ALIVE, Member, parse_server
 from discovery.server.access.call import SERVERS_ONLY, WRITE, Call, Rule
 from discovery.server.context import ServerContext
+from discovery.state.store import StateStore
 from discovery.tasks import keep_running, runtime
 from discovery.tasks.ticks import sleep_until_tick
 from discovery.telemetry import fields
@@ -161,8 +162,8 @@ class Collector:
         record = await asyncio.to_thread(_decode, report, now)
         if record is None:
             return ReportReply(time=runtime.time())
-        find = self._server.store.catalog.services.any_instance
-        known = {each.service for each in record.entries if not each.is_known and find(each.service)}
+        unknown = {each.service for each in record.entries if not each.is_known}
+        known = await self._server.reader.read(lambda state: set(filter(state.catalog.services.any_instance, unknown)))
         if sequence := await store.put_report(r.mark_known(record, known) if known else record, now):
             self._urgent = max(self._urgent, sequence)
             await self._notify()
@@ -282,7 +283,7 @@ def _encode_notes(members: list[Member], now: int) -> list[bytes]:
     return [r.encode(r.Record(one.name, now, first=now if r.TAG in one.tags else start, unverified_until=now)) for one in members]
 
 
-def check_report(call: Call) -> None:
+def check_report(_store: StateStore, call: Call) -> None:
     call.require("node", WRITE, call.request.node)
 
 

@@ -18,6 +18,7 @@ from discovery.server.access.call import OPEN, OPERATOR_READ, OPERATOR_WRITE, RE
 from discovery.server.access.catalog_writes import require_on_node
 from discovery.server.context import ServerContext, answer
 from discovery.server.execution.store_reads import LongRead
+from discovery.state.store import StateStore
 from discovery.tasks import keep_running
 
 COORDINATE_BATCH_SIZE: Final = 640
@@ -46,8 +47,12 @@ def install(server: ServerContext, describe_progress: Callable[[ServerId], str])
     server.add_write(
         methods.OPERATOR_AUTOPILOT_SET_CONFIGURATION, lambda q: c.AutopilotChange(q.config, q.cas), rule=OPERATOR_WRITE
     )
-    server.add_endpoint(methods.OPERATOR_AUTOPILOT_STATE, answer(server.autopilot.get_state), rule=OPERATOR_READ)
-    server.add_endpoint(methods.OPERATOR_SERVER_HEALTH, answer(server.autopilot.get_health), rule=OPERATOR_READ)
+    server.add_endpoint(
+        methods.OPERATOR_AUTOPILOT_STATE, lambda _: server.reader.read(server.autopilot.get_state), rule=OPERATOR_READ
+    )
+    server.add_endpoint(
+        methods.OPERATOR_SERVER_HEALTH, lambda _: server.reader.read(server.autopilot.get_health), rule=OPERATOR_READ
+    )
     server.add_endpoint(methods.CATALOG_LIST_DATACENTERS, answer(server.datacenters.list_by_distance), rule=OPEN, any_server=True)
     server.add_endpoint(
         methods.COORDINATE_LIST_DATACENTERS, answer(server.datacenters.list_coordinates), rule=OPEN, any_server=True
@@ -128,7 +133,7 @@ def _require_peer(server: ServerContext, text: str) -> ServerId:
 
 
 async def _get_autopilot_configuration(server: ServerContext, _request: r.DCSpecificRequest) -> AutopilotConfig:
-    result = server.store.autopilot.get()
+    result = await server.reader.read(lambda store: store.autopilot.get())
     if result.value is None:
         # A new cluster has no configuration until its first leader writes one.
         result = await server.blocking_queries.run(
@@ -171,8 +176,8 @@ class _CoordinateUpdates:
         return r.Empty()
 
 
-def _check_coordinate_update(call: Call) -> None:
-    require_on_node(call, NODE, WRITE, call.request.node)
+def _check_coordinate_update(store: StateStore, call: Call) -> None:
+    require_on_node(store, call, NODE, WRITE, call.request.node)
 
 
 def _is_finite(coordinate: Coordinate) -> bool:

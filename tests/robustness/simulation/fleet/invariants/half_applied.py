@@ -8,7 +8,9 @@ function that uses one of its attributes. The history fails unless that function
 table from the store before the pause is not found.
 """
 
+import asyncio
 import contextlib
+import random
 import sys
 from collections.abc import Callable, Iterator
 from types import FrameType
@@ -17,38 +19,25 @@ from unittest import mock
 
 from discovery.replication import replica
 from discovery.state.store import StateStore
-from tests.robustness.simulation.fleet.fleet import Fleet, Part
+from tests.robustness.simulation.fleet.fleet import Fleet, Machine, Part
+from tests.robustness.simulation.fleet.steps import operation
 
 _NOT_STATE: Final = frozenset({"schema", "watches", "drops", "tracked_results", "feed"})
 """Attributes of the store that are not replicated data. Code often takes them before it awaits `finish_entry`."""
-_CACHE_KEY: Final = "It only selects a cached response, by permissions that a committed entry is giving or taking at that moment."
 _RANGE_TABLE: Final = "One step replaces the whole table of ranges."
 HARMLESS_READERS: Final = {
-    "ServerFeatures.load_used": "A feature that is installed early does no harm, and the next call finds a missed one.",
     "CapabilityGate.require": "All servers must know a capability that a committed entry uses.",
     "Snapshots._measure_state": "The sizes only decide when a snapshot is due.",
     "Snapshots._is_outdated": "It reads only whether a restore is in progress. `Snapshots.take` asks again after the entry.",
-    "Restores._discard_unfinished": "At worst, it proposes an invalid chunk for a restore that has ended, which changes nothing.",
     "Members.report": "The sizes of a range are estimates, and are reported again soon.",
-    "Autopilot.settings": "One step replaces the single row, and a restore keeps the old row until it ends.",
-    "SessionTimers.start": "`SessionTimers.update` runs when the entry is finished, and corrects the timers.",
     "ServerBackend.store": "etcd's store may be read between steps: a revision becomes visible when its write is complete.",
     "EtcdProtection._is_protected": "It reads one flag of etcd's store, which one step sets.",
     "Takeover._is_store_in_use": "Its result only changes from false to true, by a committed entry.",
-    "RequestPermissions.find_key": _CACHE_KEY,
-    "RequestContext.find_list_key": _CACHE_KEY,
-    "DnsServer._has_same_permissions": _CACHE_KEY,
-    "_find_accessor": "It only names the token of a counted lookup, which a committed entry is creating or deleting.",
-    "_PermissionsWatch.__init__": "Its watch fires when the entry is finished, and it then compares the permissions again.",
-    "_PermissionsWatch._compare": "Watches fire only after all commands of the entry are applied.",
     "AgentGroups.table": _RANGE_TABLE,
     "AgentGroups._find_addresses": _RANGE_TABLE,
     "ProcessManager._get_table": _RANGE_TABLE,
     "Reports.get_survey": _RANGE_TABLE,
-    "_prepare_services": "It fills caches ahead of a read. Each later change of a row, also an undo, marks them as outdated.",
-    "report_long_texts": "It only logs warnings about stored data.",
     "VirtualIpAllocator._has_work": "It only decides whether to compare the tables, and the comparison waits for the entry.",
-    "require_writable": "It only refuses a write early. The store checks the owner again when it applies the write.",
 }
 """Functions that may use a half-applied store, each with the reason why no wrong result follows.
 
@@ -92,11 +81,32 @@ class HalfApplied(Part):
         super().__init__(fleet)
         self._patches = contextlib.ExitStack()
 
+    def configure(self, machine: Machine) -> None:
+        machine.config["callers"] = {"enabled": True}
+
     def prepare(self) -> None:
         _PausedStore.readers.clear()
         self._patches.enter_context(mock.patch.object(replica, "APPLY_BUDGET", 0.0))
         for name in ("apply_in_steps", "install_snapshot"):
             self._patches.enter_context(mock.patch.object(StateStore, name, _watch_pauses(getattr(StateStore, name))))
+
+    @operation(3)
+    def read_callers_during_failing_write(self, rng: random.Random) -> None:
+        self.fleet.run(self._read_callers_during_failing_write(self.fleet.pick(rng)))
+
+    async def _read_callers_during_failing_write(self, machine: Machine) -> None:
+        node = {"Node": "rejected", "Address": "192.0.2.10"}
+        valid = [{**node, "Service": {"Service": f"rejected{number}"}} for number in range(20)]
+        invalid = {**node, "Check": {"Name": "lost", "ServiceID": "missing"}}
+
+        async def read(delay_seconds: float) -> None:
+            await asyncio.sleep(delay_seconds)
+            response = await machine.send("GET", "/v1/callers?unused")
+            assert response.status == 200 or self.fleet.is_disturbed, f"callers on {machine}: {response}"
+            assert b'"rejected0"' not in response.body, f"callers on {machine} lists a service of a failed write: {response}"
+
+        write = machine.send("PUT", "/v1/catalog/register/bulk", [*valid, invalid])
+        await asyncio.gather(write, *(read(number * 0.001) for number in range(20)))
 
     def close(self) -> None:
         self._patches.close()
