@@ -22,7 +22,7 @@ from .reader import EtcdReader
 def install(server: ServerContext) -> ServerBackend:
     """Return the backend of the API."""
     backend = ServerBackend(server)
-    protection = EtcdProtection(server, backend, backend.membership)
+    protection = EtcdProtection(server, backend)
 
     async def handle(request: schema.EtcdWriteRequest | schema.EtcdLeasesRequest | schema.EtcdMemberRequest) -> schema.EtcdReply:
         # Even without access control lists, because the caller would bypass the client certificates of the etcd port.
@@ -35,13 +35,12 @@ def install(server: ServerContext) -> ServerBackend:
     server.add_endpoint(schema.ETCD_LEASES, handle, rule=SERVERS_ONLY, any_server=True)
     server.add_endpoint(schema.ETCD_MEMBER, handle, rule=SERVERS_ONLY, any_server=True)
     server.add_endpoint(schema.ETCD_GOSSIP_KEY, backend.gossip_keys.handle, rule=SELF_CHECKED, any_server=True)
-    reader = EtcdReader(server, backend, protection)
+    reader = EtcdReader(backend, protection)
     like_snapshots = Rule(check=requires(ACL, WRITE))
     server.add_endpoint(schema.ETCD_LIST_KEYS, reader.list_keys, rule=like_snapshots, allow_stale=True)
     server.add_endpoint(schema.ETCD_READ_KEY, reader.read_key, rule=like_snapshots, allow_stale=True)
     server.add_endpoint(schema.ETCD_LIST_LEASES, reader.list_leases, rule=like_snapshots)
     server.protections.append(protection)
-    server.on_applied.append(backend.notify)
     server.add_leader_task(backend.leader.expire_leases)
     if (etcd := server.agent_options.etcd).enable_lease_checkpoint:
         server.add_leader_task(lambda: backend.leader.checkpoint_leases(etcd.lease_checkpoint_interval))

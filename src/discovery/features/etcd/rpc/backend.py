@@ -33,6 +33,7 @@ from discovery.features.etcd.validation import read_retention
 from discovery.model.server_members import PLACEHOLDER_PREFIX, is_placeholder
 from discovery.replication.condition import Condition
 from discovery.server.context import ServerContext
+from discovery.state.store import StateStore
 from discovery.storage.files import atomic_write, read_surviving_text
 from discovery.tasks import RAFT_THREADS, BackgroundTasks, keep_running, runtime
 from discovery.telemetry.rate_limited_log import RateLimitedLog
@@ -74,13 +75,15 @@ class StoredId:
 
 
 class ServerBackend:
-    """Backend of one server, which calls `notify` after each pass of apply."""
+    """Backend of one server. It reads etcd's store without waiting for a log entry; `state/store.py` explains why."""
+
+    store: EtcdStore
+    _tracked_results: dict[int, list[o.Result]]
 
     def __init__(self, server: ServerContext) -> None:
         self._options = server.options
         self._etcd_options = server.agent_options.etcd
         self._replica = replica = server.replica
-        self._state = server.store
         self._empty_store = EtcdStore()
         self._leader_link = server.leader_link
         self._confirm_consistency = server.dispatcher.confirm_consistency
@@ -100,13 +103,15 @@ class ServerBackend:
         self.member_id = self._stored_id.value
         self.awaits_promotion = False
         self._has_passed_barrier = False
+        # It runs first, because other callbacks ask `EtcdProtection` whether the new state closes the server port.
+        server.reader.on_applied.insert(0, self._on_applied)
+        server.reader.try_read(self._on_applied)
         self.membership = Membership(server, self)
-        self._takeover = Takeover(server)
+        self._takeover = Takeover(server, self)
         self.gossip_keys = GossipKeys(server)
         self.leader = EtcdLeader(replica, lambda: self.store)
 
     def start(self, tasks: BackgroundTasks) -> None:
-        self._watch_restores()
         if self._takeover.is_pending:
             tasks.spawn(self._takeover.run())
         tasks.spawn(keep_running(self._keep_published))
@@ -115,8 +120,9 @@ class ServerBackend:
     # --- State ---
 
     @property
-    def store(self) -> EtcdStore:
-        return self._state.feature(EtcdState).store or self._empty_store
+    def is_in_use(self) -> bool:
+        """Whether the API is enabled on this server, or the cluster has etcd data."""
+        return self._etcd_options.enabled or self.store is not self._empty_store
 
     @property
     def cluster_id(self) -> int:
@@ -178,26 +184,23 @@ class ServerBackend:
     def subscribe(self, callback: Callable[[], None]) -> None:
         self._subscribers.append(callback)
 
-    def notify(self) -> None:
+    def _on_applied(self, state: StateStore) -> None:
+        self.store = state.feature(EtcdState).store or self._empty_store
+        self._tracked_results = state.tracked_results
         self._refresh_roster()
         for callback in self._subscribers:
             callback()
-
-    def _watch_restores(self) -> None:
-        # No command changes this topic, but all watches fire when a snapshot replaces the state.
-        self._state.watches.watch((("etcd-restore",),)).on_fire(self._watch_restores)
-        self.notify()
 
     # --- Calls of the API ---
 
     @contextmanager
     def track(self) -> Iterator[Tracker]:
         tracker = Tracker(next(self._tracker_ids), [])
-        self._state.tracked_results[tracker.id] = tracker.results
+        self._tracked_results[tracker.id] = tracker.results
         try:
             yield tracker
         finally:
-            del self._state.tracked_results[tracker.id]
+            del self._tracked_results[tracker.id]
 
     async def write(self, requests: Sequence[bytes], tracker: Tracker | None = None) -> list[o.Result]:
         return await self._retry_until_leader(lambda: self._try_write(requests, tracker))

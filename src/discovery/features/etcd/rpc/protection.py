@@ -17,8 +17,6 @@ from discovery.features.etcd.schema import (
     EtcdMemberRequest,
     EtcdWriteRequest,
 )
-from discovery.features.etcd.state import State as EtcdState
-from discovery.features.etcd.state.backend import Backend
 from discovery.features.etcd.state.errors import EtcdError
 from discovery.features.etcd.state.roster import derive_id
 from discovery.model.rpc import methods
@@ -27,7 +25,8 @@ from discovery.replication.address_proofs import is_signed
 from discovery.server.access.port import Restriction
 from discovery.server.context import ServerContext
 
-from .membership import Membership, describe_dismissal
+from .backend import ServerBackend
+from .membership import describe_dismissal
 
 _OPEN_METHODS: Final = (
     # They change nothing, and show only the addresses of the servers and which of them leads.
@@ -54,13 +53,12 @@ _UNDECIDED: Final = Restriction(
 class EtcdProtection:
     """Implementation of `server.context.Protection`."""
 
-    def __init__(self, server: ServerContext, backend: Backend, membership: Membership) -> None:
-        self._membership = membership
+    def __init__(self, server: ServerContext, backend: ServerBackend) -> None:
+        self._membership = backend.membership
         self._backend = backend
         self._options = server.options
         self._etcd = server.agent_options.etcd
         self._replica = server.replica
-        self._store = server.store
 
     def find_restriction(self) -> Restriction | None:
         """Return the rule for callers of the server port, or None if they need no cluster id."""
@@ -127,11 +125,10 @@ class EtcdProtection:
         return self._membership.is_removed(server_id)
 
     def _is_guarding(self) -> bool:
-        return not self._options.access.enabled and (self._etcd.enabled or self._store.feature(EtcdState).store is not None)
+        return not self._options.access.enabled and self._backend.is_in_use
 
     def _is_protected(self) -> bool:
-        etcd = self._store.feature(EtcdState).store
-        return bool(self._etcd.trusted_ca_file) or (etcd is not None and etcd.auth.is_enabled)
+        return bool(self._etcd.trusted_ca_file) or self._backend.store.auth.is_enabled
 
     def _is_cluster_id(self, token: str) -> bool:
         return bool(token) and hmac.compare_digest(

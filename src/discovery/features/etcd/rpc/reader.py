@@ -2,10 +2,8 @@
 
 from discovery.base.errors import RequestFailed
 from discovery.features.etcd import schema
-from discovery.features.etcd.state import State as EtcdState
 from discovery.features.etcd.state import browsing
 from discovery.features.etcd.state.errors import EtcdError
-from discovery.server.context import ServerContext
 from discovery.tasks import run_in_steps
 
 from .backend import ServerBackend
@@ -15,18 +13,14 @@ from .protection import EtcdProtection
 class EtcdReader:
     """Handlers of the reads. All raise the errors of `EtcdProtection.check_read`."""
 
-    def __init__(self, server: ServerContext, backend: ServerBackend, protection: EtcdProtection) -> None:
-        self._server = server
+    def __init__(self, backend: ServerBackend, protection: EtcdProtection) -> None:
         self._backend = backend
         self._protection = protection
-
-    def _is_enabled(self) -> bool:
-        return self._server.agent_options.etcd.enabled or self._server.store.feature(EtcdState).store is not None
 
     async def list_keys(self, request: schema.KeyListRequest) -> schema.KeyList:
         """Return a page of keys. Raises `RequestFailed` if a compaction or a restore interrupts the read."""
         self._protection.check_read()
-        if not self._is_enabled():
+        if not self._backend.is_in_use:
             return schema.KeyList()
         try:
             return await run_in_steps(browsing.list_keys(self._backend.store, request))
@@ -35,12 +29,12 @@ class EtcdReader:
 
     async def read_key(self, request: schema.KeyRequest) -> schema.KeyVersions:
         self._protection.check_read()
-        return browsing.read_versions(self._backend.store, request) if self._is_enabled() else schema.KeyVersions()
+        return browsing.read_versions(self._backend.store, request) if self._backend.is_in_use else schema.KeyVersions()
 
     async def list_leases(self, request: schema.LeaseListRequest) -> schema.LeaseList:
         """Return a page of leases. Only the leader knows their remaining time."""
         self._protection.check_read()
-        if not self._is_enabled():
+        if not self._backend.is_in_use:
             return schema.LeaseList()
         store = self._backend.store
         leases = await run_in_steps(browsing.find_leases(store, request.first_id))

@@ -12,7 +12,7 @@ from discovery.base.errors import DiscoveryError, NoLeader
 from discovery.features.etcd.files.conversion import Conversion
 from discovery.features.etcd.files.folder import EtcdFolder
 from discovery.features.etcd.schema import ETCD
-from discovery.features.etcd.state import State as EtcdState
+from discovery.features.etcd.state.backend import Backend
 from discovery.features.etcd.state.revisions import choose_revision
 from discovery.model.server_members import ALIVE, RESTORED_FOLDER_TAG, ServerMember, find_servers
 from discovery.server.context import ServerContext
@@ -26,9 +26,10 @@ _PAUSE_SECONDS: Final = 0.1
 class Takeover:
     """Takeover at one server. Most servers have no such database, and nothing to do."""
 
-    def __init__(self, server: ServerContext) -> None:
+    def __init__(self, server: ServerContext, backend: Backend) -> None:
         options = server.agent_options
         self._server = server
+        self._backend = backend
         self._folder = EtcdFolder(options.data_dir, options.etcd.wal_dir)
         self.is_pending = options.etcd.enabled and not options.dev_mode
         self._has_database = self.is_pending and self._folder.is_claimed
@@ -61,8 +62,7 @@ class Takeover:
 
     def _is_restored_since_folder(self) -> bool:
         """Return whether the cluster has had a restore since the folder was written. Only a restore catches up with the clock."""
-        store = self._server.store.feature(EtcdState).store
-        return store is not None and store.revision >= choose_revision(0, self._written_at)
+        return self._backend.store.revision >= choose_revision(0, self._written_at)
 
     def _find_restored_servers(self) -> list[ServerMember]:
         """Return the servers that have a restored folder, also those that have failed."""
@@ -91,5 +91,5 @@ class Takeover:
 
     def _is_store_in_use(self) -> bool:
         """Return whether the store has data, or whether a server has offered it to clients. This never becomes false again."""
-        store = self._server.store.feature(EtcdState).store
-        return store is not None and (store.revision > 1 or bool(store.members))
+        store = self._backend.store
+        return store.revision > 1 or bool(store.members)

@@ -78,7 +78,7 @@ class Backend(Protocol):
         """Return the name of a member. Empty if it has not started."""
 
     def subscribe(self, callback: Callable[[], None]) -> None:
-        """Call `callback` after each pass of apply, and after `store` was replaced. It must be quick, and must not raise."""
+        """Call `callback` after each log entry and each installed snapshot. It must be quick, and must not raise."""
 
     def track(self) -> AbstractContextManager[Tracker]:
         """Return a tracker that receives results until the end of its context."""

@@ -3,8 +3,15 @@
 `keyspace.py` keeps each version (`pairs.py`) by key (`key_index.py`) and by revision (`history.py`). `ranges.py` and
 `transactions.py` execute operations on it, `validation.py` has the rules that need no state, and `snapshot.py` saves it.
 
-A revision becomes visible when its write is complete. So keys and history may be read between the steps of a write, and writes
-may be applied between the steps of a read.
+Unlike the rest of the state, this store may be read while a log entry or a snapshot is half applied, so reads do not wait:
+
+- A command checks everything before its first change. It is never undone, so a reader sees only committed changes.
+- A revision becomes visible when its write is complete. Writes may also be applied between the steps of a read.
+- A lease, user, role, alarm or member changes in one step. A revoked lease remains until the deletion of its keys is visible.
+  Only `Lease.keys` has no versions, so it may already show part of the current write.
+- A compaction raises `compact_revision` before it removes versions. A read that has paused checks that revision again.
+- A snapshot or a restore loads a new object, which readers get when it is complete. Until then, the old object keeps its users
+  and leases. Its keys are freed, so call `Keyspace.check_retained` before you report a key as missing.
 """
 
 from collections.abc import Callable, Iterator, Mapping
