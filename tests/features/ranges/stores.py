@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 from typing import Any
+from unittest.mock import Mock
 
 from msgspec.structs import replace
 
@@ -9,6 +10,7 @@ from discovery.features.ranges import schema as s
 from discovery.features.ranges.schema.spans import MAIN, span_of
 from discovery.features.ranges.state import State, create_range_store
 from discovery.model import commands as c
+from discovery.replication.store_reader import StoreReader
 from discovery.state.store import StateStore
 from tests.framework.schema import SCHEMA
 from tests.unit.state.store_helpers import StoreHarness
@@ -89,3 +91,8 @@ class Transfer:
     def finish(self, max_keys: int = 2) -> None:
         released = self.freeze().copy(max_keys).source.apply(s.Release(self.move.id, self.attempt))
         assert self.target.apply(s.Own(self.move.id, self.attempt, released.index)).phase == s.OWNED
+
+
+def create_reader(store: StateStore) -> StoreReader:
+    """Return a reader for a store that applies each entry in one step."""
+    return StoreReader(store, Mock(is_applying=False))

@@ -20,7 +20,7 @@ async def run(agent: AgentContext) -> AsyncIterator[None]:
     owner = f"{options.datacenter}-{options.node_name}"
     agent.start_task(
         BackupSchedule(
-            server.store.schema,
+            server.reader.schema,
             replace(options.backup, retain=keep_limit(agent, "backup.retain", options.backup.retain, Backup().retain)),
             owner,
             agent.metrics,

@@ -16,12 +16,12 @@ from discovery.server.access.call import SERVERS_ONLY
 from discovery.server.context import OtherComparison, ServerContext
 from discovery.server.endpoints.state_comparison import GroupComparer, select_for_repair
 
+from .current_table import CurrentTable
 from .process.addresses import raft_id
 from .process.calls import bind_method
 from .process.group import RangeGroup
 from .process.group_client import GroupClient
 from .schema import Range, RangeReplica
-from .state import State
 
 _PARALLEL_RANGES: Final = 8
 """Each comparison takes a thread in the process of each replica, and one for a range without a leader waits for seconds."""
@@ -62,7 +62,7 @@ def install_replica(group: RangeGroup, restart: Callable[[], Awaitable[None]]) -
     group.add_endpoint(methods.OPERATOR_STATE_REPAIR, repair, rule=SERVERS_ONLY)
 
 
-def install_server(server: ServerContext, groups: GroupClient) -> None:
+def install_server(server: ServerContext, table: CurrentTable, groups: GroupClient) -> None:
     """Include the ranges in the comparisons of the main leader."""
     limit = asyncio.Semaphore(_PARALLEL_RANGES)
 
@@ -84,7 +84,6 @@ def install_server(server: ServerContext, groups: GroupClient) -> None:
         return OtherComparison(f"range {row.id}", replace(result, servers=servers), repair)
 
     async def compare_all() -> list[OtherComparison]:
-        rows = server.store.feature(State).table.ranges
-        return await asyncio.gather(*(compare(row) for row in rows if row.span and not row.phase))
+        return await asyncio.gather(*(compare(row) for row in table.get().ranges if row.span and not row.phase))
 
     server.compare_other_groups = compare_all

@@ -2,21 +2,23 @@
 
 from collections.abc import Callable
 
-from discovery.state.store import StateStore
 from discovery.telemetry import Metrics
 
 from . import FAILURE_TOLERANCE, MAX_SIZE_USAGE, RANGE_COUNT, SIZE_BYTES, UNHEALTHY, WITHOUT_LEADER
 from .schema.control import RangeList
 
 
-def install(metrics: Metrics, main: StateStore, read_status: Callable[[], RangeList | None]) -> None:
+def install(metrics: Metrics, read_status: Callable[[], RangeList | None]) -> None:
     """Compute the gauges from `read_status` when they are read. It returns None while this server has no reports."""
+    count_main_keys = metrics.state_kv_entries.read
 
     def reading(compute: Callable[[RangeList], float | None]) -> Callable[[], float | None]:
         return lambda: None if (status := read_status()) is None else compute(status)
 
-    def count_keys() -> int:
-        return main.usage().keys + sum(each.keys or 0 for each in (read_status() or RangeList()).ranges)
+    def count_keys() -> float | None:
+        if count_main_keys is None or (main_keys := count_main_keys()) is None:
+            return None
+        return main_keys + sum(each.keys or 0 for each in (read_status() or RangeList()).ranges)
 
     metrics.state_kv_entries.read = count_keys
     metrics.gauge(RANGE_COUNT).read = reading(lambda status: len(status.ranges))

@@ -12,6 +12,7 @@ from .backups.restore import Restorer
 from .controller import endpoints
 from .controller.duty import Controller
 from .controller.reporter import Reporter
+from .current_table import CurrentTable
 from .leader import main
 from .leader.link import LeaderLink
 from .process.manager import ProcessManager
@@ -26,16 +27,17 @@ class ServerRanges(NamedTuple):
 
 
 def install(server: ServerContext) -> ServerRanges:
-    routing.install(server)
-    processes = ProcessManager(server)
-    link = main.install(server, processes.groups.call)
-    controller = Controller(server, link, processes.groups.call)
-    Reporter(server, processes.collect_reports, processes.process_count)
+    table = CurrentTable(server.reader)
+    routing.install(server, table)
+    processes = ProcessManager(server, table)
+    link = main.install(server, table, processes.groups.call)
+    controller = Controller(server, table, link, processes.groups.call)
+    Reporter(server, table, processes.collect_reports, processes.process_count)
     endpoints.install(server, controller)
-    comparison.install_server(server, processes.groups)
-    gauges.install(server.metrics, server.store, controller.find_status)
+    comparison.install_server(server, table, processes.groups)
+    gauges.install(server.metrics, controller.find_status)
     external_data = ExternalData(
         attach=partial(save.attach, server, processes.groups),
-        restore=Restorer(server, controller, link.propose).restore,
+        restore=Restorer(server, table, controller, link.propose).restore,
     )
     return ServerRanges(processes, controller, link, external_data)

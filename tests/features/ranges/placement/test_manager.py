@@ -29,9 +29,9 @@ class Rig:
         self.node_id = context.options.node_id
         self.table, self.is_confirmed = RangeTable(), True
         with mock.patch.object(ProcessManager, "_run"):
-            self.manager = ProcessManager(context)
+            self.manager = ProcessManager(context, mock.Mock(get=lambda: self.table))
         self.assign, confirm = mock.Mock(), mock.AsyncMock(side_effect=lambda: self.is_confirmed)
-        vars(self.manager).update(_get_table=lambda: self.table, _confirm_table=confirm, _assign=self.assign)
+        vars(self.manager).update(_confirm_table=confirm, _assign=self.assign)
         self.directories: Directories = self.manager._directories
 
     def list_replica(self, *, started: bool) -> None:

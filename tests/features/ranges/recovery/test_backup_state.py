@@ -17,7 +17,7 @@ from discovery.model import commands as c
 from discovery.model.records import Session
 from discovery.state.snapshot import InvalidSnapshot, read_rows
 from discovery.state.store import StateStore
-from tests.features.ranges.stores import MOVE, PREFIX, SPAN, apply, change_table, start_move
+from tests.features.ranges.stores import MOVE, PREFIX, SPAN, apply, change_table, create_reader, start_move
 from tests.framework.schema import SCHEMA
 from tests.unit.state.store_helpers import encode_snapshot, uuid
 
@@ -134,7 +134,7 @@ async def test_save_never_omits_a_range_without_a_leader(is_removed: bool, expec
     if is_removed:
         change_table(main, ranges=())
     with pytest.raises(RequestFailed, match=r'cannot save range 1 \("v/"\): no majority') as failure:
-        async with attach(Mock(store=main), Mock(call=AsyncMock(side_effect=NoLeader("no majority"))), state):
+        async with attach(Mock(reader=create_reader(main)), Mock(call=AsyncMock(side_effect=NoLeader("no majority"))), state):
             pass
     assert failure.type is expected
 

@@ -22,6 +22,7 @@ from discovery.model.rpc.methods import Method
 from discovery.server.endpoints.kv import validate_kv
 from discovery.state.containers.chunks import join_chunks
 from discovery.state.store import StateStore
+from tests.features.ranges.stores import create_reader
 
 from .environment import Violation
 from .group import Group
@@ -38,6 +39,7 @@ class Leader:
 
     def __init__(self, network: Network, group: Group) -> None:
         self.group, self.store = group.id, group.store
+        self.read = create_reader(group.store).read
         self._network, self._own = network, group
 
     async def propose(self, group: int, command: Any) -> Any:
@@ -55,7 +57,7 @@ class Leader:
                     return old
             chunk = source.state.read_chunk(move.id, attempt, start, environment.plan.chunk_keys)
             if chunk is not None and source.throttle is not None:
-                source.throttle.on_chunk(chunk)
+                source.throttle.on_chunk(source.state, chunk)
             if chunk is None or not chunk.is_last:
                 return chunk
             remaining = ((key, until - environment.now) for key, until in source.delays.items() if key in move.span)

@@ -110,7 +110,7 @@ async def _compare_after_changes_only(leader: GroupLeader) -> None:
     while True:
         latest = (await leader.find_sessions([])).index
         if latest != index:
-            await _end_missing(leader, list(leader.store.sessions.table.rows))
+            await _end_missing(leader, await leader.read(lambda store: list(store.sessions.table.rows)))
         index = latest
         await leader.wait([], sessions.COMPARISON_SECONDS)
 

@@ -19,12 +19,12 @@ from msgspec.structs import replace
 
 from discovery.base.errors import DiscoveryError, InvalidRequest, NoLeader, OutcomeUnknown, RequestFailed
 from discovery.features.ranges.controller.duty import Controller
+from discovery.features.ranges.current_table import CurrentTable
 from discovery.features.ranges.logic.actions import MAX_REPLICAS_PER_PROCESS, add_range, list_candidates, put_range
 from discovery.features.ranges.logic.survey import Survey
 from discovery.features.ranges.schema import OWNED, Load, MoveStatus, Own, Range, RangedPrefix, RangeTable
 from discovery.features.ranges.schema.backups import RESTORED, RETIRED, STAGED, RemoveRetired, Retire
 from discovery.features.ranges.schema.spans import Span
-from discovery.features.ranges.state import State
 from discovery.server.context import ServerContext
 from discovery.state.snapshot import InvalidSnapshot
 from discovery.tasks import RAFT_THREADS
@@ -45,17 +45,16 @@ _POLL_SECONDS: Final = 0.1
 class Restorer:
     """Restores of one server. `propose` commits a command in the range with an id, and returns its result."""
 
-    def __init__(self, server: ServerContext, controller: Controller, propose: Callable[[int, Any], Awaitable[Any]]) -> None:
+    def __init__(
+        self, server: ServerContext, table: CurrentTable, controller: Controller, propose: Callable[[int, Any], Awaitable[Any]]
+    ) -> None:
         self._server = server
+        self._table = table
         self._controller = controller
         self._propose = propose
         self._log = server.log.getChild("ranges")
         self._lock = asyncio.Lock()
         server.add_leader_task(self._continue)
-
-    @property
-    def _table(self) -> RangeTable:
-        return self._server.store.feature(State).table
 
     # --- The request ---
 
@@ -70,21 +69,21 @@ class Restorer:
                 raise RequestFailed(f"restore interrupted: {reason}; the state is unchanged, repeat the restore") from None
             yield
         try:
-            await _wait_until(lambda: all(row.phase in ("", STAGED) for row in self._table.ranges))
+            await _wait_until(lambda: all(row.phase in ("", STAGED) for row in self._table.get().ranges))
         except TimeoutError:
             raise RequestFailed(
                 'the state is restored, but its ranges are not ready yet: "range list" shows their state'
             ) from None
 
     async def _stage(self, snapshots: Iterator[Iterator[bytes]]) -> None:
-        schema = self._server.store.schema
+        schema = self._server.reader.schema
         contents = await RAFT_THREADS.run(lambda: read_contents(schema, next(snapshots)))
-        if contents.is_difference and self._table.prefixes:
+        if contents.is_difference and self._table.get().prefixes:
             raise InvalidRequest('cannot migrate from Consul into a cluster with ranges: remove them with "range delete"')
         if contents.ranges:
             await self._controller.reports.collect()
         await self._controller.change_table(partial(_add_staged, contents.ranges))
-        staged = [row for row in self._table.ranges if row.phase == STAGED]
+        staged = [row for row in self._table.get().ranges if row.phase == STAGED]
         for row, (_, span) in zip(staged, contents.ranges, strict=True):
             if (snapshot := await RAFT_THREADS.run(next, snapshots, None)) is None:
                 raise InvalidSnapshot(f"it lacks the range with the keys {span}")
@@ -104,7 +103,7 @@ class Restorer:
 
     def _require_row(self, row: Range) -> None:
         """Raise `RequestFailed` if this server no longer leads, or another leader has removed a range meanwhile."""
-        if not self._server.replica.is_leader or self._table.find_range(row.id) is None:
+        if not self._server.replica.is_leader or self._table.get().find_range(row.id) is None:
             raise RequestFailed("restore interrupted: the leader changed; the state is unchanged, repeat the restore")
 
     async def _propose_repeatedly(self, row: Range, command: Any, seconds: float) -> Any:
@@ -121,14 +120,14 @@ class Restorer:
 
     async def _continue(self) -> None:
         """Execute steps 3 and 4, and remove the ranges of a failed restore. The leader calls this every second."""
-        await self._server.replica.finish_entry()
-        if not self._lock.locked() and any(row.phase == STAGED for row in self._table.ranges):
+        if not self._lock.locked() and any(row.phase == STAGED for row in self._table.get().ranges):
             await self._controller.change_table(lambda survey: survey.table if self._lock.locked() else _add_staged([], survey))
-        if retired := [row for row in self._table.ranges if row.phase == RETIRED]:
+        if retired := [row for row in self._table.get().ranges if row.phase == RETIRED]:
             indexes = await asyncio.gather(*map(self._retire, retired))
-            known = max(self._server.store.index, *(index or 0 for index in indexes))
+            main_index = await self._server.reader.read(lambda store: store.index)
+            known = max(main_index, *(index or 0 for index in indexes))
             await self._server.propose(RemoveRetired(known + (_UNKNOWN_INDEX_MARGIN if None in indexes else 0)))
-        await asyncio.gather(*(self._publish(row) for row in self._table.ranges if row.phase == RESTORED))
+        await asyncio.gather(*(self._publish(row) for row in self._table.get().ranges if row.phase == RESTORED))
 
     async def _retire(self, row: Range) -> int | None:
         """Make an old range stop serving, and return its state index. None: it is unavailable."""
@@ -143,8 +142,9 @@ class Restorer:
         return index
 
     async def _publish(self, row: Range) -> None:
+        main_index = await self._server.reader.read(lambda store: store.index)
         try:
-            status: MoveStatus = await self._propose(row.id, Own(row.id, ATTEMPT, self._server.store.index))
+            status: MoveStatus = await self._propose(row.id, Own(row.id, ATTEMPT, main_index))
         except DiscoveryError as error:
             self._log.warning("restored range is unavailable, will retry", extra=fields(range=row.id, error=error))
             return

@@ -81,7 +81,7 @@ class _RemoteView:
             self._opened = await self._groups.call(self._row.id, b.OPEN_VIEW, request)
         except DiscoveryError as error:
             # A move may have removed the range.
-            is_removed = self._server.store.feature(State).table.find_range(self._row.id) is None
+            is_removed = await self._server.reader.read(lambda store: store.feature(State).table.find_range(self._row.id)) is None
             raise (Moved if is_removed or isinstance(error, Moved) else RequestFailed)(self._describe(error)) from None
         self._server.tasks.spawn(self._hold_until_closed())
 

@@ -13,6 +13,7 @@ from discovery.features.ranges.schema.spans import Ownership, Span
 from discovery.features.ranges.state import State
 from discovery.model.rpc.methods import Method
 from discovery.model.rpc.requests import Empty
+from discovery.replication.replica import Replica
 from discovery.server.context import GroupContext
 from discovery.state.snapshot import Snapshot
 from discovery.state.store import StateStore
@@ -33,15 +34,15 @@ def capture_rows(store: StateStore, span: Span) -> Snapshot:
 
 
 class _View:
-    def __init__(self, store: StateStore, span: Span) -> None:
+    def __init__(self, store: StateStore, replica: Replica, span: Span) -> None:
         self.snapshot = capture_rows(store, span)
         self.timer: asyncio.TimerHandle | None = None
-        self._store = store
+        self._replica = replica
         self._drops = store.drops
         self._chunks = self.snapshot.chunks()
 
     def read(self) -> bytes:
-        if self._store.drops != self._drops:
+        if self._replica.installing or self._replica.reader.try_read(lambda store: store.drops != self._drops):
             # The view would keep the whole old state in memory.
             raise RequestFailed("its replica has installed a snapshot since the backup began, try again")
         if (chunk := next(self._chunks, None)) is None:
@@ -67,9 +68,8 @@ class Views:
 
     async def open(self, group: GroupContext, address: str, request: b.OpenViewRequest) -> b.OpenViewReply:
         """Open a view of a replica in this process, which has `address`. Raises `Moved`."""
-        await group.replica.finish_entry()
         name = runtime.create_uuid()
-        view = self._views[name] = _View(group.store, request.span)
+        view = self._views[name] = await group.reader.read(_View, group.replica, request.span)
         try:
             return b.OpenViewReply(view=name, address=address, size=await run_in_steps(view.snapshot.measure()))
         finally:

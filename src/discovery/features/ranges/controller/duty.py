@@ -5,6 +5,7 @@ from collections.abc import Callable
 from typing import Final
 
 from discovery.base.errors import DiscoveryError
+from discovery.features.ranges.current_table import CurrentTable
 from discovery.features.ranges.leader.link import CallGroup
 from discovery.features.ranges.logic import status
 from discovery.features.ranges.logic.actions import MAX_REPLICAS_PER_PROCESS, remove_range
@@ -17,7 +18,6 @@ from discovery.features.ranges.schema import RangeTable, SetTable
 from discovery.features.ranges.schema.control import RangeList
 from discovery.features.ranges.schema.leader import HAND_OVER, HandOverRequest
 from discovery.features.ranges.schema.spans import MAIN
-from discovery.features.ranges.state import TABLE
 from discovery.server.context import ServerContext
 from discovery.server.leader.autopilot import OtherGroups
 from discovery.tasks import runtime
@@ -36,14 +36,15 @@ _BUSY_SECONDS: Final = 5.0
 class Controller:
     """Controller of the ranges. It does nothing while there is no ranged prefix."""
 
-    def __init__(self, server: ServerContext, link: GroupLeader, call_range: CallGroup) -> None:
+    def __init__(self, server: ServerContext, table: CurrentTable, link: GroupLeader, call_range: CallGroup) -> None:
         self._server = server
+        self._table = table
         self._link = link
         self._call_range = call_range
         self._next_transfer = 0.0
         self._blocked_prefixes: set[str] = set()
         self._log = server.log.getChild("ranges")
-        self.reports = Reports(server)
+        self.reports = Reports(server, table)
         server.add_leader_task(self._run)
         server.autopilot.other_groups = OtherGroups(
             explain_need=lambda server_id: status.explain_need(self.reports.get_survey(), server_id),
@@ -57,7 +58,7 @@ class Controller:
 
     def find_status(self) -> RangeList | None:
         """Return the state of all ranges, or None if there are ranges and this server has no reports of them."""
-        return self.status() if self.reports.are_known or not self.reports.get_survey().table.ranges else None
+        return self.status() if self.reports.are_known or not self._table.get().ranges else None
 
     async def change_table(self, change: Callable[[Survey], RangeTable]) -> None:
         """Store the table that `change` returns, and call it again if another change came first. Raises `DiscoveryError`."""
@@ -75,21 +76,21 @@ class Controller:
         changed_at = -math.inf
         try:
             while True:
-                table = self.reports.get_survey().table
+                table = self._table.get()
                 if not (table.prefixes or table.ranges):
                     self.reports.forget()
-                    await self._link.wait([TABLE], None)
+                    await self._table.wait_for_change()
                     continue
                 await self.reports.collect()
                 await self._cancel_needless_move()
                 await self._take_actions()
                 self._warn_of_blocked_prefixes()
                 await self._balance_leaders()
-                if (latest := self.reports.get_survey().table.index) != index:
+                if (latest := self._table.get().index) != index:
                     index = latest
                     changed_at = runtime.monotonic()
                 is_busy = runtime.monotonic() - changed_at < _BUSY_SECONDS
-                await self._link.wait([TABLE], _BUSY_REPORT_SECONDS if is_busy else REPORT_SECONDS)
+                await self._table.wait_for_change(_BUSY_REPORT_SECONDS if is_busy else REPORT_SECONDS)
         finally:
             self.reports.forget()
 
@@ -126,7 +127,7 @@ class Controller:
 
     async def _cancel_needless_move(self) -> None:
         """Cancel the first move of a deleted prefix. It would never end if its range has lost the majority."""
-        table = self.reports.get_survey().table
+        table = self._table.get()
         move = table.find_move(MAIN)
         if move is None or move.source != MAIN or not any(each.deleting for each in table.prefixes if each.prefix == move.prefix):
             return

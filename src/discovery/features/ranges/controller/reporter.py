@@ -5,8 +5,8 @@ from collections.abc import Awaitable, Callable, Iterable
 from typing import Final
 
 from discovery.config.options import Options
+from discovery.features.ranges.current_table import CurrentTable
 from discovery.features.ranges.schema.control import RANGE_REPORT, ReplicaReport, ServerReport
-from discovery.features.ranges.state import State
 from discovery.model.rpc.requests import Request
 from discovery.server.access.call import SERVERS_ONLY
 from discovery.server.context import ServerContext
@@ -20,8 +20,15 @@ _LEAVE_CHECK_SECONDS: Final = 0.1
 class Reporter:
     """`collect` returns the reports of the server's replicas. `processes` is the number of range processes that it may start."""
 
-    def __init__(self, server: ServerContext, collect: Callable[[], Awaitable[Iterable[ReplicaReport]]], processes: int) -> None:
+    def __init__(
+        self,
+        server: ServerContext,
+        table: CurrentTable,
+        collect: Callable[[], Awaitable[Iterable[ReplicaReport]]],
+        processes: int,
+    ) -> None:
         self._server = server
+        self._table = table
         self._collect = collect
         self._processes = processes
         self._is_leaving = False
@@ -56,5 +63,5 @@ class Reporter:
     def _list_shared_ranges(self) -> list[int]:
         """Return the ids of the ranges with a replica on this server. None has another place if it is the last server."""
         own_id = self._server.options.node_id
-        rows = self._server.store.feature(State).table.ranges if self._server.find_other_servers() else ()
+        rows = self._table.get().ranges if self._server.find_other_servers() else ()
         return [row.id for row in rows if any(each.server == own_id for each in row.replicas)]

@@ -5,11 +5,11 @@ from typing import Final
 
 from discovery.base.errors import DiscoveryError
 from discovery.base.identifiers import fold
+from discovery.features.ranges.current_table import CurrentTable
 from discovery.features.ranges.logic.deadlines import Deadlines
 from discovery.features.ranges.logic.prefixes import list_small_neighbours
 from discovery.features.ranges.logic.survey import ServerView, Survey
 from discovery.features.ranges.schema.control import RANGE_REPORT, ReplicaReport, ServerReport
-from discovery.features.ranges.state import State
 from discovery.model.rpc.requests import Request
 from discovery.raft.messages import Server
 from discovery.server.context import ServerContext
@@ -21,8 +21,9 @@ _MIN_TIMEOUT_SECONDS: Final = 3.0
 class Reports:
     """Latest reports of the servers in the main group's Raft configuration. No other server ever gets a replica."""
 
-    def __init__(self, server: ServerContext) -> None:
+    def __init__(self, server: ServerContext, table: CurrentTable) -> None:
         self._server = server
+        self._table = table
         self._round = asyncio.Lock()
         self._servers: dict[str, ServerView] = {}
         self._replicas: dict[int, ReplicaReport] = {}
@@ -43,7 +44,7 @@ class Reports:
 
     def get_survey(self) -> Survey:
         """Return the current table with the latest reports."""
-        table = self._server.store.feature(State).table
+        table = self._table.get()
         deadlines = self._deadlines
         return Survey(table, self._servers, self._replicas, deadlines.overdue, self._needless_boundaries, deadlines.avoided_until)
 

@@ -11,14 +11,15 @@ from discovery.features.ranges.logic.recovery import reconcile
 from discovery.features.ranges.logic.sessions import follow_sessions, prepare_locks
 from discovery.features.ranges.logic.split_point import find_split_key
 from discovery.features.ranges.process.group import RangeGroup
-from discovery.features.ranges.schema import SetMaxSize
+from discovery.features.ranges.schema import RangedPrefix, SetMaxSize
 from discovery.features.ranges.schema.leader import HAND_OVER
 from discovery.features.ranges.schema.spans import MAIN
 from discovery.features.ranges.state import State
 from discovery.model import commands as c
 from discovery.model.rpc.methods import Method
 from discovery.server.access.call import SERVERS_ONLY
-from discovery.tasks import run_in_steps
+from discovery.state.containers.tables import Steps
+from discovery.state.store import StateStore
 from discovery.telemetry import fields
 
 from . import moves
@@ -43,16 +44,21 @@ class SplitPoint:
         """Search if that is due, and wait until it may be due again."""
         group = self._group
         prefix = group.host.table.find_prefix_of(group.range_id)
-        state = group.store.feature(State)
         if prefix is None or not prefix.depth:
             await group.host.wait_for_table()
             return
+        await group.reader.read_in_steps(self._search_if_due, prefix)
+        await asyncio.sleep(_CHECK_SECONDS)
+
+    def _search_if_due(self, store: StateStore, prefix: RangedPrefix) -> Steps[None]:
+        group = self._group
+        state = store.feature(State)
         situation = state.ownership, prefix.split_size, state.size * _REPEAT_FRACTION // prefix.split_size
         if state.size <= prefix.split_size or group.host.table.find_move(group.range_id):
             self.key = ""
             self._searched = ()
         elif situation != self._searched:
-            self.key = await run_in_steps(find_split_key(group.store.kv.ordered.view().chunks(), state.size, prefix))
+            self.key = yield from find_split_key(store.kv.ordered.view().chunks(), state.size, prefix)
             self._searched = situation
             if not self.key and not self._has_warned:
                 self._has_warned = True
@@ -61,7 +67,6 @@ class SplitPoint:
                     "range is above the split size, but stays whole: it has one key group, or their names are too long",
                     extra=values,
                 )
-        await asyncio.sleep(_CHECK_SECONDS)
 
 
 def install(group: RangeGroup) -> None:
@@ -89,14 +94,12 @@ async def _prepare(group: RangeGroup, link: LeaderLink, command: c.KV | c.Txn) -
     # The router refuses these too, but any agent can call a range without it.
     if isinstance(command, c.Txn) and any(each.node or each.service or each.check for each in command.request.ops):
         raise InvalidRequest("Invalid transaction: a range stores only keys. Send operations on the catalog to a server.")
-    await group.replica.finish_entry()
     return await prepare_locks(link, command)
 
 
 async def _reconcile(group: RangeGroup, link: LeaderLink) -> None:
     while not group.is_recovering:
         await group.host.wait_for_table()
-    await group.replica.finish_entry()
     for span in await reconcile(link, group.host.table):
         group.log.error(
             "recovered range lacks keys that moved into it after its replica had failed; restore a backup to get them back",
@@ -109,13 +112,13 @@ async def _follow_sessions(group: RangeGroup, link: LeaderLink) -> None:
     # A restore loads a range before the main group gets the sessions of its locks.
     while (row := group.host.table.find_range(group.range_id)) is None or row.phase:
         await group.host.wait_for_table()
-    await group.replica.finish_entry()
     await follow_sessions(link)
 
 
 async def _follow_max_size(group: RangeGroup) -> None:
+    stored_limit = await group.reader.read(lambda store: store.feature(State).size_limit)
     prefix = group.host.table.find_prefix_of(group.range_id)
-    if prefix and (limit := SetMaxSize(prefix.max_size, prefix.is_full)) != group.store.feature(State).size_limit:
+    if prefix and (limit := SetMaxSize(prefix.max_size, prefix.is_full)) != stored_limit:
         await group.propose(limit)
     else:
         await group.host.wait_for_table()

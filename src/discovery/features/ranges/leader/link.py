@@ -30,6 +30,7 @@ from discovery.model.rpc.methods import Method
 from discovery.model.rpc.requests import IndexedSessions
 from discovery.server.access.call import SERVERS_ONLY
 from discovery.server.context import GroupContext
+from discovery.state.store import StateStore
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 
 RETRY_SECONDS: Final = 0.2
@@ -54,7 +55,7 @@ class LeaderLink:
 
     def __init__(self, group: int, context: GroupContext, call: CallGroup) -> None:
         self.group = group
-        self.store = context.store
+        self.read = context.reader.read
         self.log = context.log
         self._context = context
         self._call = call
@@ -71,7 +72,6 @@ class LeaderLink:
         async def repeat() -> None:
             while True:
                 try:
-                    await self._context.replica.finish_entry()
                     await duty()
                 except DiscoveryError as error:
                     # Elections cause these two, and the group without a leader is reported elsewhere.
@@ -85,26 +85,21 @@ class LeaderLink:
 
     async def propose(self, group: int, command: Any) -> Any:
         if group == self.group:
-            result = await self._context.propose(command)
-        else:
-            result = _decode(await self._call(group, MOVE_STEP, StepRequest(command=_encode(command))), s.MoveStatus | int | None)
-        await self._context.replica.finish_entry()
-        return result
+            return await self._context.propose(command)
+        return _decode(await self._call(group, MOVE_STEP, StepRequest(command=_encode(command))), s.MoveStatus | int | None)
 
     async def read_chunk(self, move: s.Move, attempt: int, start: s.Cursor) -> s.Chunk | None:
         request = ChunkRequest(move_id=move.id, attempt=attempt, cursor=_encode(start))
         chunk: s.Chunk | None = _decode(await self._call(move.source, MOVE_CHUNK, request), s.Chunk | None)
-        await self._context.replica.finish_entry()
         return chunk
 
     async def find_sessions(self, ids: Sequence[str]) -> IndexedSessions:
         found: IndexedSessions = await self._call(MAIN, FIND_SESSIONS, SessionsRequest(ids=list(ids), require_consistent=True))
-        await self._context.replica.finish_entry()
         return found
 
     async def wait(self, topics: Sequence[Topic], seconds: float | None) -> bool:
         changed = asyncio.Event()
-        watch = self.store.watches.watch(topics)
+        watch = self._context.reader.watches.watch(topics)
         watch.on_fire(changed.set)
         try:
             with suppress(TimeoutError):
@@ -112,7 +107,6 @@ class LeaderLink:
                     await changed.wait()
         finally:
             watch.cancel()
-        await self._context.replica.finish_entry()
         return changed.is_set()
 
     async def _admit_write(self, entries: Iterable[DirEntry]) -> None:
@@ -120,19 +114,20 @@ class LeaderLink:
             admitted = asyncio.Event()
             self._throttle.admit(entries, admitted.set)
             await admitted.wait()
-            await self._context.replica.finish_entry()
 
     async def _serve_step(self, request: StepRequest) -> bytes:
         return _encode(await self._context.propose(_decode(request.command, _STEP)))
 
     async def _serve_chunk(self, request: ChunkRequest) -> bytes:
-        await self._context.replica.finish_entry()
-        state = self.store.feature(State)
+        return _encode(await self.read(self._read_own_chunk, request))
+
+    def _read_own_chunk(self, store: StateStore, request: ChunkRequest) -> s.Chunk | None:
+        state = store.feature(State)
         chunk = state.read_chunk(request.move_id, request.attempt, _decode(request.cursor, s.Cursor))
         if chunk is not None:
-            self._throttle.on_chunk(chunk)
+            self._throttle.on_chunk(state, chunk)
         if chunk is not None and chunk.is_last and (move := state.move) is not None:
             remaining = self._context.lock_delays.list_remaining().items()
             delays = [s.LockDelay(key, nanoseconds) for key, nanoseconds in remaining if key in move.span]
             chunk = replace(chunk, delays=delays)
-        return _encode(chunk)
+        return chunk

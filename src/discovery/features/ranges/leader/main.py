@@ -1,10 +1,9 @@
 """The main group as the source and target of moves, and as the place of the sessions and the range table."""
 
-from functools import partial
-
+from discovery.features.ranges.current_table import CurrentTable
 from discovery.features.ranges.schema.leader import FIND_SESSIONS, READ_TABLE, SessionsRequest
 from discovery.features.ranges.schema.spans import MAIN
-from discovery.features.ranges.state import TABLE, State
+from discovery.features.ranges.state import State
 from discovery.model.query_results import QueryResult
 from discovery.model.records import Session
 from discovery.server.access.call import SERVERS_ONLY
@@ -15,9 +14,9 @@ from . import moves
 from .link import CallGroup, LeaderLink
 
 
-def install(server: ServerContext, call_range: CallGroup) -> LeaderLink:
+def install(server: ServerContext, table: CurrentTable, call_range: CallGroup) -> LeaderLink:
     link = LeaderLink(MAIN, server, call_range)
-    moves.install(link, lambda: server.store.feature(State).table, partial(link.wait, [TABLE], None))
+    moves.install(link, table.get, table.wait_for_change)
     server.add_read(FIND_SESSIONS, "sessions", _find_sessions, rule=SERVERS_ONLY)
     server.add_read(READ_TABLE, "table", lambda store, _: store.feature(State).read_table(), rule=SERVERS_ONLY)
     return link

@@ -14,6 +14,7 @@ from discovery.features.ranges.state import State
 from discovery.model.rpc.requests import Empty, QueryOptions
 from discovery.raft.messages import Configuration, Server
 from discovery.replication.condition import Condition
+from discovery.state.store import StateStore
 from discovery.tasks import runtime
 from discovery.telemetry import fields
 
@@ -33,10 +34,16 @@ class Members:
         """Configuration before a change that is in progress. The controller must not act on one that could be withdrawn."""
         self._counted = runtime.monotonic(), 0.0
         self._write_rate = 0.0
+        # A report must not wait, because a replica that installs a snapshot would delay the reports of its whole server.
+        group.reader.on_applied.append(self._measure_size)
+        group.reader.try_read(self._measure_size)
+
+    def _measure_size(self, store: StateStore) -> None:
+        self._key_count = len(store.kv.rows)
+        self._size = store.feature(State).size
 
     def report(self) -> ReplicaReport:
         replica = self._replica
-        store = self._group.store
         followers = sorted(replica.configuration.voters() - {replica.server_id}) if replica.is_leader else []
         return ReplicaReport(
             id=self._group.replica_id,
@@ -45,8 +52,8 @@ class Members:
             last_term=replica.term_at(replica.last_index),
             last_index=replica.last_index,
             members=self._list_members(),
-            keys=len(store.kv.rows),
-            size=store.feature(State).size,
+            keys=self._key_count,
+            size=self._size,
             write_rate=self._measure_write_rate(),
             is_outdated=self._group.is_outdated,
             is_rebuilding=self._group.is_rebuilding,

@@ -1,12 +1,15 @@
 """The interface through which the logic of moves and sessions reaches other groups and the clock."""
 
-from collections.abc import Sequence
-from typing import Any, Protocol
+from collections.abc import Callable, Sequence
+from typing import Any, Protocol, TypeVar, TypeVarTuple
 
 from discovery.features.ranges.schema import Chunk, Cursor, Move
 from discovery.model.query_results import Topic
 from discovery.model.rpc.requests import IndexedSessions
 from discovery.state.store import StateStore
+
+T = TypeVar("T")
+Arguments = TypeVarTuple("Arguments")
 
 
 class GroupLeader(Protocol):
@@ -16,9 +19,8 @@ class GroupLeader(Protocol):
     def group(self) -> int:
         """Id of the leader's own group."""
 
-    @property
-    def store(self) -> StateStore:
-        """Store of the own group. It must be readable whenever one of the methods returns."""
+    async def read(self, function: Callable[[StateStore, *Arguments], T], *arguments: *Arguments) -> T:
+        """Read this group's store, like `StoreReader.read`."""
 
     async def propose(self, group: int, command: Any) -> Any:
         """Commit a command in the own group or in another one, and return its result."""

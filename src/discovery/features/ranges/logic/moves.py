@@ -10,7 +10,7 @@ from typing import Final
 from discovery.base.errors import RequestFailed
 from discovery.features.ranges import schema as s
 from discovery.features.ranges.schema.spans import MAIN
-from discovery.features.ranges.state import GROUP, State
+from discovery.features.ranges.state import GROUP, get_move_status
 
 from .group_leader import GroupLeader
 
@@ -22,7 +22,7 @@ async def drive_move(leader: GroupLeader, move: s.Move) -> None:
 
     Raises `DiscoveryError` if a group is unavailable. Call it again then.
     """
-    target = leader.store.feature(State).status
+    target = await leader.read(get_move_status)
     # After `Own`, the table must change even if the source has no leader.
     if not _is_in(target, move, s.OWNED):
         source = await _take_from_source(leader, move, target)
@@ -84,7 +84,7 @@ class FreezeLimit:
         """Watch the leader's group until a proposal raises `DiscoveryError`."""
         leader = self._leader
         while True:
-            status = leader.store.feature(State).status
+            status = await leader.read(get_move_status)
             if status == self._overdue:
                 await leader.propose(leader.group, s.Abort(status.move_id, status.attempt))
             elif not await leader.wait([GROUP], MAX_FREEZE_SECONDS if status.phase == s.FROZEN else None):

@@ -6,6 +6,7 @@ from discovery.base.errors import NoLeader
 from discovery.features.ranges import schema as s
 from discovery.features.ranges.schema.spans import Span
 from discovery.features.ranges.state import State
+from discovery.state.store import StateStore
 
 from .group_leader import GroupLeader
 
@@ -18,11 +19,8 @@ async def reconcile(leader: GroupLeader, table: s.RangeTable) -> list[Span]:
 
     Return the spans that it has taken over without all their rows. Raises `DiscoveryError`; call it again with a newer table.
     """
-    state = leader.store.feature(State)
+    own, complete_spans = await leader.read(_read_progress)
     row = table.find_range(leader.group)
-    own = state.status
-    owned = state.ownership
-    loading = state.move
     if row is None or own.move_id >= table.next_id:
         raise NoLeader("the range table is outdated")
     ownership = table.ownership_of(row.id)
@@ -34,9 +32,16 @@ async def reconcile(leader: GroupLeader, table: s.RangeTable) -> list[Span]:
     if not await leader.propose(row.id, s.Reconcile(row.prefix, own, ownership, status)):
         raise NoLeader("a move has made progress during the recovery")
     incomplete = ownership
-    for span in (*owned.spans, *([loading.span] if loading and own.phase == s.LOADED else [])):
+    for span in complete_spans:
         incomplete = incomplete.remove(span)
     return list(incomplete.spans)
+
+
+def _read_progress(store: StateStore) -> tuple[s.MoveStatus, list[Span]]:
+    """Return the range's move status, and the spans for which it has all rows."""
+    state = store.feature(State)
+    loaded = [state.move.span] if state.move and state.status.phase == s.LOADED else []
+    return state.status, [*state.ownership.spans, *loaded]
 
 
 async def _decide_as_source(leader: GroupLeader, move: s.Move, own: s.MoveStatus) -> s.MoveStatus:

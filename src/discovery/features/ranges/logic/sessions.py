@@ -12,6 +12,7 @@ from discovery.features.ranges.schema import EndSession, WithSessions, list_lock
 from discovery.model import commands as c
 from discovery.model.rpc.requests import IndexedSessions
 from discovery.state.session import SESSIONS
+from discovery.state.store import StateStore
 
 from .group_leader import GroupLeader
 
@@ -28,14 +29,19 @@ async def prepare_locks(leader: GroupLeader, command: c.KV | c.Txn) -> c.KV | c.
     locks = list_locks(command)
     if not locks:
         return command
-    if (owner := leader.store.kv.owner) is not None:
+    living = await _end_missing(leader, await leader.read(_list_lock_sessions, locks))
+    return WithSessions(living.sessions, command)
+
+
+def _list_lock_sessions(store: StateStore, locks: Collection[c.KV]) -> set[str]:
+    """Return the ids of the sessions that want or hold the locks. Raises `Moved`."""
+    if (owner := store.kv.owner) is not None:
         # The holder of a key that is still moving here is not known yet.
         for lock in locks:
             owner.check_write(lock.op, lock.key, lock.value)
-    rows = (leader.store.kv.rows.get(lock.key) for lock in locks)
+    rows = (store.kv.rows.get(lock.key) for lock in locks)
     ids = {fold(lock.session) for lock in locks} | {row.session for row in rows if row is not None}
-    living = await _end_missing(leader, ids - {""})
-    return WithSessions(living.sessions, command)
+    return ids - {""}
 
 
 async def follow_sessions(leader: GroupLeader) -> None:
@@ -46,11 +52,11 @@ async def follow_sessions(leader: GroupLeader) -> None:
     index = 0
     confirmed: set[str] = set()
     while True:
-        copies = leader.store.sessions.table.rows
+        copies = await leader.read(lambda store: set(store.sessions.table.rows))
         if not copies:
             await leader.wait([SESSIONS], None)
             continue
-        living = await _end_missing(leader, copies.keys() - confirmed)
+        living = await _end_missing(leader, copies - confirmed)
         if living.index != index:
             index = living.index
             confirmed = set()
@@ -63,6 +69,6 @@ async def _end_missing(leader: GroupLeader, ids: Collection[str]) -> IndexedSess
     living = await leader.find_sessions(sorted(ids))
     missing = set(ids) - {session.id for session in living.sessions}
     for session_id in sorted(missing):
-        if session_id in leader.store.sessions.table.rows:
+        if await leader.read(lambda store, key: key in store.sessions.table.rows, session_id):
             await leader.propose(leader.group, EndSession(session_id))
     return living

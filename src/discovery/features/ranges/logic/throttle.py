@@ -6,7 +6,7 @@ from typing import Final
 
 from discovery.features.ranges.schema import COPYING, Chunk, Cursor
 from discovery.features.ranges.schema.spans import Span
-from discovery.features.ranges.state import GROUP, State
+from discovery.features.ranges.state import GROUP, State, get_move_status
 from discovery.features.ranges.state.source import CHUNK_BYTES, CHUNK_KEYS
 from discovery.model.records import DirEntry
 from discovery.state.kv import entry_size
@@ -51,13 +51,12 @@ class Throttle:
         else:
             proceed()
 
-    def on_chunk(self, chunk: Chunk) -> None:
+    def on_chunk(self, state: State, chunk: Chunk) -> None:
         """Count a chunk that this leader has just read for the target."""
         # A target that cannot store a chunk, for example on a full disk, reads it again and again.
         if chunk.start == self._last_start:
             return
         self._last_start = chunk.start
-        state = self._leader.store.feature(State)
         if self._is_leading and state.move and state.status.phase == COPYING and (self.is_active or not chunk.is_current):
             keys = chunk.end.changes - chunk.start.changes or len(chunk.rows)
             copied = keys * _BYTES_PER_KEY + sum(map(entry_size, chunk.rows))
@@ -71,10 +70,10 @@ class Throttle:
         self._is_leading = True
         try:
             while True:
-                status = self._leader.store.feature(State).status
+                status = await self._leader.read(get_move_status)
                 await self._leader.wait([GROUP], _CHECK_SECONDS if status.phase == COPYING else None)
                 self._idle_checks += 1
-                if status != self._leader.store.feature(State).status or self._idle_checks >= _MAX_IDLE_CHECKS:
+                if status != await self._leader.read(get_move_status) or self._idle_checks >= _MAX_IDLE_CHECKS:
                     self._open()
         finally:
             self._is_leading = False

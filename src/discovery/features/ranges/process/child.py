@@ -114,7 +114,7 @@ class RangeProcess:
 
     async def _execute(self, channel: Channel, call: Call) -> None:
         try:
-            method = self._server.store.schema.methods[call.method]
+            method = self._server.reader.schema.methods[call.method]
             reply = await self._server.dispatcher.call(method, go_msgpack.decode(call.request, method.request_type))
             outcome = Outcome(call.number, go_msgpack.encode(reply))
         except DiscoveryError as error:

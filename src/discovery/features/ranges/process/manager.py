@@ -27,9 +27,9 @@ from discovery.telemetry import fields
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 from discovery.transport.tls import PortableTls, TlsOptions
 
+from ..current_table import CurrentTable
 from ..local_files import locate_root
 from ..schema import RangeReplica, RangeTable
-from ..state import State
 from .addresses import list_addresses
 from .child import RangeProcess
 from .directories import Directories, Key
@@ -51,8 +51,9 @@ class ProcessManager:
     `groups` calls ranges from this server. `process_count` is the number of processes among which to spread its replicas.
     """
 
-    def __init__(self, server: ServerContext) -> None:
+    def __init__(self, server: ServerContext, table: CurrentTable) -> None:
         self._server = server
+        self._table = table
         options = server.options
         self._directories = Directories(locate_root(server.agent_options, options.directory))
         self._disk_thread = ThreadPool("range-directories", 1)
@@ -71,7 +72,7 @@ class ProcessManager:
         """Return the state of the replicas of this server. One is missing while it is being opened, or its process is down."""
         replies = await asyncio.gather(*(process.collect_reports() for process, _ in self._processes.values()))
         reports = {report.id: report for reply in replies if reply is not None for report in reply.replicas}
-        waiting = [key[1] for key, own in self._list_own(self._get_table()).items() if key in self._prepared and not own.started]
+        waiting = [key[1] for key, own in self._list_own(self._table.get()).items() if key in self._prepared and not own.started]
         reports |= {replica_id: ReplicaReport(id=replica_id) for replica_id in waiting}
         reports |= {replica_id: ReplicaReport(id=replica_id, lost=True) for _, replica_id in self._lost}
         return list(reports.values())
@@ -79,15 +80,12 @@ class ProcessManager:
     def _on_reload(self, options: Options) -> None:
         self._agent_options = options
 
-    def _get_table(self) -> RangeTable:
-        return self._server.store.feature(State).table
-
     def _list_own(self, table: RangeTable) -> dict[Key, RangeReplica]:
         node_id = self._server.options.node_id
         return {(row.id, each.id): each for row in table.ranges for each in row.replicas if each.server == node_id}
 
     def _find_addresses(self, range_id: int) -> list[Address]:
-        row = self._get_table().find_range(range_id)
+        row = self._table.get().find_range(range_id)
         servers = {each.server: self._server.address_of(ServerId(each.server)) for each in (row.replicas if row else ())}
         return list_addresses(row, servers)
 
@@ -98,19 +96,11 @@ class ProcessManager:
             await self.groups.close()
 
     async def _follow_table(self) -> None:
-        store = self._server.store
         while True:
-            await self._server.replica.finish_entry()
-            result = store.feature(State).read_table()
-            changed = asyncio.Event()
-            watch = store.watches.watch(result.topics)
-            watch.on_fire(changed.set)
-            try:
-                is_idle = not await self._reconcile(result.value)
-                with suppress(TimeoutError):
-                    await asyncio.wait_for(changed.wait(), None if is_idle else _CHECK_SECONDS)
-            finally:
-                watch.cancel()
+            table = self._table.get()
+            is_idle = not await self._reconcile(table)
+            if table is self._table.get():
+                await self._table.wait_for_change(None if is_idle else _CHECK_SECONDS)
 
     async def _reconcile(self, table: RangeTable) -> bool:
         """Follow the table. Return whether this server has replicas, directories or processes."""
@@ -120,7 +110,6 @@ class ProcessManager:
             lost = self._find_lost(table, found)
             self._lost &= lost
             if (lost != self._lost or any(self._plan_changes(table, found))) and await self._confirm_table():
-                await self._server.replica.finish_entry()
                 self._report_lost(found)
                 await self._change_directories(found)
         except (StorageError, OSError) as error:
@@ -160,13 +149,13 @@ class ProcessManager:
         return {key for key, each in self._list_own(table).items() if each.started and not found.get(key)}
 
     def _report_lost(self, found: dict[Key, bool]) -> None:
-        for key in self._find_lost(self._get_table(), found) - self._lost:
+        for key in self._find_lost(self._table.get(), found) - self._lost:
             values = fields(range=key[0], replica=key[1], directory=self._directories.locate(*key))
             _log.error("replica has lost its Raft log and will be replaced; check whether its disk is mounted", extra=values)
             self._lost.add(key)
 
     async def _change_directories(self, found: dict[Key, bool]) -> None:
-        missing, removed = self._plan_changes(self._get_table(), found)
+        missing, removed = self._plan_changes(self._table.get(), found)
         for key in missing:
             await self._disk_thread.run(self._directories.create, *key)
             self._prepared.add(key)
@@ -228,7 +217,7 @@ class ProcessManager:
             limits=self._agent_options.limits,
             access=replace(options.access, initial_management="", initial_tokens={}, tokens=TokenSlots()),
             certificates=Certificates(tls.portable, tls.trusted) if tls else Certificates(PortableTls(TlsOptions()), ""),
-            key_readers=tuple(feature.package for feature in self._server.store.schema.features if feature.key_reads),
+            key_readers=tuple(feature.package for feature in self._server.reader.schema.features if feature.key_reads),
             restriction=self._server.find_restriction(),
             cluster_id=self._server.get_presented_id(),
         )

@@ -30,7 +30,12 @@ def install(group: GroupContext) -> None:
     group.add_read(s.PART_ENTRIES, "entries", LongRead(parts.list_entries, long_index.prepare), rule=SERVERS_ONLY)
     group.add_read(s.PART_KEYS, "keys", LongRead(parts.list_keys, long_index.prepare), rule=SERVERS_ONLY)
     group.add_endpoint(s.RAISE_INDEX, _Counter(group).raise_index, rule=SERVERS_ONLY, is_write=True)
-    group.add_write(s.DELETE_PART, partial(_validate_deletion, group.store), rule=SERVERS_ONLY)
+    group.add_endpoint(s.DELETE_PART, partial(_delete_part, group), rule=SERVERS_ONLY, is_write=True)
+
+
+async def _delete_part(group: GroupContext, request: s.DeletePartRequest) -> bool:
+    is_deleted: bool = await group.propose(await group.reader.read(_validate_deletion, request))
+    return is_deleted
 
 
 def _validate_deletion(store: StateStore, request: s.DeletePartRequest) -> DeletePart:
@@ -55,7 +60,7 @@ class _Counter:
     async def raise_index(self, request: s.RaiseRequest) -> Empty:
         """Return when the state index is at least the requested one. Raises `NoLeader` and `OutcomeUnknown`."""
         group = self._group
-        if group.store.index < request.index:
+        if await group.reader.read(lambda store: store.index) < request.index:
             if self._proposal is None or self._proposal.done() or self._proposed_index < request.index:
                 self._proposal = group.tasks.spawn(group.propose(RaiseIndex(request.index)), expected=(DiscoveryError,))
                 self._proposed_index = request.index

@@ -4,31 +4,33 @@ import asyncio
 from typing import Any
 
 from discovery.acl.permissions import NODE
+from discovery.features.ranges.current_table import CurrentTable
 from discovery.features.ranges.schema import routing as s
 from discovery.features.ranges.state import State
 from discovery.model.rpc.methods import Method
 from discovery.server.access.call import WRITE, Rule, requires
 from discovery.server.context import ServerContext
+from discovery.state.store import StateStore
 
 from . import parts
 from .key_router import AgentGroups, RangeRouter
 
 
-def install(server: ServerContext) -> None:
+def install(server: ServerContext, table: CurrentTable) -> None:
     dispatcher = server.dispatcher
     options = server.options
 
     async def call_main(method: Method[Any, Any], request: Any) -> Any:
         return (await dispatcher.execute_in_group(method, request)).reply
 
-    groups = AgentGroups(lambda: server.store.feature(State).table, call_main, server.dialer, server.members, options.datacenter)
-    dispatcher.key_router = RangeRouter(groups, options.rpc_hold_time, dispatcher.check_access, server.store.schema.key_reads)
+    groups = AgentGroups(table.get, call_main, server.dialer, server.members, options.datacenter)
+    dispatcher.key_router = RangeRouter(groups, options.rpc_hold_time, dispatcher.check_access, server.reader.schema.key_reads)
     server.tasks.spawn(_close_at_stop(groups))
     parts.install(server)
     # The table has parts of keys, so only agents may read it.
     rule = Rule(check=requires(NODE, WRITE, lambda request: request.node))
     server.add_read(s.ROUTES, "table", lambda store, _: store.feature(State).read_table(), rule=rule)
-    _announce_prefixes(server, groups)
+    _announce_prefixes(server)
 
 
 async def _close_at_stop(groups: AgentGroups) -> None:
@@ -38,15 +40,15 @@ async def _close_at_stop(groups: AgentGroups) -> None:
         await groups.ranges.close()
 
 
-def _announce_prefixes(server: ServerContext, groups: AgentGroups) -> None:
+def _announce_prefixes(server: ServerContext) -> None:
     """Keep the gossip tag that makes client agents follow the table, as long as there is a ranged prefix."""
     is_announced = False
 
-    def update() -> None:
+    def update(store: StateStore) -> None:
         nonlocal is_announced
-        if is_announced != bool(groups.table.prefixes):
+        if is_announced != bool(store.feature(State).table.prefixes):
             is_announced = not is_announced
             server.set_gossip_tag(s.CLIENT_TAG, "1" if is_announced else "")
 
-    server.on_applied.append(update)
-    update()
+    server.reader.on_applied.append(update)
+    server.reader.try_read(update)

@@ -29,10 +29,10 @@ from discovery.state.txn import TxnOutcome, apply_txn
 
 from .owner import GROUP, Owner
 from .source import CHUNK_KEYS, Source
-from .table import TABLE, StoredTable
+from .table import StoredTable
 from .target import Target, store_copy
 
-__all__ = ["GROUP", "TABLE", "State", "create_range_store"]
+__all__ = ["GROUP", "State", "create_range_store", "get_move_status"]
 _LAST_MOVE_ID: Final = (1 << 63) - 1
 
 
@@ -289,6 +289,10 @@ class State(FeatureState):
 
     def release(self) -> Iterator[None]:
         return self._target.discard()
+
+
+def get_move_status(store: StateStore) -> s.MoveStatus:
+    return store.feature(State).status
 
 
 def create_range_store(schema: Schema) -> StateStore:

@@ -22,29 +22,20 @@ from tests.robustness.simulation.fleet.fleet import Fleet, Part
 _NOT_STATE: Final = frozenset({"schema", "watches", "drops", "tracked_results", "feed"})
 """Attributes of the store that are not replicated data. Code often takes them before it awaits `finish_entry`."""
 _CACHE_KEY: Final = "It only selects a cached response, by permissions that a committed entry is giving or taking at that moment."
-_RANGE_TABLE: Final = "One step replaces the whole table of ranges."
 HARMLESS_READERS: Final = {
     "ServerFeatures.load_used": "A feature that is installed early does no harm, and the next call finds a missed one.",
     "CapabilityGate.require": "All servers must know a capability that a committed entry uses.",
     "Snapshots._measure_state": "The sizes only decide when a snapshot is due.",
     "Snapshots._is_outdated": "It reads only whether a restore is in progress. `Snapshots.take` asks again after the entry.",
     "Restores._discard_unfinished": "At worst, it proposes an invalid chunk for a restore that has ended, which changes nothing.",
-    "Members.report": "The sizes of a range are estimates, and are reported again soon.",
     "Autopilot.settings": "One step replaces the single row, and a restore keeps the old row until it ends.",
     "SessionTimers.start": "`SessionTimers.update` runs when the entry is finished, and corrects the timers.",
-    "ServerBackend.store": "etcd's store may be read between steps: a revision becomes visible when its write is complete.",
-    "EtcdProtection._is_protected": "It reads one flag of etcd's store, which one step sets.",
-    "Takeover._is_store_in_use": "Its result only changes from false to true, by a committed entry.",
     "RequestPermissions.find_key": _CACHE_KEY,
     "RequestContext.find_list_key": _CACHE_KEY,
     "DnsServer._has_same_permissions": _CACHE_KEY,
     "_find_accessor": "It only names the token of a counted lookup, which a committed entry is creating or deleting.",
     "_PermissionsWatch.__init__": "Its watch fires when the entry is finished, and it then compares the permissions again.",
     "_PermissionsWatch._compare": "Watches fire only after all commands of the entry are applied.",
-    "AgentGroups.table": _RANGE_TABLE,
-    "AgentGroups._find_addresses": _RANGE_TABLE,
-    "ProcessManager._get_table": _RANGE_TABLE,
-    "Reports.get_survey": _RANGE_TABLE,
     "_prepare_services": "It fills caches ahead of a read. Each later change of a row, also an undo, marks them as outdated.",
     "report_long_texts": "It only logs warnings about stored data.",
     "VirtualIpAllocator._has_work": "It only decides whether to compare the tables, and the comparison waits for the entry.",
