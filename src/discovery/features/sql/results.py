@@ -1,7 +1,7 @@
 """What a session returns to the protocol and to the command."""
 
 from collections.abc import Callable, Sequence
-from typing import NamedTuple, Protocol, TypeAlias
+from typing import NamedTuple, Protocol, Self, TypeAlias
 
 from .copy_format import CopyFormat
 from .types import Column, SqlType
@@ -27,12 +27,17 @@ class CopyOutput(NamedTuple):
 class Result(NamedTuple):
     tag: str
     """PostgreSQL's command tag, such as `SELECT 3` or `INSERT 0 1`. Empty for an empty statement."""
-    rows: Sequence[Row] = ()
-    warnings: Sequence[str] = ()
-    require_permissions: Callable[[], None] = lambda: None
+    rows: Sequence[Row]
+    require_permissions: Callable[[], None]
     """Raises `SqlError` if the permissions have changed since the rows were read. Call it before a later request gets rows."""
+    warnings: Sequence[str] = ()
     copy: CopyOutput | None = None
     """How `COPY` sends the rows."""
+
+    @classmethod
+    def public(cls, tag: str, rows: Sequence[Row] = ()) -> Self:
+        """Return a result without data of the cluster, which therefore needs no permissions."""
+        return cls(tag, rows, require_permissions=lambda: None)
 
 
 class Cursors(Protocol):

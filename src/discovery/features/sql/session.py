@@ -319,16 +319,16 @@ class Session:
         statement = prepared.statement
         if statement is pg_catalog.TYPE_LOOKUP.statement:
             types = pg_catalog.look_up_types(parameters[0])
-            return Result(f"SELECT {len(types)}", types)
+            return Result.public(f"SELECT {len(types)}", types)
         match statement:
             case _Copy(query, output):
-                rows = self._execute_once(query, parameters).rows
-                return Result(f"COPY {len(rows)}", rows, copy=output)
+                result = self._execute_once(query, parameters)
+                return result._replace(tag=f"COPY {len(result.rows)}", copy=output)
             case _Declare(name, query):
                 if not self.is_in_block:
                     raise SqlError(State.NO_ACTIVE_SQL_TRANSACTION, "DECLARE CURSOR can only be used in transaction blocks")
                 self._get_cursors().declare(name, query, lambda: self._execute_once(query, parameters))
-                return Result("DECLARE CURSOR")
+                return Result.public("DECLARE CURSOR")
             case commands.Fetch(name, count):
                 if self._get_cursors().get_columns(name) != prepared.columns:
                     message = f'cursor "{name}" has other columns than when this FETCH was prepared'
@@ -342,8 +342,8 @@ class Session:
                 self._permissions_version = self._connect().instance.permissions_version
             else:
                 self._require_permissions(self._permissions_version)
-            result = self._execute_in_engine(statement, prepared, parameters)
-        return result._replace(require_permissions=partial(self._require_permissions, self._permissions_version))
+            tag, rows = self._execute_in_engine(statement, prepared, parameters)
+        return Result(tag, rows, partial(self._require_permissions, self._permissions_version))
 
     def _require_permissions(self, version: int) -> None:
         """Refuse rows that were read with earlier permissions. Keys cannot be read again, because updates could be lost."""
@@ -351,11 +351,13 @@ class Session:
             message = "the permissions of the token have changed since this transaction or cursor read its rows"
             raise SqlError(State.SERIALIZATION_FAILURE, message, "Roll back, and repeat the transaction.")
 
-    def _execute_in_engine(self, statement: Statement | Write, prepared: Prepared, parameters: Sequence[object]) -> Result:
+    def _execute_in_engine(
+        self, statement: Statement | Write, prepared: Prepared, parameters: Sequence[object]
+    ) -> tuple[str, Sequence[Row]]:
         arguments = Arguments(self._transaction, parameters, prepared.parameter_types)
         if isinstance(statement, Statement):
             rows = self._connect().run(statement, arguments._replace(is_only_query=not self.is_in_block))
-            return Result(f"SELECT {len(rows)}", rows)
+            return f"SELECT {len(rows)}", rows
         if self._settings.get("transaction_read_only") == "on":
             raise SqlError(State.READ_ONLY_SQL_TRANSACTION, f"cannot execute {statement.verb} in a read-only transaction")
         return statement.execute(arguments)
@@ -368,42 +370,42 @@ class Session:
                 # If a mode is refused, the transaction fails, so that a script does not continue with separate commits.
                 self.status = IN_TRANSACTION
                 self._assign(command.modes, is_local=True)
-                return Result(command.tag)
+                return Result.public(command.tag)
             case commands.End():
-                return Result(self._end(command))
+                return Result.public(self._end(command))
             case commands.Savepoint():
                 self._use_savepoint(command)
-                return Result(command.action)
+                return Result.public(command.action)
             case commands.Set():
                 if command.is_local and not self.is_in_block:
                     self._warnings.append("SET LOCAL and SET TRANSACTION can only be used in transaction blocks")
                 self._assign(command.assignments, is_local=command.is_local)
-                return Result(command.tag)
+                return Result.public(command.tag)
             case commands.ResetAll():
                 self._settings.reset_all()
-                return Result("RESET")
+                return Result.public("RESET")
             case commands.Show(name):
-                return Result("SHOW", self._settings.list_all() if name is None else [(self._settings.get(name),)])
+                return Result.public("SHOW", self._settings.list_all() if name is None else [(self._settings.get(name),)])
             case commands.Listen(channel):
                 self._channels.listen(self._connect().instance, channel)
-                return Result("LISTEN")
+                return Result.public("LISTEN")
             case commands.Unlisten(channel):
                 self._channels.unlisten(channel)
-                return Result("UNLISTEN")
+                return Result.public("UNLISTEN")
             case commands.Deallocate(name):
                 self.on_deallocate(name)
-                return Result("DEALLOCATE ALL" if name is None else "DEALLOCATE")
+                return Result.public("DEALLOCATE ALL" if name is None else "DEALLOCATE")
             case commands.Close(name):
                 self._get_cursors().close(name)
-                return Result("CLOSE CURSOR")
+                return Result.public("CLOSE CURSOR")
             case commands.CloseAll():
                 self.on_close_portals()
-                return Result("CLOSE CURSOR ALL")
+                return Result.public("CLOSE CURSOR ALL")
             case commands.Discard(subject):
                 if subject == "ALL":
                     self._discard_all()
-                return Result(f"DISCARD {subject}")
-        return Result("")
+                return Result.public(f"DISCARD {subject}")
+        return Result.public("")
 
     def _assign(self, assignments: commands.Assignments, *, is_local: bool) -> None:
         for name, value in assignments:

@@ -56,17 +56,17 @@ class ModelSession:
         elif command == "begin":
             self.status = "T"
         elif command == "echo":
-            return Result("SELECT 1", [parameters])
+            return Result.public("SELECT 1", [parameters])
         elif command == "rows":
             count = int(argument.removesuffix("k"))
-            return Result(f"SELECT {count}", [["x" * (10_000 if argument.endswith("k") else 1)]] * count)
+            return Result.public(f"SELECT {count}", [["x" * (10_000 if argument.endswith("k") else 1)]] * count)
         elif command == "notify":
             self.notify(argument)
         elif command == "set":
             self.settings["application_name"] = argument
         elif command == "deallocate":
             self.on_deallocate(argument or None)
-        return Result(command.upper())
+        return Result.public(command.upper())
 
     def begin_implicit(self) -> None:
         self.calls.append("begin_implicit")

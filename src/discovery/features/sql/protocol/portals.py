@@ -53,7 +53,7 @@ class Portal:
             self.result.require_permissions()
         self.result = result
         if result.copy is not None:
-            self.result = Result(result.tag)
+            self.result = Result.public(result.tag)
             yield from _send_copy(result.copy, result.rows)
         if self.prepared.columns is None:
             yield messages.encode_command_complete(result.tag) if result.tag else messages.EMPTY_QUERY_RESPONSE
@@ -68,7 +68,7 @@ class Portal:
         if max_rows and len(rows) == max_rows:
             yield messages.PORTAL_SUSPENDED
             return
-        self.result = Result(result.tag)
+        self.result = Result.public(result.tag)
         # As in PostgreSQL, the tag counts only the rows of the last `Execute`.
         command, _, count = result.tag.rpartition(" ")
         yield messages.encode_command_complete(f"{command} {len(rows)}" if count.isdigit() else result.tag)
@@ -196,7 +196,7 @@ class Portals(Names[Portal]):
 
     def fetch(self, name: str, count: int | None) -> Result:
         portal = self.resume(name)
-        result = portal.result or Result("")
+        result = portal.result or Result.public("")
         result.require_permissions()
         rows = result.rows[portal.sent_rows : count and portal.sent_rows + count]
         portal.sent_rows += len(rows)

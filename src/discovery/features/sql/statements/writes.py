@@ -15,7 +15,7 @@ from ..engine.functions import SET_FUNCTIONS
 from ..engine.names import get_function_name
 from ..engine.parsing import get_table_name, get_target
 from ..errors import SqlError, State
-from ..results import Result, Row
+from ..results import Row
 from ..tables import TABLES
 from ..types import Column, SqlType
 from .assignments import assign, check_names, check_types, coerce, is_untyped
@@ -65,8 +65,8 @@ class Write(ABC):
         """Build and check the queries."""
 
     @abstractmethod
-    def execute(self, arguments: Arguments) -> Result:
-        """Apply the write to the transaction, which must be rolled back after an error."""
+    def execute(self, arguments: Arguments) -> tuple[str, Sequence[Row]]:
+        """Apply the write to the transaction, and return the command tag and the rows. Roll back after an error."""
 
     def _build_query(
         self, outputs: Sequence[exp.Expr], sources: Sequence[exp.Expr], where: exp.Expr | None = None
@@ -193,7 +193,7 @@ class Insert(Write):
         target.set("joins", [exp.Join(this=excluded, on=self._build_key().eq(exp.column("key", "excluded")))])
         return self._build_assignments(conflict, [target], conflict.args.get("where"))
 
-    def execute(self, arguments: Arguments) -> Result:
+    def execute(self, arguments: Arguments) -> tuple[str, Sequence[Row]]:
         rows = self._executor.run(self._source, arguments)
         if len(rows) > _MAX_PROPOSED_ROWS:
             raise SqlError(State.PROGRAM_LIMIT_EXCEEDED, f"an INSERT can have at most {_MAX_PROPOSED_ROWS} rows", SPLIT_HINT)
@@ -211,7 +211,7 @@ class Insert(Write):
                 updates = _assign_rows(self._executor.run(query, arguments, contents), names, arguments.transaction)
             skipped = {entry.key for entry in existing}.difference(updates)
             entries = [updates.get(key, entry) for key, entry in proposed.items() if key not in skipped]
-        return Result(f"INSERT 0 {len(entries)}", self._store(list(updates), entries, self._returning, arguments))
+        return f"INSERT 0 {len(entries)}", self._store(list(updates), entries, self._returning, arguments)
 
 
 class Update(Write):
@@ -228,9 +228,9 @@ class Update(Write):
             raise SqlError(State.FEATURE_NOT_SUPPORTED, "RETURNING cannot use the tables after FROM", hint)
         self._returning = self._build_returning()
 
-    def execute(self, arguments: Arguments) -> Result:
+    def execute(self, arguments: Arguments) -> tuple[str, Sequence[Row]]:
         updates = _assign_rows(self._executor.run(self._query, arguments), self._names, arguments.transaction)
-        return Result(f"UPDATE {len(updates)}", self._store(list(updates), list(updates.values()), self._returning, arguments))
+        return f"UPDATE {len(updates)}", self._store(list(updates), list(updates.values()), self._returning, arguments)
 
 
 class Delete(Write):
@@ -242,10 +242,10 @@ class Delete(Write):
         self._query, columns = self._build_query([self._build_key(), *self._returned], sources, self._tree.args.get("where"))
         self.columns = columns[1:] or None
 
-    def execute(self, arguments: Arguments) -> Result:
+    def execute(self, arguments: Arguments) -> tuple[str, Sequence[Row]]:
         rows = {str(row[0]): row[1:] for row in self._executor.run(self._query, arguments)}
         arguments.transaction.write(dict.fromkeys(rows))
-        return Result(f"DELETE {len(rows)}", list(rows.values()) if self.columns else ())
+        return f"DELETE {len(rows)}", list(rows.values()) if self.columns else ()
 
 
 WRITES: Mapping[type[exp.Expr], type[Write]] = {exp.Insert: Insert, exp.Update: Update, exp.Delete: Delete}
