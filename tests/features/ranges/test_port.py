@@ -61,6 +61,7 @@ class Process:
             datacenter="dc1", bind_address=self.own_host, directory=str(folder), raft=RAFT, snapshots=NO_SNAPSHOTS,
             space_reserve=SpaceReserve(), hold_time=TIMEOUT, default_query_time=300.0, max_query_time=600.0, limits=Limits(),
             access=AccessOptions(), certificates=Certificates(PortableTls(TlsOptions()), ""), cluster_id=CLUSTER_ID,
+            restriction=None,
         )  # fmt: skip
         Directories(folder).create(RANGE, REPLICA.id)
         self.host = ReplicaHost(Mock(), settings, _install)

@@ -58,7 +58,9 @@ class Groups:
         for group, span in SPANS.items():
             self.groups[group] = Group(lambda: create_range_store(SCHEMA))
             self.begin(s.Move(id=group, source=MAIN, target=group, prefix=span.start[:2], span=span)).finish()
-        self.execute = Router(self, HOLD_SECONDS, key_reads=SCHEMA.key_reads).execute
+        self.execute = Router(
+            self, HOLD_SECONDS, lambda execute, method, request, _: execute(method, request), lambda: None, SCHEMA.key_reads
+        ).execute
 
     def begin(self, move: s.Move) -> Transfer:
         return Transfer(self.groups[move.source], self.groups[move.target], move)
@@ -224,7 +226,7 @@ async def test_range_without_leader_affects_only_its_keys_and_is_named() -> None
 
 async def test_only_reads_of_ranges_alone_may_be_checked_without_the_main_leader() -> None:
     divide = AsyncMock()
-    router = Router(Groups(), HOLD_SECONDS, divide)
+    router = Router(Groups(), HOLD_SECONDS, divide, lambda: None)
     for prefix in ("t/", "t"):
         await router.execute(methods.KVS_LIST, r.KeyRequest(key=prefix))
     await router.execute(methods.KVS_APPLY, write("delete-tree", "t/"))

@@ -21,7 +21,7 @@ class Agent(TableCopy):
     def __init__(self, network: Network) -> None:
         super().__init__(network.environment)
         self._network = network
-        self.router = Router(self, HOLD_SECONDS)
+        self.router = Router(self, HOLD_SECONDS, lambda execute, method, request, _: execute(method, request), lambda: None)
 
     def now(self) -> float:
         return self._environment.now

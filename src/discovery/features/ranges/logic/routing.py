@@ -83,10 +83,11 @@ class Router:
         self,
         groups: Groups,
         hold_seconds: float,
-        divide: Divide = lambda execute, method, request, _needs_leader: execute(method, request),
+        divide: Divide,
+        get_author: Callable[[], Author | None],
         key_reads: Sequence[KeyRead] = (),
     ) -> None:
-        self.get_author: Callable[[], Author | None] = lambda: None
+        self._get_author = get_author
         """Returns the author of the write that `divide` is executing."""
         self._groups = groups
         self._hold_seconds = hold_seconds
@@ -254,7 +255,7 @@ class Router:
     async def _delete_tree(self, prefix: str) -> bool:
         """Delete the keys under a prefix, each of them once. Raises `DiscoveryError`, which names the parts that may remain."""
         done: list[Span] = []
-        author = self.get_author()
+        author = self._get_author()
         request = s.DeletePartRequest(prefix=prefix, author=list(astuple(author)) if author else None)
 
         async def attempt(routes: Routes, _request: None) -> bool:

@@ -32,8 +32,8 @@ class Settings(GroupOptions, frozen=True, kw_only=True, tag=True):
     certificates: Certificates
     key_readers: tuple[str, ...] = ()
     """Packages of the features that have `key_reads`."""
-    restriction: Restriction | None = None
-    cluster_id: str = ""
+    restriction: Restriction | None
+    cluster_id: str
     """Result of `ServerContext.get_presented_id`."""
 
 

@@ -122,8 +122,7 @@ class RangeRouter:
         self.methods: Final[frozenset[str]] = frozenset((*ROUTED_METHODS, *(read.method for read in key_reads)))
         self._groups = groups
         self._hold_seconds = hold_seconds
-        self._router = Router(groups, hold_seconds, divide, key_reads)
-        self._router.get_author = authors.get_author
+        self._router = Router(groups, hold_seconds, divide, authors.get_author, key_reads)
 
     def find_group(self, key: str) -> int:
         return self._router.routes.find_owner(key)
