@@ -61,7 +61,9 @@ def _exchange(packets: list[bytes]) -> list[tuple[Metadata, bytes]] | None:
     # The first needs UTF-8, and the second fills every window that the client opens.
     del router.routes["/test/Fail"], router.routes["/test/Repeat"]
     router.add_direct("/test/Long", lambda _, call: call.respond(bytes(70_000)))
-    _loop.make_connection = lambda: GrpcConnection(router, EtcdOptions(max_request_bytes=0).for_grpc(), budget)
+    _loop.make_connection = lambda: GrpcConnection(
+        router, EtcdOptions(requires_remote_identity=False, max_request_bytes=0).for_grpc(), budget
+    )
     error_code = _check_output(_loop.exchange(packets, wait_seconds=1))
     assert not budget.used_bytes
     assert not asyncio.all_tasks(_loop)
