@@ -17,6 +17,7 @@ from discovery.features.etcd.api.options import EtcdOptions
 from discovery.features.etcd.api.server import EtcdServer
 from discovery.features.etcd.rpc.backend import ServerBackend
 from discovery.features.etcd.state import operations as o
+from discovery.server.server import Server
 from discovery.telemetry import Metrics
 from tests.framework.features.etcd.helpers import write
 from tests.framework.server_rig import TIMEOUT, start_cluster
@@ -35,7 +36,8 @@ WATCH = post("watch", b'{"create_request":{"key":"YQ==","start_revision":1}}')
 class Api:
     """The API of one server, with clients that read only when a test says so."""
 
-    def __init__(self, backend: ServerBackend) -> None:
+    def __init__(self, backend: ServerBackend, node: Server) -> None:
+        self.node = node
         self.backend = backend
         metrics = Metrics()
         metrics.raft_observer = RaftMeasurements(0.1)
@@ -63,7 +65,7 @@ class Api:
 @pytest.fixture
 async def api(tmp_path: Path) -> AsyncIterator[Api]:
     async with start_cluster(tmp_path, 1) as cluster:
-        started = Api(await cluster.nodes[0].server.context.load_feature("etcd"))
+        started = Api(await cluster.nodes[0].server.context.load_feature("etcd"), cluster.nodes[0].server)
         await write(started.backend, o.LeaseGrant(1, 600))
         yield started
         started.disconnect()
@@ -130,7 +132,7 @@ async def test_lock_that_timed_out_spares_the_key_of_a_repeated_call(api: Api) -
     delayed = await lock_with_unknown_outcome(api)
     assert "key" in await api.call(LOCK)
     await api.backend.leader.write(*delayed)
-    await wait_until(lambda: not api.backend._state.tracked_results, "the cleanup to end")
+    await wait_until(lambda: not api.backend._tracked_results, "the cleanup to end")
     assert api.backend.store.get(LOCK_KEY) is not None
 
 
@@ -138,7 +140,7 @@ async def test_lock_key_is_deleted_if_its_call_ends_while_a_snapshot_is_loaded(a
     await write(api.backend, o.Put(b"a/holder"))
     await api.send(LOCK)
     await wait_until(lambda: api.backend.store.get(LOCK_KEY), "the call to wait for the lock")
-    state = api.backend._state
+    state = api.node.store
     chunks, keyspace = list(state.capture().chunks()), api.backend.store.keyspace
     with mock.patch.object(keyspace, "check_retained", wraps=keyspace.check_retained) as check:
         steps = state.install_snapshot(chunks)
@@ -147,4 +149,5 @@ async def test_lock_key_is_deleted_if_its_call_ends_while_a_snapshot_is_loaded(a
         api.disconnect()
         await wait_until(lambda: check.called, "the first attempt to delete the key")
     list(steps)
+    api.backend._on_applied(state)
     await wait_until(lambda: api.backend.store.get(LOCK_KEY) is None, "the key to be deleted")
