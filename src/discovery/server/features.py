@@ -10,6 +10,7 @@ from contextvars import Context
 from types import ModuleType
 from typing import Any
 
+from discovery.replication.store_reader import StoreReader
 from discovery.state.store import StateStore
 from discovery.tasks import load_module
 
@@ -19,10 +20,11 @@ from .external_data import ExternalData
 class ServerFeatures:
     """Features of one server. `install` calls the function `install` of a module with the server's context."""
 
-    def __init__(self, store: StateStore, install: Callable[[ModuleType], Any]) -> None:
+    def __init__(self, store: StateStore, get_reader: Callable[[], StoreReader], install: Callable[[ModuleType], Any]) -> None:
         schema = store.schema
         self._features = {feature.name: feature for feature in schema.features}
         self._store = store
+        self._get_reader = get_reader
         self._install = install
         self._installed: dict[str, Any] = {}
         self._by_method: dict[str, str] = {method: feature.name for feature in schema.features for method in feature.methods}
@@ -35,6 +37,9 @@ class ServerFeatures:
     async def load(self, name: str) -> Any:
         """Install a feature once, and return what its `install` returned. Raises `ImportError` and `OSError`."""
         module = await load_module(f"{self._features[name].package}.rpc")
+        if name not in self._installed:
+            # Install it between two log entries, so that `install` can get its first values from `try_read`.
+            await self._get_reader().read(lambda _store: None)
         if name not in self._installed:
             # The feature's tasks must not inherit the context, such as the caller, of the request that first needed the feature.
             self._installed[name] = Context().run(self._install, module)

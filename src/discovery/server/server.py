@@ -163,7 +163,7 @@ class Server:
         self._datacenters = Datacenters(options.datacenter, wan_name, gossip.wan, self._forwarder)
 
         self.store = storage.store
-        self._features = ServerFeatures(self.store, lambda module: module.install(self.context))
+        self._features = ServerFeatures(self.store, lambda: self.replica.reader, lambda module: module.install(self.context))
         self._primary: Primary | None = None
         self._group = group = self._create_group(storage)
         self.raft_node = group.raft_node

@@ -4,15 +4,17 @@ import asyncio
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
+from discovery.features.etcd import rpc
 from discovery.features.etcd.rpc.backend import ServerBackend
 from discovery.features.etcd.schema import ETCD
 from discovery.features.etcd.state import errors
 from discovery.features.etcd.state import operations as o
+from discovery.server import features
 from discovery.state.store import StateStore
-from discovery.tasks import load_module
 from tests.features.etcd.state.helpers import Store, command, etcd_of, finish
 from tests.framework.features.etcd.helpers import write
 from tests.framework.server_rig import start_cluster
@@ -71,12 +73,12 @@ async def test_loading_state_neither_hides_data_nor_opens_access(
         assert seen - {(KEY_COUNT, True, True, True)} == {(errors.STATE_REPLACED, True, True, True)}
 
 
-async def test_feature_requested_during_an_entry_starts_with_the_state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_feature_requested_during_an_entry_waits_for_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with start_cluster(tmp_path, 1) as cluster:
         server = (await cluster.leader()).server
         apply = StateStore.apply_in_steps
         is_held = True
-        await load_module("discovery.features.etcd.rpc")
+        monkeypatch.setattr(features, "load_module", AsyncMock(return_value=rpc))
 
         def hold(*arguments: Any) -> Iterator[None]:
             yield from apply(*arguments)
@@ -88,6 +90,8 @@ async def test_feature_requested_during_an_entry_starts_with_the_state(tmp_path:
         await wait_until(lambda: server.replica.is_applying, "the entry to begin")
         loading = asyncio.ensure_future(server.context.load_feature("etcd"))
         await asyncio.sleep(0)
+        is_premature = loading.done()
         is_held = False
         await proposal
+        assert not is_premature
         assert (await loading).store.auth.is_enabled
