@@ -18,6 +18,7 @@ from discovery.daemon import open_files
 from discovery.daemon.features import AgentContext
 from discovery.server.context import ServerContext
 from discovery.server.request_limits import wait_for_client
+from discovery.state.store import StateStore
 from discovery.tasks import load_module
 from discovery.transport.grpc.calls import Call, NamedRouter, Route, Router
 from discovery.transport.grpc.options import GrpcOptions
@@ -98,14 +99,15 @@ class _LateCertificate:
         self._is_needed = asyncio.Event()
         self._is_loaded = asyncio.Event()
         self._certificate: ServerCertificate | None = None
-        server.on_applied.append(self._notice_peering)
+        server.reader.on_applied.append(self._notice_peering)
+        # If an entry is half applied, the call after that entry makes up for this one.
+        server.reader.try_read(self._notice_peering)
 
-    def _notice_peering(self) -> None:
-        if PEERING.name in self._server.store.used_capabilities:
+    def _notice_peering(self, store: StateStore) -> None:
+        if PEERING.name in store.used_capabilities:
             self._is_needed.set()
 
     async def run(self) -> None:
-        self._notice_peering()
         await self._is_needed.wait()
         if self._certificate is None:
             module = await load_module(f"{FEATURE.package}.certificate")
@@ -115,7 +117,6 @@ class _LateCertificate:
         await self._certificate.run()
 
     async def get_context(self) -> ssl.SSLContext:
-        self._notice_peering()
         try:
             async with asyncio.timeout(_CERTIFICATE_SECONDS):
                 await self._is_loaded.wait()

@@ -23,6 +23,7 @@ from discovery.features.mesh.schema import CaSignRequest
 from discovery.features.mesh.state import State as MeshState
 from discovery.model.query_results import QueryResult
 from discovery.server.context import ServerContext
+from discovery.state.store import StateStore
 from discovery.tasks import runtime
 from discovery.telemetry import fields
 from discovery.telemetry.rate_limited_log import RateLimitedLog
@@ -84,8 +85,7 @@ class ServerCertificate:
         certificates = await load_certificates()
         datacenter = server.options.datacenter
         csr, key = await asyncio.to_thread(certificates.create_signing_request, agent_uri("unused", datacenter, "unused"))
-        await server.replica.finish_entry()
-        roots = self._read_roots()
+        roots = await server.reader.read(_read_roots)
         issued = await server.dispatcher.call(PEERING_SIGN_SERVER, CaSignRequest(datacenter=datacenter, csr=csr))
         self._chain = issued.cert_pem
         self._key = key
@@ -98,15 +98,16 @@ class ServerCertificate:
         renew_at = max(choose_renewal_time(issued, server.rng) / 1e9, received_at + ROTATION_SECONDS)
         while received_at <= (now := runtime.time()) < renew_at:
             seconds = min(renew_at - now, _MAX_WAIT_SECONDS)
-            roots = await server.blocking_queries.run(lambda _store: self._read_roots(), max(roots.index, 1), seconds)
+            roots = await server.blocking_queries.run(_read_roots, max(roots.index, 1), seconds)
             if roots.value and not (used and used[0] in roots.value):
                 return
 
-    def _read_roots(self) -> QueryResult[list[tuple[str, str]]]:
-        """Return the ID of each root with the current trust domain. The active root is first."""
-        tables = self._server.store.feature(MeshState).connect_ca
-        found = tables.roots()
-        authority = tables.authority().value
-        domain = trust_domain(authority.cluster_id) if authority else ""
-        roots = sorted(to_public(found.value), key=lambda root: not root.active)
-        return QueryResult(found.index, [(root.id, domain) for root in roots], found.topics)
+
+def _read_roots(store: StateStore) -> QueryResult[list[tuple[str, str]]]:
+    """Return the ID of each root with the current trust domain. The active root is first."""
+    tables = store.feature(MeshState).connect_ca
+    found = tables.roots()
+    authority = tables.authority().value
+    domain = trust_domain(authority.cluster_id) if authority else ""
+    roots = sorted(to_public(found.value), key=lambda root: not root.active)
+    return QueryResult(found.index, [(root.id, domain) for root in roots], found.topics)

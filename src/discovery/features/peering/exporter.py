@@ -18,22 +18,25 @@ from discovery.base.identifiers import fold
 from discovery.features.mesh.ca import identity
 from discovery.features.mesh.chains.records import ChainOverrides
 from discovery.features.mesh.state import State as MeshState
+from discovery.features.mesh.state.connect_ca import ROOTS
 from discovery.model import records
-from discovery.model.mesh.config_entries import HTTP_PROTOCOLS
+from discovery.model.mesh.config_entries import HTTP_PROTOCOLS, ConfigEntry
 from discovery.model.mesh.service_kinds import CONNECT_PROXY
 from discovery.model.mesh.virtual_ips import VIRTUAL_TAG
 from discovery.model.query_results import Topic
 from discovery.model.records import CheckServiceNode
 from discovery.server.context import ServerContext
 from discovery.state.catalog.writes import service_topic
-from discovery.state.config_entries import CONFIG_ENTRIES, entry_topic
+from discovery.state.config_entries import CONFIG_ENTRIES
+from discovery.state.containers.tables import Steps
+from discovery.state.store import StateStore
 from discovery.state.watches import Watch
-from discovery.tasks import Pauses, join_in_steps, runtime
+from discovery.tasks import Pauses, runtime
 from discovery.wire.health_events import encode_instance
 
 from . import wire
 from .schema import SIDECAR_SUFFIX, Peering
-from .state import State
+from .state import Exports, State
 from .status import PeerStatus
 
 ROUND_SECONDS: Final = 0.05
@@ -117,7 +120,7 @@ class Exporter:
         drain: Callable[[], Awaitable[None]],
     ) -> None:
         self._server = server
-        self._store = server.store
+        self._reader = server.reader
         self._peer_name = peering.name
         self._status = status
         self._send = send
@@ -126,7 +129,8 @@ class Exporter:
         self._outdated: dict[Resource, None] = {}
         self._has_work = asyncio.Event()
         self._watches: dict[Resource, Watch] = {}
-        self._entry_watch: Watch | None = None
+        self._entry: ConfigEntry | None = None
+        """The `exported-services` entry from which the last list was built."""
         self._sent: dict[Resource, tuple[str, bytes]] = {}
         """Nonce and digest of the last response for each resource."""
         self._by_nonce: dict[str, Resource] = {}
@@ -185,7 +189,7 @@ class Exporter:
     def _watch(self, resource: Resource, topics: Iterable[Topic]) -> None:
         if old := self._watches.get(resource):
             old.cancel()
-        self._watches[resource] = watch = self._store.watches.watch(tuple(topics))
+        self._watches[resource] = watch = self._reader.watches.watch(tuple(topics))
         watch.on_fire(partial(self._mark, resource))
 
     def _forget_response(self, resource: Resource) -> None:
@@ -194,25 +198,19 @@ class Exporter:
 
     async def _update(self, resource: Resource) -> None:
         await self._drain()
-        await self._server.replica.finish_entry()
         # The operator may have removed the export while this round was waiting for the peer.
-        while resource != _LIST and self._entry_watch is not None and self._entry_watch.fired:
+        while resource != _LIST and self._names and await self._reader.read(_find_entry) is not self._entry:
             self._outdated[_LIST] = None
             await self._update(_LIST)
-            await self._server.replica.finish_entry()
         if resource not in self._outdated:
             return
         del self._outdated[resource]
         if resource == _LIST:
             await self._update_list()
         elif resource == _BUNDLE:
-            mesh = self._store.feature(MeshState)
-            roots = mesh.connect_ca.roots()
-            self._watch(resource, roots.topics)
-            if roots.value and (domain := self._find_trust_domain()):
-                self._respond(resource, wire.encode_trust_bundle(domain, (root.root_cert for root in roots.value)))
+            await self._reader.read(self._send_trust_bundle)
         elif resource == _ADDRESSES:
-            addresses = self._store.feature(State).list_server_addresses()
+            addresses = await self._reader.read(lambda store: store.feature(State).list_server_addresses())
             self._watch(resource, addresses.topics)
             if addresses.value:
                 self._respond(resource, wire.encode_list(sorted(addresses.value)))
@@ -230,23 +228,29 @@ class Exporter:
             self._by_nonce[nonce] = resource
             self._send(wire.Response(*resource, content, nonce))
 
-    def _find_trust_domain(self) -> str:
-        authority = self._store.feature(MeshState).connect_ca.authority().value
-        return identity.trust_domain(authority.cluster_id) if authority else ""
+    def _send_trust_bundle(self, store: StateStore) -> None:
+        roots = store.feature(MeshState).connect_ca.roots()
+        self._watch(_BUNDLE, roots.topics)
+        if roots.value and (domain := find_trust_domain(store)):
+            self._respond(_BUNDLE, wire.encode_trust_bundle(domain, (root.root_cert for root in roots.value)))
+
+    def _watch_exports(self, store: StateStore) -> tuple[Exports, list[CheckServiceNode]]:
+        """Return the exports and the mesh gateways that they need, and watch both."""
+        exports = store.feature(State).list_exports(self._peer_name)
+        gateways = store.catalog_reads.gateways("mesh-gateway") if exports.value.mesh_services else None
+        self._watch(_LIST, (*exports.topics, *(gateways.topics if gateways else ())))
+        self._entry = _find_entry(store)
+        return exports.value, gateways.value if gateways else []
 
     async def _update_list(self) -> None:
-        exports = self._store.feature(State).list_exports(self._peer_name)
-        names = exports.value.names
-        mesh_names = exports.value.mesh_services
-        gateways = self._store.catalog_reads.gateways("mesh-gateway") if mesh_names else None
-        self._watch(_LIST, (*exports.topics, *(gateways.topics if gateways else ())))
-        self._entry_watch = self._store.watches.watch((entry_topic("exported-services", "default"),))
+        exports, gateways = await self._reader.read(self._watch_exports)
+        names = exports.names
         self._respond(_LIST, wire.encode_list(names))
 
         old_gateways = self._gateways
-        self._gateways = list(map(_hide_details, gateways.value)) if gateways else []
+        self._gateways = list(map(_hide_details, gateways))
         listed = {fold(name): name for name in names}
-        sidecars = {fold(name) + SIDECAR_SUFFIX: name for name in mesh_names}
+        sidecars = {fold(name) + SIDECAR_SUFFIX: name for name in exports.mesh_services}
         changed = (listed.keys() ^ self._names) | {key for key, _ in sidecars.items() ^ self._sidecars.items()}
         if old_gateways != self._gateways:
             changed |= sidecars.keys()
@@ -280,16 +284,16 @@ class Exporter:
         mesh_name = self._sidecars.get(fold(name), "")
         topics: list[Topic] = [service_topic(fold(name))] if is_listed else []
         if mesh_name:
-            topics += (CONFIG_ENTRIES, *self._store.feature(MeshState).connect_ca.roots().topics)
+            topics += (CONFIG_ENTRIES, ROOTS)
         if topics:
             self._watch(resource, topics)
         try:
-            instances = self._read_proxies(mesh_name) if mesh_name and self._gateways else []
+            instances = await self._reader.read(self._read_proxies, mesh_name) if mesh_name and self._gateways else []
         except InvalidRequest as error:
             instances = []
             problem = f"the service {name!r:.100} is exported without instances: {error.text}"
         if is_listed:
-            instances += await self._read_instances(name)
+            instances += await self._reader.read_in_steps(_read_instances, name)
         encoded: list[bytes] = []
         size = 0
         pauses = Pauses()
@@ -305,17 +309,9 @@ class Exporter:
         version = max((max(each.service.modify_index, each.node.modify_index) for each in instances), default=0)
         self._respond(resource, wire.encode_list(encoded), version)
 
-    async def _read_instances(self, name: str) -> list[CheckServiceNode]:
-        reads = self._store.catalog_reads
-        if self._store.service_is_large(name):
-            instances = await join_in_steps(reads.large_service(name).value)
-        else:
-            instances = reads.check_service_nodes(name).value if name else []
-        return [instance for instance in instances if not instance.service.kind]
-
-    def _read_proxies(self, name: str) -> list[CheckServiceNode]:
-        mesh = self._store.feature(MeshState)
-        domain = self._find_trust_domain()
+    def _read_proxies(self, store: StateStore, name: str) -> list[CheckServiceNode]:
+        mesh = store.feature(MeshState)
+        domain = find_trust_domain(store)
         datacenter = self._server.options.datacenter
         chain = mesh.chains.compile(name, datacenter, ChainOverrides(), domain).value
         targets = [target for _, target in sorted(chain.targets.items()) if not target.peer]
@@ -329,3 +325,23 @@ class Exporter:
         host = identity.exported_host(domain, self._peer_name, name)
         meta = records.PeerMeta([host], list(dict.fromkeys(identities)), chain.protocol)
         return [_build_proxy(name, meta, number, gateway) for number, gateway in enumerate(self._gateways)]
+
+
+def _find_entry(store: StateStore) -> ConfigEntry | None:
+    return store.config_entries.find("exported-services", "default")
+
+
+def find_trust_domain(store: StateStore) -> str:
+    authority = store.feature(MeshState).connect_ca.authority().value
+    return identity.trust_domain(authority.cluster_id) if authority else ""
+
+
+def _read_instances(store: StateStore, name: str) -> Steps[list[CheckServiceNode]]:
+    instances: list[CheckServiceNode] = []
+    if store.service_is_large(name):
+        for chunk in store.catalog_reads.large_service(name).value:
+            instances += chunk
+            yield
+    elif name:
+        instances = store.catalog_reads.check_service_nodes(name).value
+    return [instance for instance in instances if not instance.service.kind]

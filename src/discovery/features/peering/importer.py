@@ -14,15 +14,15 @@ from msgspec.structs import replace
 
 from discovery.base.errors import InvalidRequest, NoLeader
 from discovery.base.identifiers import fold
-from discovery.features.mesh.ca import identity
-from discovery.features.mesh.state import State as MeshState
 from discovery.model import records
 from discovery.model.mesh.config_entries import HTTP_PROTOCOLS, WILDCARD
 from discovery.model.mesh.peers import NEW_TOKEN_ADVICE
 from discovery.model.mesh.service_kinds import CONNECT_PROXY
 from discovery.model.records import CheckServiceNode
 from discovery.server.context import ServerContext
+from discovery.state.containers.tables import Steps
 from discovery.state.lookup import is_uuid
+from discovery.state.store import StateStore
 from discovery.tasks import Pauses, load_module, run_in_steps
 from discovery.validation.services import validate_address
 from discovery.validation.sizes import MAX_TEXT, describe_excess, measure_bytes
@@ -31,7 +31,7 @@ from discovery.wire.protobuf import InvalidMessage
 
 from . import schema as s
 from . import wire
-from .exporter import summarize_checks
+from .exporter import find_trust_domain, summarize_checks
 from .state import State
 from .state.imports import Imports, list_allowed
 from .status import PeerStatus
@@ -66,7 +66,7 @@ class Importer:
         self._peering = peering
         self._status = status
         self._acknowledge = acknowledge
-        self._state = server.store.feature(State)
+        self._reader = server.reader
         self._allowed: set[str] = set()
         """Services that the peer may send. Until its first list, they are those of the stored one."""
         self._early: list[wire.Response] = []
@@ -75,7 +75,8 @@ class Importer:
 
     async def start(self) -> None:
         """Read the stored list. Call it before `handle`."""
-        self._allowed = await run_in_steps(list_allowed(self._state.list_imported(self._peering.name)))
+        names = await self._reader.read(lambda store: store.feature(State).list_imported(self._peering.name))
+        self._allowed = await run_in_steps(list_allowed(names))
 
     async def handle(self, response: wire.Response) -> None:
         """Apply a response, and acknowledge it. Raises `DiscoveryError` if the log does not take a valid change."""
@@ -126,7 +127,6 @@ class Importer:
             raise InvalidRequest(f"the type {response.type_url!r:.100} is unknown")
         if response.operation != wire.UPSERT or response.content is None or not response.nonce:
             raise InvalidRequest("expected the operation 1, a nonce, and a resource of the type that the response names")
-        await self._server.replica.finish_entry()
         if response.type_url == wire.SERVICE:
             await self._import_service(response.resource_id, response.content)
         elif response.type_url == wire.SERVICE_LIST:
@@ -136,10 +136,10 @@ class Importer:
         else:
             await self._import_addresses(response.content)
 
-    def _get_imports(self) -> Imports:
-        if self._state.find_open(self._peering.id) is None:
+    def _get_imports(self, store: StateStore) -> Imports:
+        if store.feature(State).find_open(self._peering.id) is None:
             raise InvalidRequest("the peering has ended")
-        return self._state.imports.rows[self._peering.name]
+        return store.feature(State).imports.rows[self._peering.name]
 
     async def _write(self, command: object, rows: int = 0) -> None:
         await self._status.spend(writes=1, size=measure_bytes(command), rows=rows)
@@ -152,13 +152,9 @@ class Importer:
 
     async def _remove_in_batches(self, kept: set[str]) -> None:
         """Remove the services that are not `kept`, except for a last batch, which the caller's next command removes."""
-        await self._server.replica.finish_entry()
-        if self._state.find_open(self._peering.id) is None:
-            return
-        stored = self._get_imports().catalog.services.by_name
         batch: list[s.ServiceImport] = []
         count = 0
-        for name, size in [(name, len(stored[name])) for name in stored if name not in kept]:
+        for name, size in await self._reader.read(self._list_removed, kept):
             if count + size > MAX_REMOVALS:
                 await asyncio.gather(*map(self._server.replica.propose, batch))
                 batch = []
@@ -166,11 +162,22 @@ class Importer:
             batch.append(s.ServiceImport(self._peering.id, name, []))
             count += size
 
+    def _list_removed(self, store: StateStore, kept: set[str]) -> list[tuple[str, int]]:
+        """Return the stored services that are not `kept`, each with its number of instances."""
+        if store.feature(State).find_open(self._peering.id) is None:
+            return []
+        stored = self._get_imports(store).catalog.services.by_name
+        return [(name, len(stored[name])) for name in stored if name not in kept]
+
+    def _read_stored_names(self, store: StateStore) -> tuple[list[str], list[str]]:
+        """Return the peer's stored list, and the services that have instances."""
+        return store.feature(State).list_imported(self._peering.name), list(self._get_imports(store).catalog.services.by_name)
+
     async def _import_list(self, content: bytes) -> None:
         names, problem = await run_in_steps(read_names(content))
         allowed = await run_in_steps(list_allowed(names))
-        stored = self._get_imports().catalog.services.by_name
-        changed = set(names).symmetric_difference(self._state.list_imported(self._peering.name))
+        listed, stored = await self._reader.read(self._read_stored_names)
+        changed = set(names).symmetric_difference(listed)
         if changed or not allowed.issuperset(stored):
             await self._remove_in_batches(allowed)
             await self._write(s.ListImport(self._peering.id, names), len(changed))
@@ -187,24 +194,30 @@ class Importer:
             if content:
                 raise InvalidRequest("the service is not in the list of exported services")
             return
-        imports = self._get_imports()
-        instances, problem = await run_in_steps(select_valid(name, content))
+        command, rows, problem = await self._reader.read_in_steps(self._plan_service, name, content)
+        if command is not None:
+            await self._write(command, rows)
+        if problem:
+            raise InvalidRequest(problem)
+
+    def _plan_service(self, store: StateStore, name: str, content: bytes) -> Steps[tuple[s.ServiceImport | None, int, str]]:
+        """Return the command if anything changes, its cost in rows, and the reason why instances are left out."""
+        imports = self._get_imports(store)
+        instances, problem = yield from select_valid(name, content)
         known = [each for each in instances if imports.catalog.find_service(each.node.node, each.service.id)]
         if self._server.replica.space.is_low and len(known) < len(instances):
             instances = known
             problem = "new instances are left out, because the importing leader has too little disk space"
         # At the limit, the known instances still get their updates, if these fit.
         for attempt in (instances, known, []):
-            growth = await run_in_steps(imports.predict(name, attempt))
+            growth = yield from imports.predict(name, attempt)
             if growth is None:
                 break
             if growth <= 0 or imports.size_bytes + growth <= MAX_PEER_BYTES:
-                rows = await run_in_steps(imports.count_on_changed_nodes(attempt))
-                await self._write(s.ServiceImport(self._peering.id, name, attempt), rows)
-                break
+                rows = yield from imports.count_on_changed_nodes(attempt)
+                return s.ServiceImport(self._peering.id, name, attempt), rows, problem
             problem = f"instances are left out, because one peer may store at most {MAX_PEER_BYTES} bytes. Export fewer services"
-        if problem:
-            raise InvalidRequest(problem)
+        return None, 0, problem
 
     async def _import_trust_bundle(self, content: bytes) -> None:
         if len(content) > MAX_BUNDLE_BYTES:
@@ -214,18 +227,20 @@ class Importer:
             raise InvalidRequest(f"the trust domain {domain!r:.100} is not a host name")
         peering = self._peering
         checker = await load_module(f"{__package__}.roots")
-        await self._server.replica.finish_entry()
-        authority = self._server.store.feature(MeshState).connect_ca.authority().value
-        if authority is None:
+        if not (own_domain := await self._reader.read(find_trust_domain)):
             raise NoLeader("the certificate authority of this cluster is not initialized yet")
-        if domain == fold(identity.trust_domain(authority.cluster_id)):
+        if domain == fold(own_domain):
             raise InvalidRequest("both clusters have the same trust domain, so their services cannot be told apart")
         if peering.is_dialer and not fold(peering.peer_server_name).endswith(f".peering.{domain}"):
             raise InvalidRequest(f"the trust domain {domain!r:.100} is not the one of the token. {NEW_TOKEN_ADVICE}")
         bundle = s.TrustBundle(peer_name=peering.name, trust_domain=domain, root_pems=checker.normalize_roots(roots))
-        stored = self._state.find_open(peering.id) or peering
-        if bundle != self._state.trust_bundles.rows.get(peering.name) or bundle.root_pems != stored.peer_ca_pems:
+        if not await self._reader.read(self._has_bundle, bundle):
             await self._write(s.TrustBundleImport(peering.id, domain, bundle.root_pems))
+
+    def _has_bundle(self, store: StateStore, bundle: s.TrustBundle) -> bool:
+        state = store.feature(State)
+        peering = state.find_open(self._peering.id) or self._peering
+        return bundle == state.trust_bundles.rows.get(peering.name) and bundle.root_pems == peering.peer_ca_pems
 
     async def _import_addresses(self, content: bytes) -> None:
         addresses = wire.decode_list(content)
@@ -234,7 +249,7 @@ class Importer:
         if not 0 < len(addresses) <= MAX_ADDRESSES or any(len(each) > _MAX_HOST_LENGTH for each in addresses):
             raise InvalidRequest(f"expected 1 to {MAX_ADDRESSES} addresses of at most {_MAX_HOST_LENGTH} characters")
         require_addresses(addresses)
-        stored = self._state.find_open(self._peering.id) or self._peering
+        stored = await self._reader.read(lambda store: store.feature(State).find_open(self._peering.id)) or self._peering
         if sorted(addresses) != sorted(stored.peer_server_addresses or ()):
             await self._write(s.AddressImport(self._peering.id, addresses))
 

@@ -11,6 +11,7 @@ from typing import Final
 from discovery.base.errors import DiscoveryError
 from discovery.model.mesh.peers import NEW_TOKEN_ADVICE
 from discovery.server.context import ServerContext
+from discovery.state.store import StateStore
 from discovery.syntax.timestamp import Timestamp
 from discovery.tasks import BackgroundTasks, keep_running, runtime
 from discovery.tasks.ticks import sleep_until_tick
@@ -69,15 +70,12 @@ class Streams:
 
     def __init__(self, server: ServerContext) -> None:
         self._server = server
+        self._reader = server.reader
         self._peers: dict[str, _Peer] = {}
         self._calls: dict[str, Call] = {}
         """Accepted stream of each peering, by its ID."""
         self._tasks: BackgroundTasks | None = None
         """It is None unless this server leads."""
-
-    @property
-    def _state(self) -> State:
-        return self._server.store.feature(State)
 
     def find_status(self, peering_id: str) -> PeerStatus | None:
         """Return the status of a peering, if this server leads."""
@@ -95,8 +93,7 @@ class Streams:
         self._peers = {}
         try:
             while True:
-                await self._server.replica.finish_entry()
-                self._update_peers(tasks)
+                await self._reader.read(self._update_peers, tasks)
                 await wait_for_peerings(self._server)
         finally:
             if self._tasks is tasks:
@@ -106,8 +103,8 @@ class Streams:
                 call.fail(GrpcError(Status.FAILED_PRECONDITION, "node is not a leader anymore; cannot continue streaming"))
             await tasks.cancel_all()
 
-    def _update_peers(self, tasks: BackgroundTasks) -> None:
-        state = self._state
+    def _update_peers(self, store: StateStore, tasks: BackgroundTasks) -> None:
+        state = store.feature(State)
         for peering_id in [each for each in self._peers if state.find_open(each) is None]:
             # Its dialer ends by itself, after it has told the peer.
             self._peers.pop(peering_id).recorder.cancel()
@@ -130,11 +127,11 @@ class Streams:
     # --- Dialer -------------------------------------------------------------------------------------------------------
 
     async def _dial(self, peering_id: str, status: PeerStatus) -> None:
-        if (peering := self._state.find_open(peering_id)) and peering.state == s.ESTABLISHING:
+        if (peering := await self._reader.read(_find_open, peering_id)) and peering.state == s.ESTABLISHING:
             await asyncio.sleep(FIRST_PAUSE_SECONDS)
         pause = MIN_PAUSE_SECONDS
         first = 0
-        while status is self.find_status(peering_id) and (peering := self._state.find_open(peering_id)):
+        while (peering := await self._reader.read(_find_open, peering_id)) and status is self.find_status(peering_id):
             addresses = peering.dial_addresses
             failures = []
             for position in range(first, first + len(addresses)):
@@ -156,7 +153,7 @@ class Streams:
 
     async def _dial_once(self, peering: s.Peering, status: PeerStatus, address: str) -> tuple[bool, GrpcError | None]:
         """Run one stream. Return whether the acceptor has admitted it, and its error, unless the peering has ended."""
-        secret = self._state.get_secrets(peering.id).active
+        secret = (await self._reader.read(get_secrets, peering.id)).active
         try:
             call = await dial([address], peering.peer_server_name, peering.peer_ca_pems or ())
         except GrpcError as error:
@@ -236,20 +233,22 @@ class Streams:
 
     async def _admit(self, opening: wire.Open) -> tuple[s.Peering, PeerStatus]:
         """Check the ID and the secret of a dialer. Raises `GrpcError` and `DiscoveryError`."""
-        await self._server.replica.finish_entry()
-        if is_same_secret(opening.secret, self._state.get_secrets(opening.peer_id).pending):
+        secrets = await self._reader.read(get_secrets, opening.peer_id)
+        if is_same_secret(opening.secret, secrets.pending):
             await self._server.propose(s.SecretPromotion(opening.peer_id, opening.secret))
-            await self._server.replica.finish_entry()
+        return await self._reader.read(self._authenticate, opening)
+
+    def _authenticate(self, store: StateStore, opening: wire.Open) -> tuple[s.Peering, PeerStatus]:
         if self._tasks is None:
             raise GrpcError(Status.FAILED_PRECONDITION, _NOT_LEADER)
-        peering = self._state.peerings.rows.get(opening.peer_id)
+        peering = store.feature(State).peerings.rows.get(opening.peer_id)
         if peering is None or peering.is_dialer:
             raise GrpcError(Status.INVALID_ARGUMENT, f"initial subscription for unknown PeerID: {opening.peer_id:.128}")
         if peering.state == s.TERMINATED:
             raise GrpcError(Status.ABORTED, f"peering is marked as deleted: {peering.id}")
         if (status := self.find_status(peering.id)) is None:
             raise GrpcError(Status.FAILED_PRECONDITION, _NOT_LEADER)
-        if not is_same_secret(opening.secret, self._state.get_secrets(peering.id).active):
+        if not is_same_secret(opening.secret, get_secrets(store, peering.id).active):
             status.failure = f"the dialer presents a wrong stream secret. {_ADVICE[Status.PERMISSION_DENIED]}"
             raise GrpcError(Status.PERMISSION_DENIED, "invalid peering stream secret")
         return peering, status
@@ -260,7 +259,7 @@ class Streams:
         """Write to the log when a peering fails or its problem changes, so that all servers and the next leader know it."""
         while True:
             await sleep_until_tick(HEARTBEAT_SECONDS)
-            peering = self._state.find_open(peering_id)
+            peering = await self._reader.read(_find_open, peering_id)
             if peering is None or (change := _plan_contact(peering, status)) is None:
                 continue
             try:
@@ -273,6 +272,14 @@ class Streams:
                 _log.warning(event, extra=fields(peer=peering.name, reason=change.error))
                 # A peer must not fill the logs by changing its errors.
                 await asyncio.sleep(GRACE_SECONDS)
+
+
+def _find_open(store: StateStore, peering_id: str) -> s.Peering | None:
+    return store.feature(State).find_open(peering_id)
+
+
+def get_secrets(store: StateStore, peering_id: str) -> s.Secrets:
+    return store.feature(State).get_secrets(peering_id)
 
 
 def _plan_contact(peering: s.Peering, status: PeerStatus) -> s.ContactChange | None:

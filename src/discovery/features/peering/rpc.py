@@ -2,7 +2,7 @@
 
 import asyncio
 import re
-from collections.abc import Awaitable, Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from typing import Any, Final
 
@@ -14,10 +14,12 @@ from discovery.base.errors import InvalidRequest, RequestFailed
 from discovery.features.mesh.ca.identity import ServerIdentity
 from discovery.features.mesh.leader.connect_ca import CertificateAuthority, load_certificates
 from discovery.features.mesh.schema import CONNECT_CA_ROOTS, CaRoots, CaSignRequest, IssuedCertificate
+from discovery.model.feature import Metric
 from discovery.model.rpc.methods import Method
 from discovery.model.rpc.requests import DCSpecificRequest, Empty
 from discovery.server.access.call import READ, SERVERS_ONLY, WRITE, Call, Rule, keep, requires
 from discovery.server.context import ServerContext
+from discovery.state.store import StateStore
 from discovery.tasks import runtime
 from discovery.validation.services import validate_metadata
 from discovery.wire.grpc import GrpcError, Status
@@ -25,7 +27,7 @@ from discovery.wire.protobuf import InvalidMessage
 
 from . import EXPORTED_SERVICES, HEALTHY, SILENCE, wire
 from . import schema as s
-from .leader import Streams
+from .leader import Streams, get_secrets
 from .state import State, is_same_secret
 from .token import Token, decode_token, encode_token, format_server_name
 from .transport import dial
@@ -50,8 +52,8 @@ def install(server: ServerContext) -> Streams:
     def add(method: Method[Any, Any], handler: Callable[[Any], Awaitable[Any]], rule: Rule) -> None:
         async def refuse(request: object) -> Any:
             # The imports of earlier peerings are still served, so the operator must be able to see and to delete these.
-            await server.replica.finish_entry()
-            if method in (s.PEERING_LIST, s.PEERING_DELETE) and server.store.feature(State).peerings.rows:
+            has_peerings = await server.reader.read(lambda store: bool(store.feature(State).peerings.rows))
+            if method in (s.PEERING_LIST, s.PEERING_DELETE) and has_peerings:
                 return await handler(request)
             text = "peering must be enabled to use this endpoint: set peering.enabled on all servers"
             raise RequestFailed(text, kind=ErrorKind.PEERING_DISABLED)
@@ -67,9 +69,9 @@ def install(server: ServerContext) -> Streams:
     add(s.PEERING_EXPORTS, peerings.read_exports, Rule(filter=_filter_exports))
     add(s.PEERING_EXCHANGE_SECRET, peerings.exchange_secret, SERVERS_ONLY)
     add(s.PEERING_SIGN_SERVER, peerings.sign_server, SERVERS_ONLY)
-    server.metrics.set_reader(HEALTHY, lambda: peerings.measure(lambda peering: peering.state == s.ACTIVE))
-    server.metrics.set_reader(EXPORTED_SERVICES, lambda: peerings.measure(lambda peering: len(peerings.list_sent(peering))))
-    server.metrics.set_reader(SILENCE, lambda: peerings.measure(peerings.find_silence_seconds))
+    _add_gauge(server, HEALTHY, lambda _store, peering: peering.state == s.ACTIVE)
+    _add_gauge(server, EXPORTED_SERVICES, lambda store, peering: len(peerings.list_sent(store, peering)))
+    _add_gauge(server, SILENCE, peerings.find_silence_seconds)
     return streams
 
 
@@ -84,10 +86,6 @@ class Peerings:
     def __init__(self, server: ServerContext, streams: Streams) -> None:
         self._server = server
         self._streams = streams
-
-    @property
-    def _state(self) -> State:
-        return self._server.store.feature(State)
 
     # --- The acceptor -------------------------------------------------------------------------------------------------
 
@@ -117,7 +115,9 @@ class Peerings:
         deadline = runtime.monotonic() + _ADDRESS_WAIT_SECONDS
         index = 0
         while (remaining := deadline - runtime.monotonic()) > 0:
-            found = await self._server.blocking_queries.run(lambda store: self._state.list_server_addresses(), index, remaining)
+            found = await self._server.blocking_queries.run(
+                lambda store: store.feature(State).list_server_addresses(), index, remaining
+            )
             if found.value:
                 return found.value
             index = found.index
@@ -131,9 +131,9 @@ class Peerings:
         return await authority.sign(replace(parsed, identity=identity, dns_names=(name,)))
 
     async def exchange_secret(self, request: s.ExchangeRequest) -> str:
-        await self._server.replica.finish_entry()
+        secrets = await self._server.reader.read(get_secrets, request.peer_id)
         # Anyone can send this request, so a wrong secret must not reach the log.
-        if not is_same_secret(request.establishment_secret, self._state.get_secrets(request.peer_id).establishment):
+        if not is_same_secret(request.establishment_secret, secrets.establishment):
             return ""
         command = s.SecretExchange(request.peer_id, request.establishment_secret, runtime.create_uuid())
         return command.pending if await self._server.propose(command) else ""
@@ -169,43 +169,54 @@ class Peerings:
     # --- Both ---------------------------------------------------------------------------------------------------------
 
     async def delete(self, request: s.DeletionRequest) -> Empty:
-        await self._server.replica.finish_entry()
-        if peering := self._state.find(request.name.lower()):
+        if peering := await self._server.reader.read(lambda store: store.feature(State).find(request.name.lower())):
             await self._server.propose(s.PeeringEnd(peering.id, is_deletion=True))
             self._server.log.info("Deleted the peering %s", peering.name)
         return Empty()
 
     async def read(self, request: s.PeeringQuery) -> s.IndexedPeerings:
-        found = await self._server.blocking_queries.run_request(request, lambda store: self._state.list_peerings())
-        await self._server.replica.finish_entry()
-        shown = [self._show(peering) for peering in found.value if request.name.lower() in ("", peering.name)]
+        found = await self._server.blocking_queries.run_request(request, lambda store: store.feature(State).list_peerings())
+        selected = [peering for peering in found.value if request.name.lower() in ("", peering.name)]
+        shown = await self._server.reader.read(lambda store: [self._show(store, peering) for peering in selected])
         return self._server.build_reply(s.IndexedPeerings, request, found.index, peerings=shown)
 
-    def _show(self, peering: s.Peering) -> s.Peering:
+    def _show(self, store: StateStore, peering: s.Peering) -> s.Peering:
         status = replace(
             self._streams.find_times(peering.id) or s.StreamStatus(),
-            imported_services=self._state.list_imported(peering.name) or None,
-            exported_services=self.list_sent(peering) or None,
+            imported_services=store.feature(State).list_imported(peering.name) or None,
+            exported_services=self.list_sent(store, peering) or None,
         )
         times = filter(None, (peering.last_contact, status.last_heartbeat, status.last_receive))
         return replace(peering, stream_status=status, last_contact=max(times, default=None))
 
-    def find_silence_seconds(self, peering: s.Peering) -> float:
+    def find_silence_seconds(self, store: StateStore, peering: s.Peering) -> float:
         """Return the time since the last message, or 0 if there has been none."""
-        last_contact = self._show(peering).last_contact
+        last_contact = self._show(store, peering).last_contact
         return max(0, runtime.time_ns() - last_contact) / 1e9 if last_contact else 0
 
-    def list_sent(self, peering: s.Peering) -> list[str]:
+    def list_sent(self, store: StateStore, peering: s.Peering) -> list[str]:
         """Return the exported names, unless the peering has not had a stream yet."""
-        return self._state.list_exports(peering.name).value.names if peering.state in (s.ACTIVE, s.FAILING) else []
+        return store.feature(State).list_exports(peering.name).value.names if peering.state in (s.ACTIVE, s.FAILING) else []
 
     async def read_exports(self, request: s.PeeringQuery) -> s.IndexedExports:
-        found = await self._server.blocking_queries.run_request(request, lambda store: self._state.list_exports(request.name))
+        found = await self._server.blocking_queries.run_request(
+            request, lambda store: store.feature(State).list_exports(request.name)
+        )
         return self._server.build_reply(s.IndexedExports, request, found.index, services=found.value.services)
 
-    def measure(self, compute: Callable[[s.Peering], float]) -> Iterator[tuple[tuple[str, ...], float]]:
-        """Yield the labels and the value of a gauge for each peering."""
-        return (((peering.name, peering.id), compute(peering)) for peering in self._state.list_peerings().value)
+
+def _add_gauge(server: ServerContext, metric: Metric, compute: Callable[[StateStore, s.Peering], float]) -> None:
+    """Report one value for each peering. While an entry is half applied, repeat the last values, because a gap resets alerts."""
+    values: list[tuple[tuple[str, ...], float]] = []
+
+    def update(store: StateStore) -> None:
+        values[:] = [((each.name, each.id), compute(store, each)) for each in store.feature(State).list_peerings().value]
+
+    def read() -> list[tuple[tuple[str, ...], float]]:
+        server.reader.try_read(update)
+        return values.copy()
+
+    server.metrics.set_reader(metric, read)
 
 
 def _require_valid(name: str, meta: Mapping[str, str] | None) -> None:

@@ -124,13 +124,13 @@ class Session:
             self._exporter.retry_refused()
 
     async def _wait_for_deletion(self) -> None:
-        restores = self._server.store.watches.restores
+        restores = self._server.reader.watches.restores
         while True:
-            await self._server.replica.finish_entry()
+            exists = await self._server.reader.read(lambda store: self._peering.id in store.feature(State).peerings.rows)
             # A peering that a backup lacks was not deleted, and the peer must keep its data.
-            if self._server.store.watches.restores != restores:
+            if self._server.reader.watches.restores != restores:
                 raise GrpcError(Status.UNAVAILABLE, "a backup was restored")
-            if self._peering.id not in self._server.store.feature(State).peerings.rows:
+            if not exists:
                 return
             await wait_for_peerings(self._server)
 
@@ -168,7 +168,6 @@ class Session:
         # Writes of the previous session may still be on their way. They are applied before this one, so that the importer
         # compares with their result.
         await self._server.propose(s.ContactChange(self._peering.id, True, runtime.time_ns(), remote=remote))
-        await self._server.replica.finish_entry()
         importer = Importer(self._server, self._peering, status, self._send)
         await importer.start()
         while True:
@@ -200,7 +199,7 @@ class Session:
 async def wait_for_peerings(server: ServerContext) -> None:
     """Wait until a peering or its secrets change."""
     changed = asyncio.Event()
-    watch = server.store.watches.watch((PEERINGS,))
+    watch = server.reader.watches.watch((PEERINGS,))
     watch.on_fire(changed.set)
     try:
         await changed.wait()
