@@ -14,6 +14,7 @@ from discovery.model.mesh.service_kinds import API_GATEWAY, CONNECT_PROXY, INGRE
 from discovery.model.records import AccessLogs, Node, NodeService
 from discovery.server.context import ServerContext
 from discovery.state.catalog.central_settings import CentralSettings
+from discovery.state.store import StateStore
 from discovery.tasks import load_module
 from discovery.transport.grpc.calls import Call
 from discovery.wire.grpc import GrpcError, Status
@@ -34,12 +35,9 @@ async def get_bootstrap_params(server: ServerContext, request: Message, call: Ca
     # The proxy may have been registered a moment ago, and `consul-dataplane` exits if it is not found.
     is_current = await server.dispatcher.confirm_consistency()
     identity = await identify(server, call.metadata.token)
-    await server.replica.finish_entry()
-    catalog = server.store.catalog
-    node = catalog.nodes.find_by_id(node_id) if node_id else catalog.nodes.rows.get(fold(node_name))
-    service = catalog.find_service(node.node, proxy_id) if node else None
+    node, service = await server.reader.read(_find_proxy, node_id, node_name, proxy_id)
     if node and service and _may_read(identity, service) and (is_current or server.dispatcher.may_read("stale")):
-        merged = CentralSettings(server.store.config_entries).merge(service)
+        merged = await server.reader.read(lambda store: CentralSettings(store.config_entries).merge(service))
         return await _encode_params(node, merged, server.dispatcher.datacenter)
     if not is_current:
         raise NoLeader("this server may lack recent registrations")
@@ -49,6 +47,11 @@ async def get_bootstrap_params(server: ServerContext, request: Message, call: Ca
         f"the node {node_id or node_name!r:.200} has no service with the ID {proxy_id!r:.200} that this token may read."
         " Register it, or grant 'service:read' on its name",
     )
+
+
+def _find_proxy(store: StateStore, node_id: str, node_name: str, proxy_id: str) -> tuple[Node | None, NodeService | None]:
+    node = store.catalog.nodes.find_by_id(node_id) if node_id else store.catalog.nodes.rows.get(fold(node_name))
+    return node, store.catalog.find_service(node.node, proxy_id) if node else None
 
 
 def _may_read(identity: Identity, service: NodeService) -> bool:

@@ -4,9 +4,11 @@ import asyncio
 from contextlib import suppress
 from typing import Final
 
+from discovery.base.errors import NoLeader
 from discovery.membership.pool import split_address
 from discovery.model.server_members import ALIVE
 from discovery.server.context import ServerContext
+from discovery.state.store import StateStore
 from discovery.tasks import OrderedSet
 from discovery.tasks.ticks import sleep_until_tick
 from discovery.transport.grpc.calls import Call
@@ -38,8 +40,10 @@ class ServerWatch:
                 changed.clear()
                 await require_token(self._server, call)
                 self._streams.add(changed)
+                responses = self._responses or await self._server.reader.read(self._encode_lists)
+                # Another stream may have started the task during the read.
                 if not self._responses:
-                    self._responses = self._encode_lists()
+                    self._responses = responses
                     self._server.tasks.spawn(self._compare_at_ticks())
                 if sent != self._responses[is_wan]:
                     call.send(sent := self._responses[is_wan])
@@ -57,14 +61,18 @@ class ServerWatch:
         try:
             while self._streams:
                 await sleep_until_tick()
-                if (responses := self._encode_lists()) != self._responses:
+                responses = await self._server.reader.read(self._encode_lists)
+                if responses != self._responses:
                     self._responses = responses
                     for changed in self._streams:
                         changed.set()
+        except NoLeader:
+            # The server has stopped.
+            return
         finally:
             self._responses = {}
 
-    def _encode_lists(self) -> dict[bool, bytes]:
+    def _encode_lists(self, store: StateStore) -> dict[bool, bytes]:
         """Encode the confirmed servers that are alive and in the Raft configuration.
 
         A server that sees no majority alive lists the whole configuration. It may be the one that is cut off, and a client tries
@@ -78,7 +86,7 @@ class ServerWatch:
         for each in sorted(configuration.servers, key=lambda each: each.id):
             if (member := alive.get(each.id)) or not sees_majority:
                 host, build = (member.host, member.build) if member else (split_address(each.address, 0)[0], "")
-                node = server.store.catalog.nodes.find_by_id(each.id)
+                node = store.catalog.nodes.find_by_id(each.id)
                 wan_address = (node.tagged_addresses or {}).get("wan") if node else None
                 for is_wan, address in ((False, host), (True, wan_address or host)):
                     rows[is_wan].append(encode_message({1: each.id, 2: address, 3: build}))
