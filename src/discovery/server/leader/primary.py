@@ -88,7 +88,7 @@ class NotPrimary(RequestFailed):
 class TrustDomains(Protocol):
     """Source of the mesh's trust domains, which help to recognize the primary datacenter. An empty string means none."""
 
-    def get_copied(self) -> str:
+    def get_copied(self, store: StateStore) -> str:
         """Return the trust domain that this datacenter has received from a primary datacenter."""
 
     async def fetch(self) -> str:
@@ -258,7 +258,7 @@ class Primary:
         if found and any(not mark.startswith(_DOMAIN) for mark in known):
             return not set(known).isdisjoint(found)
         # This is the first contact, or the primary datacenter runs Consul without ACLs, which offers only its roots.
-        if self.trust_domains is None or not (copied := self.trust_domains.get_copied()):
+        if self.trust_domains is None or not (copied := await self._replica.reader.read(self.trust_domains.get_copied)):
             return True
         domain = await self.trust_domains.fetch()
         return domain == copied or _DOMAIN + domain in known

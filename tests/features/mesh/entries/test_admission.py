@@ -15,6 +15,7 @@ from discovery.features.mesh.entries.limits import Rule
 from discovery.features.mesh.state import State as MeshState
 from discovery.model.commands import RestoreChunk
 from discovery.model.rpc.requests import ConfigEntryRequest
+from discovery.replication import store_reader
 from discovery.tasks import Pauses
 from discovery.validation.problems import Problem, Problems
 from tests.framework.server_rig import Node, start_cluster
@@ -74,6 +75,7 @@ async def test_only_one_of_two_contradicting_writes_succeeds(
     leader: Node, monkeypatch: pytest.MonkeyPatch, stored: Request, pair: list[Request], order: int
 ) -> None:
     assert await write(leader, stored) == ""
+    monkeypatch.setattr(store_reader, "STEP_SECONDS", 0.0)
     monkeypatch.setattr(Pauses, "pause_if_due", lambda _: asyncio.sleep(0))
     errors = await asyncio.gather(*(write(leader, request) for request in pair[::order]))
     assert errors.count("") == 1, errors
@@ -88,6 +90,7 @@ async def test_denial_does_not_wait_for_the_check_of_chains(leader: Node, monkey
             yield None
 
     monkeypatch.setattr(admission, "compare_chains", lambda *_: [Rule(check_until_denied())])
+    monkeypatch.setattr(store_reader, "STEP_SECONDS", 0.0)
     monkeypatch.setattr(Pauses, "pause_if_due", lambda _: asyncio.sleep(0 if denied.is_set() else 0.001))
     slow = asyncio.create_task(write(leader, HTTP))
     await started.wait()
@@ -140,6 +143,7 @@ async def test_write_waits_for_a_restore_and_is_admitted_with_the_restored_state
         return propose(command)
 
     monkeypatch.setattr(replica, "propose", record)
+    monkeypatch.setattr(store_reader, "STEP_SECONDS", 0.0)
     monkeypatch.setattr(Pauses, "pause_if_due", begin_restore)
     # The lock keeps the leader from discarding the restore as an abandoned one.
     async with leader.server._restores._lock:

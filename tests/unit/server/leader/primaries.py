@@ -16,6 +16,7 @@ from discovery.base.errors import DiscoveryError, InvalidRequest, NoLeader, NoPa
 from discovery.features.mesh.leader.entry_replication import EntryReplicator
 from discovery.features.mesh.state import State as MeshState
 from discovery.model import commands as c
+from discovery.replication.store_reader import StoreReader
 from discovery.state.config_entries import without_indexes
 from discovery.state.store import StateStore
 from tests.framework.schema import SCHEMA
@@ -38,6 +39,8 @@ class Log:
 
     def __init__(self, store: StateStore) -> None:
         self.store = store
+        self.reader = StoreReader(store, self)
+        self.is_applying = False
         self.limit = -1
         self.term = 1
         self.has_space: Callable[[c.Command], bool] = lambda _command: True
@@ -141,7 +144,7 @@ def create_mesh_copier(log: Log, *, allows_by_default: bool = True) -> Callable[
         asyncio.run(replicator.run())
 
     access = AccessOptions(default_intention_policy="allow" if allows_by_default else "deny")
-    server = SimpleNamespace(replica=log, store=log.store, log=LOG, options=SimpleNamespace(datacenter="dc2", access=access))
+    server = SimpleNamespace(replica=log, reader=log.reader, log=LOG, options=SimpleNamespace(datacenter="dc2", access=access))
     link = SimpleNamespace(name="dc1", read=read, add_replication=add_replication)
     replicator = EntryReplicator(cast(Any, server), cast(Any, link))
     return copy

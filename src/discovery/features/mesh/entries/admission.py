@@ -10,6 +10,8 @@ from discovery.features.mesh.schema import IntentionRequest
 from discovery.features.mesh.state import State as MeshState
 from discovery.model.mesh.config_entries import SERVICE_INTENTIONS
 from discovery.model.rpc.requests import ConfigEntryRequest
+from discovery.state.store import StateStore
+from discovery.validation.problems import refuse_added
 
 from .intention_problems import find_intention_problems, find_other_spelling, find_source_problems, find_unmet_requirements
 from .limits import Rule, compare_chains, compare_gateways, compare_protections, compare_sizes, compare_sources
@@ -58,3 +60,9 @@ def list_rules(state: MeshState, request: ConfigEntryRequest | IntentionRequest)
         if kind == SERVICE_INTENTIONS and new is not None:
             yield Rule(find_source_problems(new))
         yield Rule(find_unmet_requirements(entries, kind, name, writes.preview_entry(request)), reads_intentions=True)
+
+
+def refuse_added_protections(store: StateStore, request: ConfigEntryRequest | IntentionRequest) -> None:
+    """Apply the only rule that a secondary datacenter checks before it forwards a write."""
+    rule = compare_protections(store.config_entries, store.feature(MeshState).intentions, request)
+    refuse_added(rule.after, rule.before)

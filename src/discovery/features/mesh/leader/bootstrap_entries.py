@@ -21,8 +21,7 @@ class EntryBootstrap:
         self._writer = writer
         self._requests = requests
         self._is_primary = is_primary
-        self._replica = server.replica
-        self._store = server.store
+        self._reader = server.reader
         self._log = server.log
         self._reloaded = asyncio.Event()
 
@@ -54,8 +53,7 @@ class EntryBootstrap:
             pending = [request for request, _ in refused]
 
     async def _create(self, request: ConfigEntryRequest) -> DiscoveryError | None:
-        await self._replica.finish_entry()
-        if self._store.config_entries.get(request.kind, request.name).value is not None:
+        if await self._reader.read(lambda store: store.config_entries.get(request.kind, request.name).value) is not None:
             return None
         try:
             await self._writer.write(ConfigEntryChange(request))

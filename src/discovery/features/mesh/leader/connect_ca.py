@@ -58,7 +58,9 @@ from discovery.features.mesh.ca.settings import (
     without_root,
 )
 from discovery.features.mesh.state import State as MeshState
+from discovery.model.query_results import QueryResult
 from discovery.server.context import ServerContext
+from discovery.state.store import StateStore
 from discovery.tasks import load_module, runtime
 from discovery.telemetry import fields
 from discovery.telemetry.rate_limited_log import RateLimitedLog
@@ -144,8 +146,7 @@ class CertificateAuthority:
     ) -> None:
         self._provider = provider
         self._config = config
-        self._replica = server.replica
-        self._store = server.store
+        self._reader = server.reader
         self.primary = primary
         self._propose = server.propose
         self._log = server.log
@@ -189,14 +190,13 @@ class CertificateAuthority:
             self.failure = None
 
     async def _run(self) -> None:
-        await self._replica.finish_entry()
-        while self._needs_initial_settings():
+        while await self._reader.read(self._needs_initial_settings):
             if await self._attempt(self._store_initial_settings):
                 break
-        self._compare_with_file()
+        self._compare_with_file(await self._reader.read(_read_settings))
         if self._replication is not None:
             await self._replication.run()
-        while self._read_settings().provider != VAULT and not self._read()[1]:
+        while await self._reader.read(_needs_first_root):
             await self._wait_for_request()
             try:
                 await self._create_first_root()
@@ -212,32 +212,33 @@ class CertificateAuthority:
             self._check_requested.clear()
             await self._remove_old_roots()
             seconds = _PRUNE_INTERVAL_SECONDS
-            if self._read_settings().provider == VAULT:
+            authority, roots = await self._reader.read(_read_ca)
+            if authority.provider == VAULT:
                 # The intermediate may become due during the check.
                 started = runtime.time_ns()
                 if not await self._attempt(self._check_vault):
                     continue
-                due = (renewal_time(_find_active(self._read()[1])) - started) / 1e9
+                _, roots = await self._reader.read(_read_ca)
+                due = (renewal_time(_find_active(roots)) - started) / 1e9
                 seconds = due + 1 if 0 < due < _VAULT_CHECK_SECONDS else _VAULT_CHECK_SECONDS
-            elif is_intermediate(_find_active(self._read()[1])):
+            elif is_intermediate(_find_active(roots)):
                 self._log.warning(_NO_OWN_ROOT)
             self.failure = None
             with suppress(TimeoutError):
                 async with asyncio.timeout(seconds):
                     await self._check_requested.wait()
 
-    def _needs_initial_settings(self) -> bool:
+    def _needs_initial_settings(self, store: StateStore) -> bool:
         """Return whether the settings of the configuration file must be stored.
 
         Usually they are stored only once. With Vault, the file also replaces them until there is a root, so that an operator can
         correct a wrong address or token there.
         """
-        tables = self._store.feature(MeshState).connect_ca
-        stored = tables.authority().value
+        stored = read_authority(store).value
         if stored is None:
             return True
         is_changed = (stored.provider, stored.config) != (self._provider, self._build_initial_config())
-        return VAULT in (stored.provider, self._provider) and is_changed and not tables.roots().value
+        return VAULT in (stored.provider, self._provider) and is_changed and not read_roots(store).value
 
     def _build_initial_config(self) -> dict[str, Any]:
         return {
@@ -269,7 +270,7 @@ class CertificateAuthority:
             pass
 
     async def _store_initial_settings(self) -> None:
-        stored = self._store.feature(MeshState).connect_ca.authority().value
+        stored = (await self._reader.read(read_authority)).value
         authority = schema.CaAuthority(
             cluster_id=str(self._config.get(_CLUSTER_ID) or (stored.cluster_id if stored else runtime.create_uuid())),
             provider=self._provider,
@@ -278,12 +279,10 @@ class CertificateAuthority:
             version=stored.version if stored else 0,
         )
         await self._store_change(authority, [])
-        await self._replica.finish_entry()
 
     async def _create_first_root(self) -> None:
         async with self._change_lock:
-            await self._replica.finish_entry()
-            authority = self._read_settings()
+            authority = await self._reader.read(_read_settings)
             settings = parse_settings({**authority.config, PRIVATE_KEY: self._config.get(PRIVATE_KEY, "")})
             private_key, root = await self._create_root(settings, authority.cluster_id)
             authority = replace(authority, private_key=private_key, has_configured_key=bool(settings.private_key))
@@ -292,9 +291,8 @@ class CertificateAuthority:
             "certificate authority created", extra=fields(root=root.id, trust_domain=trust_domain(authority.cluster_id))
         )
 
-    def _compare_with_file(self) -> None:
+    def _compare_with_file(self, authority: schema.CaAuthority) -> None:
         """Warn if the settings in the file differ from those in use, because a change of the file has no effect."""
-        authority = self._read_settings()
         if self.primary is not None and self._config.get(PRIVATE_KEY):
             self._log.warning("private_key and root_cert of connect.ca_config have no effect in a secondary datacenter")
         ignored = {_CLUSTER_ID, PRIVATE_KEY}
@@ -310,24 +308,11 @@ class CertificateAuthority:
 
     async def _remove_old_roots(self) -> None:
         async with self._change_lock:
-            await self._replica.finish_entry()
-            authority, roots = self._read()
+            authority, roots = await self._reader.read(_read_ca)
             remaining = without_unused(roots, _parse_stored(authority).leaf_ttl, runtime.time_ns())
             if len(remaining) < len(roots):
                 await self._store_change(authority, remaining)
                 self._log.info("old root certificates removed", extra=fields(count=len(roots) - len(remaining)))
-
-    def _read_settings(self) -> schema.CaAuthority:
-        authority = self._store.feature(MeshState).connect_ca.authority().value
-        if authority is None:
-            raise RequestFailed("cluster has no CA bootstrapped yet")
-        if names := find_long_durations(authority.config):
-            _limited_log.warning("CA has durations that are too long, uses the defaults; run connect ca set-config", names=names)
-            return replace(authority, config={name: value for name, value in authority.config.items() if name not in names})
-        return authority
-
-    def _read(self) -> tuple[schema.CaAuthority, list[schema.CaRoot]]:
-        return self._read_settings(), self._store.feature(MeshState).connect_ca.roots().value
 
     async def _store_change(self, authority: schema.CaAuthority, roots: list[schema.CaRoot]) -> None:
         """Store new settings and roots. The command fails unless the stored authority still has `authority.version`."""
@@ -351,8 +336,7 @@ class CertificateAuthority:
     async def renew_vault_token(self) -> None:
         """Renew the token of the current settings, until cancelled."""
         while True:
-            await self._replica.finish_entry()
-            found = self._store.feature(MeshState).connect_ca.authority()
+            found = await self._reader.read(read_authority)
             seconds = _PRUNE_INTERVAL_SECONDS
             if found.value is not None and found.value.provider == VAULT:
                 try:
@@ -361,15 +345,12 @@ class CertificateAuthority:
                 except RequestFailed as error:
                     seconds = _VAULT_RETRY_SECONDS
                     self._warn("token of Vault not renewed, will retry: if it has expired, set a new one with set-config", error)
-            await self._blocking_queries.run(
-                lambda store: store.feature(MeshState).connect_ca.authority(), max(found.index, 1), seconds
-            )
+            await self._blocking_queries.run(read_authority, max(found.index, 1), seconds)
 
     async def _check_vault(self) -> None:
         """Create what is missing in Vault, renew the intermediate if it is due, and store the certificates."""
         async with self._change_lock:
-            await self._replica.finish_entry()
-            authority, rows = self._read()
+            authority, rows = await self._reader.read(_read_ca)
             if authority.provider == VAULT and (changed := await self._open_vault(authority, authority, rows)) != rows:
                 await self._store_change(authority, changed)
                 signer = _find_active(changed)
@@ -400,7 +381,7 @@ class CertificateAuthority:
         return merge(rows, [root], signer, runtime.time_ns())
 
     async def _sign_with_vault(self, request: "SigningRequest", index: int) -> schema.IssuedCertificate:
-        authority, rows = self._read()
+        authority, rows = await self._reader.read(_read_ca)
         vault = await self._connect(authority)
         return await vault.run(vault.sign, request, to_public(rows), _find_active(rows), index, seconds=_VAULT_SIGN_SECONDS)
 
@@ -420,8 +401,7 @@ class CertificateAuthority:
         if root is None:
             raise RequestFailed("the primary datacenter has no active root")
         async with self._change_lock:
-            await self._replica.finish_entry()
-            authority, rows = self._read()
+            authority, rows = await self._reader.read(_read_ca)
             signer = find_signer(rows)
             if signer is not None and is_intermediate(signer):
                 # Services must trust a new root even if it then refuses to sign.
@@ -432,13 +412,11 @@ class CertificateAuthority:
                 found = await vault.run(vault.find_intermediate, root, ())
                 is_due = found is None or signer is None or found.root_cert != signer.root_cert
             if is_due:
-                await self._replica.finish_entry()
-                await self._renew_intermediate(primary, remote, self._read_settings())
+                await self._renew_intermediate(primary, remote, await self._reader.read(_read_settings))
 
     async def _renew_intermediate(self, primary: PrimaryDatacenter, remote: schema.CaRoots, wanted: schema.CaAuthority) -> None:
         """Request a new intermediate from the primary datacenter, and store it together with the settings `wanted`."""
-        await self._replica.finish_entry()
-        current, rows = self._read()
+        current, rows = await self._reader.read(_read_ca)
         root = _find_active(remote.roots or ())
         previous = find_signer(rows)
         config = without_root(wanted.config)
@@ -470,8 +448,7 @@ class CertificateAuthority:
         )
 
     async def _store_signer(self, authority: schema.CaAuthority, signer: schema.CaRoot, remote: schema.CaRoots) -> None:
-        await self._replica.finish_entry()
-        rows = self._store.feature(MeshState).connect_ca.roots().value
+        rows = (await self._reader.read(read_roots)).value
         now = runtime.time_ns()
         merged = without_unused(merge(rows, remote.roots or (), signer, now), _parse_stored(authority).leaf_ttl, now)
         if merged != rows:
@@ -485,8 +462,7 @@ class CertificateAuthority:
         if configuration.provider not in PROVIDERS:
             raise InvalidRequest(f'could not initialize provider: unknown CA provider "{configuration.provider}"')
         async with self._change_lock:
-            await self._replica.finish_entry()
-            current, roots = self._read()
+            current, roots = await self._reader.read(_read_ca)
             config = dict(configuration.config or {})
             for name in [name for name in config if name.lower() == PRIVATE_KEY.lower()]:
                 if config[name] == HIDDEN and current.has_configured_key:
@@ -596,17 +572,14 @@ class CertificateAuthority:
     async def sign(self, request: "SigningRequest") -> schema.IssuedCertificate:
         """Sign a certificate for a checked request. Raises `CertificateRateExceeded`, and `RequestFailed` for Vault."""
         sign = (await load_certificates()).sign
-        await self._replica.finish_entry()
-        settings = _parse_stored(self._read_settings())
+        settings = _parse_stored(await self._reader.read(_read_settings))
         async with self._signing_limit.acquire(settings.csr_max_per_second, settings.csr_max_concurrent):
             serial = await self._propose(schema.CaSerial())
-            await self._replica.finish_entry()
-            if self._read_settings().provider == VAULT:
+            if (await self._reader.read(_read_settings)).provider == VAULT:
                 with suppress(VaultRefused):
                     return await self._sign_with_vault(request, serial)
                 await self._wait_for_repair()
-                await self._replica.finish_entry()
-            authority, roots = self._read()
+            authority, roots = await self._reader.read(_read_ca)
             if authority.provider == VAULT:
                 return await self._sign_with_vault(request, serial)
             root = _find_active(roots)
@@ -617,8 +590,7 @@ class CertificateAuthority:
         """Return the certificate for the authority of a secondary datacenter. Raises `RequestFailed`."""
         sign = (await load_certificates()).sign_intermediate
         serial = await self._propose(schema.CaSerial())
-        await self._replica.finish_entry()
-        authority, roots = self._read()
+        authority, roots = await self._reader.read(_read_ca)
         if authority.provider == VAULT:
             vault = await self._connect(authority)
             return await vault.run(vault.sign_intermediate, csr, _find_active(to_public(roots)), authority.cluster_id)
@@ -627,6 +599,32 @@ class CertificateAuthority:
             raise InvalidRequest(_NO_OWN_ROOT)
         lifetime = int(_parse_stored(authority).intermediate_ttl)
         return await asyncio.to_thread(sign, csr, root, authority, serial, runtime.time_ns(), lifetime)
+
+
+def read_authority(store: StateStore) -> QueryResult[schema.CaAuthority | None]:
+    return store.feature(MeshState).connect_ca.authority()
+
+
+def read_roots(store: StateStore) -> QueryResult[list[schema.CaRoot]]:
+    return store.feature(MeshState).connect_ca.roots()
+
+
+def _read_settings(store: StateStore) -> schema.CaAuthority:
+    authority = read_authority(store).value
+    if authority is None:
+        raise RequestFailed("cluster has no CA bootstrapped yet")
+    if names := find_long_durations(authority.config):
+        _limited_log.warning("CA has durations that are too long, uses the defaults; run connect ca set-config", names=names)
+        return replace(authority, config={name: value for name, value in authority.config.items() if name not in names})
+    return authority
+
+
+def _read_ca(store: StateStore) -> tuple[schema.CaAuthority, list[schema.CaRoot]]:
+    return _read_settings(store), read_roots(store).value
+
+
+def _needs_first_root(store: StateStore) -> bool:
+    return _read_settings(store).provider != VAULT and not read_roots(store).value
 
 
 def _find_active(roots: Iterable[schema.CaRoot]) -> schema.CaRoot:

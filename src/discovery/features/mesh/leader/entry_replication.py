@@ -18,6 +18,7 @@ from discovery.model.rpc.methods import Method
 from discovery.model.rpc.requests import ConfigEntryRequest, Request
 from discovery.server.context import ServerContext
 from discovery.server.leader import choose_copy_wait_ns, propose_groups
+from discovery.state.store import StateStore
 from discovery.tasks import load_module
 from discovery.telemetry import fields
 
@@ -35,7 +36,7 @@ class EntryReplicator:
     def __init__(self, server: ServerContext, primary: PrimaryDatacenter) -> None:
         self._primary = primary
         self._replica = server.replica
-        self._store = server.store
+        self._reader = server.reader
         self._log = server.log
         self._options = server.options
         self._copies: set[bytes] = set()
@@ -65,7 +66,7 @@ class EntryReplicator:
 
         async def try_locally() -> tuple[bool, Any]:
             async with self._start_lock:
-                is_local = not self._has_started() and await self._is_local_write(request)
+                is_local = not await self._reader.read(_has_started) and await self._is_local_write(request)
                 return is_local, await write_locally() if is_local else None
 
         # A command stays in the log if its request ends, and the next comparison must still wait for it.
@@ -75,10 +76,6 @@ class EntryReplicator:
         if method.write:
             await self._replication.catch_up()
         return reply
-
-    def _has_started(self) -> bool:
-        # After a promotion elsewhere, the entries are still copies. `Primary` keeps them from another cluster.
-        return bool(self._store.feature(MeshState).replication_source)
 
     async def _is_local_write(self, request: Request) -> bool:
         """Return whether a write must be executed here instead of in the primary datacenter.
@@ -97,7 +94,7 @@ class EntryReplicator:
     async def _merge(self, remote: MeshConfiguration) -> Merge:
         """Return what to store while this datacenter may have objects of its own."""
         local = await self._read_local()
-        origin = self._store.origin.get()
+        origin = await self._reader.read(lambda store: store.origin.get())
         # A secondary datacenter has only a partial origin before its first plain copy. So this state comes from a primary one,
         # and `Primary` has confirmed that the current one descends from it.
         if origin.marks and not origin.is_partial:
@@ -110,7 +107,7 @@ class EntryReplicator:
     async def _replicate(self, remote: MeshConfiguration) -> None:
         self._length = len(remote.entries) + len(remote.intentions)
         async with self._start_lock:
-            if not self._has_started():
+            if not await self._reader.read(_has_started):
                 await self._start(remote)
         lost = await asyncio.to_thread(find_lost_intentions, await self._read_local(), remote)
         if denials := [describe_intention(row) for row in lost if row.action != "allow"]:
@@ -146,7 +143,8 @@ class EntryReplicator:
         primary = self._primary.name
         term = self._replica.term
         plan = await asyncio.to_thread(plan_changes, local, wanted, primary)
-        if plan and (self._replica.term != term or self._store.is_restoring):
+        is_restoring = await self._reader.read(lambda store: store.is_restoring)
+        if plan and (self._replica.term != term or is_restoring):
             # The commands could be applied to other entries than those for which they were planned.
             raise NoLeader
         if errors := await propose_groups(self._replica, plan):
@@ -160,9 +158,13 @@ class EntryReplicator:
         return remote
 
     async def _read_local(self) -> MeshConfiguration:
-        await self._replica.finish_entry()
-        return self._store.feature(MeshState).read_configuration().value
+        return await self._reader.read(lambda store: store.feature(MeshState).read_configuration().value)
 
 
 def _summarize(texts: Sequence[str]) -> str:
     return ", ".join(texts[:_MAX_NAMED]) + (f" and {len(texts) - _MAX_NAMED} more" if len(texts) > _MAX_NAMED else "")
+
+
+def _has_started(store: StateStore) -> bool:
+    # After a promotion elsewhere, the entries are still copies. `Primary` keeps them from another cluster.
+    return bool(store.feature(MeshState).replication_source)

@@ -21,6 +21,7 @@ from discovery.model.mesh.config_entries import SERVICE_INTENTIONS
 from discovery.model.rpc.requests import ConfigEntryRequest
 from discovery.server.context import ServerContext
 from discovery.state.config_entries import CONFIG_ENTRIES
+from discovery.state.containers.tables import Steps
 from discovery.state.store import StateStore
 from discovery.tasks import Pauses, load_module
 from discovery.telemetry import fields
@@ -49,10 +50,10 @@ class EntryWriter:
     async def write(self, command: Change) -> Any:
         """Return the result of a normalized change. Raises the error of the first rule that refuses it, and those of a write."""
         replica = self._server.replica
-        store = self._server.store
+        reader = self._server.reader
         with ExitStack() as locks:
             await self._admit(command, locks)
-            is_deleted = isinstance(command, ConfigEntryChange) and _deletes_nothing(store, command.request)
+            is_deleted = isinstance(command, ConfigEntryChange) and await reader.read(_deletes_nothing, command.request)
             result = replica.propose(self._server.add_author(replace(command, is_admitted=True)))
             # The command stays in the log if its request ends, and the next check must still wait for it.
             held = locks.pop_all()
@@ -66,19 +67,16 @@ class EntryWriter:
         """Raise the error that `write` would have, and change nothing."""
         with ExitStack() as locks:
             await self._admit(command, locks)
-            store = self._server.store
-            store.try_change(partial(store.feature(MeshState).apply_change, command))
+            await self._server.reader.read(_try_change, command)
 
-    async def _wait_for_store(self) -> None:
-        """Wait until no entry is half applied, and until a restore has ended or this server no longer leads.
+    async def _wait_for_restore(self) -> None:
+        """Wait until a restore has ended or this server no longer leads.
 
         The last chunk of a restore is proposed only when an earlier one is applied. So it follows a command that is proposed now.
         """
         replica = self._server.replica
-        await replica.finish_entry()
-        while self._server.store.is_restoring and replica.leader_ready:
+        while await self._server.reader.read(lambda store: store.is_restoring) and replica.leader_ready:
             await replica.wait_for_leadership_change(_RESTORE_CHECK_SECONDS)
-            await replica.finish_entry()
 
     async def _admit(self, command: Change, locks: ExitStack) -> None:
         """Raise the error of the first rule that rejects a change. `locks` gets the locks to release.
@@ -86,33 +84,38 @@ class EntryWriter:
         Raises `NoLeader` if another leader or a restore may have changed the entries meanwhile.
         """
         replica = self._server.replica
-        store = self._server.store
+        reader = self._server.reader
         request = command.request
-        pauses = Pauses()
         admission = await load_module("discovery.features.mesh.entries.admission")
 
         async def take(lock: asyncio.Lock) -> None:
             await lock.acquire()
             locks.callback(lock.release)
-            await self._wait_for_store()
+            await self._wait_for_restore()
 
-        async def run(steps: Iterable[None]) -> None:
+        def run(store: StateStore, steps: Iterable[None]) -> Steps[None]:
             for _ in chain([None], steps):
-                await pauses.pause_if_due()
-                await self._wait_for_store()
-                if not replica.leader_ready or replica.term != term or store.feature(MeshState) is not state:
+                yield
+                if not replica.leader_ready or replica.term != term or store.is_restoring or store.watches.restores != restores:
                     raise NoLeader
+
+        def apply_first_rules(store: StateStore) -> Steps[None]:
+            return run(store, _apply_rules(admission.list_rules(store.feature(MeshState), request), postponed))
 
         is_intention = isinstance(request, IntentionRequest) or request.kind == SERVICE_INTENTIONS
         await take(self._intention_lock if is_intention else self._entry_lock)
         term = replica.term
-        state = store.feature(MeshState)
-        rules: Iterator[Rule] = admission.list_rules(state, request)
+        restores = reader.watches.restores
+        # These rules are generators over the tables. So they may run only inside a read, and not after a restore.
         postponed: list[Rule] = []
-        await run(_apply_rules(rules, postponed))
+        await reader.read_in_steps(apply_first_rules)
         if not is_intention:
             await take(self._intention_lock)
-        await run(_apply_rules(postponed))
+        await reader.read_in_steps(run, _apply_rules(postponed))
+
+
+def _try_change(store: StateStore, command: Change) -> None:
+    store.try_change(partial(store.feature(MeshState).apply_change, command))
 
 
 def _apply_rules(rules: Iterable["Rule"], postponed: list["Rule"] | None = None) -> Iterator[None]:
@@ -134,13 +137,12 @@ async def report_oversized(server: ServerContext) -> None:
     reported: set[tuple[str, str]] = set()
     while True:
         try:
-            await server.replica.finish_entry()
+            rows = await server.reader.read(lambda store: dict(store.config_entries.table.rows))
         except NoLeader:
             # The server has stopped.
             return
-        watch = server.store.watches.watch((CONFIG_ENTRIES,))
+        watch = server.reader.watches.watch((CONFIG_ENTRIES,))
         changed = asyncio.Event()
-        rows = dict(server.store.config_entries.table.rows)
         pauses = Pauses()
         found = set()
         try:

@@ -56,13 +56,12 @@ class PrimaryDatacenter:
 class MeshTrustDomains:
     """Trust domains by which a secondary datacenter recognizes its primary (`server.leader.primary.TrustDomains`)."""
 
-    def __init__(self, store: StateStore, primary: Primary) -> None:
-        self._store = store
+    def __init__(self, primary: Primary) -> None:
         self._primary = primary
 
-    def get_copied(self) -> str:
+    def get_copied(self, store: StateStore) -> str:
         """Return the trust domain that this datacenter has copied from the primary one, or an empty text."""
-        tables = self._store.feature(MeshState).connect_ca
+        tables = store.feature(MeshState).connect_ca
         authority = tables.authority().value
         signer = find_signer(tables.roots().value)
         return trust_domain(authority.cluster_id) if authority and signer and is_intermediate(signer) else ""

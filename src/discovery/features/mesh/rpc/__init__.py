@@ -7,14 +7,13 @@ from discovery.features.mesh import INTERMEDIATE_OVERDUE, ROOT_EXPIRY, SIGNER_EX
 from discovery.features.mesh.ca.roots import find_signer, is_intermediate, renewal_time, to_public
 from discovery.features.mesh.ca.settings import to_api_names
 from discovery.features.mesh.leader.bootstrap_entries import EntryBootstrap
-from discovery.features.mesh.leader.connect_ca import CertificateAuthority
+from discovery.features.mesh.leader.connect_ca import CertificateAuthority, read_roots
 from discovery.features.mesh.leader.entry_writer import EntryWriter, report_oversized
 from discovery.features.mesh.leader.primary import MeshTrustDomains, PrimaryDatacenter
 from discovery.features.mesh.schema import CaRoot
-from discovery.features.mesh.state import State as MeshState
 from discovery.model.rpc.requests import ConfigEntryRequest
+from discovery.replication.store_reader import StoreReader
 from discovery.server.context import ServerContext
-from discovery.state.store import StateStore
 from discovery.tasks import keep_running, runtime
 from discovery.telemetry import Metrics
 
@@ -29,14 +28,14 @@ def install(server: ServerContext) -> CertificateAuthority | None:
     if server.primary is not None:
         primary = PrimaryDatacenter(server, server.primary)
         if connect.enabled:
-            server.primary.trust_domains = MeshTrustDomains(server.store, server.primary)
+            server.primary.trust_domains = MeshTrustDomains(server.primary)
     authority = (
         CertificateAuthority(server, connect.ca_provider, to_api_names(connect.ca_config), primary) if connect.enabled else None
     )
     if authority is not None:
         server.add_leader_task(authority.run)
         server.add_leader_task(authority.renew_vault_token)
-        _report_expiry(server.metrics, server.store)
+        _report_expiry(server.metrics, server.reader)
     ConnectCaEndpoints(server, authority)
     writer = EntryWriter(server)
     server.tasks.spawn(keep_running(report_oversized, server))
@@ -59,15 +58,19 @@ def _read_bootstrap_entries(options: Options) -> tuple[ConfigEntryRequest, ...]:
     return tuple(import_module("discovery.features.mesh.validation").read_bootstrap_entries(options))
 
 
-def _report_expiry(metrics: Metrics, store: StateStore) -> None:
+def _report_expiry(metrics: Metrics, reader: StoreReader) -> None:
     """Connect the gauges. They read the store, so they also work if renewal has stopped."""
-    metrics.gauge(ROOT_EXPIRY).read = lambda: _seconds_left(
-        find_signer(to_public(store.feature(MeshState).connect_ca.roots().value))
-    )
-    metrics.gauge(SIGNER_EXPIRY).read = lambda: _seconds_left(find_signer(store.feature(MeshState).connect_ca.roots().value))
-    metrics.gauge(INTERMEDIATE_OVERDUE).read = lambda: _seconds_overdue(
-        find_signer(store.feature(MeshState).connect_ca.roots().value)
-    )
+    roots: list[CaRoot] = []
+
+    def list_roots() -> list[CaRoot]:
+        # A gauge cannot wait for a half-applied entry, and a gap would reset alerts. So it then uses the previous roots.
+        if (found := reader.try_read(read_roots)) is not None:
+            roots[:] = found.value
+        return roots
+
+    metrics.gauge(ROOT_EXPIRY).read = lambda: _seconds_left(find_signer(to_public(list_roots())))
+    metrics.gauge(SIGNER_EXPIRY).read = lambda: _seconds_left(find_signer(list_roots()))
+    metrics.gauge(INTERMEDIATE_OVERDUE).read = lambda: _seconds_overdue(find_signer(list_roots()))
 
 
 def _seconds_left(certificate: CaRoot | None) -> float | None:

@@ -6,6 +6,7 @@ Their checks keep passing, so the catalog alone does not show them.
 from collections import Counter
 from functools import cache, partial
 
+from discovery.acl.authorizer import Authorizer
 from discovery.acl.permissions import SERVICE, Access
 from discovery.features.mesh import schema
 from discovery.features.mesh.support import find_overrides, find_refusals
@@ -17,7 +18,8 @@ from discovery.model.rpc.requests import DCSpecificRequest
 from discovery.server.access.call import Rule
 from discovery.server.context import ServerContext
 from discovery.state.config_entries import SERVICE_DEFAULTS, ConfigEntries
-from discovery.tasks import Pauses
+from discovery.state.containers.tables import Steps
+from discovery.state.store import StateStore
 
 
 def install(server: ServerContext) -> None:
@@ -27,11 +29,15 @@ def install(server: ServerContext) -> None:
 
 async def _read(server: ServerContext, request: DCSpecificRequest) -> schema.IndexedClosedProxies:
     authorizer = (await server.identities.resolve(request.token)).authorizer
-    find_central = cache(partial(_find_central_reason, server.store.config_entries))
+    index, proxies = await server.reader.read_in_steps(_list_closed, authorizer)
+    return server.build_reply(schema.IndexedClosedProxies, request, index or 1, proxies=proxies)
+
+
+def _list_closed(store: StateStore, authorizer: Authorizer) -> Steps[tuple[int, list[schema.ClosedProxy]]]:
+    find_central = cache(partial(_find_central_reason, store.config_entries))
     found: Counter[tuple[str, str]] = Counter()
-    pauses = Pauses()
-    for service in list(server.store.catalog.services.rows.values()):
-        await pauses.pause_if_due()
+    for service in list(store.catalog.services.rows.values()):
+        yield
         if service.kind in (CONNECT_PROXY, *GATEWAYS) and authorizer.allows(SERVICE, Access.READ, service.service):
             proxy = service.proxy
             # The complete search is too slow for each proxy of a large catalog.
@@ -39,7 +45,7 @@ async def _read(server: ServerContext, request: DCSpecificRequest) -> schema.Ind
             if reason := find_central(service.kind, proxy.destination_service_name or service.service) or next(iter(own), ""):
                 found[service.service, reason] += 1
     proxies = [schema.ClosedProxy(name=name, reason=reason, instances=count) for (name, reason), count in sorted(found.items())]
-    return server.build_reply(schema.IndexedClosedProxies, request, server.store.index or 1, proxies=proxies)
+    return store.index, proxies
 
 
 def _find_central_reason(entries: ConfigEntries, kind: str, name: str) -> str:

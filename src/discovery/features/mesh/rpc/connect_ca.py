@@ -23,14 +23,13 @@ from discovery.features.mesh.ca.identity import (
 )
 from discovery.features.mesh.ca.roots import to_public
 from discovery.features.mesh.ca.settings import VAULT, hide_private_key
-from discovery.features.mesh.leader.connect_ca import CertificateAuthority, load_certificates
-from discovery.features.mesh.state import State as MeshState
-from discovery.model.query_results import QueryResult
+from discovery.features.mesh.leader.connect_ca import CertificateAuthority, load_certificates, read_authority, read_roots
 from discovery.model.rpc.methods import Method
 from discovery.model.rpc.requests import DCSpecificRequest, Empty
 from discovery.server.access.call import OPEN, OPERATOR_WRITE, SELF_CHECKED, Rule
 from discovery.server.context import ServerContext
 from discovery.server.leader.primary import NotPrimary
+from discovery.state.store import StateStore
 from discovery.transport.tls import Tls
 
 if TYPE_CHECKING:
@@ -49,7 +48,7 @@ class ConnectCaEndpoints:
 
     def __init__(self, server: ServerContext, authority: CertificateAuthority | None) -> None:
         self._authority = authority
-        self._store = server.store
+        self._reader = server.reader
         self._blocking_queries = server.blocking_queries
         self._resolver = server.identities
         self._datacenter = server.options.datacenter
@@ -74,9 +73,9 @@ class ConnectCaEndpoints:
     async def read_roots(self, request: DCSpecificRequest) -> schema.CaRoots:
         """Return the roots. Right after the first election, wait until there is one."""
         authority = await self._read_authority()
-        result = await self._blocking_queries.run_request(request, lambda store: store.feature(MeshState).connect_ca.roots())
+        result = await self._blocking_queries.run_request(request, read_roots)
         # The trust domain may have changed while the query waited.
-        authority = self._read_settings().value or authority
+        authority = (await self._reader.read(read_authority)).value or authority
         roots = to_public(result.value)
         active = next((root.id for root in roots if root.active), "")
         return self._build_reply(
@@ -94,9 +93,9 @@ class ConnectCaEndpoints:
         Without `needs_vault`, do not wait for a root from Vault, so that an operator can correct the settings.
         """
         assert self._authority is not None
-        found = await self._blocking_queries.run(lambda _store: self._read_settings(), 0, 0.0)
+        found = await self._reader.read(read_authority)
         deadline = asyncio.get_running_loop().time() + _CREATION_TIMEOUT
-        while found.value is None or not self._store.feature(MeshState).connect_ca.roots().value:
+        while found.value is None or not (await self._reader.read(read_roots)).value:
             if found.value is not None and found.value.provider == VAULT and not needs_vault:
                 break
             if failure := self._authority.failure:
@@ -111,11 +110,8 @@ class ConnectCaEndpoints:
                 if found.value is not None and found.value.provider == VAULT:
                     reason = reason or ": Vault has not returned a root, see the log of the leader"
                 raise RequestFailed(f"cluster has no CA bootstrapped yet{reason}")
-            found = await self._blocking_queries.run(lambda _store: self._read_settings(), found.index, min(remaining, 1.0))
+            found = await self._blocking_queries.run(read_authority, found.index, min(remaining, 1.0))
         return found.value
-
-    def _read_settings(self) -> QueryResult[schema.CaAuthority | None]:
-        return self._store.feature(MeshState).connect_ca.authority()
 
     async def _read_configuration(self, _request: DCSpecificRequest) -> schema.CaConfiguration:
         authority = await self._read_authority(needs_vault=False)
@@ -147,13 +143,14 @@ class ConnectCaEndpoints:
         domain = trust_domain(authority.cluster_id)
         if isinstance(subject, AgentIdentity):
             _check_agent_names(parsed.dns_names)
-        former = {trust_domain(root.external_trust_domain) for root in self._store.feature(MeshState).connect_ca.roots().value}
+        former = {trust_domain(root.external_trust_domain) for root in (await self._reader.read(read_roots)).value}
         if isinstance(subject, AgentIdentity) or subject.trust_domain in former:
             # An agent does not know the trust domain before its first certificate, and learns of a change a moment later.
             subject = replace(subject, trust_domain=domain)
             parsed = replace(parsed, identity=subject)
         if isinstance(subject, ServiceIdentity) and parsed.dns_names:
-            parsed = replace(parsed, gateway_names=self._select_gateway_names(subject.service, parsed.dns_names))
+            names = await self._reader.read(self._select_gateway_names, subject.service, parsed.dns_names)
+            parsed = replace(parsed, gateway_names=names)
         if subject.trust_domain.lower() != domain:
             raise InvalidRequest(f"SPIFFE ID in CSR from a different trust domain: {subject.trust_domain}, we are {domain}")
         await self._require_write(request.token, subject)
@@ -169,9 +166,9 @@ class ConnectCaEndpoints:
         await self._read_authority()
         return await self._authority.sign_intermediate(request.csr)
 
-    def _select_gateway_names(self, service: str, names: Iterable[str]) -> tuple[str, ...]:
+    def _select_gateway_names(self, store: StateStore, service: str, names: Iterable[str]) -> tuple[str, ...]:
         """Return the requested DNS names that the service has as an ingress gateway."""
-        entry = self._store.config_entries.get("ingress-gateway", service).value
+        entry = store.config_entries.get("ingress-gateway", service).value
         if entry is None or entry["Name"] != service:
             return ()
         services = [item for listener in entry.get("Listeners") or () for item in listener.get("Services") or ()]

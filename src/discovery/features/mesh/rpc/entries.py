@@ -38,7 +38,6 @@ from discovery.syntax.duration import Duration, decode_duration
 from discovery.syntax.filters.evaluation import compile_filter
 from discovery.tasks import in_batches, load_module, runtime
 from discovery.transport.filtering import load_parser
-from discovery.validation.problems import refuse_added
 from discovery.validation.services import format_errors
 from discovery.wire.consul_forms import check_field
 
@@ -60,11 +59,8 @@ def install(server: ServerContext, writer: EntryWriter, primary: PrimaryDatacent
             if replicator is None:
                 return await write_here()
             # The primary datacenter may run Consul or an earlier release. It would store the protection, and send it back.
-            limits = await load_module("discovery.features.mesh.entries.limits")
-            await server.replica.finish_entry()
-            intentions = server.store.feature(MeshState).intentions
-            protections = limits.compare_protections(server.store.config_entries, intentions, request)
-            refuse_added(protections.after, protections.before)
+            admission = await load_module("discovery.features.mesh.entries.admission")
+            await server.reader.read(admission.refuse_added_protections, request)
             return await replicator.write(method, request, write_here)
 
         server.add_endpoint(method, handle, rule=rule, is_write=method.write)
@@ -136,13 +132,11 @@ async def _try_entry(server: ServerContext, writer: EntryWriter, request: r.Conf
 
 async def _write_intention(server: ServerContext, writer: EntryWriter, request: schema.IntentionRequest) -> Any:
     normalize = await _load_normalize()
-    await server.replica.finish_entry()
-    _refuse_fixed_fields(server.store, request)
-    if request.op == "delete" and request.intention is not None and not request.is_by_name:
+    await server.reader.read(_refuse_fixed_fields, request)
+    if request.op == "delete" and (intention := request.intention) is not None and not request.is_by_name:
         # An unknown ID needs no permission, so it must not reach the log.
         await server.dispatcher.wait_until_readable()
-        await server.replica.finish_entry()
-        server.store.feature(MeshState).intentions.require_existing(request.intention.id, "delete")
+        await server.reader.read(lambda store: store.feature(MeshState).intentions.require_existing(intention.id, "delete"))
     return await _propose(server, writer, await asyncio.to_thread(_validate_intention, normalize, request))
 
 
@@ -159,8 +153,7 @@ async def _prepare_entry_change(server: ServerContext, request: r.ConfigEntryReq
             raise InvalidRequest(f'invalid name ("{request.name}"), only "{name}" is supported')
         return schema.ConfigEntryChange(replace(request, token="", name=name))
     normalize = await _load_normalize()
-    await server.replica.finish_entry()
-    stored = server.store.config_entries.find(request.kind, request.name)
+    stored = await server.reader.read(lambda store: store.config_entries.find(request.kind, request.name))
     name, entry = await asyncio.to_thread(normalize, request.kind, request.name, request.entry or {}, stored)
     return schema.ConfigEntryChange(replace(request, token="", name=name, entry=entry))
 
@@ -262,14 +255,14 @@ async def _match(server: ServerContext, request: schema.IntentionQueryRequest) -
     await server.replica.finish_replay()
     services = [entry.service for entry in match.entries]
 
-    def read() -> QueryResult[tuple[list[list[schema.Intention]], list[MeshPeer]]]:
-        matches = server.store.feature(MeshState).intentions.match(match.type, services)
+    def read(store: StateStore) -> QueryResult[tuple[list[list[schema.Intention]], list[MeshPeer]]]:
+        matches = store.feature(MeshState).intentions.match(match.type, services)
         if not request.peers_for:
             return peers.join_results((matches.value, []), matches)
-        callers = peers.read_callers(server.store, request.peers_for, server.options.datacenter)
+        callers = peers.read_callers(store, request.peers_for, server.options.datacenter)
         return peers.join_results((matches.value, callers.value), matches, callers)
 
-    result = await server.blocking_queries.run_request(request, lambda _store: read())
+    result = await server.blocking_queries.run_request(request, read)
     (found, callers) = result.value
     denies = not server.options.access.connects_by_default(ALLOW_ALL)
     return server.build_reply(
@@ -285,7 +278,7 @@ async def _check(server: ServerContext, request: schema.IntentionQueryRequest) -
     if check.source_type not in ("", "consul"):
         raise InvalidRequest(f'unsupported SourceType: "{check.source_type}"')
     await server.replica.finish_replay()
-    allowed = server.store.feature(MeshState).intentions.allows(check.source, check.destination)
+    allowed = await server.reader.read(lambda store: store.feature(MeshState).intentions.allows(check.source, check.destination))
     if allowed is None:
         allowed = server.options.access.connects_by_default((await server.identities.resolve(request.token)).authorizer)
     return server.build_reply(schema.IntentionCheckResponse, request, 0, allowed=allowed)

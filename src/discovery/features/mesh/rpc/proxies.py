@@ -1,6 +1,7 @@
 """Reads for gateways, and the settings that Consul's client agents need for their proxies."""
 
 from functools import partial
+from typing import Any
 
 import msgspec
 
@@ -25,8 +26,8 @@ from discovery.model.rpc import requests as r
 from discovery.server.access.call import READ, Call, Rule, keep, requires
 from discovery.server.context import ServerContext
 from discovery.state.config_entries import SERVICE_DEFAULTS
+from discovery.state.containers.tables import Steps
 from discovery.state.store import StateStore
-from discovery.tasks import Pauses
 from discovery.validation.problems import refuse_added
 
 from . import access
@@ -98,33 +99,30 @@ async def _filter_upstreams(call: Call, reply: schema.ServiceConfig) -> schema.S
 
 async def _list_gateway_services(server: ServerContext, request: r.ServiceSpecificRequest) -> IndexedGatewayServices:
     """List the services with pauses. A change during them raises the index, so the next blocking query returns at once."""
-
-    async def pause() -> None:
-        await pauses.pause_if_due()
-        await server.replica.finish_entry()
-
     result = await server.blocking_queries.run_request(
         request, lambda store: store.catalog_reads.gateway_entry(request.service_name)
     )
-    entry = dict(result.value or {})
-    pauses = Pauses()
+    services = await server.reader.read_in_steps(_list_linked, dict(result.value)) if result.value else []
+    return server.build_reply(IndexedGatewayServices, request, result.index or 1, services=services)
+
+
+def _list_linked(store: StateStore, entry: dict[str, Any]) -> Steps[list[GatewayService]]:
+    refuse_added(find_size_problems(entry["Kind"], entry["Name"], measure_entry(entry)))
     names = []
     services = []
-    if entry:
-        refuse_added(find_size_problems(entry["Kind"], entry["Name"], measure_entry(entry)))
-    for name in _list_known_names(server.store) if entry and has_wildcard(entry) else ():
-        await pause()
-        if server.store.catalog_reads.matches_wildcard(entry["Kind"], fold(name)):
+    for name in _list_known_names(store) if has_wildcard(entry) else ():
+        yield
+        if store.catalog_reads.matches_wildcard(entry["Kind"], fold(name)):
             names.append(name)
-    for linked in list_gateway_services(entry, names) if entry else ():
-        await pause()
+    for linked in list_gateway_services(entry, names):
+        yield
         # The wildcard of an ingress listener covers only the services of its protocol.
-        protocol = find_protocol(server.store.config_entries.find, linked.service.name)
+        protocol = find_protocol(store.config_entries.find, linked.service.name)
         if linked.from_wildcard and linked.protocol not in ("", protocol):
             continue
-        kind = server.store.catalog_reads.find_linked_kind(fold(linked.service.name)) if entry["Kind"] == TERMINATING else ""
+        kind = store.catalog_reads.find_linked_kind(fold(linked.service.name)) if entry["Kind"] == TERMINATING else ""
         services.append(msgspec.structs.replace(linked, service_kind=kind))
-    return server.build_reply(IndexedGatewayServices, request, result.index or 1, services=services)
+    return services
 
 
 def _list_known_names(store: StateStore) -> list[str]:

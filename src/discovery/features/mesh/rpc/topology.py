@@ -37,7 +37,8 @@ from discovery.server.context import ServerContext
 from discovery.state.catalog.central_settings import CentralSettings
 from discovery.state.catalog.tables import Key
 from discovery.state.config_entries import list_linked_services
-from discovery.tasks import Pauses
+from discovery.state.containers.tables import Steps
+from discovery.state.store import StateStore
 
 MAX_NEIGHBOURS: Final = 500
 """Maximum number of callers in a reply, and also of upstreams."""
@@ -61,8 +62,11 @@ async def _read(server: ServerContext, request: schema.TopologyRequest) -> schem
     # In the middle of a replay, a stale read would miss denials.
     await server.replica.finish_replay()
     authorizer = (await server.identities.resolve(request.token)).authorizer
-    topology = await _TopologyReader(server, authorizer, request).read()
-    return server.build_reply(schema.IndexedTopology, request, server.store.index or 1, topology=topology)
+    topology = await server.reader.read_in_steps(lambda store: _TopologyReader(store, server, authorizer, request.name).read())
+    index = await server.reader.read(lambda store: store.index)
+    upstreams = await _add_mesh_gateways(server, request.token, authorizer, topology.upstreams)
+    topology = replace(topology, upstreams=_select_first(list(map(_add_status, upstreams))))
+    return server.build_reply(schema.IndexedTopology, request, index or 1, topology=topology)
 
 
 class _Target(NamedTuple):
@@ -80,34 +84,34 @@ class _TopologyReader:
     It pauses for other work, and the store may change meanwhile, so the result may mix several states.
     """
 
-    def __init__(self, server: ServerContext, authorizer: Authorizer, request: schema.TopologyRequest) -> None:
+    def __init__(self, store: StateStore, server: ServerContext, authorizer: Authorizer, name: str) -> None:
         self._server = server
         self._authorizer = authorizer
-        self._name = request.name
-        self._token = request.token
-        self._reads = server.store.catalog_reads
-        self._catalog = server.store.catalog
-        self._entries = server.store.config_entries
-        self._chains = server.store.feature(MeshState).chains
-        self._intentions = server.store.feature(MeshState).intentions
+        self._name = name
+        self._reads = store.catalog_reads
+        self._catalog = store.catalog
+        self._entries = store.config_entries
+        self._chains = store.feature(MeshState).chains
+        self._intentions = store.feature(MeshState).intentions
         self._allows_by_default = server.options.access.connects_by_default(authorizer)
-        self._pauses = Pauses()
 
-    async def read(self) -> schema.Topology:
-        proxies = await self._list_instances(self._catalog.services.by_connect_name[fold(self._name)])
+    def read(self) -> Steps[schema.Topology]:
+        """Return the topology with all upstreams. They have no status yet, because it depends on other datacenters."""
+        proxies = yield from self._list_instances(self._catalog.services.by_connect_name[fold(self._name)])
         is_transparent = any(map(self._is_transparent, {service.proxy.mode for service in proxies.values()}))
         api_gateways = [name for kind, name in self._entries.table.rows if kind == _API_GATEWAY]
-        callers = await self._list_callers(api_gateways)
-        upstreams = await self._list_upstreams(proxies.values(), is_transparent=is_transparent)
+        callers = yield from self._list_callers(api_gateways)
+        upstreams = yield from self._list_upstreams(proxies.values(), is_transparent=is_transparent)
+        sees_all = _sees_all(self._authorizer, SERVICE, NODE, INTENTION)
         return schema.Topology(
             is_enabled=self._server.agent_options.connect.enabled,
-            is_filtered=not self._sees_all(SERVICE, NODE, INTENTION) or bool(api_gateways and not self._may_read(MESH, "")),
+            is_filtered=not sees_all or bool(api_gateways and not self._may_read(MESH, "")),
             is_transparent=is_transparent,
             kind=self._find_kind(),
             proxies=len(proxies),
             gateway=self._find_gateway(self._name),
             callers=_select_first(callers),
-            upstreams=_select_first(upstreams),
+            upstreams=upstreams,
             total_callers=len(callers),
             total_upstreams=len(upstreams),
         )
@@ -121,21 +125,21 @@ class _TopologyReader:
 
     # --- Callers ------------------------------------------------------------------------------------------------------
 
-    async def _list_callers(self, api_gateways: Iterable[str]) -> list[Neighbour]:
+    def _list_callers(self, api_gateways: Iterable[str]) -> Steps[list[Neighbour]]:
         found: dict[_Target, Neighbour] = {}
         routed: dict[str, list[str]] = {}
         for gateway in api_gateways:
-            await self._pause()
+            yield
             for name in self._list_routed(gateway):
                 routed.setdefault(fold(name), []).append(self._entries.table.rows[_API_GATEWAY, gateway]["Name"])
         exposing: dict[str, set[str]] = {}
         for (kind, gateway), row in self._entries.table.rows.items():
             for name in list_linked_services(row) if kind == INGRESS else ():
                 exposing.setdefault(fold(name), set()).add(gateway)
-        for upstream in await self._list_names_leading_here():
-            await self._pause()
+        for upstream in (yield from self._list_names_leading_here()):
+            yield
             for key in tuple(self._catalog.services.by_upstream[fold(upstream)]):
-                await self._pause()
+                yield
                 proxy = self._find_instance(key)
                 if proxy is None or _Target(name := proxy.proxy.destination_service_name) in found:
                     continue
@@ -149,7 +153,7 @@ class _TopologyReader:
                 found.setdefault(_Target(gateway), replace(self._use(_Target(gateway), upstream, self._name), kind=kind))
         rules = self._intentions.find_rules((_NAMESPACE, self._name))
         for intention in rules.intentions:
-            await self._pause()
+            yield
             target = _Target(intention.source_name, peer=intention.source_peer or intention.source_sameness_group)
             if target not in found and self._sees(intention, intention.source_name, self._name):
                 decision = None if intention.has_local_source else _to_decision(intention)
@@ -157,20 +161,20 @@ class _TopologyReader:
         found.setdefault(_Target(WILDCARD), Neighbour(name=WILDCARD))
         callers = []
         for caller in found.values():
-            await self._pause()
+            yield
             if caller.name == WILDCARD or self._may_read(SERVICE, caller.name):
                 decision = caller.decision or self._decide(rules, caller.name, self._name)
                 callers.append(_add_status(replace(caller, decision=decision)))
         return callers
 
-    async def _list_names_leading_here(self) -> list[str]:
+    def _list_names_leading_here(self) -> Steps[list[str]]:
         """Return the service's name, and the names whose routers, splitters and resolvers may send requests to it."""
         names = [self._name]
         expanded = set()
         for name in names:
             if fold(name) not in expanded:
                 expanded.add(fold(name))
-                await self._pause()
+                yield
                 names += self._chains.list_referrers(name)
         return [name for name in dict.fromkeys(names) if self._may_read(SERVICE, name)]
 
@@ -186,15 +190,15 @@ class _TopologyReader:
 
     # --- Upstreams ----------------------------------------------------------------------------------------------------
 
-    async def _list_upstreams(self, proxies: Iterable[NodeService], *, is_transparent: bool) -> list[Neighbour]:
+    def _list_upstreams(self, proxies: Iterable[NodeService], *, is_transparent: bool) -> Steps[list[Neighbour]]:
         declared = {_identify(upstream): upstream for upstream in self._list_gateway_upstreams()}
         settings = CentralSettings(self._entries)
         for proxy in proxies:
-            await self._pause()
+            yield
             declared.update((_identify(upstream), upstream) for upstream in _upstreams(settings.merge(proxy)))
         found: dict[_Target, Neighbour] = {}
         for upstream in declared.values():
-            await self._pause()
+            yield
             name = upstream.destination_name
             targets = self._resolve(upstream) if name == WILDCARD or self._may_read(SERVICE, name) else []
             modes = self._find_modes(upstream) if any(each.datacenter and not each.is_query for each in targets) else {}
@@ -202,7 +206,7 @@ class _TopologyReader:
                 if target not in found or target.name == name:
                     found[target] = replace(self._use(target, name, target.name), mesh_gateway=modes.get(target, ""))
         for intention in self._intentions.list_from(self._name):
-            await self._pause()
+            yield
             if self._sees(intention, self._name, name := intention.destination_name):
                 # A transparent proxy needs no upstream for a service that it may call.
                 is_used = is_transparent and intention.action != "deny" and name != WILDCARD
@@ -210,8 +214,10 @@ class _TopologyReader:
         if is_transparent:
             found.setdefault(_Target(WILDCARD), Neighbour(name=WILDCARD))
         visible = [each for each in found.values() if each.name == WILDCARD or self._may_read(SERVICE, each.name)]
-        described = [await self._describe_upstream(each) for each in visible]
-        return list(map(_add_status, await self._add_mesh_gateways(described)))
+        described: list[Neighbour] = []
+        for each in visible:
+            described.append((yield from self._describe_upstream(each)))
+        return described
 
     def _list_gateway_upstreams(self) -> Iterator[Upstream]:
         for kind in (INGRESS, TERMINATING):
@@ -228,42 +234,8 @@ class _TopologyReader:
             if each.datacenter and each.mesh_gateway.mode in ("local", "remote")
         }
 
-    async def _add_mesh_gateways(self, upstreams: list[Neighbour]) -> list[Neighbour]:
-        """Return `upstreams` with the number of healthy mesh gateways in each datacenter whose gateways their connections pass.
-
-        In the mode `local`, these are both datacenters. In the mode `remote`, it is only that of the upstream.
-        """
-
-        def list_datacenters(upstream: Neighbour) -> list[str]:
-            own = self._server.options.datacenter
-            return {"local": [own, upstream.datacenter], "remote": [upstream.datacenter]}.get(upstream.mesh_gateway, [])
-
-        names = sorted({name for upstream in upstreams for name in list_datacenters(upstream)})
-        counts = dict(zip(names, await asyncio.gather(*map(self._count_mesh_gateways, names)), strict=True))
-        known = {name: count for name, count in counts.items() if count is not None}
-        return [
-            replace(each, healthy_gateways={name: known[name] for name in list_datacenters(each) if name in known} or None)
-            for each in upstreams
-        ]
-
-    async def _count_mesh_gateways(self, datacenter: str) -> int | None:
-        """Return the number of mesh gateways in a datacenter that are not critical.
-
-        Return None if the datacenter does not reply, or if none was found but the token might not be allowed to see them.
-        """
-        request = ServiceDumpRequest(
-            datacenter=datacenter, token=self._token, allow_stale=True, service_kind=_MESH_GATEWAY, use_service_kind=True
-        )
-        try:
-            async with asyncio.timeout(_GATEWAY_READ_SECONDS):
-                reply = await self._server.dispatcher.call(methods.INTERNAL_SERVICE_DUMP, request)
-        except (DiscoveryError, TimeoutError):
-            return None
-        count = sum(all(check.status != CRITICAL for check in each.checks) for each in reply.nodes)
-        return count if count or (self._sees_all(SERVICE, NODE) and not reply.results_filtered_by_acls) else None
-
-    async def _describe_upstream(self, upstream: Neighbour) -> Neighbour:
-        await self._pause()
+    def _describe_upstream(self, upstream: Neighbour) -> Steps[Neighbour]:
+        yield
         name = upstream.name
         if upstream.kind == _PREPARED_QUERY or upstream.peer:
             return upstream
@@ -274,21 +246,22 @@ class _TopologyReader:
             return upstream
         gateway = self._find_gateway(name)
         kind = DESTINATION_KIND if self._is_destination(name) else ""
-        return replace(upstream, kind=kind, gateway=gateway, health=await self._read_health(name, gateway))
+        return replace(upstream, kind=kind, gateway=gateway, health=(yield from self._read_health(name, gateway)))
 
-    async def _read_health(self, name: str, gateway: str) -> EndpointHealth | None:
+    def _read_health(self, name: str, gateway: str) -> Steps[EndpointHealth | None]:
         """Return the health of the instances that accept connections for a service, or of its terminating `gateway`.
 
         Return None if the token may read none of the instances that decide the result.
         """
         services = self._catalog.services
         keys = services.by_name[fold(gateway)] if gateway else services.by_connect_name[fold(name)]
-        checks = await self._list_worst_checks(keys)
+        checks = yield from self._list_worst_checks(keys)
         if keys and not checks:
             return None
         # One working instance of a gateway reaches all instances behind it.
         if gateway and keys and _find_state(best := max(checks, key=_rank_check)) != CRITICAL:
-            checks = [min(check, best, key=_rank_check) for check in await self._list_worst_checks(services.by_name[fold(name)])]
+            behind = yield from self._list_worst_checks(services.by_name[fold(name)])
+            checks = [min(check, best, key=_rank_check) for check in behind]
             if self._is_destination(name):
                 checks = [best]
             if not checks:
@@ -298,14 +271,14 @@ class _TopologyReader:
         problem = replace(worst, output=worst.output[:_MAX_OUTPUT]) if worst else None
         return EndpointHealth(passing=counts[PASSING], warning=counts[WARNING], critical=counts[CRITICAL], problem=problem)
 
-    async def _list_worst_checks(self, keys: Iterable[Key]) -> list[HealthCheck | None]:
+    def _list_worst_checks(self, keys: Iterable[Key]) -> Steps[list[HealthCheck | None]]:
         """Return the worst check of each readable instance, with None for an instance whose checks all pass.
 
         For a proxy, the checks of the instance behind it count too.
         """
         worst = []
-        for key, service in (await self._list_instances(keys)).items():
-            await self._pause()
+        for key, service in (yield from self._list_instances(keys)).items():
+            yield
             destination = (key[0], fold(service.proxy.destination_service_id))
             checks = (*self._list_checks(key), *(self._list_checks(destination) if self._find_instance(destination) else ()))
             worst.append(min(checks, key=_rank_check, default=None))
@@ -396,10 +369,10 @@ class _TopologyReader:
         entry = self._entries.table.rows.get((kind, fold(name)))
         return dict(entry) if entry and (kind == "proxy-defaults" or self._may_read(SERVICE, entry["Name"])) else None
 
-    async def _list_instances(self, keys: Iterable[Key]) -> dict[Key, NodeService]:
+    def _list_instances(self, keys: Iterable[Key]) -> Steps[dict[Key, NodeService]]:
         instances = {}
         for key in tuple(keys):
-            await self._pause()
+            yield
             if service := self._find_instance(key):
                 instances[key] = service
         return instances
@@ -414,12 +387,48 @@ class _TopologyReader:
     def _may_read(self, resource: str, name: str) -> bool:
         return self._authorizer.allows(resource, Access.READ, name)
 
-    def _sees_all(self, *resources: str) -> bool:
-        return all(self._authorizer.allows_all(each, Access.READ) for each in resources)
 
-    async def _pause(self) -> None:
-        await self._pauses.pause_if_due()
-        await self._server.replica.finish_entry()
+async def _add_mesh_gateways(
+    server: ServerContext, token: str, authorizer: Authorizer, upstreams: list[Neighbour]
+) -> list[Neighbour]:
+    """Return `upstreams` with the number of healthy mesh gateways in each datacenter whose gateways their connections pass.
+
+    In the mode `local`, these are both datacenters. In the mode `remote`, it is only that of the upstream.
+    """
+
+    def list_datacenters(upstream: Neighbour) -> list[str]:
+        own = server.options.datacenter
+        return {"local": [own, upstream.datacenter], "remote": [upstream.datacenter]}.get(upstream.mesh_gateway, [])
+
+    names = sorted({name for upstream in upstreams for name in list_datacenters(upstream)})
+    count_gateways = partial(_count_mesh_gateways, server, token, authorizer)
+    counts = dict(zip(names, await asyncio.gather(*map(count_gateways, names)), strict=True))
+    known = {name: count for name, count in counts.items() if count is not None}
+    return [
+        replace(each, healthy_gateways={name: known[name] for name in list_datacenters(each) if name in known} or None)
+        for each in upstreams
+    ]
+
+
+async def _count_mesh_gateways(server: ServerContext, token: str, authorizer: Authorizer, datacenter: str) -> int | None:
+    """Return the number of mesh gateways in a datacenter that are not critical.
+
+    Return None if the datacenter does not reply, or if none was found but the token might not be allowed to see them.
+    """
+    request = ServiceDumpRequest(
+        datacenter=datacenter, token=token, allow_stale=True, service_kind=_MESH_GATEWAY, use_service_kind=True
+    )
+    try:
+        async with asyncio.timeout(_GATEWAY_READ_SECONDS):
+            reply = await server.dispatcher.call(methods.INTERNAL_SERVICE_DUMP, request)
+    except (DiscoveryError, TimeoutError):
+        return None
+    count = sum(all(check.status != CRITICAL for check in each.checks) for each in reply.nodes)
+    return count if count or (_sees_all(authorizer, SERVICE, NODE) and not reply.results_filtered_by_acls) else None
+
+
+def _sees_all(authorizer: Authorizer, *resources: str) -> bool:
+    return all(authorizer.allows_all(each, Access.READ) for each in resources)
 
 
 def _upstreams(proxy: NodeService) -> list[Upstream]:

@@ -1,6 +1,7 @@
 """Tables of the mesh. Pure. The table of the configuration entries is in the core, which reads it. Only the mesh changes it."""
 
 from collections.abc import Iterator, Mapping
+from functools import cached_property
 from typing import Final, Self
 
 from msgspec.structs import replace
@@ -27,7 +28,7 @@ from .chains import Chains
 from .connect_ca import ConnectCa
 from .intentions import INTENTIONS, Intentions, fits_in_entry
 from .service_intentions import ServiceIntentions
-from .virtual_ips import VirtualIps
+from .virtual_ips import Comparison, VirtualIps
 
 _SOURCE_KEY: Final = "datacenter"
 
@@ -76,6 +77,11 @@ class State(FeatureState):
     def take_over(self, replaced: Self, unix_seconds: float) -> Iterator[None]:
         self.virtual_ips.take_over(replaced.virtual_ips)
         return iter(())
+
+    @cached_property
+    def virtual_ip_comparison(self) -> Comparison:
+        """This server's search for wrong virtual IPs. It observes the tables from its first use."""
+        return self.virtual_ips.compare_with(self.intentions)
 
     @property
     def replication_source(self) -> str:

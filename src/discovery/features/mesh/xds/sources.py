@@ -288,12 +288,11 @@ class CatalogSource:
         raise GrpcError(Status.PERMISSION_DENIED, f"{missing}, or the token lacks 'service:write' on its service")
 
     async def find(self) -> NodeService | None:
-        await self._server.replica.finish_entry()
-        return self._server.store.catalog.find_service(*self.key)
+        return await self._server.reader.read(lambda store: store.catalog.find_service(*self.key))
 
     async def wait_for_change(self) -> None:
         fired = asyncio.Event()
-        watch = self._server.store.watches.watch([instance_topic(self.key)])
+        watch = self._server.reader.watches.watch([instance_topic(self.key)])
         watch.on_fire(fired.set)
         try:
             await fired.wait()

@@ -47,7 +47,6 @@ HARMLESS_READERS: Final = {
     "Reports.get_survey": _RANGE_TABLE,
     "_prepare_services": "It fills caches ahead of a read. Each later change of a row, also an undo, marks them as outdated.",
     "report_long_texts": "It only logs warnings about stored data.",
-    "VirtualIpAllocator._has_work": "It only decides whether to compare the tables, and the comparison waits for the entry.",
     "require_writable": "It only refuses a write early. The store checks the owner again when it applies the write.",
 }
 """Functions that may use a half-applied store, each with the reason why no wrong result follows.
