@@ -144,7 +144,7 @@ def create_mesh_copier(log: Log, *, allows_by_default: bool = True) -> Callable[
         asyncio.run(replicator.run())
 
     access = AccessOptions(default_intention_policy="allow" if allows_by_default else "deny")
-    server = SimpleNamespace(replica=log, store=log.store, log=LOG, options=SimpleNamespace(datacenter="dc2", access=access))
+    server = SimpleNamespace(replica=log, reader=log.reader, log=LOG, options=SimpleNamespace(datacenter="dc2", access=access))
     link = SimpleNamespace(name="dc1", read=read, add_replication=add_replication)
     replicator = EntryReplicator(cast(Any, server), cast(Any, link))
     return copy
