@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, ParamSpec, Protocol, TypeVar
 
 from msgspec.structs import replace
 
@@ -14,6 +14,7 @@ from discovery.acl.resolver import Identities
 from discovery.acl.settings import AccessOptions
 from discovery.base.errors import DiscoveryError
 from discovery.base.identifiers import Address, ServerId
+from discovery.base.structs import name_field
 from discovery.config.options import Options
 from discovery.model.authors import Author
 from discovery.model.query_results import QueryResult
@@ -33,7 +34,7 @@ from discovery.transport.dialer import Dialer
 from discovery.transport.listener import ChildProcesses
 from discovery.transport.tls import Tls
 
-from .access.call import Rule
+from .access.call import ReplyT, Rule
 from .access.port import PENDING_ID, Restriction
 from .access.resolver import ServerIdentityResolver
 from .execution.blocking_queries import BlockingQueries
@@ -50,6 +51,7 @@ from .leader.primary import Primary
 from .options import ServerOptions
 
 T = TypeVar("T")
+Fields = ParamSpec("Fields")
 
 
 class Protection(Protocol):
@@ -128,24 +130,30 @@ class GroupContext:
 
     def add_read(
         self,
-        method: Method[Request, Any],
-        field: str,
-        query: Callable[[StateStore, Request], QueryResult[Any]] | LongRead,
+        method: Method[Request, Reply],
+        get_field: Callable[[Reply], T],
+        query: Callable[[StateStore, Request], QueryResult[T]] | LongRead[Request],
         *,
-        rule: Rule,
-        long: LongRead | None = None,
-        selection: Selection | None = None,
+        rule: Rule[Request, Reply],
+        long: LongRead[Request] | None = None,
+        selection: Selection[Request, Reply] | None = None,
     ) -> None:
         """Add an RPC method that reads the store, with support for blocking queries and all consistency modes.
 
-        The result of `query` becomes the reply's field `field`. `long` is used instead of `query` for long lists. `selection`
-        applies the request's filter expression and its sorting by distance.
+        The result of `query` becomes the reply's field that `get_field` selects. `long` is used instead of `query` for long
+        lists. `selection` applies the request's filter expression and its sorting by distance.
         """
+        field = name_field(get_field)
         read = StoreRead(field, long=query) if isinstance(query, LongRead) else StoreRead(field, query, long)
         self.dispatcher.add(method, Endpoint(rule, read=replace(read, selection=selection), allow_stale=True))
 
     def add_write(
-        self, method: Method[Request, Any], validate: Callable[[Request], Any], *, rule: Rule, duration: Sample | None = None
+        self,
+        method: Method[Request, Any],
+        validate: Callable[[Request], Any],
+        *,
+        rule: Rule[Request, Any],
+        duration: Sample | None = None,
     ) -> None:
         """Add an RPC method that the leader turns into one log command. The command's result is the reply.
 
@@ -164,7 +172,7 @@ class GroupContext:
         method: Method[Request, Reply],
         handler: Callable[[Request], Awaitable[Reply]],
         *,
-        rule: Rule,
+        rule: Rule[Request, Reply],
         any_server: bool = False,
         allow_stale: bool = False,
         is_write: bool = False,
@@ -196,14 +204,22 @@ class GroupContext:
             return replace(command, author=author)
         return command
 
-    def build_reply(self, reply_type: Callable[..., T], request: QueryOptions, index: int, **fields: Any) -> T:
+    def build_reply(
+        self,
+        reply_type: Callable[Fields, ReplyT],
+        request: QueryOptions,
+        index: int,
+        /,
+        *values: Fields.args,
+        **fields: Fields.kwargs,
+    ) -> ReplyT:
         """Return `reply_type(**fields)` with the fields of `QueryMeta`. `index` is the state index of the data, or 0."""
-        return reply_type(
+        return replace(
+            reply_type(*values, **fields),
             index=index,
             last_contact=int(self.replica.last_contact() * 1e9),
             known_leader=self.replica.known_leader,
             consistency_level=request.name_consistency(),
-            **fields,
         )
 
 

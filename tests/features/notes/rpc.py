@@ -11,7 +11,7 @@ from .state import State
 def install(server: ServerContext) -> None:
     server.add_read(
         NOTE_GET,
-        "note",
+        lambda reply: reply.note,
         lambda store, request: store.feature(State).get(request.node),
         rule=Rule(check=requires(NODE, Access.READ, lambda request: request.node)),
     )

@@ -4,11 +4,10 @@ import asyncio
 import contextlib
 from typing import Final
 
-from msgspec.structs import replace
-
 from discovery.acl.permissions import NODE, SERVICE, Access
 from discovery.base.errors import DiscoveryError, InvalidRequest, NotFound
 from discovery.base.identifiers import fold
+from discovery.base.structs import replace
 from discovery.model.agentless import has_controller
 from discovery.model.authors import COMMAND_PREFIX
 from discovery.model.rpc.requests import Empty, NodeSpecificRequest, QueryMeta
@@ -139,26 +138,26 @@ class _Commands:
 # --- Rules: a command needs the same permission as the request to the agent itself ---
 
 
-def _check_node(store: StateStore, call: Call) -> None:
+def _check_node(store: StateStore, call: Call[a.SendRequest | a.TakeRequest | a.ReportRequest]) -> None:
     require_on_node(store, call, NODE, Access.WRITE, call.request.node)
 
 
-def _check_send(store: StateStore, call: Call) -> None:
+def _check_send(store: StateStore, call: Call[a.SendRequest]) -> None:
     if owner := _find_owner(store, call):
         call.require_stored(SERVICE, Access.WRITE, owner, call.request.command.service_id)
     else:
         _check_node(store, call)
 
 
-def _add_owner(store: StateStore, call: Call) -> a.SendRequest:
+def _add_owner(store: StateStore, call: Call[a.SendRequest]) -> a.SendRequest:
     """Tell the agent what `_check_send` has permitted, because the catalog may differ from the agent's own services."""
-    request: a.SendRequest = call.request
+    request = call.request
     return replace(request, owner=_find_owner(store, call))
 
 
-def _find_owner(store: StateStore, call: Call) -> str:
+def _find_owner(store: StateStore, call: Call[a.SendRequest]) -> str:
     """Return the name of the service that the command applies to. Empty: the catalog has none."""
-    request: a.SendRequest = call.request
+    request = call.request
     check = store.catalog.find_check(request.node, request.command.check_id)
     service = store.catalog.find_service(request.node, (check or request.command).service_id)
     return service.service if service is not None else ""

@@ -17,10 +17,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from msgspec.structs import replace
-
 from discovery.base.errors import DiscoveryError, InvalidRequest, RequestFailed, get_client_status
 from discovery.base.identifiers import Address, fold
+from discovery.base.structs import replace
 from discovery.model.server_members import ALIVE, Member, parse_server
 from discovery.server.access.call import SERVERS_ONLY, WRITE, Call, Rule
 from discovery.server.context import ServerContext
@@ -283,7 +282,7 @@ def _encode_notes(members: list[Member], now: int) -> list[bytes]:
     return [r.encode(r.Record(one.name, now, first=now if r.TAG in one.tags else start, unverified_until=now)) for one in members]
 
 
-def check_report(_store: StateStore, call: Call) -> None:
+def check_report(_store: StateStore, call: Call[Report]) -> None:
     call.require("node", WRITE, call.request.node)
 
 

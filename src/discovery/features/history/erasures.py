@@ -16,11 +16,10 @@ records any value. The report also has a *digest*, a hash of the erasures that t
 from functools import partial
 from typing import Final
 
-from msgspec.structs import replace
-
 from discovery.acl.permissions import KEY, NODE, OPERATOR
 from discovery.base.errors import InvalidRequest, NotFound
-from discovery.server.access.call import READ, SERVERS_ONLY, WRITE, Call, Rule
+from discovery.base.structs import replace
+from discovery.server.access.call import ANY_TOKEN, READ, SERVERS_ONLY, WRITE, Call, Rule
 from discovery.server.context import ServerContext
 from discovery.state.store import StateStore
 from discovery.syntax.go_text import go_quote
@@ -35,7 +34,7 @@ _MAX_REPORT_CHARACTERS: Final = 64 << 10
 
 def install(server: ServerContext) -> None:
     endpoints = _Endpoints(server)
-    rule = Rule() if server.access.report_only else Rule(check=_check_report, prepare=_keep_unreadable)
+    rule = ANY_TOKEN if server.access.report_only else Rule(check=_check_report, prepare=_keep_unreadable)
     server.add_endpoint(s.HISTORY_ERASE, endpoints.erase, rule=Rule(check=_check_erase))
     server.add_endpoint(s.HISTORY_ERASURES, partial(endpoints.report, is_from_server=False), rule=rule)
     server.add_endpoint(s.SERVER_ERASURES, partial(endpoints.report, is_from_server=True), rule=SERVERS_ONLY)
@@ -103,29 +102,29 @@ class _Endpoints:
             raise InvalidRequest(f"the leader does not know {go_quote(request.node)} as a member of the cluster yet")
 
 
-def _check_report(_store: StateStore, call: Call) -> None:
+def _check_report(_store: StateStore, call: Call[s.ErasuresRequest]) -> None:
     require_recorder(call)
     for prefix in call.request.prefixes:
         require_tree(call, READ, prefix)
 
 
-def _keep_unreadable(store: StateStore, call: Call) -> s.ErasuresRequest:
+def _keep_unreadable(store: StateStore, call: Call[s.ErasuresRequest]) -> s.ErasuresRequest:
     """Return the request with `kept` set to the node's earlier reports whose prefixes the token may not read.
 
     These reports stay stored. If the token could withdraw them, an erasure would no longer list the node as pending.
     """
-    request: s.ErasuresRequest = call.request
+    request = call.request
     reports = (recorder.prefixes for recorder in store.feature(State).list_recorders(request.node))
     allows_tree = call.identity.authorizer.allows_tree
     return replace(request, kept=[prefixes for prefixes in reports if not all(allows_tree(READ, each) for each in prefixes)])
 
 
-def _check_erase(_store: StateStore, call: Call) -> None:
+def _check_erase(_store: StateStore, call: Call[s.EraseRequest]) -> None:
     """Require `operator:write` and write access to the keys, or read access to both for a request that only reads the status.
 
     Write access to the keys is not enough, because an application could then hide its changes and prevent their rollback.
     """
-    request: s.EraseRequest = call.request
+    request = call.request
     access = READ if request.is_check else WRITE
     call.require(OPERATOR, access)
     if request.is_prefix:

@@ -47,12 +47,14 @@ _MAX_CODE_LENGTH: Final = 16 * 1024
 def install(server: ServerContext) -> None:
     service = AclService(server)
     service.add(schema.ACL_AUTH_METHOD_READ, _read_method, allow_stale=True)
-    service.add_read(schema.ACL_AUTH_METHOD_LIST, "auth_methods", _list_methods)
+    service.add_read(schema.ACL_AUTH_METHOD_LIST, lambda reply: reply.auth_methods, _list_methods)
     service.add_write(schema.ACL_AUTH_METHOD_SET, _set_method, in_primary=False)
     service.add_write(schema.ACL_AUTH_METHOD_DELETE, _delete_method, in_primary=False)
-    service.add_read(schema.ACL_BINDING_RULE_READ, "binding_rule", _read_rule)
+    service.add_read(schema.ACL_BINDING_RULE_READ, lambda reply: reply.binding_rule, _read_rule)
     service.add_read(
-        schema.ACL_BINDING_RULE_LIST, "binding_rules", lambda acl, q: acl.read(_rules_of(acl, q.auth_method), BINDING_RULES)
+        schema.ACL_BINDING_RULE_LIST,
+        lambda reply: reply.binding_rules,
+        lambda acl, q: acl.read(_rules_of(acl, q.auth_method), BINDING_RULES),
     )
     service.add_write(schema.ACL_BINDING_RULE_SET, _set_rule, in_primary=False)
     service.add_write(schema.ACL_BINDING_RULE_DELETE, _delete_rule, in_primary=False)

@@ -6,17 +6,17 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import suppress
 from typing import Any, Final
 
-from msgspec.structs import replace
-
 from discovery.acl.permissions import MESH, PEERING, SERVICE
 from discovery.base.error_kinds import ErrorKind
 from discovery.base.errors import InvalidRequest, RequestFailed
+from discovery.base.structs import replace
 from discovery.features.mesh.ca.identity import ServerIdentity
 from discovery.features.mesh.leader.connect_ca import CertificateAuthority, load_certificates
 from discovery.features.mesh.schema import CONNECT_CA_ROOTS, CaRoots, CaSignRequest, IssuedCertificate
-from discovery.model.rpc.methods import Method
+from discovery.model.rpc.methods import Method, Reply, Request
 from discovery.model.rpc.requests import DCSpecificRequest, Empty
-from discovery.server.access.call import READ, SERVERS_ONLY, WRITE, Call, Rule, keep, requires
+from discovery.server.access.call import READ, SERVERS_ONLY, WRITE, Call, Rule, requires, select
+from discovery.server.access.catalog_reads import sees_service
 from discovery.server.context import ServerContext
 from discovery.tasks import runtime
 from discovery.validation.services import validate_metadata
@@ -39,16 +39,14 @@ _RETRY_PAUSE_SECONDS: Final = 0.5
 _EXCHANGE_SECONDS: Final = 10.0
 _ESTABLISH_SECONDS: Final = 25.0
 
-_keep_readable: Final = keep("services", lambda call, name: call.allows(SERVICE, READ, name), SERVICE)
-
 
 def install(server: ServerContext) -> Streams:
     streams = Streams(server)
     peerings = Peerings(server, streams)
     server.add_leader_task(streams.run)
 
-    def add(method: Method[Any, Any], handler: Callable[[Any], Awaitable[Any]], rule: Rule) -> None:
-        async def refuse(request: object) -> Any:
+    def add(method: Method[Request, Reply], handler: Callable[[Request], Awaitable[Reply]], rule: Rule[Request, Reply]) -> None:
+        async def refuse(request: Request) -> Reply:
             # The imports of earlier peerings are still served, so the operator must be able to see and to delete these.
             await server.replica.finish_entry()
             if method in (s.PEERING_LIST, s.PEERING_DELETE) and server.store.feature(State).peerings.rows:
@@ -59,7 +57,7 @@ def install(server: ServerContext) -> Streams:
         is_enabled = server.agent_options.peering.enabled
         server.add_endpoint(method, handler if is_enabled else refuse, rule=rule, allow_stale=not method.write)
 
-    may_write = Rule(check=requires(PEERING, WRITE))
+    may_write: Rule[Any, Any] = Rule(check=requires(PEERING, WRITE))
     add(s.PEERING_GENERATE_TOKEN, peerings.generate_token, may_write)
     add(s.PEERING_ESTABLISH, peerings.establish, may_write)
     add(s.PEERING_DELETE, peerings.delete, may_write)
@@ -73,9 +71,12 @@ def install(server: ServerContext) -> Streams:
     return streams
 
 
-async def _filter_exports(call: Call, reply: s.IndexedExports) -> Any:
+async def _filter_exports(call: Call[object], reply: s.IndexedExports) -> s.IndexedExports:
     """Show all names to a token that may change the exports, as Consul does."""
-    return reply if call.allows(MESH, WRITE) else await _keep_readable(call, reply)
+    if call.allows(MESH, WRITE) or call.sees_all((SERVICE,)):
+        return reply
+    visible = await select(call, reply.services, sees_service)
+    return reply if len(visible) == len(reply.services) else call.mark_filtered(replace(reply, services=visible))
 
 
 class Peerings:

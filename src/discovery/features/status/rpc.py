@@ -4,7 +4,7 @@ import asyncio
 from typing import Final
 
 from discovery.server.access import keys
-from discovery.server.access.call import OPEN, OPERATOR_READ, SELF_CHECKED, Rule
+from discovery.server.access.call import ANY_TOKEN, OPEN, OPERATOR_READ, SELF_CHECKED, Rule
 from discovery.server.context import GroupContext, ServerContext
 from discovery.state.store import StateStore
 
@@ -21,8 +21,8 @@ _MANY_INSTANCES: Final = 5000
 def install(server: ServerContext) -> None:
     reader = StatusReader(server)
     # The handlers filter their results themselves, before they count them.
-    server.add_endpoint(schema.INTERNAL_SERVICE_HEALTH, reader.list_services, rule=Rule(), allow_stale=True)
-    server.add_endpoint(schema.INTERNAL_NODE_HEALTH, reader.list_nodes, rule=Rule(), allow_stale=True)
+    server.add_endpoint(schema.INTERNAL_SERVICE_HEALTH, reader.list_services, rule=ANY_TOKEN, allow_stale=True)
+    server.add_endpoint(schema.INTERNAL_NODE_HEALTH, reader.list_nodes, rule=ANY_TOKEN, allow_stale=True)
     server.add_endpoint(schema.INTERNAL_WRITE_ACCESS, reader.read_write_access, rule=SELF_CHECKED, allow_stale=True)
     install_key_reads(server)
     _install_reports(server)
@@ -41,9 +41,14 @@ def _install_reports(server: ServerContext) -> None:
 
 def install_key_reads(group: GroupContext) -> None:
     reader = StatusReader(group)
-    group.add_endpoint(schema.INTERNAL_RECENT_CHANGES, reader.list_changes, rule=Rule(), allow_stale=True)
-    group.add_endpoint(schema.KVS_LOCKS, reader.list_locks, rule=Rule(), allow_stale=True)
-    group.add_endpoint(schema.KVS_SEARCH, reader.search_keys, rule=Rule(check=keys.check_list_keys), allow_stale=True)
+    group.add_endpoint(schema.INTERNAL_RECENT_CHANGES, reader.list_changes, rule=ANY_TOKEN, allow_stale=True)
+    group.add_endpoint(schema.KVS_LOCKS, reader.list_locks, rule=ANY_TOKEN, allow_stale=True)
+    group.add_endpoint(
+        schema.KVS_SEARCH,
+        reader.search_keys,
+        rule=Rule(check=lambda store, call: keys.require_list(store, call, call.request.prefix)),
+        allow_stale=True,
+    )
 
 
 async def _prepare_first_visit(store: StateStore, reader: StatusReader) -> None:

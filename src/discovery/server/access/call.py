@@ -2,7 +2,7 @@
 
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any, Final, NoReturn, TypeVar
+from typing import Any, Final, Generic, NoReturn, TypeVar
 
 import msgspec
 from msgspec.structs import replace
@@ -11,6 +11,8 @@ from discovery.acl.identity import Identity
 from discovery.acl.instances import authorize_imports
 from discovery.acl.permissions import OPERATOR, Access, Permission
 from discovery.base.errors import NoLeader, OutcomeUnknown
+from discovery.base.structs import name_field
+from discovery.model.rpc.methods import Reply, Request
 from discovery.model.rpc.requests import QueryMeta, QueryOptions, QuerySource
 from discovery.model.server_members import Member
 from discovery.replication.store_reader import StoreReader
@@ -23,6 +25,8 @@ READ: Final = Access.READ
 WRITE: Final = Access.WRITE
 
 T = TypeVar("T")
+Request_co = TypeVar("Request_co", covariant=True)
+Request_contra = TypeVar("Request_contra", contravariant=True)
 ReplyT = TypeVar("ReplyT", bound=QueryMeta)
 
 _CALLER_FIELDS: Final[dict[str, Any]] = {
@@ -42,20 +46,21 @@ def identify_query(request: Any) -> bytes:
     )
 
 
-class Call(msgspec.Struct, frozen=True):
+class Call(msgspec.Struct, Generic[Request_co], frozen=True):
     """A request with the identity of its valid token.
 
     `requires_key_list` says whether listing keys needs the access `list` (`enable_key_list_policy`).
+    A function that ignores the request takes a `Call[object]`.
     """
 
     identity: Identity
-    request: Any
+    request: Request_co
     reader: StoreReader
     requires_key_list: bool
     members: Callable[[], Iterable[Member]]
     """Returns the members of the LAN pool."""
 
-    def for_imports(self) -> "Call":
+    def for_imports(self) -> "Call[Request_co]":
         """Return this call with the permissions that its token has for the data of cluster peers."""
         return replace(self, identity=replace(self.identity, authorizer=authorize_imports(self.identity.authorizer)))
 
@@ -81,9 +86,9 @@ class Call(msgspec.Struct, frozen=True):
         """Return whether the token may read all objects of these resource types, so that a list of them needs no filter."""
         return all(self.identity.authorizer.allows_all(resource, Access.READ) for resource in resources)
 
-    def mark_filtered(self, reply: ReplyT, **fields: Any) -> ReplyT:
-        """Return a copy of `reply` in which `fields` replace the unfiltered values, marked as filtered by ACLs."""
-        return self.report_filtering(replace(reply, **fields), True)
+    def mark_filtered(self, reply: ReplyT) -> ReplyT:
+        """Return `reply`, marked as filtered by ACLs."""
+        return self.report_filtering(reply, True)
 
     def report_filtering(self, reply: ReplyT, is_filtered: bool) -> ReplyT:
         """Return `reply` with `results_filtered_by_acls` set to `is_filtered`, or to False if the request has no token."""
@@ -91,11 +96,11 @@ class Call(msgspec.Struct, frozen=True):
         return reply if reply.results_filtered_by_acls == is_reported else replace(reply, results_filtered_by_acls=is_reported)
 
 
-def _allow(_store: StateStore, _call: Call) -> None:
+def _allow(_store: StateStore, _call: Call[object]) -> None:
     """Accept every request with a valid token."""
 
 
-class Rule(msgspec.Struct, frozen=True, kw_only=True):
+class Rule(msgspec.Struct, Generic[Request_contra, Reply], frozen=True, kw_only=True):
     """Access rule for one RPC method.
 
     - `check` raises `PermissionDenied` if the token may not make the request.
@@ -107,6 +112,7 @@ class Rule(msgspec.Struct, frozen=True, kw_only=True):
       the guessed name exists. So the reply reports what `may_hide` returns instead: whether the token's rules could hide a
       result. It returns None if the query cannot be used for such a guess.
     - `redact` removes hidden names from the text of an `InvalidRequest` that the endpoint raises.
+    - `any_token`: every valid token may call the method. The endpoint leaves out what the token may not see.
     - `is_open`: anyone may call the method, and not even the token is checked.
     - `servers_only`: only servers of this datacenter may call the method.
     - `checks_itself`: the endpoint checks the token, because the permission depends on the object that it finds. This applies to
@@ -116,37 +122,46 @@ class Rule(msgspec.Struct, frozen=True, kw_only=True):
       or belongs to another Raft group.
     """
 
-    check: Callable[[StateStore, Call], None] = _allow
-    find_refusals: Callable[[StateStore, Call], Steps[Any]] | None = None
-    filter: Callable[[Call, Any], Awaitable[Any]] | None = None
-    prepare: Callable[[StateStore, Call], Any] | None = None
-    may_hide: Callable[[StateStore, Call], bool | None] | None = None
-    redact: Callable[[Call, str], str] | None = None
+    check: Callable[[StateStore, Call[Request_contra]], None] = _allow
+    find_refusals: Callable[[StateStore, Call[Request_contra]], Steps[Reply | None]] | None = None
+    filter: Callable[[Call[Request_contra], Reply], Awaitable[Reply]] | None = None
+    prepare: Callable[[StateStore, Call[Request_contra]], Request_contra] | None = None
+    may_hide: Callable[[StateStore, Call[Request_contra]], bool | None] | None = None
+    redact: Callable[[Call[Request_contra], str], str] | None = None
+    any_token: bool = False
     is_open: bool = False
     servers_only: bool = False
     checks_itself: bool = False
     keeps_index: bool = False
 
+    def __post_init__(self) -> None:
+        has_checks = bool(self.check is not _allow or self.find_refusals or self.filter)
+        if has_checks + self.any_token + self.is_open + self.servers_only + self.checks_itself != 1:
+            raise ValueError("a rule must either check or filter, or be one of ANY_TOKEN, OPEN, SERVERS_ONLY and SELF_CHECKED")
+
 
 def requires(
-    resource: str, access: Access, name_of: Callable[[Any], str] = lambda request: ""
-) -> Callable[[StateStore, Call], None]:
+    resource: str, access: Access, name_of: Callable[[Request], str] = lambda request: ""
+) -> Callable[[StateStore, Call[Request]], None]:
     """Return a function for `Rule.check` that requires one permission. `name_of` gets the object's name from the request."""
 
-    def check(_store: StateStore, call: Call) -> None:
+    def check(_store: StateStore, call: Call[Request]) -> None:
         call.require(resource, access, name_of(call.request))
 
     return check
 
 
-OPEN: Final = Rule(is_open=True)
-SERVERS_ONLY: Final = Rule(servers_only=True)
-SELF_CHECKED: Final = Rule(checks_itself=True)
-OPERATOR_READ: Final = Rule(check=requires(OPERATOR, READ))
-OPERATOR_WRITE: Final = Rule(check=requires(OPERATOR, WRITE))
+ANY_TOKEN: Final[Rule[Any, Any]] = Rule(any_token=True)
+OPEN: Final[Rule[Any, Any]] = Rule(is_open=True)
+SERVERS_ONLY: Final[Rule[Any, Any]] = Rule(servers_only=True)
+SELF_CHECKED: Final[Rule[Any, Any]] = Rule(checks_itself=True)
+OPERATOR_READ: Final[Rule[Any, Any]] = Rule(check=requires(OPERATOR, READ))
+OPERATOR_WRITE: Final[Rule[Any, Any]] = Rule(check=requires(OPERATOR, WRITE))
 
 
-def when_selecting(has_selector: Callable[[Any], object], *resources: str) -> Callable[[StateStore, Call], bool | None]:
+def when_selecting(
+    has_selector: Callable[[Request], object], *resources: str
+) -> Callable[[StateStore, Call[Request]], bool | None]:
     """Return a function for `Rule.may_hide`, for a method that lists objects of the types `resources`.
 
     `has_selector` returns whether a request asks for only a part of the list, for example by node metadata. For such a request,
@@ -155,28 +170,33 @@ def when_selecting(has_selector: Callable[[Any], object], *resources: str) -> Ca
     return lambda _store, call: not call.sees_all(resources) if has_selector(call.request) else None
 
 
-def keep(field: str, is_visible: Callable[[Call, Any], bool], *resources: str) -> Callable[[Call, Any], Awaitable[Any]]:
-    """Return a filter that keeps only the items in the reply's list `field` for which `is_visible` is true.
+def keep(
+    get_list: Callable[[ReplyT], Sequence[T]], is_visible: Callable[[Call[object], T], bool], *resources: str
+) -> Callable[[Call[object], ReplyT], Awaitable[ReplyT]]:
+    """Return a filter that keeps only the items in one list of the reply for which `is_visible` is true.
 
     `is_visible` must depend only on read access to `resources`. It is skipped for a token that may read all of them.
     """
+    field = name_field(get_list)
 
-    async def filter_reply(call: Call, reply: Any) -> Any:
+    async def filter_reply(call: Call[object], reply: ReplyT) -> ReplyT:
         items = getattr(reply, field)
         if call.sees_all(resources):
             return reply
         visible = await select(call, items, is_visible)
-        return reply if len(visible) == len(items) else call.mark_filtered(reply, **{field: visible})
+        return reply if len(visible) == len(items) else call.mark_filtered(replace(reply, **{field: visible}))
 
     return filter_reply
 
 
-async def select(call: Call, items: Any, is_visible: Callable[[Call, T], bool]) -> list[T]:
+async def select(call: Call[object], items: Sequence[T], is_visible: Callable[[Call[object], T], bool]) -> list[T]:
     """Return the items for which `is_visible` is true. In a long list, pause so that other tasks can run."""
     return [item async for batch in in_batches(items) for item in batch if is_visible(call, item)]
 
 
-async def select_with_store(call: Call, items: Sequence[T], is_visible: Callable[[StateStore, Call, T], bool]) -> list[T]:
+async def select_with_store(
+    call: Call[object], items: Sequence[T], is_visible: Callable[[StateStore, Call[object], T], bool]
+) -> list[T]:
     """Select items like `select`, with a predicate that reads the store."""
 
     def select_batch(store: StateStore, batch: Iterable[T]) -> list[T]:

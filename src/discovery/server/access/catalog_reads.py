@@ -4,12 +4,10 @@ An instance is visible to a token that may read its node and its service.
 """
 
 from collections.abc import Callable
-from typing import Any
-
-from msgspec.structs import replace
 
 from discovery.acl import instances
 from discovery.acl.permissions import NODE, SERVICE
+from discovery.base.structs import replace
 from discovery.model.records import CheckServiceNode, HealthCheck, Node, NodeCoordinate, NodeService, ServiceNode, ServiceSummary
 from discovery.model.rpc import requests as r
 from discovery.model.service_summaries import SummaryBuilder
@@ -18,30 +16,30 @@ from discovery.state.containers.tables import Steps
 from discovery.state.store import StateStore
 from discovery.tasks import Pauses
 
-from .call import READ, Call, ReplyT, select
+from .call import READ, Call, T, select
 
 
-def sees_node(call: Call, row: Node | NodeCoordinate) -> bool:
+def sees_node(call: Call[object], row: Node | NodeCoordinate) -> bool:
     return call.allows(NODE, READ, row.node)
 
 
-def sees_service(call: Call, name: str) -> bool:
+def sees_service(call: Call[object], name: str) -> bool:
     return call.allows(SERVICE, READ, name)
 
 
-def sees_instance(call: Call, row: CheckServiceNode) -> bool:
+def sees_instance(call: Call[object], row: CheckServiceNode) -> bool:
     return call.allows(NODE, READ, row.node.node) and call.allows(SERVICE, READ, row.service.service)
 
 
-def sees_service_node(call: Call, row: ServiceNode) -> bool:
+def sees_service_node(call: Call[object], row: ServiceNode) -> bool:
     return call.allows(NODE, READ, row.node) and call.allows(SERVICE, READ, row.service_name)
 
 
-def sees_check(call: Call, check: HealthCheck) -> bool:
+def sees_check(call: Call[object], check: HealthCheck) -> bool:
     return call.allows(NODE, READ, check.node) and (not check.service_name or call.allows(SERVICE, READ, check.service_name))
 
 
-def check_instances(_store: StateStore, call: Call) -> None:
+def check_instances(_store: StateStore, call: Call[r.ServiceSpecificRequest]) -> None:
     """Raise `PermissionDenied` for a health query for the proxies or gateways of a service that the token may not read.
 
     Returning an empty list instead would look like an outage.
@@ -50,29 +48,31 @@ def check_instances(_store: StateStore, call: Call) -> None:
         call.require(SERVICE, READ, "" if call.request.peer_name else call.request.service_name)
 
 
-async def filter_instances(call: Call, reply: r.IndexedCheckServiceNodes) -> r.IndexedCheckServiceNodes:
-    return await _filter_service_query(call, reply, "nodes", sees_instance)
+async def filter_instances(call: Call[r.ServiceSpecificRequest], reply: r.IndexedCheckServiceNodes) -> r.IndexedCheckServiceNodes:
+    visible = await _select_instances(call, reply.nodes, sees_instance)
+    return reply if len(visible) == len(reply.nodes) else call.mark_filtered(replace(reply, nodes=visible))
 
 
-async def filter_service_nodes(call: Call, reply: r.IndexedServiceNodes) -> r.IndexedServiceNodes:
-    return await _filter_service_query(call, reply, "service_nodes", sees_service_node)
+async def filter_service_nodes(call: Call[r.ServiceSpecificRequest], reply: r.IndexedServiceNodes) -> r.IndexedServiceNodes:
+    visible = await _select_instances(call, reply.service_nodes, sees_service_node)
+    return reply if len(visible) == len(reply.service_nodes) else call.mark_filtered(replace(reply, service_nodes=visible))
 
 
-async def _filter_service_query(call: Call, reply: ReplyT, field: str, is_visible: Callable[[Call, Any], bool]) -> ReplyT:
-    """Remove the instances that the token may not see from the reply to a query for one service.
+async def _select_instances(
+    call: Call[r.ServiceSpecificRequest], rows: list[T], is_visible: Callable[[Call[object], T], bool]
+) -> list[T]:
+    """Return the instances that the token may see in the reply to a query for one service.
 
     The service's proxies and gateways are visible only to tokens that may read the service itself too.
     """
-    request: r.ServiceSpecificRequest = call.request
+    request = call.request
     if call.sees_all((NODE, SERVICE)):
-        return reply
-    rows = getattr(reply, field)
+        return rows
     through_proxy = request.connect or request.ingress
-    visible = [] if through_proxy and not sees_service(call, request.service_name) else await select(call, rows, is_visible)
-    return reply if len(visible) == len(rows) else call.mark_filtered(reply, **{field: visible})
+    return [] if through_proxy and not sees_service(call, request.service_name) else await select(call, rows, is_visible)
 
 
-def may_hide_instances(_store: StateStore, call: Call) -> bool | None:
+def may_hide_instances(_store: StateStore, call: Call[r.ServiceSpecificRequest]) -> bool | None:
     """Return whether the token's rules could hide instances or checks of the requested service (see `Rule.may_hide`)."""
     return instances.may_hide_instances(call.identity.authorizer, call.request)
 
@@ -80,49 +80,49 @@ def may_hide_instances(_store: StateStore, call: Call) -> bool | None:
 # --- Nodes with their services ----------------------------------------------------------------------------------------
 
 
-def may_hide_on_node(store: StateStore, call: Call) -> bool | None:
+def may_hide_on_node(store: StateStore, call: Call[r.NodeSpecificRequest]) -> bool | None:
     """Return the value of `results_filtered_by_acls` for a query about one node, without revealing whether a hidden node exists.
 
     The request may name the node by a prefix of its ID. Return None if it is safe to report whether the filter has really removed
     something (see `Rule.may_hide`).
     """
-    name: str = call.request.node
+    name = call.request.node
     if not call.allows(NODE, READ, name):
         return True
     return None if call.sees_all((NODE,)) or store.catalog.find_node(name) is not None else False
 
 
-def _sees_service(call: Call, service: NodeService) -> bool:
+def _sees_service(call: Call[object], service: NodeService) -> bool:
     return sees_service(call, service.service)
 
 
-async def filter_node_services(call: Call, reply: r.IndexedNodeServices) -> r.IndexedNodeServices:
+async def filter_node_services(call: Call[object], reply: r.IndexedNodeServices) -> r.IndexedNodeServices:
     found = reply.node_services
     if found is None or found.node is None:
         return reply
     if not sees_node(call, found.node):
-        return call.mark_filtered(reply, node_services=None)
+        return call.mark_filtered(replace(reply, node_services=None))
     services = list((found.services or {}).values())
     visible = await select(call, services, _sees_service)
     if len(visible) == len(services):
         return reply
-    return call.mark_filtered(reply, node_services=replace(found, services={service.id: service for service in visible}))
+    return call.mark_filtered(replace(reply, node_services=replace(found, services={service.id: service for service in visible})))
 
 
-async def filter_node_service_list(call: Call, reply: r.IndexedNodeServiceList) -> r.IndexedNodeServiceList:
+async def filter_node_service_list(call: Call[object], reply: r.IndexedNodeServiceList) -> r.IndexedNodeServiceList:
     found = reply.node_services
     if found.node is None:
         return reply
     if not sees_node(call, found.node):
-        return call.mark_filtered(reply, node_services=r.NodeServiceList())
+        return call.mark_filtered(replace(reply, node_services=r.NodeServiceList()))
     services = found.services or []
     visible = await select(call, services, _sees_service)
     if len(visible) == len(services):
         return reply
-    return call.mark_filtered(reply, node_services=replace(found, services=visible))
+    return call.mark_filtered(replace(reply, node_services=replace(found, services=visible)))
 
 
-async def filter_node_dump(call: Call, reply: r.IndexedNodeDump) -> r.IndexedNodeDump:
+async def filter_node_dump(call: Call[object], reply: r.IndexedNodeDump) -> r.IndexedNodeDump:
     """Remove the nodes that the token may not see, and the hidden services and checks of the remaining nodes."""
     if call.sees_all((NODE, SERVICE)):
         return reply
@@ -135,10 +135,10 @@ async def filter_node_dump(call: Call, reply: r.IndexedNodeDump) -> r.IndexedNod
         is_complete = is_complete and visible is info
         if visible is not None:
             dump.append(visible)
-    return reply if is_complete else call.mark_filtered(reply, dump=dump)
+    return reply if is_complete else call.mark_filtered(replace(reply, dump=dump))
 
 
-def _filter_node_info(call: Call, info: r.NodeInfo) -> r.NodeInfo | None:
+def _filter_node_info(call: Call[object], info: r.NodeInfo) -> r.NodeInfo | None:
     """Return the visible part of a node, or None. If all of it is visible, return `info` itself."""
     if not call.allows(NODE, READ, info.node):
         return None
@@ -154,14 +154,14 @@ def _filter_node_info(call: Call, info: r.NodeInfo) -> r.NodeInfo | None:
 # --- Names and summaries of services ----------------------------------------------------------------------------------
 
 
-async def filter_service_names(call: Call, reply: r.IndexedServices) -> r.IndexedServices:
+async def filter_service_names(call: Call[object], reply: r.IndexedServices) -> r.IndexedServices:
     visible = await select(call, list(reply.services), sees_service)
     if len(visible) == len(reply.services):
         return reply
-    return call.mark_filtered(reply, services={name: reply.services[name] for name in visible})
+    return call.mark_filtered(replace(reply, services={name: reply.services[name] for name in visible}))
 
 
-async def filter_summaries(call: Call, reply: r.IndexedServiceSummaries) -> r.IndexedServiceSummaries:
+async def filter_summaries(call: Call[object], reply: r.IndexedServiceSummaries) -> r.IndexedServiceSummaries:
     """Remove the summaries of hidden services. Summaries that include hidden nodes are computed again without them."""
     if call.sees_all((NODE, SERVICE)):
         return reply
@@ -187,7 +187,7 @@ async def filter_summaries(call: Call, reply: r.IndexedServiceSummaries) -> r.In
                 del visible[name]
     if not outdated and len(visible) == len(reply.services):
         return reply
-    return call.mark_filtered(reply, services=list(visible.values()))
+    return call.mark_filtered(replace(reply, services=list(visible.values())))
 
 
 def _list_instances(store: StateStore) -> Steps[Chunks[CheckServiceNode]]:
@@ -195,7 +195,7 @@ def _list_instances(store: StateStore) -> Steps[Chunks[CheckServiceNode]]:
     return store.catalog_reads.service_dump(None).value
 
 
-async def _add_instances(call: Call, summaries: dict[str, SummaryBuilder]) -> None:
+async def _add_instances(call: Call[object], summaries: dict[str, SummaryBuilder]) -> None:
     """Add the visible instances to the summaries of their services."""
     pauses = Pauses()
     for chunk in await call.reader.read_in_steps(_list_instances):

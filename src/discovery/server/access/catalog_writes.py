@@ -44,11 +44,11 @@ class _Catalog:
         return [entry for kind, name in names if (entry := self._store.config_entries.get(kind, name).value) is not None]
 
 
-def create_rules(store: StateStore, call: Call) -> RegistrationRules:
+def create_rules(store: StateStore, call: Call[object]) -> RegistrationRules:
     return RegistrationRules(call.identity, _Catalog(store))
 
 
-def require_on_node(store: StateStore, call: Call, resource: str, access: Access, name: str) -> None:
+def require_on_node(store: StateStore, call: Call[object], resource: str, access: Access, name: str) -> None:
     """Require a permission for a node, or for the sessions on it."""
     call.require(resource, access, name)
     stored = store.catalog.find_node(name)
@@ -59,12 +59,12 @@ def require_on_node(store: StateStore, call: Call, resource: str, access: Access
 # --- Registration -----------------------------------------------------------------------------------------------------
 
 
-def check_registration(store: StateStore, call: Call) -> Steps[None]:
+def check_registration(store: StateStore, call: Call[r.RegisterRequest]) -> Steps[None]:
     """Require the permissions for a registration, which may have thousands of checks."""
     return _require_registration(store, call, create_rules(store, call), call.request)
 
 
-def find_refused_registrations(store: StateStore, call: Call) -> Steps[r.RegisterManyResponse | None]:
+def find_refused_registrations(store: StateStore, call: Call[r.RegisterManyRequest]) -> Steps[r.RegisterManyResponse | None]:
     """Return an error for each registration of a bulk request that the token may not make, or None."""
     rules = create_rules(store, call)
     errors: list[r.TxnError] = []
@@ -77,7 +77,9 @@ def find_refused_registrations(store: StateStore, call: Call) -> Steps[r.Registe
     return r.RegisterManyResponse(errors=errors) if errors else None
 
 
-def _require_registration(store: StateStore, call: Call, rules: RegistrationRules, request: r.RegisterRequest) -> Steps[None]:
+def _require_registration(
+    store: StateStore, call: Call[object], rules: RegistrationRules, request: r.RegisterRequest
+) -> Steps[None]:
     """Raise `PermissionDenied` unless the token may make this registration. Yields between checks, so that the caller can pause.
 
     Write access to the node is needed only if the registration changes the node.
@@ -92,7 +94,7 @@ def _require_registration(store: StateStore, call: Call, rules: RegistrationRule
         yield
 
 
-def require_node_change(store: StateStore, call: Call, name: str, node_id: str) -> None:
+def require_node_change(store: StateStore, call: Call[object], name: str, node_id: str) -> None:
     """Require write access to the node `name`, and to the node that currently has `node_id`, which the write would remove."""
     present = store.catalog.nodes.find_by_id(node_id) if node_id else None
     if present is not None and present.node != name and _is_renamed(store, call, present, name):
@@ -103,7 +105,7 @@ def require_node_change(store: StateStore, call: Call, name: str, node_id: str) 
         call.require_stored(NODE, WRITE, present.node)
 
 
-def _is_renamed(store: StateStore, call: Call, node: Node, name: str) -> bool:
+def _is_renamed(store: StateStore, call: Call[object], node: Node, name: str) -> bool:
     """Return whether gossip shows that the agent of `node` has restarted under the unused name `name`.
 
     Such a rename needs no permission for the old name, because the agent's token may cover only the new name.
@@ -123,13 +125,13 @@ def _is_renamed(store: StateStore, call: Call, node: Node, name: str) -> bool:
 # --- Deregistration ---------------------------------------------------------------------------------------------------
 
 
-def check_deregistration(store: StateStore, call: Call) -> None:
+def check_deregistration(store: StateStore, call: Call[r.DeregisterRequest]) -> None:
     """Require the permissions for a deregistration. Raises `PermissionDenied` and `InvalidRequest`.
 
     If the token may not write the node, an unknown service or check raises `InvalidRequest`. Agents expect that error for a
     service or check that is already removed.
     """
-    request: r.DeregisterRequest = call.request
+    request = call.request
     if not call.allows(NODE, WRITE, request.node):
         if request.service_id:
             if store.catalog.find_service(request.node, request.service_id) is None:
@@ -139,7 +141,7 @@ def check_deregistration(store: StateStore, call: Call) -> None:
     require_deregistration(store, call, request.node, request.service_id, request.check_id)
 
 
-def require_deregistration(store: StateStore, call: Call, node: str, service_id: str, check_id: str = "") -> None:
+def require_deregistration(store: StateStore, call: Call[object], node: str, service_id: str, check_id: str = "") -> None:
     """Require the permission to remove a node, a service or a check.
 
     Write access to the node is always enough. For a service or one of its checks, write access to the service is enough too.

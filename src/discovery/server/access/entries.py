@@ -15,13 +15,13 @@ OPERATOR_KINDS: Final = frozenset({"control-plane-request-limit", "rate-limit"})
 PUBLIC_KINDS: Final = frozenset({"proxy-defaults", "mesh"})
 
 
-def check_entry_read(_store: StateStore, call: Call) -> None:
-    request: r.ConfigEntryQuery = call.request
+def check_entry_read(_store: StateStore, call: Call[r.ConfigEntryQuery]) -> None:
+    request = call.request
     if request.kind not in PUBLIC_KINDS:
         call.require(*find_read_permission(request.kind, request.name))
 
 
-async def filter_entry(call: Call, reply: r.IndexedConfigEntries) -> r.IndexedConfigEntries:
+async def filter_entry(call: Call[r.ConfigEntryQuery], reply: r.IndexedConfigEntries) -> r.IndexedConfigEntries:
     """Require read access to a configuration entry's stored name, which may differ in letter case from the requested name."""
     for entry in reply.entries:
         if entry["Name"] != call.request.name and entry["Kind"] not in PUBLIC_KINDS:

@@ -59,7 +59,12 @@ class Guard:
         self._is_main_group = is_main_group
 
     async def execute(
-        self, rule: Rule, run: Callable[..., Awaitable[WatchedReply[Any]]], method: Method[Any, Any], request: Any, *details: Any
+        self,
+        rule: Rule[Any, Any],
+        run: Callable[..., Awaitable[WatchedReply[Any]]],
+        method: Method[Any, Any],
+        request: Any,
+        *details: Any,
     ) -> WatchedReply[Any]:
         """Check the request's token, call `run(method, request, *details)`, and remove from the reply what the token may not see.
 
@@ -114,7 +119,7 @@ class Guard:
             filtered = replace(filtered, index=lowest_index, data_index=filtered.index or 1)
         return WatchedReply(filtered, watched.watch, shared)
 
-    def _find_lowest_index(self, rule: Rule, call: Call) -> int:
+    def _find_lowest_index(self, rule: Rule[Any, Any], call: Call[Any]) -> int:
         """Return the minimum index for a filtered reply: the index at which the token's permissions last changed.
 
         Return 0 if the index must not be raised. For example, the index of a read of one key must equal the key's `ModifyIndex`.
@@ -122,7 +127,7 @@ class Guard:
         is_raised = self._is_main_group and rule.filter and not rule.keeps_index and isinstance(call.request, QueryOptions)
         return call.identity.changed_index if is_raised else 0
 
-    def check_now(self, store: StateStore, rule: Rule, request: Any) -> Identity | None:
+    def check_now(self, store: StateStore, rule: Rule[Any, Any], request: Any) -> Identity | None:
         """Check a request without waiting, and return the identity of its token. Raises `PermissionDenied`.
 
         The rule must have no filter. Return None if the caller must use `execute` instead,
@@ -143,7 +148,7 @@ class Guard:
             return entries
         return [None if entry is None or entry.key in hidden else entry for entry in entries]
 
-    def _identify_now(self, token: str, request: Any = None) -> Call | None:
+    def _identify_now(self, token: str, request: Any = None) -> Call[Any] | None:
         """Return the request with the identity of its token, or None if this server cannot resolve the token from its own state.
 
         After None, `execute` looks for the token elsewhere, or reports the error.
@@ -156,14 +161,14 @@ class Guard:
             return None
         return Call(identity, request, self._reader, self._requires_key_list, self._members)
 
-    async def _check(self, rule: Rule, method: Method[Any, Any], request: Any) -> Call:
+    async def _check(self, rule: Rule[Any, Any], method: Method[Any, Any], request: Any) -> Call[Any]:
         call = await self._identify(getattr(request, "token", ""), request)
         if method in PEER_READS and request.peer_name:
             call = call.for_imports()
         await self._reader.read(rule.check, call)
         return call
 
-    async def _identify(self, token: str, request: Any = None) -> Call:
+    async def _identify(self, token: str, request: Any = None) -> Call[Any]:
         identity = await self._resolver.resolve(token)
         return Call(identity, request, self._reader, self._requires_key_list, self._members)
 
@@ -208,7 +213,7 @@ async def _translate_index(
 
 
 async def _filter_once(
-    filter_reply: Callable[[Call, Any], Awaitable[Any]], call: Call, reply: Any, shared: SharedResult
+    filter_reply: Callable[[Call[Any], Any], Awaitable[Any]], call: Call[Any], reply: Any, shared: SharedResult
 ) -> tuple[Any, SharedResult | None]:
     """Filter a result that several queries share, and do so only once for all tokens with equal permissions.
 

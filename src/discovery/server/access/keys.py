@@ -4,12 +4,11 @@ A marker has the effect of a deregistration (`model.deregister_everywhere`). So 
 service, and no permission for keys. Nothing but markers can be stored under the reserved keys.
 """
 
-from typing import Any, Final
-
-from msgspec.structs import replace
+from typing import Final
 
 from discovery.acl.identity import PermissionDenied
 from discovery.acl.permissions import KEY, NODE, Access
+from discovery.base.structs import replace
 from discovery.model.deregister_everywhere import build_limited_value, build_marker_prefix, has_marker_value, parse_marker_key
 from discovery.model.records import DirEntry
 from discovery.model.rpc import requests as r
@@ -25,11 +24,11 @@ _MAX_UNKNOWN_ID_LENGTH: Final = 256
 _MAX_CLOCK_ERROR_SECONDS: Final = 3600
 
 
-def sees_key(store: StateStore, call: Call, key: str) -> bool:
+def sees_key(store: StateStore, call: Call[object], key: str) -> bool:
     return call.allows(KEY, READ, key) or _owns_marker(store, call, key)
 
 
-def _owns_marker(store: StateStore, call: Call, key: str) -> bool:
+def _owns_marker(store: StateStore, call: Call[object], key: str) -> bool:
     """Return whether `key` is a deregistration marker for a node that the token may write.
 
     Other tokens must not see the marker, because its key contains the ID of one of the node's services.
@@ -38,7 +37,7 @@ def _owns_marker(store: StateStore, call: Call, key: str) -> bool:
     return marker is not None and call.allows(NODE, WRITE, marker[0])
 
 
-def _parse_marker(store: StateStore, call: Call, key: str) -> tuple[str, str] | None:
+def _parse_marker(store: StateStore, call: Call[object], key: str) -> tuple[str, str] | None:
     """Return the node and the service id that a deregistration marker's key names, or None for an ordinary key.
 
     For the prefix that all markers of a node share, the service id is empty.
@@ -48,16 +47,18 @@ def _parse_marker(store: StateStore, call: Call, key: str) -> tuple[str, str] | 
     return marker if marker is None or node is None else (node.node, marker[1])
 
 
-def sees_entry(store: StateStore, call: Call, entry: DirEntry) -> bool:
+def sees_entry(store: StateStore, call: Call[object], entry: DirEntry) -> bool:
     return sees_key(store, call, entry.key)
 
 
-def require_key_read(store: StateStore, call: Call, key: str) -> None:
+def require_key_read(store: StateStore, call: Call[object], key: str) -> None:
     if not sees_key(store, call, key):
         call.refuse(KEY, READ, key)
 
 
-def require_key_write(store: StateStore, call: Call, verb: str, entry: DirEntry, *, is_in_transaction: bool = False) -> None:
+def require_key_write(
+    store: StateStore, call: Call[object], verb: str, entry: DirEntry, *, is_in_transaction: bool = False
+) -> None:
     """Raise `PermissionDenied` unless the token may execute the operation `verb` on a key."""
     marker = parse_marker_key(entry.key)
     if marker is None:
@@ -74,7 +75,7 @@ def require_key_write(store: StateStore, call: Call, verb: str, entry: DirEntry,
         )
 
 
-def _is_valid_marker(store: StateStore, call: Call, entry: DirEntry, node: str, service_id: str) -> bool:
+def _is_valid_marker(store: StateStore, call: Call[object], entry: DirEntry, node: str, service_id: str) -> bool:
     return (
         has_marker_value(entry)
         and entry.key.startswith(build_marker_prefix(node))
@@ -83,7 +84,7 @@ def _is_valid_marker(store: StateStore, call: Call, entry: DirEntry, node: str, 
     )
 
 
-def _find_limit(store: StateStore, call: Call, entry: DirEntry) -> str:
+def _find_limit(store: StateStore, call: Call[object], entry: DirEntry) -> str:
     """Return the name of the only service that the deregistration marker `entry` may remove.
 
     Return an empty string if there is no such limit, for example because the token may write the node or `entry` is not a marker.
@@ -93,7 +94,7 @@ def _find_limit(store: StateStore, call: Call, entry: DirEntry) -> str:
     return service.service if service is not None else ""
 
 
-def require_tree_write(store: StateStore, call: Call, prefix: str) -> None:
+def require_tree_write(store: StateStore, call: Call[object], prefix: str) -> None:
     """Require write access to all keys that can exist under `prefix`."""
     marker = parse_marker_key(prefix)
     if marker is not None:
@@ -103,7 +104,7 @@ def require_tree_write(store: StateStore, call: Call, prefix: str) -> None:
         call.refuse(KEY, WRITE, prefix, is_prefix=True)
 
 
-def require_list(store: StateStore, call: Call, prefix: str) -> None:
+def require_list(store: StateStore, call: Call[object], prefix: str) -> None:
     """Require the `list` permission for a key prefix, if `enable_key_list_policy` is set."""
     if call.requires_key_list and not call.allows(KEY, Access.LIST, prefix) and not _owns_marker(store, call, prefix):
         call.refuse(KEY, Access.LIST, prefix)
@@ -112,62 +113,62 @@ def require_list(store: StateStore, call: Call, prefix: str) -> None:
 # --- Rules of the methods ---------------------------------------------------------------------------------------------
 
 
-def check_get(store: StateStore, call: Call) -> None:
+def check_get(store: StateStore, call: Call[r.KeyRequest]) -> None:
     require_key_read(store, call, call.request.key)
 
 
-def check_apply(store: StateStore, call: Call) -> None:
-    request: r.KVSRequest = call.request
+def check_apply(store: StateStore, call: Call[r.KVSRequest]) -> None:
+    request = call.request
     if request.op == "delete-tree":
         require_tree_write(store, call, request.dir_ent.key)
     else:
         require_key_write(store, call, request.op, request.dir_ent)
 
 
-def limit_marker(store: StateStore, call: Call) -> r.KVSRequest:
+def limit_marker(store: StateStore, call: Call[r.KVSRequest]) -> r.KVSRequest:
     """Return the request to execute. If it writes a deregistration marker, add the service name that the token may remove.
 
     A marker tells an agent to remove the service with a certain ID. On the agent, that ID may belong to a service with a
     different name, for which the token has no permission. The added name keeps the agent from removing that service.
     """
-    request: r.KVSRequest = call.request
+    request = call.request
     service = _find_limit(store, call, request.dir_ent)
     return replace(request, dir_ent=replace(request.dir_ent, value=build_limited_value(service))) if service else request
 
 
-def check_list(store: StateStore, call: Call) -> None:
+def check_list(store: StateStore, call: Call[r.KeyRequest]) -> None:
     require_list(store, call, call.request.key)
 
 
-def check_list_keys(store: StateStore, call: Call) -> None:
+def check_list_keys(store: StateStore, call: Call[r.KeyListRequest]) -> None:
     require_list(store, call, call.request.prefix)
 
 
-def may_hide_below(call: Call, prefix: str) -> bool | None:
+def may_hide_below(call: Call[object], prefix: str) -> bool | None:
     """Return whether the token's rules could hide keys under `prefix` (see `Rule.may_hide`)."""
     return not call.identity.authorizer.allows_tree(READ, prefix) if prefix else None
 
 
-async def filter_entries(call: Call, reply: r.IndexedDirEntries) -> r.IndexedDirEntries:
+async def filter_entries(call: Call[object], reply: r.IndexedDirEntries) -> r.IndexedDirEntries:
     if not reply.entries or call.identity.authorizer.allows_all(KEY, READ):
         return reply
     visible = await select_with_store(call, reply.entries, sees_entry)
-    return reply if len(visible) == len(reply.entries) else call.mark_filtered(reply, entries=visible or None)
+    return reply if len(visible) == len(reply.entries) else call.mark_filtered(replace(reply, entries=visible or None))
 
 
-def prepare_list_keys(_store: StateStore, call: Call) -> Any:
+def prepare_list_keys(_store: StateStore, call: Call[r.KeyListRequest]) -> r.KeyListRequest:
     """Return the request without its separator, unless the token may read all keys.
 
     The filter needs the whole keys, because a token sees a folder only if it may read a key in that folder.
     """
-    request: r.KeyListRequest = call.request
+    request = call.request
     if not request.seperator or call.identity.authorizer.allows_all(KEY, READ):
         return request
     return replace(request, seperator="")
 
 
-async def filter_keys(call: Call, reply: r.IndexedKeyList) -> r.IndexedKeyList:
-    request: r.KeyListRequest = call.request
+async def filter_keys(call: Call[r.KeyListRequest], reply: r.IndexedKeyList) -> r.IndexedKeyList:
+    request = call.request
     if not reply.keys or call.identity.authorizer.allows_all(KEY, READ):
         return reply
     visible = await select_with_store(call, reply.keys, sees_key)
@@ -176,7 +177,7 @@ async def filter_keys(call: Call, reply: r.IndexedKeyList) -> r.IndexedKeyList:
         visible = await _cut_keys(visible, request.prefix, request.seperator)
         if is_complete:
             return replace(reply, keys=visible)
-    return reply if is_complete else call.mark_filtered(reply, keys=visible or None)
+    return reply if is_complete else call.mark_filtered(replace(reply, keys=visible or None))
 
 
 async def _cut_keys(keys: list[str], prefix: str, separator: str) -> list[str]:

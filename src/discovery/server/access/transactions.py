@@ -2,11 +2,10 @@
 
 from typing import Final
 
-from msgspec.structs import replace
-
 from discovery.acl.identity import PermissionDenied
 from discovery.acl.permissions import NODE, SERVICE, Access
 from discovery.acl.registrations import RegistrationRules
+from discovery.base.structs import replace
 from discovery.model.rpc import requests as r
 from discovery.state.containers.tables import Steps
 from discovery.state.store import StateStore
@@ -21,17 +20,17 @@ _DELETES: Final = ("delete", "delete-cas")
 _KEY_CHECKS: Final = ("check-index", "check-session")
 
 
-def find_refusals(store: StateStore, call: Call) -> Steps[r.TxnResponse | None]:
+def find_refusals(store: StateStore, call: Call[r.TxnRequest]) -> Steps[r.TxnResponse | None]:
     errors = yield from _find_errors(store, call)
     return r.TxnResponse(errors=errors) if errors else None
 
 
-def find_read_refusals(store: StateStore, call: Call) -> Steps[r.TxnReadResponse | None]:
+def find_read_refusals(store: StateStore, call: Call[r.TxnReadRequest]) -> Steps[r.TxnReadResponse | None]:
     errors = yield from _find_errors(store, call)
     return r.TxnReadResponse(errors=errors) if errors else None
 
 
-def _find_errors(store: StateStore, call: Call) -> Steps[list[r.TxnError]]:
+def _find_errors(store: StateStore, call: Call[r.TxnRequest | r.TxnReadRequest]) -> Steps[list[r.TxnError]]:
     errors: list[r.TxnError] = []
     rules = create_rules(store, call)
     for number, op in enumerate(call.request.ops):
@@ -43,7 +42,7 @@ def _find_errors(store: StateStore, call: Call) -> Steps[list[r.TxnError]]:
     return errors
 
 
-def _check(store: StateStore, call: Call, op: r.TxnOp, rules: RegistrationRules) -> None:
+def _check(store: StateStore, call: Call[object], op: r.TxnOp, rules: RegistrationRules) -> None:
     """Check the permission for one operation of a transaction. The results of `get` operations are filtered afterwards."""
     if op.kv is not None:
         _check_key(store, call, op.kv)
@@ -56,7 +55,7 @@ def _check(store: StateStore, call: Call, op: r.TxnOp, rules: RegistrationRules)
         rules.require_check(check.node, check.check_id or check.name, check.service_id)
 
 
-def _check_key(store: StateStore, call: Call, op: r.TxnKVOp) -> None:
+def _check_key(store: StateStore, call: Call[object], op: r.TxnKVOp) -> None:
     key = op.dir_ent.key
     if op.verb == "get-tree":
         require_list(store, call, key)
@@ -68,23 +67,23 @@ def _check_key(store: StateStore, call: Call, op: r.TxnKVOp) -> None:
         require_key_write(store, call, op.verb, op.dir_ent, is_in_transaction=True)
 
 
-async def filter_results(call: Call, reply: r.TxnResponse) -> r.TxnResponse:
+async def filter_results(call: Call[object], reply: r.TxnResponse) -> r.TxnResponse:
     with after_write():
         visible = await select_with_store(call, reply.results or (), _sees_result)
     return reply if len(visible) == len(reply.results or ()) else replace(reply, results=visible)
 
 
-async def filter_read_results(call: Call, reply: r.TxnReadResponse) -> r.TxnReadResponse:
+async def filter_read_results(call: Call[object], reply: r.TxnReadResponse) -> r.TxnReadResponse:
     visible = await select_with_store(call, reply.results or (), _sees_result)
-    return reply if len(visible) == len(reply.results or ()) else call.mark_filtered(reply, results=visible)
+    return reply if len(visible) == len(reply.results or ()) else call.mark_filtered(replace(reply, results=visible))
 
 
-def may_hide(store: StateStore, call: Call) -> bool:
+def may_hide(store: StateStore, call: Call[r.TxnReadRequest]) -> bool:
     """Return whether the token's rules could hide results of a read-only transaction (see `Rule.may_hide`)."""
     return any(_may_hide_result(store, call, op) for op in call.request.ops)
 
 
-def _may_hide_result(store: StateStore, call: Call, op: r.TxnOp) -> bool:
+def _may_hide_result(store: StateStore, call: Call[object], op: r.TxnOp) -> bool:
     if op.kv is None:
         return not call.sees_all((NODE, SERVICE))
     key = op.kv.dir_ent.key
@@ -93,7 +92,7 @@ def _may_hide_result(store: StateStore, call: Call, op: r.TxnOp) -> bool:
     )
 
 
-def _sees_result(store: StateStore, call: Call, result: r.TxnResult) -> bool:
+def _sees_result(store: StateStore, call: Call[object], result: r.TxnResult) -> bool:
     if result.kv is not None:
         return sees_key(store, call, result.kv.key)
     if result.node is not None:

@@ -14,13 +14,14 @@ from discovery.acl.permissions import ACL, Access
 from discovery.base.error_kinds import ErrorKind
 from discovery.base.errors import DiscoveryError
 from discovery.base.identifiers import fold
+from discovery.base.structs import name_field
 from discovery.model.acl import TokenRow
 from discovery.model.commands import AclDelete, AclSet
 from discovery.model.query_results import QueryResult
 from discovery.model.rpc.methods import Method, Reply
 from discovery.model.rpc.requests import QueryOptions, Request
 from discovery.replication.store_reader import Arguments
-from discovery.server.access.call import READ, SELF_CHECKED, WRITE, after_write
+from discovery.server.access.call import READ, SELF_CHECKED, WRITE, ReplyT, after_write
 from discovery.server.access.resolver import is_expired
 from discovery.server.context import ServerContext
 from discovery.state.acl import ANONYMOUS_SECRET, AccessControl
@@ -70,14 +71,15 @@ class AclService:
 
     def add_read(
         self,
-        method: Method[QueryT, Any],
-        field: str,
+        method: Method[QueryT, ReplyT],
+        get_field: Callable[[ReplyT], object],
         read: Callable[[AccessControl, QueryT], QueryResult[Any]],
         access: Access | None = READ,
     ) -> None:
-        """Add a blocking query whose result becomes the reply's field `field`. If `access` is None, it needs no permission."""
+        """Add a blocking query whose result becomes one field of the reply. If `access` is None, it needs no permission."""
+        field = name_field(get_field)
 
-        async def handle(_: AclService, request: QueryT) -> Any:
+        async def handle(_: AclService, request: QueryT) -> ReplyT:
             result = await self.query(request, lambda acl, _: read(acl, request), access)
             return self.server.build_reply(method.reply_type, request, result.index, **{field: result.value})
 

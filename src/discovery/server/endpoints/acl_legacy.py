@@ -26,7 +26,7 @@ MANAGEMENT: Final = "management"
 def install(service: AclService) -> None:
     service.add_write(methods.ACL_LEGACY_APPLY, _apply, in_primary=True)
     if service.has_local_tokens:
-        service.add_read(methods.ACL_LEGACY_GET, "acls", _get, None)
+        service.add_read(methods.ACL_LEGACY_GET, lambda reply: reply.acls, _get, None)
         service.add(methods.ACL_LEGACY_LIST, _list)
     else:
         service.add(methods.ACL_LEGACY_GET, lambda _, request: service.forward_to_primary(methods.ACL_LEGACY_GET, request))

@@ -20,18 +20,22 @@ from .acl_base import AclService, summarize
 
 
 def install(service: AclService) -> None:
-    service.add_read(methods.ACL_POLICY_READ, "policy", _read_policy)
-    service.add_read(methods.ACL_POLICY_LIST, "policies", _list_policies)
+    service.add_read(methods.ACL_POLICY_READ, lambda reply: reply.policy, _read_policy)
+    service.add_read(methods.ACL_POLICY_LIST, lambda reply: reply.policies, _list_policies)
     service.add_read(
-        methods.ACL_POLICY_BATCH_READ, "policies", lambda acl, q: acl.read(acl.linked(q.policy_ids or (), acl.policies), POLICIES)
+        methods.ACL_POLICY_BATCH_READ,
+        lambda reply: reply.policies,
+        lambda acl, q: acl.read(acl.linked(q.policy_ids or (), acl.policies), POLICIES),
     )
-    service.add_read(methods.ACL_POLICY_RESOLVE, "policies", partial(_resolve_policies, service), None)
+    service.add_read(methods.ACL_POLICY_RESOLVE, lambda reply: reply.policies, partial(_resolve_policies, service), None)
     service.add_write(methods.ACL_POLICY_SET, _set_policy, in_primary=True)
     service.add_write(methods.ACL_POLICY_DELETE, _delete_policy, in_primary=True)
-    service.add_read(methods.ACL_ROLE_READ, "role", _read_role)
-    service.add_read(methods.ACL_ROLE_LIST, "roles", _list_roles)
-    service.add_read(methods.ACL_ROLE_BATCH_READ, "roles", lambda acl, q: acl.read(_show_roles(acl, q), ROLES, POLICIES))
-    service.add_read(methods.ACL_ROLE_RESOLVE, "roles", partial(_resolve_roles, service), None)
+    service.add_read(methods.ACL_ROLE_READ, lambda reply: reply.role, _read_role)
+    service.add_read(methods.ACL_ROLE_LIST, lambda reply: reply.roles, _list_roles)
+    service.add_read(
+        methods.ACL_ROLE_BATCH_READ, lambda reply: reply.roles, lambda acl, q: acl.read(_show_roles(acl, q), ROLES, POLICIES)
+    )
+    service.add_read(methods.ACL_ROLE_RESOLVE, lambda reply: reply.roles, partial(_resolve_roles, service), None)
     service.add_write(methods.ACL_ROLE_SET, _set_role, in_primary=True)
     service.add_write(methods.ACL_ROLE_DELETE, _delete_role, in_primary=True)
 

@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
 from operator import attrgetter, itemgetter
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 import msgspec
 from msgspec.structs import replace
@@ -57,10 +57,14 @@ from discovery.state.store import StateStore
 from discovery.tasks import Pauses, authors
 from discovery.transport.filtering import filter_node_service_list, filter_node_services, list_matching_services
 
+_PeerQuery = TypeVar("_PeerQuery", bound=r.SourcedQuery | r.ServiceDumpRequest)
+
 CATALOG_TOPICS: Final = (NODES, SERVICES, CHECKS)
 _MAX_COMPARISONS: Final = 3
 _NODE_OF_ROW: Final = attrgetter("node")
-_CHECK_SELECTION: Final = Selection(filter_rows("health_checks", HealthCheck), _NODE_OF_ROW)
+_CHECK_SELECTION: Final[Selection[r.QueryOptions, r.IndexedHealthChecks]] = Selection(
+    filter_rows(lambda reply: reply.health_checks, HealthCheck), _NODE_OF_ROW
+)
 
 
 def install(server: ServerContext) -> None:
@@ -83,17 +87,17 @@ def install(server: ServerContext) -> None:
     )
     server.add_read(
         methods.CATALOG_LIST_NODES,
-        "nodes",
+        lambda reply: reply.nodes,
         LongRead(lambda s, q: s.reads_of(q.peer_name).nodes(q.node_meta_filters, q.node_suffix)),
         rule=Rule(
-            filter=keep("nodes", catalog_reads.sees_node, NODE),
+            filter=keep(lambda reply: reply.nodes, catalog_reads.sees_node, NODE),
             may_hide=when_selecting(lambda request: request.node_meta_filters or request.node_suffix, NODE),
         ),
-        selection=Selection(filter_rows("nodes", Node), _NODE_OF_ROW),
+        selection=Selection(filter_rows(lambda reply: reply.nodes, Node), _NODE_OF_ROW),
     )
     server.add_read(
         methods.CATALOG_LIST_SERVICES,
-        "services",
+        lambda reply: reply.services,
         LongRead(_services, _prepare_services, convert=itemgetter(0)),
         rule=Rule(
             filter=catalog_reads.filter_service_names, may_hide=when_selecting(lambda request: request.node_meta_filters, SERVICE)
@@ -102,55 +106,59 @@ def install(server: ServerContext) -> None:
     )
     server.add_read(
         methods.CATALOG_SERVICE_NODES,
-        "service_nodes",
+        lambda reply: reply.service_nodes,
         _service_nodes,
         long=_catalog_read(lambda reads, q: reads.large_service_nodes(q.service_name), _is_large_service),
         rule=Rule(filter=catalog_reads.filter_service_nodes, may_hide=catalog_reads.may_hide_instances),
-        selection=Selection(filter_rows("service_nodes", ServiceNode), _NODE_OF_ROW),
+        selection=Selection(filter_rows(lambda reply: reply.service_nodes, ServiceNode), _NODE_OF_ROW),
     )
     server.add_read(
         methods.CATALOG_NODE_SERVICES,
-        "node_services",
+        lambda reply: reply.node_services,
         _node_services,
         rule=Rule(filter=catalog_reads.filter_node_services, may_hide=catalog_reads.may_hide_on_node),
         selection=Selection(lambda request, reply: filter_node_services(request.filter, reply)),
     )
     server.add_read(
         methods.CATALOG_NODE_SERVICE_LIST,
-        "node_services",
+        lambda reply: reply.node_services,
         _node_service_list,
         rule=Rule(filter=catalog_reads.filter_node_service_list, may_hide=catalog_reads.may_hide_on_node),
         selection=Selection(lambda request, reply: filter_node_service_list(request.filter, reply)),
     )
     server.add_read(
         methods.HEALTH_CHECKS_IN_STATE,
-        "health_checks",
+        lambda reply: reply.health_checks,
         _catalog_read(lambda reads, q: reads.checks_in_state(q.state, q.node_meta_filters, with_times=q.with_times)),
         rule=Rule(
-            filter=keep("health_checks", catalog_reads.sees_check, NODE, SERVICE),
+            filter=keep(lambda reply: reply.health_checks, catalog_reads.sees_check, NODE, SERVICE),
             may_hide=when_selecting(lambda request: request.node_meta_filters or request.state != ANY, NODE, SERVICE),
         ),
         selection=_CHECK_SELECTION,
     )
     server.add_read(
         methods.HEALTH_NODE_CHECKS,
-        "health_checks",
+        lambda reply: reply.health_checks,
         _node_checks,
-        rule=Rule(filter=keep("health_checks", catalog_reads.sees_check, NODE, SERVICE), may_hide=catalog_reads.may_hide_on_node),
+        rule=Rule(
+            filter=keep(lambda reply: reply.health_checks, catalog_reads.sees_check, NODE, SERVICE),
+            may_hide=catalog_reads.may_hide_on_node,
+        ),
         selection=_CHECK_SELECTION,
     )
     server.add_read(
         methods.HEALTH_SERVICE_CHECKS,
-        "health_checks",
+        lambda reply: reply.health_checks,
         lambda s, q: s.reads_of(q.peer_name).service_checks(q.service_name, q.node_meta_filters),
         rule=Rule(
-            filter=keep("health_checks", catalog_reads.sees_check, NODE, SERVICE), may_hide=catalog_reads.may_hide_instances
+            filter=keep(lambda reply: reply.health_checks, catalog_reads.sees_check, NODE, SERVICE),
+            may_hide=catalog_reads.may_hide_instances,
         ),
         selection=_CHECK_SELECTION,
     )
     server.add_read(
         methods.HEALTH_SERVICE_NODES,
-        "nodes",
+        lambda reply: reply.nodes,
         _check_service_nodes,
         long=_catalog_read(lambda reads, q: reads.large_service(q.service_name, with_times=q.with_times), _is_large_service),
         rule=Rule(
@@ -160,40 +168,40 @@ def install(server: ServerContext) -> None:
     )
     server.add_read(
         methods.INTERNAL_NODE_INFO,
-        "dump",
+        lambda reply: reply.dump,
         lambda s, q: s.reads_of(q.peer_name).node_info(q.node),
         rule=Rule(filter=catalog_reads.filter_node_dump, may_hide=catalog_reads.may_hide_on_node),
     )
     server.add_read(
         methods.INTERNAL_NODE_DUMP,
-        "dump",
+        lambda reply: reply.dump,
         _catalog_read(lambda reads, q: reads.node_dump()),
         rule=Rule(filter=catalog_reads.filter_node_dump),
-        selection=Selection(filter_rows("dump", r.NodeInfo)),
+        selection=Selection(filter_rows(lambda reply: reply.dump, r.NodeInfo)),
     )
     server.add_read(
         methods.INTERNAL_SERVICE_DUMP,
-        "nodes",
+        lambda reply: reply.nodes,
         lambda s, q: s.reads_of(q.peer_name).gateways(q.service_kind),
         long=_catalog_read(
             lambda reads, q: reads.service_dump(q.service_kind if q.use_service_kind else None, with_times=q.with_times),
             lambda s, q: q.with_times or not (q.use_service_kind and q.service_kind in GATEWAYS),
         ),
         rule=Rule(
-            filter=keep("nodes", catalog_reads.sees_instance, NODE, SERVICE),
+            filter=keep(lambda reply: reply.nodes, catalog_reads.sees_instance, NODE, SERVICE),
             may_hide=when_selecting(lambda request: request.use_service_kind, NODE, SERVICE),
         ),
-        selection=Selection(filter_rows("nodes", CheckServiceNode)),
+        selection=Selection(filter_rows(lambda reply: reply.nodes, CheckServiceNode)),
     )
     server.add_read(
         methods.INTERNAL_SERVICE_SUMMARIES,
-        "services",
+        lambda reply: reply.services,
         LongRead(lambda s, q: s.catalog_reads.service_summaries(), lambda s, q: s.catalog.summaries.build_outdated()),
         rule=Rule(filter=catalog_reads.filter_summaries),
     )
     server.add_read(
         methods.INTERNAL_USAGE,
-        "usage",
+        lambda reply: reply.usage,
         LongRead(
             lambda s, q: read_usage(s.catalog_reads), lambda s, q: s.catalog.node_rows.build_outdated(), convert=itemgetter(0)
         ),
@@ -201,7 +209,7 @@ def install(server: ServerContext) -> None:
     )
     server.add_read(
         methods.CONFIG_ENTRY_GET,
-        "entries",
+        lambda reply: reply.entries,
         lambda s, q: as_list(s.config_entries.get(q.kind, q.name)),
         rule=Rule(check=entries.check_entry_read, filter=entries.filter_entry),
     )
@@ -460,7 +468,7 @@ def _compare(store: StateStore, registrations: Sequence[RegisterRequest]) -> Ste
 # --- Reads ---
 
 
-def _service_nodes(store: StateStore, q: r.ServiceSpecificRequest) -> QueryResult[Any]:
+def _service_nodes(store: StateStore, q: r.ServiceSpecificRequest) -> QueryResult[list[ServiceNode]]:
     _require(q.service_name or q.service_address, "Must provide service name")
     result = store.reads_of(q.peer_name).service_nodes(
         q.service_name,
@@ -473,7 +481,7 @@ def _service_nodes(store: StateStore, q: r.ServiceSpecificRequest) -> QueryResul
     return CentralSettings(store.config_entries).merge_instances(result) if q.merge_central_config and not q.peer_name else result
 
 
-def _check_service_nodes(store: StateStore, q: r.ServiceSpecificRequest) -> QueryResult[Any]:
+def _check_service_nodes(store: StateStore, q: r.ServiceSpecificRequest) -> QueryResult[list[CheckServiceNode]]:
     _require(q.service_name, "Must provide service name")
     result = store.reads_of(q.peer_name).check_service_nodes(
         q.service_name, tags=q.list_required_tags(), connect=q.connect, ingress=q.ingress, meta=q.node_meta_filters
@@ -487,7 +495,7 @@ def _check_service_nodes(store: StateStore, q: r.ServiceSpecificRequest) -> Quer
     return QueryResult(result.index, instances, result.topics)
 
 
-def _node_checks(store: StateStore, q: r.NodeSpecificRequest) -> QueryResult[Any]:
+def _node_checks(store: StateStore, q: r.NodeSpecificRequest) -> QueryResult[list[HealthCheck]]:
     result = store.reads_of(q.peer_name).node_checks(q.node)
     if not q.with_times:
         return result
@@ -499,21 +507,21 @@ def _require(value: object, text: str) -> None:
         raise InvalidRequest(text)
 
 
-def _node_services(store: StateStore, q: r.NodeSpecificRequest) -> QueryResult[Any]:
+def _node_services(store: StateStore, q: r.NodeSpecificRequest) -> QueryResult[r.NodeServices | None]:
     _require(q.node, "Must provide node")
     return store.reads_of(q.peer_name).node_services(q.node)
 
 
-def _node_service_list(store: StateStore, q: r.NodeSpecificRequest) -> QueryResult[Any]:
+def _node_service_list(store: StateStore, q: r.NodeSpecificRequest) -> QueryResult[r.NodeServiceList]:
     _require(q.node, "Must provide node")
     result = store.reads_of(q.peer_name).node_service_list(q.node)
     return CentralSettings(store.config_entries).merge_node(result) if q.merge_central_config and not q.peer_name else result
 
 
 def _catalog_read(
-    query: Callable[[CatalogReads, Any], QueryResult[Chunks[Any]]],
-    is_long: Callable[[StateStore, Any], bool] = lambda store, request: True,
-) -> LongRead:
+    query: Callable[[CatalogReads, _PeerQuery], QueryResult[Chunks[Any]]],
+    is_long: Callable[[StateStore, _PeerQuery], bool] = lambda store, request: True,
+) -> LongRead[_PeerQuery]:
     """Return the definition of a read that covers all nodes, and whose result may be too long to build in one step."""
     return LongRead(
         lambda s, q: query(s.reads_of(q.peer_name), q),

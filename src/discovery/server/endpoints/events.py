@@ -5,11 +5,10 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Final
 
-import msgspec
-
 from discovery.acl.permissions import EVENT, KEY, KEYRING, NODE, SERVICE
 from discovery.base.errors import DiscoveryError, InvalidRequest, NoPathToDatacenter, RequestFailed
 from discovery.base.identifiers import fold
+from discovery.base.structs import replace
 from discovery.model.rpc import methods
 from discovery.model.rpc import requests as r
 from discovery.model.rpc.requests import (
@@ -92,7 +91,7 @@ async def _operate_keyrings(server: ServerContext, gossip: Gossip, request: Keyr
 
 
 async def _forward(server: ServerContext, datacenter: str, request: KeyringRequest) -> list[KeyringResponse]:
-    forwarded = msgspec.structs.replace(request, datacenter=datacenter, forwarded=True)
+    forwarded = replace(request, datacenter=datacenter, forwarded=True)
     try:
         reply = await server.datacenters.call(datacenter, methods.INTERNAL_KEYRING_OPERATION, forwarded)
     except DiscoveryError as error:
@@ -100,7 +99,7 @@ async def _forward(server: ServerContext, datacenter: str, request: KeyringReque
     return reply.responses or []
 
 
-def _check_keyring(_store: StateStore, call: Call) -> None:
+def _check_keyring(_store: StateStore, call: Call[KeyringRequest]) -> None:
     call.require(KEYRING, READ if call.request.operation == "list" else WRITE)
 
 
@@ -116,32 +115,32 @@ async def _get_changes(server: GroupContext, request: ChangesRequest) -> Changes
     return await server.reader.read(build_reply)
 
 
-async def _filter_changes(call: Call, reply: ChangesReply) -> ChangesReply:
+async def _filter_changes(call: Call[object], reply: ChangesReply) -> ChangesReply:
     """Remove the changes that the token may not see.
 
     If a change hides an object that the token could see under its earlier name, report the object as deleted.
     """
     former = reply.former
-    reply = msgspec.structs.replace(reply, former=None)
+    reply = replace(reply, former=None)
     if call.sees_all((KEY, NODE, SERVICE)):
         return reply
     if reply.excluded:
         readable = [each for each in reply.excluded if call.identity.authorizer.allows_part_of_tree(READ, each)]
-        reply = msgspec.structs.replace(reply, excluded=readable or None)
+        reply = replace(reply, excluded=readable or None)
     deletions = {_identify(change): change for change in await select_with_store(call, former or (), _sees_change)}
 
     def show(store: StateStore, changes: Sequence[r.Change]) -> list[r.Change | None]:
         return [change if _sees_change(store, call, change) else deletions.get(_identify(change)) for change in changes]
 
     visible = [shown async for batch in in_batches(reply.changes) for shown in await call.reader.read(show, batch) if shown]
-    return reply if visible == reply.changes else call.mark_filtered(reply, changes=visible)
+    return reply if visible == reply.changes else call.mark_filtered(replace(reply, changes=visible))
 
 
 def _identify(change: r.Change) -> tuple[str, str, str]:
     return change.kind, fold(change.node_name), change.id
 
 
-def _sees_change(store: StateStore, call: Call, change: r.Change) -> bool:
+def _sees_change(store: StateStore, call: Call[object], change: r.Change) -> bool:
     """Return whether the token may see an event of the event stream.
 
     The event for a deleted object does not contain the object, so the names in the event decide.

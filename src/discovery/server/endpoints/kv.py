@@ -15,7 +15,7 @@ The error texts are Consul's.
 
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from msgspec.structs import replace
 
@@ -40,6 +40,8 @@ from discovery.state.txn import TxnOutcome, is_read
 from discovery.tasks import join_in_steps
 
 from .catalog import validate_check_id, wait_for_virtual_ips
+
+T = TypeVar("T")
 
 KV_OPERATIONS: Final = frozenset({"set", "delete", "delete-cas", "delete-tree", "cas", "lock", "unlock"})
 _FREE_REPEATS: Final = 4
@@ -66,10 +68,15 @@ def install(server: GroupContext, prepare: Prepare = _keep) -> None:
         rule=Rule(check=keys.check_apply, prepare=keys.limit_marker),
         is_write=True,
     )
-    server.add_read(methods.KVS_GET, "entries", lambda s, q: _as_list_or_none(s.kv.get(q.key)), rule=Rule(check=keys.check_get))
+    server.add_read(
+        methods.KVS_GET,
+        lambda reply: reply.entries,
+        lambda s, q: _as_list_or_none(s.kv.get(q.key)),
+        rule=Rule(check=keys.check_get),
+    )
     server.add_read(
         methods.KVS_LIST,
-        "entries",
+        lambda reply: reply.entries,
         lambda s, q: _empty_as_none(s.kv.list_under(q.key)),
         long=LongRead(
             lambda s, q: s.kv.list_in_chunks(q.key),
@@ -85,7 +92,7 @@ def install(server: GroupContext, prepare: Prepare = _keep) -> None:
     )
     server.add_read(
         methods.KVS_LIST_KEYS,
-        "keys",
+        lambda reply: reply.keys,
         lambda s, q: _empty_as_none(s.kv.keys(q.prefix, q.seperator)),
         long=LongRead(
             lambda s, q: s.kv.keys_in_chunks(q.prefix, q.seperator),
@@ -265,11 +272,11 @@ async def _read_transaction(server: GroupContext, request: r.TxnReadRequest) -> 
     )
 
 
-def _as_list_or_none(result: QueryResult[Any]) -> QueryResult[Any]:
+def _as_list_or_none(result: QueryResult[T | None]) -> QueryResult[list[T] | None]:
     """Wrap the result's value in a list with one item. A value of None stays None."""
     return QueryResult(result.index, None if result.value is None else [result.value], result.topics)
 
 
-def _empty_as_none(result: QueryResult[Any]) -> QueryResult[Any]:
+def _empty_as_none(result: QueryResult[list[T]]) -> QueryResult[list[T] | None]:
     """Replace an empty list by None."""
     return QueryResult(result.index, result.value or None, result.topics)

@@ -55,13 +55,13 @@ def install(server: ServerContext, describe_progress: Callable[[ServerId], str])
     )
     server.add_read(
         methods.COORDINATE_LIST_NODES,
-        "coordinates",
+        lambda reply: reply.coordinates,
         LongRead(lambda s, q: s.coordinates.list_all()),
-        rule=Rule(filter=keep("coordinates", catalog_reads.sees_node, NODE)),
+        rule=Rule(filter=keep(lambda reply: reply.coordinates, catalog_reads.sees_node, NODE)),
     )
     server.add_read(
         methods.COORDINATE_NODE,
-        "coordinates",
+        lambda reply: reply.coordinates,
         lambda s, q: s.coordinates.list_for_node(q.node),
         rule=Rule(check=requires(NODE, READ, lambda request: request.node)),
     )
@@ -172,7 +172,7 @@ class _CoordinateUpdates:
         return r.Empty()
 
 
-def _check_coordinate_update(store: StateStore, call: Call) -> None:
+def _check_coordinate_update(store: StateStore, call: Call[r.CoordinateUpdateRequest]) -> None:
     require_on_node(store, call, NODE, WRITE, call.request.node)
 
 

@@ -11,12 +11,11 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final
 
-from msgspec.structs import replace
-
 from discovery.acl.permissions import ACL, QUERY, Access
 from discovery.base.error_kinds import ErrorKind
 from discovery.base.errors import DiscoveryError, InvalidRequest, NotFound, RequestFailed
 from discovery.base.identifiers import fold
+from discovery.base.structs import replace
 from discovery.model import commands as c
 from discovery.model.records import CheckServiceNode, FailoverTarget, PreparedQuery, QueryService
 from discovery.model.rpc import methods
@@ -252,7 +251,12 @@ def install(server: ServerContext, guard: Guard | None) -> None:
         guard=guard,
     )
     server.add_endpoint(methods.PREPARED_QUERY_APPLY, partial(_apply, server), rule=Rule(check=_check_apply), is_write=True)
-    server.add_read(methods.PREPARED_QUERY_LIST, "queries", lambda s, q: s.queries.list_all(), rule=Rule(filter=_filter_list))
+    server.add_read(
+        methods.PREPARED_QUERY_LIST,
+        lambda reply: reply.queries,
+        lambda s, q: s.queries.list_all(),
+        rule=Rule(filter=_filter_list),
+    )
     server.add_endpoint(methods.PREPARED_QUERY_GET, partial(_get, server), rule=Rule(filter=_filter_query), allow_stale=True)
     server.add_endpoint(
         methods.PREPARED_QUERY_EXPLAIN,
@@ -392,9 +396,9 @@ def _is_named(query: PreparedQuery) -> bool:
     return bool(query.name or query.template.type)
 
 
-def _check_apply(store: StateStore, call: Call) -> None:
+def _check_apply(store: StateStore, call: Call[r.PreparedQueryRequest]) -> None:
     """Require write access to the prepared query's new name and to its current name."""
-    request: r.PreparedQueryRequest = call.request
+    request = call.request
     if request.query is None:
         return
     present = store.queries.get(request.query.id).value if request.query.id else None
@@ -403,38 +407,38 @@ def _check_apply(store: StateStore, call: Call) -> None:
             call.require_stored(QUERY, Access.WRITE, query.name, request.query.name)
 
 
-async def _report_to_caller(call: Call, reply: r.PreparedQueryExecuteResponse) -> r.PreparedQueryExecuteResponse:
+async def _report_to_caller(call: Call[object], reply: r.PreparedQueryExecuteResponse) -> r.PreparedQueryExecuteResponse:
     """Do not tell a request without a token that ACLs have hidden instances, even if the query has its own token."""
     return call.report_filtering(reply, reply.results_filtered_by_acls)
 
 
-async def _filter_query(call: Call, reply: r.IndexedPreparedQueries) -> r.IndexedPreparedQueries:
+async def _filter_query(call: Call[object], reply: r.IndexedPreparedQueries) -> r.IndexedPreparedQueries:
     return replace(reply, queries=[_read(call, query) for query in reply.queries])
 
 
-async def _filter_explanation(call: Call, reply: r.PreparedQueryExplainResponse) -> r.PreparedQueryExplainResponse:
+async def _filter_explanation(call: Call[object], reply: r.PreparedQueryExplainResponse) -> r.PreparedQueryExplainResponse:
     return replace(reply, query=_read(call, reply.query))
 
 
-def _read(call: Call, query: PreparedQuery) -> PreparedQuery:
+def _read(call: Call[object], query: PreparedQuery) -> PreparedQuery:
     if _is_named(query) and not call.allows(ACL, Access.WRITE):
         call.require_stored(QUERY, Access.READ, query.name)
     return _hide_token(call, query)
 
 
-def _hide_token(call: Call, query: PreparedQuery) -> PreparedQuery:
+def _hide_token(call: Call[object], query: PreparedQuery) -> PreparedQuery:
     return query if not query.token or call.allows(ACL, Access.WRITE) else replace(query, token=_HIDDEN)
 
 
-def _sees_query(call: Call, query: PreparedQuery) -> bool:
+def _sees_query(call: Call[object], query: PreparedQuery) -> bool:
     return call.allows(QUERY, Access.READ, query.name)
 
 
-async def _filter_list(call: Call, reply: r.IndexedPreparedQueries) -> r.IndexedPreparedQueries:
+async def _filter_list(call: Call[object], reply: r.IndexedPreparedQueries) -> r.IndexedPreparedQueries:
     """Remove the prepared queries that the token may not see. Only management tokens see queries without a name."""
     if call.allows(ACL, Access.WRITE):
         return reply
     named = [query for query in reply.queries if _is_named(query)]
     visible = await select(call, named, _sees_query)
     shown = [_hide_token(call, query) for query in visible]
-    return call.mark_filtered(reply, queries=shown) if len(visible) < len(named) else replace(reply, queries=shown)
+    return call.mark_filtered(replace(reply, queries=shown)) if len(visible) < len(named) else replace(reply, queries=shown)

@@ -3,11 +3,10 @@
 import asyncio
 from functools import partial
 
-from msgspec.structs import replace
-
 from discovery.acl.permissions import SESSION
 from discovery.base.errors import InvalidRequest, RequestFailed
 from discovery.base.identifiers import fold
+from discovery.base.structs import replace
 from discovery.model import commands as c
 from discovery.model.records import Session
 from discovery.model.rpc import methods
@@ -31,22 +30,25 @@ def install(server: ServerContext, timers: SessionTimers) -> None:
     )
     server.add_read(
         methods.SESSION_GET,
-        "sessions",
+        lambda reply: reply.sessions,
         lambda s, q: as_list(s.sessions.get(q.session_id or q.session)),
-        rule=Rule(filter=keep("sessions", _sees_session, SESSION), may_hide=when_selecting(lambda request: True, SESSION)),
+        rule=Rule(
+            filter=keep(lambda reply: reply.sessions, _sees_session, SESSION),
+            may_hide=when_selecting(lambda request: True, SESSION),
+        ),
     )
     server.add_read(
         methods.SESSION_LIST,
-        "sessions",
+        lambda reply: reply.sessions,
         LongRead(lambda s, q: s.sessions.list_all()),
-        rule=Rule(filter=keep("sessions", _sees_session, SESSION)),
+        rule=Rule(filter=keep(lambda reply: reply.sessions, _sees_session, SESSION)),
     )
     server.add_read(
         methods.SESSION_NODE_SESSIONS,
-        "sessions",
+        lambda reply: reply.sessions,
         lambda s, q: s.sessions.list_for_node(q.node),
         rule=Rule(
-            filter=keep("sessions", _sees_session, SESSION),
+            filter=keep(lambda reply: reply.sessions, _sees_session, SESSION),
             may_hide=lambda _store, call: not call.allows(SESSION, READ, call.request.node),
         ),
     )
@@ -119,24 +121,24 @@ def _validate_session_ttl(ttl_min: Duration, text: str) -> None:
         raise RequestFailed(f"Invalid Session TTL '{int(ttl)}', must be between {limits}")
 
 
-def _check_session_change(store: StateStore, call: Call) -> None:
-    request: r.SessionRequest = call.request
+def _check_session_change(store: StateStore, call: Call[r.SessionRequest]) -> None:
+    request = call.request
     if request.op == "create":
         require_on_node(store, call, SESSION, WRITE, request.session.node)
     else:
         _require_session(store, call, request.session.id)
 
 
-def _check_session_renewal(store: StateStore, call: Call) -> None:
+def _check_session_renewal(store: StateStore, call: Call[SessionSpecificRequest]) -> None:
     _require_session(store, call, call.request.session_id or call.request.session)
 
 
-def _require_session(store: StateStore, call: Call, session_id: str) -> None:
+def _require_session(store: StateStore, call: Call[object], session_id: str) -> None:
     """Require `session:write` for the node to which a session belongs. A session that does not exist needs no permission."""
     session = store.sessions.get(session_id).value
     if session is not None:
         call.require_stored(SESSION, WRITE, session.node)
 
 
-def _sees_session(call: Call, session: Session) -> bool:
+def _sees_session(call: Call[object], session: Session) -> bool:
     return call.allows(SESSION, READ, session.node)

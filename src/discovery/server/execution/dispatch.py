@@ -84,9 +84,9 @@ Consistency = Literal["stale", "leader", "consistent"]
 class Endpoint(msgspec.Struct, frozen=True):
     """RPC method of this server, with a `handler` or a `read`. `ServerContext.add_endpoint` describes the flags."""
 
-    rule: Rule
+    rule: Rule[Any, Any]
     handler: Callable[[Any], Awaitable[Any]] | None = None
-    read: StoreRead | None = None
+    read: StoreRead[Any] | None = None
     any_server: bool = False
     allow_stale: bool = False
     is_write: bool = False
@@ -554,7 +554,7 @@ class Dispatcher:
         return WatchedReply(self._reply(read, method, request, reading.result, consistency_level), reading.watch, reading.shared)
 
     async def _read_blocking(
-        self, read: StoreRead, request: Any, confirm: Callable[[], Awaitable[None]] | None, shared: SharedQuery
+        self, read: StoreRead[Any], request: Any, confirm: Callable[[], Awaitable[None]] | None, shared: SharedQuery
     ) -> Reading:
         def query(store: StateStore) -> QueryResult[Reading]:
             reading = shared.find()
@@ -566,7 +566,13 @@ class Dispatcher:
         return (await self._blocking_queries.run(query, request.min_query_index, request.max_query_time / 1e9, confirm)).value
 
     def _read_store(
-        self, read: StoreRead, method: Method[Any, Reply], request: Any, consistency_level: Consistency, *, watched: bool = True
+        self,
+        read: StoreRead[Any],
+        method: Method[Any, Reply],
+        request: Any,
+        consistency_level: Consistency,
+        *,
+        watched: bool = True,
     ) -> WatchedReply[Reply]:
         """Read from the store as it is. No entry may be half applied."""
         result = read.query(self._store, request)
@@ -576,7 +582,7 @@ class Dispatcher:
         return WatchedReply(self._reply(read, method, request, result, consistency_level), watch)
 
     async def _read_long(
-        self, read: LongRead, request: Any, confirm: Callable[[], Awaitable[None]] | None, shared: SharedQuery | None
+        self, read: LongRead[Any], request: Any, confirm: Callable[[], Awaitable[None]] | None, shared: SharedQuery | None
     ) -> Reading:
         """Read a long list in steps, so that other tasks can run. The list shows the state at one moment.
 
@@ -630,7 +636,12 @@ class Dispatcher:
             not_found.of(service).inc()
 
     def _reply(
-        self, read: StoreRead, method: Method[Any, Any], request: Any, result: QueryResult[Any], consistency_level: Consistency
+        self,
+        read: StoreRead[Any],
+        method: Method[Any, Any],
+        request: Any,
+        result: QueryResult[Any],
+        consistency_level: Consistency,
     ) -> Any:
         replica = self._replica
         is_confirmed = consistency_level == "consistent"

@@ -9,18 +9,20 @@ Source: the RPC endpoints of Consul. Its other methods ignore `Filter` and `Sour
 """
 
 from collections.abc import Awaitable, Callable, Iterable
-from typing import Any, Final
+from typing import Any, Final, Generic
 
 import msgspec
 from msgspec.structs import replace
 
 from discovery.base.errors import InvalidRequest
+from discovery.base.structs import name_field
 from discovery.model.records import CRITICAL, MAINTENANCE, PASSING, CheckServiceNode, NodeCoordinate
 from discovery.model.rpc.delegate import WatchedReply
-from discovery.model.rpc.methods import Method
-from discovery.model.rpc.requests import IndexedCheckServiceNodes, QueryOptions, QuerySource, SourcedQuery
+from discovery.model.rpc.methods import Method, Reply
+from discovery.model.rpc.requests import IndexedCheckServiceNodes, QueryOptions, QuerySource, ServiceSpecificRequest, SourcedQuery
 from discovery.model.selection.distance import measure_from
 from discovery.replication.store_reader import StoreReader
+from discovery.server.access.call import ReplyT, Request_contra
 from discovery.state.store import StateStore
 from discovery.tasks import in_batches, release_in_steps, sort_in_steps
 from discovery.transport.filtering import apply_filter
@@ -33,7 +35,7 @@ _HEALTH_FILTERS: Final = {
 """Expression for each value of `ServiceSpecificRequest.health_filter_type`."""
 
 
-class Selection(msgspec.Struct, frozen=True):
+class Selection(msgspec.Struct, Generic[Request_contra, Reply], frozen=True):
     """Describes how the reply of one RPC method is filtered by an expression and sorted by distance.
 
     `filter` takes the request and the unfiltered reply, and returns the filtered reply. `node_of` returns the node of a row, if
@@ -41,13 +43,14 @@ class Selection(msgspec.Struct, frozen=True):
     returns a different method and request, whose reply `filter` then gets.
     """
 
-    filter: Callable[[Any, Any], Awaitable[Any]]
+    filter: Callable[[Request_contra, Any], Awaitable[Reply]]
     node_of: Callable[[Any], str] | None = None
-    find_source: Callable[[Any], tuple[Method[Any, Any], Any]] | None = None
+    find_source: Callable[[Request_contra], tuple[Method[Any, Any], Any]] | None = None
 
 
-def filter_rows(field: str, row_type: type) -> Callable[[Any, Any], Awaitable[Any]]:
-    """Return a function that filters a reply's list `field` by the request's expression on the fields of `row_type`."""
+def filter_rows(get_list: Callable[[ReplyT], object], row_type: type) -> Callable[[QueryOptions, object], Awaitable[ReplyT]]:
+    """Return a function that filters one list of a reply by the request's expression on the fields of `row_type`."""
+    field = name_field(get_list)
 
     async def filter_reply(request: QueryOptions, reply: Any) -> Any:
         return replace(reply, **{field: await apply_filter(request.filter, row_type, getattr(reply, field))})
@@ -55,7 +58,7 @@ def filter_rows(field: str, row_type: type) -> Callable[[Any, Any], Awaitable[An
     return filter_reply
 
 
-async def filter_instances(request: Any, reply: IndexedCheckServiceNodes) -> IndexedCheckServiceNodes:
+async def filter_instances(request: ServiceSpecificRequest, reply: IndexedCheckServiceNodes) -> IndexedCheckServiceNodes:
     """Filter service instances by the request's expression and by its health filter. Raises `InvalidRequest`."""
     nodes = await apply_filter(request.filter, CheckServiceNode, reply.nodes)
     if kind := request.health_filter_type:
@@ -86,7 +89,7 @@ async def read_selected(
     method: Method[Any, Any],
     request: Any,
     *,
-    selection: Selection,
+    selection: Selection[Any, Any],
     field: str,
     datacenter: str,
     reader: StoreReader,
@@ -107,8 +110,9 @@ async def read_selected(
             await selection.filter(request, method.reply_type())
     watched = await call(method, plain)
     reply = await selection.filter(request, watched.reply) if has_filter else watched.reply
-    if selection.node_of is not None and origin and await reader.read(_list_coordinates, [origin]):
-        reply = replace(reply, **{field: await _sort(getattr(reply, field), selection.node_of, origin, reader)})
+    if selection.node_of is not None and origin:
+        rows = await _sort(getattr(reply, field), selection.node_of, origin, reader)
+        reply = reply if rows is getattr(reply, field) else replace(reply, **{field: rows})
     if reply is watched.reply:
         return watched
     await release_in_steps(watched.reply, keep=reply)
@@ -122,6 +126,8 @@ def _list_coordinates(store: StateStore, nodes: Iterable[str]) -> list[NodeCoord
 
 async def _sort(rows: list[Any], node_of: Callable[[Any], str], origin: str, reader: StoreReader) -> list[Any]:
     known = await reader.read(_list_coordinates, [origin])
+    if not known:
+        return rows
     async for batch in in_batches(rows):
         known += await reader.read(_list_coordinates, map(node_of, batch))
     distance_to = measure_from(origin, known)

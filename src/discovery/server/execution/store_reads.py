@@ -3,12 +3,13 @@
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
-from typing import Any, Final
+from typing import Any, Final, Generic, TypeVar
 from weakref import WeakValueDictionary
 
 import msgspec
 
 from discovery.model.query_results import QueryResult
+from discovery.model.rpc.methods import Request
 from discovery.state.containers.chunks import Chunks
 from discovery.state.containers.tables import Steps
 from discovery.state.store import StateStore
@@ -17,6 +18,8 @@ from discovery.tasks.response_memory import LimitReached, response_share
 from discovery.transport.rpc.backlog import caller_backlog
 
 from .selection import Selection
+
+T = TypeVar("T")
 
 _MAX_READS: Final = 4
 """Maximum number of long lists that are read at once. They share one processor, so more would only use more memory."""
@@ -30,16 +33,16 @@ def _no_steps(_store: StateStore, _request: object) -> Steps[None]:
     yield from ()
 
 
-class LongRead(msgspec.Struct, frozen=True):
+class LongRead(msgspec.Struct, Generic[Request], frozen=True):
     """Read of a list that may be too long to build without pausing for other tasks.
 
     `is_long` returns whether a request needs this kind of read. `prepare` does any slow work that the store needs first, in
     steps. `query` then returns the list in chunks. `convert` turns the complete list into the value for the reply.
     """
 
-    query: Callable[[StateStore, Any], QueryResult[Chunks[Any]]]
-    prepare: Callable[[StateStore, Any], Steps[None]] = _no_steps
-    is_long: Callable[[StateStore, Any], bool] = lambda store, request: True
+    query: Callable[[StateStore, Request], QueryResult[Chunks[Any]]]
+    prepare: Callable[[StateStore, Request], Steps[None]] = _no_steps
+    is_long: Callable[[StateStore, Request], bool] = lambda store, request: True
     convert: Callable[[list[Any]], Any] = lambda items: items
 
 
@@ -47,7 +50,7 @@ def _no_short_read(_store: StateStore, _request: object) -> QueryResult[Any]:
     raise AssertionError("this method is always a long read")
 
 
-class StoreRead(msgspec.Struct, frozen=True):
+class StoreRead(msgspec.Struct, Generic[Request], frozen=True):
     """RPC method that only reads the store. The result of `query` becomes the reply's field `field`.
 
     `long` is used instead of `query` for long lists. Without `selection`, the method ignores filter expressions and does not sort
@@ -55,9 +58,9 @@ class StoreRead(msgspec.Struct, frozen=True):
     """
 
     field: str
-    query: Callable[[StateStore, Any], QueryResult[Any]] = _no_short_read
-    long: LongRead | None = None
-    selection: Selection | None = None
+    query: Callable[[StateStore, Request], QueryResult[Any]] = _no_short_read
+    long: LongRead[Request] | None = None
+    selection: Selection[Request, Any] | None = None
 
 
 class LongReadLimit:
@@ -97,6 +100,6 @@ async def join_rows(chunks: Chunks[Any]) -> list[Any]:
     return rows
 
 
-def as_list(result: QueryResult[Any]) -> QueryResult[Any]:
+def as_list(result: QueryResult[T | None]) -> QueryResult[list[T]]:
     """Convert an optional object to a list with the object, or an empty list."""
     return QueryResult(result.index, [] if result.value is None else [result.value], result.topics)

@@ -56,7 +56,7 @@ class _Cursors:
     ID, so that a subscriber cannot use them to confirm a guess about hidden instances.
     """
 
-    def __init__(self, call: Call, cluster_id: str) -> None:
+    def __init__(self, call: Call[ServiceSpecificRequest], cluster_id: str) -> None:
         self._key = cluster_id.encode()[: blake2b.MAX_KEY_SIZE]
         self._name = fold(call.request.service_name)
         self._sees_service = call.sees_all((NODE,)) and sees_service(call, call.request.service_name)
@@ -85,7 +85,7 @@ class Subscription:
     in another datacenter, whose servers have already applied the permissions.
     """
 
-    def __init__(self, topic: Topic, call: Call | None, cluster_id: str) -> None:
+    def __init__(self, topic: Topic, call: Call[ServiceSpecificRequest] | None, cluster_id: str) -> None:
         self.index = 0
         """State index up to which the subscriber has received the instances. 0 if it has received nothing yet."""
         self.permissions = "" if call is None else call.identity.authorizer.key
@@ -165,12 +165,12 @@ class Subscription:
         self._interrupts.add(callback)
         return partial(self._interrupts.discard, callback)
 
-    async def _resume(self, call: Call, cursor: str) -> None:
+    async def _resume(self, call: Call[ServiceSpecificRequest], cursor: str) -> None:
         """Resume at the request's index, if `cursor` shows that the subscriber has exactly what it may see at that index.
 
         Otherwise do nothing, so that the subscriber gets a snapshot.
         """
-        request: ServiceSpecificRequest = call.request
+        request = call.request
         topic = self._topic
         cursors = self._cursors
         index = request.min_query_index
@@ -221,7 +221,7 @@ class Subscription:
             interrupt()
 
 
-def _find_visibility(call: Call) -> Visibility | None:
+def _find_visibility(call: Call[ServiceSpecificRequest]) -> Visibility | None:
     """Return the filter that says which instances the token may see, or None if the token may see all of them."""
     if call.sees_all((NODE, SERVICE)):
         return None
@@ -328,7 +328,9 @@ class Publisher:
 
     # --- Topics ---
 
-    def _add(self, key: _TopicKey, request: ServiceSpecificRequest, call: Call | None, stack: ExitStack) -> Subscription:
+    def _add(
+        self, key: _TopicKey, request: ServiceSpecificRequest, call: Call[ServiceSpecificRequest] | None, stack: ExitStack
+    ) -> Subscription:
         if key not in self._topics or self._topics[key][0].error:
             topic = Topic()
             # The task serves all subscribers, so it must not count as the work of the first one.

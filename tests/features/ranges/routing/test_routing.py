@@ -206,7 +206,7 @@ async def test_write_to_a_frozen_key_is_refused_before_the_log(tmp_path: Path) -
             with pytest.raises(Moved):
                 await server.dispatcher.execute_in_group(methods.TXN_APPLY, r.TxnRequest(ops=[kv_op("set", "v/a")]))
         assert not [call for call in propose.call_args_list if isinstance(call.args[0], c.KV | c.Txn)]
-        assert isinstance(server.direct_keys._check(write("set", "v/a")), Moved)
+        assert isinstance(server.direct_keys._check(server.store, write("set", "v/a")), Moved)
 
 
 async def test_range_without_leader_affects_only_its_keys_and_is_named() -> None:

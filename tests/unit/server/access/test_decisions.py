@@ -4,7 +4,8 @@ import asyncio
 import inspect
 import re
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Generator
+from operator import attrgetter
 from typing import Any
 from unittest.mock import AsyncMock, Mock
 
@@ -28,6 +29,7 @@ from discovery.model.rpc.delegate import WatchedReply
 from discovery.replication.store_reader import StoreReader
 from discovery.server.access import catalog_reads, catalog_writes, entries, keys, transactions
 from discovery.server.access.call import (
+    ANY_TOKEN,
     OPEN,
     SELF_CHECKED,
     SERVERS_ONLY,
@@ -75,7 +77,7 @@ def create_call(harness: StoreHarness, request: Any, permissions: str, accessor:
 async def is_allowed(rule: Callable[..., Any], call: Call) -> bool:
     try:
         result = call.reader.try_read(rule, call)
-        if inspect.isgenerator(result):
+        if isinstance(result, Generator):
             result = run_in_steps(result)
         return (await result if inspect.isawaitable(result) else result) is None
     except PermissionDenied:
@@ -276,7 +278,9 @@ async def test_only_tokens_learn_that_a_list_is_filtered(
     harness: StoreHarness, accessor: str, names: str, is_reported: bool
 ) -> None:
     reply = r.IndexedNodes(nodes=[Node(node=name) for name in names.split()])
-    reply = await keep("nodes", catalog_reads.sees_node, NODE)(create_call(harness, None, "node:read:n1", accessor), reply)
+    reply = await keep(attrgetter("nodes"), catalog_reads.sees_node, NODE)(
+        create_call(harness, None, "node:read:n1", accessor), reply
+    )
     assert (reply.nodes, reply.results_filtered_by_acls) == ([Node(node="n1")], is_reported)
 
 
@@ -445,7 +449,7 @@ async def test_summary_is_filtered_even_if_all_services_remain() -> None:
 
 # --- The guard --------------------------------------------------------------------------------------------------------
 
-READ_KEY = Rule(check=keys.check_get)
+READ_KEY: Rule = Rule(check=keys.check_get)
 
 
 class Gate:
@@ -487,10 +491,10 @@ class Gate:
         (SELF_CHECKED, "unknown", False, "executed"),
         (SERVERS_ONLY, "unknown", True, "executed"),
         (SERVERS_ONLY, "a", False, "Permission denied"),
-        (Rule(), "unknown", True, "ACL not found"),
+        (ANY_TOKEN, "unknown", True, "ACL not found"),
         (READ_KEY, "a", False, "executed"),
         (READ_KEY, "b", True, "Permission denied"),
-        (Rule(check=requires(KEY, Access.READ, lambda request: request.key)), "b", False, "Permission denied"),
+        (Rule(check=requires(KEY, Access.READ, attrgetter("key"))), "b", False, "Permission denied"),
     ],
 )
 async def test_guard_executes_only_permitted_requests(rule: Rule, token: str, is_server: bool, outcome: str) -> None:
@@ -527,8 +531,8 @@ async def test_guard_applies_each_part_of_a_rule() -> None:
 
     gate, request = Gate(), r.KeyRequest(key="a", token="a")
     assert (await gate.execute(Rule(find_refusals=refuse), request, fail)).reply == "refusals"
-    assert (await gate.execute(Rule(prepare=lambda _store, call: "prepared"), request)).reply == "prepared"
-    for rule, text in [(Rule(), "secret"), (Rule(redact=lambda call, text: "hidden"), "hidden")]:
+    assert (await gate.execute(Rule(any_token=True, prepare=lambda _store, call: "prepared"), request)).reply == "prepared"
+    for rule, text in [(ANY_TOKEN, "secret"), (Rule(any_token=True, redact=lambda call, text: "hidden"), "hidden")]:
         with pytest.raises(InvalidRequest) as raised:
             await gate.execute(rule, request, fail)
         assert (raised.value.text, raised.value.status) == (text, 404)
@@ -548,8 +552,8 @@ def test_direct_access_leaves_unknown_tokens_and_changed_requests_to_the_guard(r
     request = r.KeyRequest(key="a", token="a")
     rows = [DirEntry(key="a"), None, DirEntry(key="b")]
     assert guard.check_now(store, READ_KEY, request)
-    assert guard.check_now(store, Rule(prepare=lambda _store, call: call.request), request)
-    assert not guard.check_now(store, Rule(prepare=lambda _store, call: replace(call.request)), request)
+    assert guard.check_now(store, Rule(any_token=True, prepare=lambda _store, call: call.request), request)
+    assert not guard.check_now(store, Rule(any_token=True, prepare=lambda _store, call: replace(call.request)), request)
     assert not guard.check_now(store, READ_KEY, replace(request, token="unknown"))
     assert guard.hide_entries(store, rows, "unknown") == [None] * 3
     assert guard.hide_entries(store, rows, "b") == (rows if report_only else [None, None, rows[2]])
@@ -599,3 +603,9 @@ async def test_written_transaction_is_not_repeated_if_its_filter_fails(harness: 
     call = replace(create_call(harness, None, ""), reader=stopped)
     with pytest.raises(OutcomeUnknown):
         await transactions.filter_results(call, r.TxnResponse(results=list(RESULTS.values())))
+
+
+@pytest.mark.parametrize("parts", [{}, {"keeps_index": True}, {"may_hide": Mock()}, {"is_open": True, "check": Mock()}])
+def test_rule_cannot_allow_everything_by_accident(parts: dict[str, Any]) -> None:
+    with pytest.raises(ValueError, match="a rule must either check or filter"):
+        Rule(**parts)

@@ -18,7 +18,7 @@ from discovery.model.records import (
 )
 from discovery.model.rpc import methods
 from discovery.model.rpc import requests as r
-from discovery.server.access.call import OPEN, Rule
+from discovery.server.access.call import ANY_TOKEN, OPEN, Rule
 from discovery.server.context import answer
 from tests.features.cases import Case, collect_lines
 from tests.framework.schema import METHODS
@@ -96,7 +96,8 @@ def _describe(part: Any) -> str:
 
 def describe_rules(rules: dict[str, Rule]) -> list[str]:
     def describe(rule: Rule) -> str:
-        parts = {field: value for field in rule.__struct_fields__ if (value := getattr(rule, field)) != getattr(Rule(), field)}
+        fields = [field for field in rule.__struct_fields__ if field != "any_token"]
+        parts = {field: value for field in fields if (value := getattr(rule, field)) != getattr(ANY_TOKEN, field)}
         return " ".join(field if value is True else f"{field}={_describe(value)}" for field, value in parts.items())
 
     return [f"{name}: {describe(rules[name]) or 'any valid token'}" for name in sorted(rules)]

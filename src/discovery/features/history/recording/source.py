@@ -16,13 +16,13 @@ from heapq import merge
 from itertools import groupby, takewhile
 from typing import Any, Final
 
-from msgspec.structs import replace
-
 from discovery.acl.permissions import INTENTION, KEY, MESH, NODE, OPERATOR, SERVICE, Access
+from discovery.base.structs import replace
 from discovery.features.history import records as r
 from discovery.features.history.reading.access import sees_authors
 from discovery.model.query_results import Topic
 from discovery.model.records import DirEntry, HealthCheck, Node, NodeService, is_maintenance
+from discovery.model.rpc.methods import Request
 from discovery.model.rpc.requests import QueryOptions
 from discovery.server.access.call import READ, SERVERS_ONLY, Call, Rule
 from discovery.server.context import GroupContext
@@ -60,16 +60,16 @@ def install_key_reads(group: GroupContext) -> None:
     group.add_endpoint(r.SERVER_KEY_VALUES, source.list_keys, rule=SERVERS_ONLY)
 
 
-def _require(group: GroupContext, check: Callable[[StateStore, Call], None]) -> Rule:
+def _require(group: GroupContext, check: Callable[[StateStore, Call[Request]], None]) -> Rule[Request, Any]:
     """Return the access rule for recorders on client agents.
 
     The rule refuses a token that fails `check`. It does not filter rows, because the history would be incomplete without a gap.
     """
-    rule = Rule(filter=_hide_authors, keeps_index=True)
+    rule: Rule[Request, Any] = Rule(filter=_hide_authors, keeps_index=True)
     return rule if group.access.report_only else replace(rule, check=check)
 
 
-async def _hide_authors(call: Call, reply: Any) -> Any:
+async def _hide_authors(call: Call[object], reply: object) -> object:
     async def hide(rows: Sequence[r.AuthoredRow]) -> list[Any]:
         return [row.with_author(None) async for batch in in_batches(rows) for row in batch]
 
@@ -80,7 +80,7 @@ async def _hide_authors(call: Call, reply: Any) -> Any:
     return replace(reply, rows=await hide(reply.rows)) if isinstance(reply, r.KeyChanges) else reply
 
 
-async def _hide_objects(call: Call, reply: r.ObjectChanges) -> r.ObjectChanges:
+async def _hide_objects(call: Call[object], reply: r.ObjectChanges) -> r.ObjectChanges:
     """Replace the reply by a loss if the token cannot read all objects. An error would stop the rest of the history too."""
     rules = call.identity.authorizer.actual
     sees_all = all(rules.allows_all(each, READ) for each in (SERVICE, INTENTION))
@@ -89,7 +89,7 @@ async def _hide_objects(call: Call, reply: r.ObjectChanges) -> r.ObjectChanges:
     return r.ObjectChanges(index=reply.index, loss=r.Reason.PERMISSION_DENIED.value)
 
 
-def require_recorder(call: Call) -> None:
+def require_recorder(call: Call[object]) -> None:
     """Require `operator:read`, which the token of an application usually lacks.
 
     Servers hold earlier values of keys even if no agent records a history. Consul never shows these, so the permission to read a
@@ -98,19 +98,19 @@ def require_recorder(call: Call) -> None:
     call.require(OPERATOR, READ)
 
 
-def require_tree(call: Call, access: Access, prefix: str) -> None:
+def require_tree(call: Call[object], access: Access, prefix: str) -> None:
     if not call.identity.authorizer.allows_tree(access, prefix):
         call.refuse(KEY, access, prefix, is_prefix=True)
 
 
-def _check_catalog(_store: StateStore, call: Call) -> None:
+def _check_catalog(_store: StateStore, call: Call[object]) -> None:
     require_recorder(call)
     for resource in (NODE, SERVICE):
         if not call.sees_all([resource]):
             call.refuse(resource, READ, "", is_prefix=True)
 
 
-def _check_prefixes(_store: StateStore, call: Call) -> None:
+def _check_prefixes(_store: StateStore, call: Call[r.KeyChangesRequest | r.KeyValuesRequest]) -> None:
     require_recorder(call)
     request = call.request
     for prefix in request.prefixes if isinstance(request, r.KeyChangesRequest) else [request.prefix]:

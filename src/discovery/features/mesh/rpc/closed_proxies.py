@@ -14,7 +14,7 @@ from discovery.model.mesh.config_entries import SERVICE_INTENTIONS, WILDCARD
 from discovery.model.mesh.service_kinds import CONNECT_PROXY, GATEWAYS
 from discovery.model.records import NodeService
 from discovery.model.rpc.requests import DCSpecificRequest
-from discovery.server.access.call import Rule
+from discovery.server.access.call import ANY_TOKEN
 from discovery.server.context import ServerContext
 from discovery.state.config_entries import SERVICE_DEFAULTS, ConfigEntries
 from discovery.tasks import Pauses
@@ -22,7 +22,7 @@ from discovery.tasks import Pauses
 
 def install(server: ServerContext) -> None:
     # The handler filters the proxies itself, before it counts them.
-    server.add_endpoint(schema.INTERNAL_CLOSED_PROXIES, partial(_read, server), rule=Rule(), allow_stale=True)
+    server.add_endpoint(schema.INTERNAL_CLOSED_PROXIES, partial(_read, server), rule=ANY_TOKEN, allow_stale=True)
 
 
 async def _read(server: ServerContext, request: DCSpecificRequest) -> schema.IndexedClosedProxies:

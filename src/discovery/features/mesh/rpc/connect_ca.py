@@ -26,7 +26,7 @@ from discovery.features.mesh.ca.settings import VAULT, hide_private_key
 from discovery.features.mesh.leader.connect_ca import CertificateAuthority, load_certificates
 from discovery.features.mesh.state import State as MeshState
 from discovery.model.query_results import QueryResult
-from discovery.model.rpc.methods import Method
+from discovery.model.rpc.methods import Method, Reply, Request
 from discovery.model.rpc.requests import DCSpecificRequest, Empty
 from discovery.server.access.call import OPEN, OPERATOR_WRITE, SELF_CHECKED, Rule
 from discovery.server.context import ServerContext
@@ -57,7 +57,10 @@ class ConnectCaEndpoints:
         self._call = server.dispatcher.call
 
         def add(
-            method: Method[Any, Any], handler: Callable[[Any], Awaitable[Any]], rule: Rule, allow_stale: bool = False
+            method: Method[Request, Reply],
+            handler: Callable[[Request], Awaitable[Reply]],
+            rule: Rule[Request, Reply],
+            allow_stale: bool = False,
         ) -> None:
             server.add_endpoint(method, _refuse if authority is None else handler, rule=rule, allow_stale=allow_stale)
 

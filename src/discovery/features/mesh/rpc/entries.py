@@ -26,7 +26,7 @@ from discovery.model.mesh.config_entries import FIXED_NAMES, SERVICE_INTENTIONS
 from discovery.model.mesh.peers import MeshPeer
 from discovery.model.query_results import QueryResult
 from discovery.model.rpc import requests as r
-from discovery.model.rpc.methods import Method
+from discovery.model.rpc.methods import Method, Reply, Request
 from discovery.model.rpc.requests import DCSpecificRequest
 from discovery.server.access.call import OPERATOR_WRITE, READ, Rule, keep, requires
 from discovery.server.context import ServerContext
@@ -54,7 +54,7 @@ def install(server: ServerContext, writer: EntryWriter, primary: PrimaryDatacent
     if replicator is not None:
         server.add_leader_task(replicator.run)
 
-    def add_write(method: Method[Any, Any], write: Callable[..., Awaitable[Any]], *, rule: Rule) -> None:
+    def add_write(method: Method[Request, Reply], write: Callable[..., Awaitable[Any]], *, rule: Rule[Request, Reply]) -> None:
         async def handle(request: Any) -> Any:
             write_here = partial(write, server, writer, request)
             if replicator is None:
@@ -69,36 +69,36 @@ def install(server: ServerContext, writer: EntryWriter, primary: PrimaryDatacent
 
         server.add_endpoint(method, handle, rule=rule, is_write=method.write)
 
-    entry_change = Rule(check=access.check_entry_change, redact=access.redact_entry_error)
+    entry_change: Rule[r.ConfigEntryRequest, Any] = Rule(check=access.check_entry_change, redact=access.redact_entry_error)
     add_write(schema.CONFIG_ENTRY_APPLY, _write_entry, rule=entry_change)
     # A method of its own, because an older server would ignore a new field of the request and execute the write.
     add_write(schema.CONFIG_ENTRY_VALIDATE, _try_entry, rule=entry_change)
     server.add_read(
         schema.CONFIG_ENTRY_NAMES,
-        "entries",
+        lambda reply: reply.entries,
         lambda s, q: s.feature(MeshState).list_entry_names(q.name),
         rule=Rule(filter=access.filter_entries),
     )
     server.add_read(
         schema.CONFIG_ENTRY_LIST,
-        "entries",
+        lambda reply: reply.entries,
         lambda s, q: s.feature(MeshState).list_entries(q.kind) if q.kind else s.feature(MeshState).list_all_kinds(),
         rule=Rule(filter=access.filter_entries),
         selection=Selection(_filter_entries),
     )
     server.add_read(
         schema.DISCOVERY_CHAIN_GET,
-        "chain",
+        lambda reply: reply.chain,
         _read_chain,
         rule=Rule(check=requires(SERVICE, READ, lambda request: request.name), filter=access.filter_chain),
     )
     add_write(schema.INTENTION_APPLY, _write_intention, rule=Rule(check=access.check_intention_change))
     server.add_read(
         schema.INTENTION_LIST,
-        "intentions",
+        lambda reply: reply.intentions,
         lambda s, q: s.feature(MeshState).intentions.list_all(),
-        rule=Rule(filter=keep("intentions", access.sees_intention, INTENTION)),
-        selection=Selection(filter_rows("intentions", schema.Intention)),
+        rule=Rule(filter=keep(lambda reply: reply.intentions, access.sees_intention, INTENTION)),
+        selection=Selection(filter_rows(lambda reply: reply.intentions, schema.Intention)),
     )
     server.add_endpoint(schema.INTENTION_GET, partial(_get, server), rule=Rule(filter=access.filter_intention), allow_stale=True)
     server.add_endpoint(

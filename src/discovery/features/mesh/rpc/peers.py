@@ -2,11 +2,10 @@
 
 from typing import Any, TypeVar
 
-from msgspec.structs import replace
-
 from discovery.acl.permissions import SERVICE
 from discovery.base.errors import InvalidRequest
 from discovery.base.identifiers import fold
+from discovery.base.structs import replace
 from discovery.features.mesh.ca.identity import trust_domain
 from discovery.features.mesh.chains.records import ChainOverrides
 from discovery.features.mesh.state import State as MeshState
@@ -34,8 +33,12 @@ def install(server: ServerContext) -> None:
             return _read_foreign(store, with_exports=True)
         return read_callers(store, request.service_name, server.options.datacenter)
 
-    check = requires(SERVICE, WRITE, lambda request: request.service_name)
-    server.add_read(INTERNAL_MESH_PEERS, "peers", read, rule=Rule(check=check, filter=_filter_services))
+    server.add_read(
+        INTERNAL_MESH_PEERS,
+        lambda reply: reply.peers,
+        read,
+        rule=Rule(check=requires(SERVICE, WRITE, lambda request: request.service_name), filter=_filter_services),
+    )
 
 
 def read_callers(store: StateStore, service: str, datacenter: str) -> QueryResult[list[MeshPeer]]:
@@ -94,6 +97,6 @@ def _leads_to(chains: Chains, start: str, service: str, datacenter: str) -> bool
     return any(fold(each.service) == fold(service) and each.datacenter == datacenter for each in targets)
 
 
-async def _filter_services(call: Call, reply: IndexedMeshPeers) -> IndexedMeshPeers:
+async def _filter_services(call: Call[object], reply: IndexedMeshPeers) -> IndexedMeshPeers:
     peers = [replace(each, services=[name for name in each.services if call.allows(SERVICE, READ, name)]) for each in reply.peers]
-    return reply if peers == reply.peers else call.mark_filtered(reply, peers=peers)
+    return reply if peers == reply.peers else call.mark_filtered(replace(reply, peers=peers))

@@ -2,10 +2,9 @@
 
 from functools import partial
 
-import msgspec
-
 from discovery.acl.permissions import SERVICE
 from discovery.base.identifiers import fold
+from discovery.base.structs import replace
 from discovery.features.mesh import schema
 from discovery.features.mesh.entry_sizes import find_size_problems, measure_entry
 from discovery.features.mesh.state import State as MeshState
@@ -35,7 +34,7 @@ from . import access
 def install(server: ServerContext) -> None:
     server.add_read(
         schema.INTERNAL_API_GATEWAY,
-        "entries",
+        lambda reply: reply.entries,
         lambda s, q: s.feature(MeshState).api_gateways.read_for_proxy(q.name),
         rule=Rule(check=access.check_api_gateway, filter=access.filter_api_gateway),
     )
@@ -49,7 +48,8 @@ def install(server: ServerContext) -> None:
         CATALOG_GATEWAY_SERVICES,
         partial(_list_gateway_services, server),
         rule=Rule(
-            check=requires(SERVICE, READ, lambda request: request.service_name), filter=keep("services", _sees_linked, SERVICE)
+            check=requires(SERVICE, READ, lambda request: request.service_name),
+            filter=keep(lambda reply: reply.services, _sees_linked, SERVICE),
         ),
         allow_stale=True,
     )
@@ -90,10 +90,10 @@ def _merge_entries(store: StateStore, request: schema.ServiceConfigRequest) -> Q
     )
 
 
-async def _filter_upstreams(call: Call, reply: schema.ServiceConfig) -> schema.ServiceConfig:
+async def _filter_upstreams(call: Call[schema.ServiceConfigRequest], reply: schema.ServiceConfig) -> schema.ServiceConfig:
     await call.reader.read(access.require_stored_names, call)
     visible = [each for each in reply.upstream_configs if call.allows(SERVICE, READ, each.upstream.service_name.name)]
-    return msgspec.structs.replace(reply, upstream_configs=visible)
+    return replace(reply, upstream_configs=visible)
 
 
 async def _list_gateway_services(server: ServerContext, request: r.ServiceSpecificRequest) -> IndexedGatewayServices:
@@ -123,7 +123,7 @@ async def _list_gateway_services(server: ServerContext, request: r.ServiceSpecif
         if linked.from_wildcard and linked.protocol not in ("", protocol):
             continue
         kind = server.store.catalog_reads.find_linked_kind(fold(linked.service.name)) if entry["Kind"] == TERMINATING else ""
-        services.append(msgspec.structs.replace(linked, service_kind=kind))
+        services.append(replace(linked, service_kind=kind))
     return server.build_reply(IndexedGatewayServices, request, result.index or 1, services=services)
 
 
@@ -135,5 +135,5 @@ def _list_known_names(store: StateStore) -> list[str]:
     return [*services.tag_counts, *others]
 
 
-def _sees_linked(call: Call, linked: GatewayService) -> bool:
+def _sees_linked(call: Call[object], linked: GatewayService) -> bool:
     return call.allows(SERVICE, READ, linked.service.name) and call.allows(SERVICE, READ, linked.gateway.name)

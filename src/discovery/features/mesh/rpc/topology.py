@@ -53,7 +53,7 @@ _URGENCY: Final = {CRITICAL: 0, WARNING: 1, PASSING: 2}
 
 def install(server: ServerContext) -> None:
     # The handler filters the neighbours itself, before it counts and limits them.
-    rule = Rule(check=requires(SERVICE, READ, lambda request: request.name))
+    rule: Rule[schema.TopologyRequest, schema.IndexedTopology] = Rule(check=requires(SERVICE, READ, lambda request: request.name))
     server.add_endpoint(schema.INTERNAL_TOPOLOGY, partial(_read, server), rule=rule, allow_stale=True)
 
 

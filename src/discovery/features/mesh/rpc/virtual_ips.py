@@ -25,15 +25,18 @@ def install(server: ServerContext) -> None:
         server.tasks.spawn(keep_running(allocator.run))
     server.add_read(
         schema.INTERNAL_VIRTUAL_IPS,
-        "services",
+        lambda reply: reply.services,
         lambda s, q: _to_replies(s.feature(MeshState).virtual_ips.list_all(q.peer_name)),
-        rule=Rule(filter=keep("services", _sees_addresses, SERVICE)),
+        rule=Rule(filter=keep(lambda reply: reply.services, _sees_addresses, SERVICE)),
     )
     server.add_read(
         INTERNAL_VIRTUAL_IP,
-        "services",
+        lambda reply: reply.services,
         lambda s, q: _to_replies(as_list(s.catalog.virtual_ips.get(q.service_name, q.peer_name))),
-        rule=Rule(filter=keep("services", _sees_addresses, SERVICE), may_hide=lambda _store, call: not call.sees_all((SERVICE,))),
+        rule=Rule(
+            filter=keep(lambda reply: reply.services, _sees_addresses, SERVICE),
+            may_hide=lambda _store, call: not call.sees_all((SERVICE,)),
+        ),
     )
     server.add_endpoint(schema.INTERNAL_SET_VIRTUAL_IPS, partial(_set_manual, allocator), rule=Rule(check=requires(MESH, WRITE)))
     server.add_endpoint(schema.INTERNAL_REPEAT_VIRTUAL_IPS, allocator.repeat, rule=SERVERS_ONLY, is_write=True)
@@ -44,7 +47,7 @@ def _to_replies(result: QueryResult[list[VirtualIp]]) -> QueryResult[list[Servic
     return QueryResult(result.index, services, result.topics)
 
 
-def _sees_addresses(call: Call, service: ServiceVirtualIps) -> bool:
+def _sees_addresses(call: Call[object], service: ServiceVirtualIps) -> bool:
     return call.allows(SERVICE, READ, service.name)
 
 

@@ -18,8 +18,8 @@ from .link import CallGroup, LeaderLink
 def install(server: ServerContext, call_range: CallGroup) -> LeaderLink:
     link = LeaderLink(MAIN, server, call_range)
     moves.install(link, lambda: server.store.feature(State).table, partial(link.wait, [TABLE], None))
-    server.add_read(FIND_SESSIONS, "sessions", _find_sessions, rule=SERVERS_ONLY)
-    server.add_read(READ_TABLE, "table", lambda store, _: store.feature(State).read_table(), rule=SERVERS_ONLY)
+    server.add_read(FIND_SESSIONS, lambda reply: reply.sessions, _find_sessions, rule=SERVERS_ONLY)
+    server.add_read(READ_TABLE, lambda reply: reply.table, lambda store, _: store.feature(State).read_table(), rule=SERVERS_ONLY)
     return link
 
 

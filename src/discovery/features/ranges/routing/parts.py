@@ -26,9 +26,11 @@ def install(group: GroupContext) -> None:
         is_long=lambda store, request: store.kv_is_large(request.prefix),
         convert=lambda counters: counters[0],
     )
-    group.add_read(s.PART_INDEX, "counter", parts.read_index, long=long_index, rule=SERVERS_ONLY)
-    group.add_read(s.PART_ENTRIES, "entries", LongRead(parts.list_entries, long_index.prepare), rule=SERVERS_ONLY)
-    group.add_read(s.PART_KEYS, "keys", LongRead(parts.list_keys, long_index.prepare), rule=SERVERS_ONLY)
+    group.add_read(s.PART_INDEX, lambda reply: reply.counter, parts.read_index, long=long_index, rule=SERVERS_ONLY)
+    group.add_read(
+        s.PART_ENTRIES, lambda reply: reply.entries, LongRead(parts.list_entries, long_index.prepare), rule=SERVERS_ONLY
+    )
+    group.add_read(s.PART_KEYS, lambda reply: reply.keys, LongRead(parts.list_keys, long_index.prepare), rule=SERVERS_ONLY)
     group.add_endpoint(s.RAISE_INDEX, _Counter(group).raise_index, rule=SERVERS_ONLY, is_write=True)
     group.add_write(s.DELETE_PART, partial(_validate_deletion, group.store), rule=SERVERS_ONLY)
 

@@ -26,8 +26,12 @@ def install(server: ServerContext) -> None:
     server.tasks.spawn(_close_at_stop(groups))
     parts.install(server)
     # The table has parts of keys, so only agents may read it.
-    rule = Rule(check=requires(NODE, WRITE, lambda request: request.node))
-    server.add_read(s.ROUTES, "table", lambda store, _: store.feature(State).read_table(), rule=rule)
+    server.add_read(
+        s.ROUTES,
+        lambda reply: reply.table,
+        lambda store, _: store.feature(State).read_table(),
+        rule=Rule(check=requires(NODE, WRITE, lambda request: request.node)),
+    )
     _announce_prefixes(server, groups)
 
 
