@@ -68,15 +68,19 @@ def install(server: ServerContext) -> None:
 
 
 async def _read_method(service: AclService, request: schema.AuthMethodReadRequest) -> schema.AuthMethodResponse:
-    def read(caller: Identity | None) -> QueryResult[AuthMethod | None]:
+    def read(acl: AccessControl, caller: Identity | None) -> QueryResult[AuthMethod | None]:
         assert caller is not None
-        method = service.acl.auth_methods.rows.get(fold(request.auth_method_name))
+        method = _find_method(acl, request.auth_method_name)
         if method is not None and not caller.authorizer.allows(ACL, Access.WRITE):
             method = hide_secrets(method)
-        return service.acl.read(method, AUTH_METHODS)
+        return acl.read(method, AUTH_METHODS)
 
     result = await service.query(request, read)
     return service.server.build_reply(schema.AuthMethodResponse, request, result.index, auth_method=result.value)
+
+
+def _find_method(acl: AccessControl, name: str) -> AuthMethod | None:
+    return acl.auth_methods.rows.get(fold(name))
 
 
 def _list_methods(acl: AccessControl, _request: schema.AuthMethodListRequest) -> QueryResult[list[schema.AuthMethodStub]]:
@@ -105,7 +109,7 @@ async def _complete_method(service: AclService, method: AuthMethod) -> AuthMetho
         raise InvalidRequest("Invalid Auth Method: no Name is set")
     if not _NAME.fullmatch(method.name):
         raise InvalidRequest("Invalid Auth Method: invalid Name. Only alphanumeric characters, '-' and '_' are allowed")
-    existing = service.acl.auth_methods.rows.get(fold(method.name))
+    existing = await service.read(_find_method, method.name)
     if existing is not None:
         method = replace(method, type=method.type or existing.type)
         if method.type != existing.type:
@@ -134,15 +138,19 @@ def _check_locality(service: AclService, method: AuthMethod) -> None:
 
 async def _delete_method(service: AclService, request: schema.AuthMethodDeleteRequest) -> bool:
     """Delete a method with its rules and tokens. Return whether it existed."""
-    if fold(request.auth_method_name) not in service.acl.auth_methods.rows:
+    if await service.read(_find_method, request.auth_method_name) is None:
         return False
     await service.delete(AclDelete(auth_methods=[request.auth_method_name]))
     return True
 
 
+def _find_rule(acl: AccessControl, rule_id: str) -> BindingRule | None:
+    return acl.binding_rules.rows.get(rule_id)
+
+
 def _read_rule(acl: AccessControl, request: schema.BindingRuleReadRequest) -> QueryResult[BindingRule | None]:
     require_uuid(request.binding_rule_id, "acl binding rule")
-    return acl.read(acl.binding_rules.rows.get(request.binding_rule_id), BINDING_RULES)
+    return acl.read(_find_rule(acl, request.binding_rule_id), BINDING_RULES)
 
 
 def _rules_of(acl: AccessControl, method: str) -> list[BindingRule]:
@@ -160,9 +168,8 @@ async def _set_rule(service: AclService, request: schema.BindingRuleSetRequest) 
 
 async def _complete_rule(service: AclService, rule: BindingRule) -> BindingRule:
     """Return a new or changed binding rule as it is to be stored."""
-    acl = service.acl
     if rule.id:
-        existing = acl.binding_rules.rows.get(rule.id)
+        existing = await service.read(_find_rule, rule.id)
         if existing is None:
             raise InvalidRequest(f"cannot find binding rule {rule.id}")
         rule = replace(rule, auth_method=rule.auth_method or existing.auth_method)
@@ -170,20 +177,20 @@ async def _complete_rule(service: AclService, rule: BindingRule) -> BindingRule:
             raise InvalidRequest("the AuthMethod field of an Binding Rule is immutable")
     if not rule.auth_method:
         raise InvalidRequest("Invalid Binding Rule: no AuthMethod is set")
-    method = acl.auth_methods.rows.get(fold(rule.auth_method))
+    method = await service.read(_find_method, rule.auth_method)
     if method is None:
         raise InvalidRequest(f"cannot find auth method with name {quote(rule.auth_method)}")
     if not rule.bind_type:
         raise InvalidRequest("Invalid Binding Rule: no BindType is set")
     await check_rule(rule, method)
-    if rule.id and rule.id not in acl.binding_rules.rows:
+    if rule.id and await service.read(_find_rule, rule.id) is None:
         raise InvalidRequest(f"cannot find binding rule {rule.id}: it has just been deleted")
     return replace(rule, id=rule.id or runtime.create_uuid())
 
 
 async def _delete_rule(service: AclService, request: schema.BindingRuleDeleteRequest) -> bool:
     require_uuid(request.binding_rule_id, "acl binding rule")
-    if request.binding_rule_id not in service.acl.binding_rules.rows:
+    if await service.read(_find_rule, request.binding_rule_id) is None:
         return False
     await service.delete(AclDelete(binding_rules=[request.binding_rule_id]))
     return True
@@ -195,14 +202,14 @@ async def _log_in(verifier: LoginVerifier, service: AclService, request: schema.
     _limit_fields(AuthMethod=login.auth_method)
     if not service.has_local_tokens:
         return await service.forward_to_primary(schema.ACL_LOGIN, request)
-    method = _find_method(service, login.auth_method)
+    method = await service.read(_require_method, service, login.auth_method)
     attributes = await verifier.verify(method, login.bearer_token)
     return await _create_token(service, method, attributes, "token created via login", meta)
 
 
-def _find_method(service: AclService, name: str) -> AuthMethod:
+def _require_method(acl: AccessControl, service: AclService, name: str) -> AuthMethod:
     """Return the auth method for a login. Raises `DiscoveryError`."""
-    method = service.acl.auth_methods.rows.get(fold(name))
+    method = _find_method(acl, name)
     if method is None:
         raise DiscoveryError(f"ACL not found: auth method {quote(name)} not found", status=403, kind=ErrorKind.ACL_OBJECT_MISSING)
     _check_locality(service, method)
@@ -224,19 +231,27 @@ def _limit_fields(limit: int = _MAX_FIELD_LENGTH, /, **values: str) -> None:
 
 async def _create_token(service: AclService, method: AuthMethod, attributes: Attributes, origin: str, meta: str) -> a.AclToken:
     """Create a token with the permissions that the binding rules grant. Without any, the login is refused."""
-    await service.server.replica.finish_entry()
+    row = await service.read(_build_token, service, method, attributes, f"{origin}: {meta}" if meta else origin)
+    stored = await service.write(AclSet(tokens=[row]))
+    service.server.log.info("token created by login", extra=fields(auth_method=method.name, accessor=stored.accessor))
+    return await service.show_written(AccessControl.show_token, stored)
+
+
+def _build_token(
+    acl: AccessControl, service: AclService, method: AuthMethod, attributes: Attributes, description: str
+) -> a.TokenRow:
     # The rules of a new method with the same name must not apply to what the old one has verified.
-    current = _find_method(service, method.name)
+    current = _require_method(acl, service, method.name)
     if replace(current, modify_index=method.modify_index) != method:
         raise PermissionDenied(f"Permission denied: auth method {quote(method.name)} has changed during the login: log in again")
-    bindings = bind(_rules_of(service.acl, method.name), attributes, service.datacenter)
-    bindings.roles = [link for link in bindings.roles if service.acl.find_role(link.name) is not None]
-    bindings.policies = [link for link in bindings.policies if service.acl.find_policy(link.name) is not None]
+    bindings = bind(_rules_of(acl, method.name), attributes, service.datacenter)
+    bindings.roles = [link for link in bindings.roles if acl.find_role(link.name) is not None]
+    bindings.policies = [link for link in bindings.policies if acl.find_policy(link.name) is not None]
     if bindings.is_empty:
         raise PermissionDenied(f"Permission denied: no binding rule of auth method {quote(method.name)} matches this login")
     token = a.AclToken(
         name=format_token_name(method, attributes),
-        description=f"{origin}: {meta}" if meta else origin,
+        description=description,
         auth_method=method.name,
         local=method.token_locality != _GLOBAL,
         expiration_ttl=method.max_token_ttl,
@@ -245,20 +260,17 @@ async def _create_token(service: AclService, method: AuthMethod, attributes: Att
     if len(token.name) > _MAX_FIELD_LENGTH:
         reason = f"TokenNameFormat gives a name of {len(token.name)} characters, expected at most {_MAX_FIELD_LENGTH}"
         raise PermissionDenied(f"Permission denied: {reason}")
-    row = create_token(service.acl, token, runtime.time_ns(), is_login=True)
-    stored = await service.write(AclSet(tokens=[row]))
-    service.server.log.info("token created by login", extra=fields(auth_method=method.name, accessor=stored.accessor))
-    return service.acl.show_token(stored)
+    return create_token(acl, token, runtime.time_ns(), is_login=True)
 
 
 async def _list_oidc_methods(service: AclService, request: schema.AuthMethodListRequest) -> schema.OidcMethodsResponse:
     if not service.has_local_tokens:
         return await service.forward_to_primary(schema.OIDC_LIST, request)
 
-    def read(_caller: Identity | None) -> QueryResult[list[schema.OidcMethod]]:
-        rows = service.acl.auth_methods.rows
+    def read(acl: AccessControl, _caller: Identity | None) -> QueryResult[list[schema.OidcMethod]]:
+        rows = acl.auth_methods.rows
         methods = [summarize(schema.OidcMethod, rows[key]) for key in sorted(rows) if rows[key].type == OIDC]
-        return service.acl.read(methods, AUTH_METHODS)
+        return acl.read(methods, AUTH_METHODS)
 
     result = await service.query(request, read, access=None)
     return service.server.build_reply(schema.OidcMethodsResponse, request, result.index, methods=result.value)
@@ -295,7 +307,7 @@ class _OidcLogins:
         return await _create_token(service, method, attributes, f"token created via OIDC login of {person}", meta)
 
     async def _prepare(self, service: AclService, name: str) -> tuple[AuthMethod, "CodeFlow"]:
-        method = _find_method(service, name)
+        method = await service.read(_require_method, service, name)
         if method.type != OIDC:
             raise InvalidRequest(f"auth method {quote(method.name)} does not have the type {OIDC}: use acl/login")
         # A method from a snapshot of Consul has not been checked.
@@ -317,7 +329,7 @@ async def _log_out(service: AclService, request: schema.LogoutRequest) -> bool:
         raise TokenUnknown
     if not service.has_local_tokens:
         return await service.forward_to_primary(schema.ACL_LOGOUT, request)
-    token = service.find_caller(request)
+    token = await service.read(service.find_caller, request)
     if not token.auth_method:
         raise PermissionDenied("Permission denied")
     if not (token.local or service.is_primary):
