@@ -207,7 +207,7 @@ async def select_with_store(
 
 @contextmanager
 def after_write() -> Iterator[None]:
-    """Keep a read that completes the reply to a write from raising `NoLeader`, after which the caller would write again."""
+    """Raise `OutcomeUnknown` if a read for the reply to a write fails. After `NoLeader`, the caller would write again."""
     try:
         yield
     except NoLeader as error:

@@ -222,9 +222,9 @@ async def test_wide_permissions_of_another_kind_do_not_help(harness: StoreHarnes
 @pytest.mark.parametrize("fields", [{"service_id": "none"}, {"check_id": "none"}])
 def test_unknown_object_is_an_error_only_without_the_node(harness: StoreHarness, fields: Any) -> None:
     rule, request = deregister(**fields)
-    rule(create_call(harness, request, "node:write:n1"))
+    rule(harness.store, create_call(harness, request, "node:write:n1"))
     with pytest.raises(InvalidRequest, match="Unknown"):
-        rule(create_call(harness, request, "service:write"))
+        rule(harness.store, create_call(harness, request, "service:write"))
 
 
 @pytest.mark.parametrize(
