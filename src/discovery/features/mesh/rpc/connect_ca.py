@@ -24,7 +24,7 @@ from discovery.features.mesh.ca.identity import (
 from discovery.features.mesh.ca.roots import to_public
 from discovery.features.mesh.ca.settings import VAULT, hide_private_key
 from discovery.features.mesh.leader.connect_ca import CertificateAuthority, load_certificates, read_authority, read_roots
-from discovery.model.rpc.methods import Method
+from discovery.model.rpc.methods import Method, Reply, Request
 from discovery.model.rpc.requests import DCSpecificRequest, Empty
 from discovery.server.access.call import OPEN, OPERATOR_WRITE, SELF_CHECKED, Rule
 from discovery.server.context import ServerContext
@@ -56,7 +56,10 @@ class ConnectCaEndpoints:
         self._call = server.dispatcher.call
 
         def add(
-            method: Method[Any, Any], handler: Callable[[Any], Awaitable[Any]], rule: Rule, allow_stale: bool = False
+            method: Method[Request, Reply],
+            handler: Callable[[Request], Awaitable[Reply]],
+            rule: Rule[Request, Reply],
+            allow_stale: bool = False,
         ) -> None:
             server.add_endpoint(method, _refuse if authority is None else handler, rule=rule, allow_stale=allow_stale)
 

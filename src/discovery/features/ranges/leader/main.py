@@ -17,8 +17,8 @@ from .link import CallGroup, LeaderLink
 def install(server: ServerContext, table: CurrentTable, call_range: CallGroup) -> LeaderLink:
     link = LeaderLink(MAIN, server, call_range)
     moves.install(link, table.get, table.wait_for_change)
-    server.add_read(FIND_SESSIONS, "sessions", _find_sessions, rule=SERVERS_ONLY)
-    server.add_read(READ_TABLE, "table", lambda store, _: store.feature(State).read_table(), rule=SERVERS_ONLY)
+    server.add_read(FIND_SESSIONS, lambda reply: reply.sessions, _find_sessions, rule=SERVERS_ONLY)
+    server.add_read(READ_TABLE, lambda reply: reply.table, lambda store, _: store.feature(State).read_table(), rule=SERVERS_ONLY)
     return link
 
 
