@@ -11,16 +11,22 @@ field `author` of each command that has one.
 it comes from release 0.4.0 or earlier, and `replication.old_entries` keeps it from the store.
 """
 
-from collections.abc import Sequence
-from typing import Any, Final
+from collections.abc import Callable, Generator, Iterator, Sequence
+from itertools import chain
+from typing import Any, Final, Generic, NewType, Self, TypeVar
 
 import msgspec
 
 from .acl import AclPolicy, AclRole, AuthMethod, BindingRule, TokenRow
 from .authors import Author
 from .records import AutopilotConfig, Coordinate
+from .rpc import requests as r
 from .rpc.datacenter_replication import Origin
-from .rpc.requests import DeregisterRequest, PreparedQueryRequest, RegisterRequest, SessionRequest, TxnRequest
+
+AclRow = TokenRow | AclPolicy | AclRole | AuthMethod | BindingRule
+R = TypeVar("R", covariant=True)
+Handler = NewType("Handler", tuple[type, Callable[[Any], object]])
+"""Type of a command, and the function that executes it. Create it with `Command.handled_by`, so that mypy compares the two."""
 
 FIRST_DISPOSABLE: Final = 128
 """Lowest command tag and lowest snapshot section number for disposable data, which the cluster can afford to lose.
@@ -33,7 +39,16 @@ class UnknownCommand(msgspec.ValidationError):
     """Error for a command in the log that only a later release knows, and that this server must not skip."""
 
 
-class KV(msgspec.Struct, array_like=True, tag=1, frozen=True, gc=False):
+class Command(msgspec.Struct, Generic[R], array_like=True, frozen=True):
+    """Base of the commands of the core and of features. Each has its own tag. `R` is the type of its result."""
+
+    @classmethod
+    def handled_by(cls, apply: Callable[[Self], R | Generator[None, None, R]]) -> Handler:
+        """Pair this command with the function that executes it, at once or in steps. The function may raise `RequestFailed`."""
+        return Handler((cls, apply))
+
+
+class KV(Command[bool], tag=1, frozen=True, gc=False):
     """KV operation. `op` is the same as in `KVSRequest`, `index` is the expected modify index of a check-and-set."""
 
     op: str
@@ -45,59 +60,71 @@ class KV(msgspec.Struct, array_like=True, tag=1, frozen=True, gc=False):
     author: Author | None = None
 
 
-class Register(msgspec.Struct, array_like=True, tag=2, frozen=True):
+class Register(Command[None], tag=2, frozen=True):
     """Command that registers a node, and optionally a service and checks.
 
     `time` is the leader's time (RFC 3339), which is recorded for checks whose status changes. Other commands use `time` in the
     same way.
     """
 
-    request: RegisterRequest
+    request: r.RegisterRequest
     time: str = ""
     author: Author | None = None
     is_admitted: bool = False
 
 
-class Deregister(msgspec.Struct, array_like=True, tag=3, frozen=True):
-    request: DeregisterRequest
+class Deregister(Command[None], tag=3, frozen=True):
+    request: r.DeregisterRequest
     author: Author | None = None
 
 
-class SessionChange(msgspec.Struct, array_like=True, tag=4, frozen=True):
-    request: SessionRequest
+class SessionChange(Command[str], tag=4, frozen=True):
+    request: r.SessionRequest
     author: Author | None = None
 
 
-class Txn(msgspec.Struct, array_like=True, tag=5, frozen=True):
-    request: TxnRequest
+class TxnOutcome(msgspec.Struct, frozen=True):
+    """Errors of a transaction, or its results if there are none. Only the server that answers the client reads the results."""
+
+    errors: list[r.TxnError]
+    results: Iterator[list[r.TxnResult]]
+
+    def to_response(self) -> r.TxnResponse:
+        return (
+            r.TxnResponse(errors=self.errors) if self.errors else r.TxnResponse(results=list(chain.from_iterable(self.results)))
+        )
+
+
+class Txn(Command[TxnOutcome], tag=5, frozen=True):
+    request: r.TxnRequest
     time: str = ""
     author: Author | None = None
     is_admitted: bool = False
 
 
-class PreparedQueryChange(msgspec.Struct, array_like=True, tag=6, frozen=True):
-    request: PreparedQueryRequest
+class PreparedQueryChange(Command[str], tag=6, frozen=True):
+    request: r.PreparedQueryRequest
     author: Author | None = None
 
 
-class CoordinateBatch(msgspec.Struct, array_like=True, tag=9, frozen=True):
+class CoordinateBatch(Command[None], tag=9, frozen=True):
     """Command that stores the network coordinates of several nodes, as tuples of node name, segment and coordinate."""
 
     updates: list[tuple[str, str, Coordinate]]
 
 
-class AutopilotChange(msgspec.Struct, array_like=True, tag=10, frozen=True):
+class AutopilotChange(Command[bool], tag=10, frozen=True):
     config: AutopilotConfig
     cas: bool = False
 
 
-class ReapTombstones(msgspec.Struct, array_like=True, tag=11, frozen=True):
+class ReapTombstones(Command[None], tag=11, frozen=True):
     """Command that removes the tombstones of all deletions up to and including the state index `index`."""
 
     index: int
 
 
-class RestoreChunk(msgspec.Struct, array_like=True, tag=12, frozen=True):
+class RestoreChunk(Command[None], tag=12, frozen=True):
     """Chunk of a snapshot that replaces the whole state when its `last` chunk is applied.
 
     A restore goes through the log so that all servers apply it at the same position between other writes. A chunk with a new
@@ -111,7 +138,7 @@ class RestoreChunk(msgspec.Struct, array_like=True, tag=12, frozen=True):
     """The leader's time when it wrote the last chunk. It is 0 in old entries, which a log may still have."""
 
 
-class RegisterMany(msgspec.Struct, array_like=True, tag=13, frozen=True):
+class RegisterMany(Command[r.RegisterManyResponse], tag=13, frozen=True):
     """Command that applies many registrations atomically: if one is invalid, none is applied.
 
     There may be thousands, so each is decoded only when it is applied (`decode_registration`).
@@ -123,7 +150,7 @@ class RegisterMany(msgspec.Struct, array_like=True, tag=13, frozen=True):
     is_admitted: bool = False
 
 
-class AclSet(msgspec.Struct, array_like=True, tag=14, frozen=True):
+class AclSet(Command[tuple[AclRow, ...]], tag=14, frozen=True):
     """Command that creates or replaces ACL objects, either all of them or none.
 
     The leader writes `AclSet`, `AclDelete` and `AclBootstrap` only when all servers have ACLs enabled (`server.leader.access`).
@@ -137,7 +164,7 @@ class AclSet(msgspec.Struct, array_like=True, tag=14, frozen=True):
     author: Author | None = None
 
 
-class AclDelete(msgspec.Struct, array_like=True, tag=15, frozen=True):
+class AclDelete(Command[bool], tag=15, frozen=True):
     """Command that deletes ACL objects: tokens by accessor ID, auth methods by name, and the others by id.
 
     It ignores unknown objects.
@@ -151,7 +178,7 @@ class AclDelete(msgspec.Struct, array_like=True, tag=15, frozen=True):
     author: Author | None = None
 
 
-class AclBootstrap(msgspec.Struct, array_like=True, tag=16, frozen=True):
+class AclBootstrap(Command[tuple[TokenRow]], tag=16, frozen=True):
     """Command that creates the first management token.
 
     It succeeds a second time only if `reset_index` is the state index of the previous bootstrap.
@@ -162,7 +189,7 @@ class AclBootstrap(msgspec.Struct, array_like=True, tag=16, frozen=True):
     author: Author | None = None
 
 
-class OriginChange(msgspec.Struct, array_like=True, tag=132, frozen=True):
+class OriginChange(Command[None], tag=132, frozen=True):
     """Command that stores a new `Origin`: the identity of the primary datacenter's cluster.
 
     A secondary datacenter uses it to notice that the primary was replaced by another cluster.
@@ -171,21 +198,18 @@ class OriginChange(msgspec.Struct, array_like=True, tag=132, frozen=True):
     origin: Origin
 
 
-class UseNewRules(msgspec.Struct, array_like=True, tag=21, frozen=True):
+class UseNewRules(Command[None], tag=21, frozen=True):
     """Command that changes no data. Only a 0.5.0 leader writes it, to prevent a rollback to the release before."""
 
 
-class Skipped(msgspec.Struct, array_like=True, tag=0, frozen=True):
+class Skipped(Command[None], tag=0, frozen=True):
     """Placeholder for an unknown command of a later release that may be skipped.
 
     It changes nothing, but uses up one state index, so that this server's indexes match those of the other servers.
     """
 
 
-Command = msgspec.Struct
-"""Command of the core or of a feature: an array-like struct with a tag."""
-
-CORE_COMMANDS: Final[tuple[type[Command], ...]] = (
+CORE_COMMANDS: Final[tuple[type[Command[object]], ...]] = (
     KV,
     Skipped,
     Register,
@@ -218,19 +242,19 @@ def convert_field(field_type: Any, value: Any) -> Any:
 
 
 _encoder: Final = msgspec.msgpack.Encoder(enc_hook=int)
-_registration_decoder: Final = msgspec.msgpack.Decoder(RegisterRequest, dec_hook=convert_field)
+_registration_decoder: Final = msgspec.msgpack.Decoder(r.RegisterRequest, dec_hook=convert_field)
 
 
-def encode_registration(request: RegisterRequest) -> msgspec.Raw:
+def encode_registration(request: r.RegisterRequest) -> msgspec.Raw:
     """Encode a registration for `RegisterMany`."""
     return msgspec.Raw(_encoder.encode(request))
 
 
-def decode_registration(encoded: msgspec.Raw) -> RegisterRequest:
+def decode_registration(encoded: msgspec.Raw) -> r.RegisterRequest:
     return _registration_decoder.decode(encoded)
 
 
-def encode_command(command: Command) -> bytes:
+def encode_command(command: Command[object]) -> bytes:
     """Encode a command for `join_block`. Raises `ValueError` or `OverflowError` if a value cannot be encoded."""
     if type(command) is KV and command.value is not None and len(command.value) > _LARGE_VALUE_BYTES:
         # `encode` is faster, but it ends the process by a segmentation fault if there is no memory for its result.
@@ -252,5 +276,5 @@ def encode_array_header(length: int) -> bytes:
     return b"\xdc" + length.to_bytes(2, "big") if length < 1 << 16 else b"\xdd" + length.to_bytes(4, "big")
 
 
-def encode_block(commands: Sequence[Command]) -> bytes:
+def encode_block(commands: Sequence[Command[object]]) -> bytes:
     return join_block(list(map(encode_command, commands)))

@@ -98,14 +98,14 @@ class Feature(NamedTuple):
     package: str
     """Name of the feature's package: its `__name__`."""
 
-    commands: tuple[type[Command], ...] = ()
+    commands: tuple[type[Command[object]], ...] = ()
     """Types of the commands that the feature writes to the Raft log."""
-    without_journal: tuple[type[Command], ...] = ()
+    without_journal: tuple[type[Command[object]], ...] = ()
     """Commands for which the store records no undo information, to save time.
 
     Their changes cannot be rolled back, and they must not change the core's tables.
     """
-    needs_space: Callable[[Command], bool] | None = None
+    needs_space: Callable[[Command[object]], bool] | None = None
     """Function that returns whether a command of this feature may add data.
 
     A server with little disk space refuses such commands.
@@ -227,14 +227,14 @@ class Schema:
         formats = (feature.snapshot_format for feature in self.features)
         return next((each for each in formats if each and start.startswith(each.signature, each.offset)), None)
 
-    def decode_block(self, data: bytes) -> list[Command]:
+    def decode_block(self, data: bytes) -> list[Command[object]]:
         """Decode a block of the log. Raises `UnknownCommand`, or another `msgspec.DecodeError` if it is malformed."""
         try:
             return self._block_decoder.decode(data)
         except msgspec.ValidationError:
             return [self._decode_command(each) for each in msgspec.msgpack.decode(data, type=list[msgspec.Raw])]
 
-    def _decode_command(self, encoded: msgspec.Raw) -> Command:
+    def _decode_command(self, encoded: msgspec.Raw) -> Command[object]:
         tag = msgspec.msgpack.decode(encoded, type=_AnyCommand).tag
         if tag in self.commands:
             return msgspec.msgpack.decode(encoded, type=self.commands[tag], dec_hook=convert_field)

@@ -201,7 +201,7 @@ class DiskSpace:
     def _recovery_bytes(self) -> int:
         return int(self._required_bytes * _RECOVERY_FACTOR) + self._snapshot_reserve
 
-    def check(self, command: c.Command) -> None:
+    def check(self, command: c.Command[object]) -> None:
         """Raise `RequestFailed` if the space is low and the command needs more of it."""
         if self.is_low and _needs_space(self._schema, command):
             # A deletion may end the refusal before the snapshot begins.
@@ -236,7 +236,7 @@ class DiskSpace:
         self.is_full = False
 
 
-def _needs_space(schema: Schema, command: c.Command) -> bool:
+def _needs_space(schema: Schema, command: c.Command[object]) -> bool:
     """Return whether a command may add data to the state. Features decide this for their own commands."""
     match command:
         case c.KV(op=op):

@@ -20,7 +20,7 @@ OLD_ENTRY_ADVICE: Final = (
 """End of an error message that begins with the entry."""
 
 
-def needs_old_rules(commands: Iterable[c.Command]) -> bool:
+def needs_old_rules(commands: Iterable[c.Command[object]]) -> bool:
     """Return whether the release that wrote a block may have rejected one of its commands by a rule."""
     for command in commands:
         # The test of the type only saves time.

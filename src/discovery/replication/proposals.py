@@ -12,7 +12,7 @@ from typing import Any, Final
 
 import msgspec
 
-from discovery.base.errors import DiscoveryError, InvalidRequest, NoLeader, OutcomeUnknown, TooLarge
+from discovery.base.errors import DiscoveryError, InvalidRequest, NoLeader, OutcomeUnknown, RequestFailed, TooLarge
 from discovery.model import commands as c
 from discovery.raft.core import Raft
 from discovery.raft.errors import NotLeader, ProposalRefused
@@ -80,21 +80,21 @@ class Proposals:
         """Whether there are commands to propose."""
         return bool(self._waiting) and not self._is_paused
 
-    def add(self, command: c.Command) -> asyncio.Future[Result]:
+    def add(self, command: c.Command[c.R]) -> asyncio.Future[c.R | RequestFailed]:
         """Queue a command, and return a future of its result. Raises `RequestFailed` if it cannot be encoded, or is too large.
 
         The future fails with `NoLeader` if the command was certainly not executed, and with `OutcomeUnknown` if it may still be.
         """
         return self._add((command,), is_group=False)
 
-    def add_group(self, commands: Sequence[c.Command]) -> asyncio.Future[list[Result]]:
+    def add_group(self, commands: Sequence[c.Command[c.R]]) -> asyncio.Future[list[c.R | RequestFailed]]:
         """Queue several commands, either all or none, and return a future of their results. Errors are as for `add`.
 
         The commands go into one log entry, so the caller must keep them within the limits of a block.
         """
         return self._add(commands, is_group=True)
 
-    def _add(self, commands: Sequence[c.Command], *, is_group: bool) -> asyncio.Future[Any]:
+    def _add(self, commands: Sequence[c.Command[object]], *, is_group: bool) -> asyncio.Future[Any]:
         encoded, size = encode_proposal(commands)
         future = self._loop.create_future()
         self._waiting.append(_Proposal(encoded, size, is_group, future))
@@ -181,7 +181,7 @@ class Proposals:
         _fail_all(waiting, NoLeader())
 
 
-def encode_proposal(commands: Sequence[c.Command]) -> tuple[list[bytes], int]:
+def encode_proposal(commands: Sequence[c.Command[object]]) -> tuple[list[bytes], int]:
     """Return the encoded commands and their total size in bytes. Raises `RequestFailed` if the log cannot store them."""
     try:
         encoded = list(map(c.encode_command, commands))

@@ -25,7 +25,7 @@ class ReceivedBlocks:
 
     def __init__(self, schema: Schema) -> None:
         self._decode = schema.decode_block
-        self._blocks: dict[int, tuple[int, int, Sequence[c.Command]]] = {}
+        self._blocks: dict[int, tuple[int, int, Sequence[c.Command[object]]]] = {}
         self._bytes = 0
 
     def check(self, message: AppendEntries, raft: Raft) -> None:
@@ -36,7 +36,7 @@ class ReceivedBlocks:
             if entry.kind is EntryKind.COMMAND and raft.term_at(entry.index) != entry.term:
                 self._add(entry)
 
-    def take(self, entry: Entry) -> Sequence[c.Command]:
+    def take(self, entry: Entry) -> Sequence[c.Command[object]]:
         """Return the commands of an entry that is applied now."""
         found = self._blocks.pop(entry.index, None)
         if found is not None:

@@ -190,7 +190,7 @@ class _Application:
 
     __slots__ = ("results", "steps")
 
-    def __init__(self, store: StateStore, content: Sequence[c.Command] | Configuration) -> None:
+    def __init__(self, store: StateStore, content: Sequence[c.Command[object]] | Configuration) -> None:
         self.results: list[Result] = []
         self.steps = (
             store.recover(content.ids()) if isinstance(content, Configuration) else store.apply_in_steps(content, self.results)
@@ -558,7 +558,7 @@ class Replica:
 
     # --- Writes and reads ---
 
-    def propose(self, command: c.Command) -> "asyncio.Future[Result]":
+    def propose(self, command: c.Command[c.R]) -> "asyncio.Future[c.R | RequestFailed]":
         """Append a command to the log, and return a future of its result.
 
         The call or the future raises `NoLeader` if the command was certainly not executed. The future raises `OutcomeUnknown` if
@@ -574,7 +574,7 @@ class Replica:
         self._schedule()
         return waiter
 
-    def propose_group(self, commands: Sequence[c.Command]) -> "asyncio.Future[list[Result]]":
+    def propose_group(self, commands: Sequence[c.Command[c.R]]) -> "asyncio.Future[list[c.R | RequestFailed]]":
         """Propose several commands together in one log entry. If the call raises, no command was proposed.
 
         The commands must not need a capability, because this method does not check capabilities.
@@ -583,7 +583,7 @@ class Replica:
         self._schedule()
         return waiter
 
-    def propose_keys(self, commands: Sequence[c.Command]) -> "asyncio.Future[list[Result]]":
+    def propose_keys(self, commands: Sequence[c.Command[c.R]]) -> "asyncio.Future[list[c.R | RequestFailed]]":
         """Propose several commands in one log entry, like `propose_group`. If the call raises, no command was proposed.
 
         A single command on an idle leader is proposed at once instead of in the next loop iteration, which reduces its latency.
@@ -596,7 +596,7 @@ class Replica:
             self._schedule()
         return waiter
 
-    def _add_group(self, commands: Sequence[c.Command]) -> "asyncio.Future[list[Result]]":
+    def _add_group(self, commands: Sequence[c.Command[c.R]]) -> "asyncio.Future[list[c.R | RequestFailed]]":
         if not self.is_leader:
             raise NoLeader
         if self.space.is_low or self.space.is_full:
@@ -604,12 +604,12 @@ class Replica:
                 self._check_space(command)
         return self._proposals.add_group(commands)
 
-    def check_proposal(self, command: c.Command) -> None:
+    def check_proposal(self, command: c.Command[object]) -> None:
         """Raise what `propose` would raise for the size or encoding of a command, or for a lack of disk space."""
         self._check_space(command)
         encode_proposal((command,))
 
-    def _check_space(self, command: c.Command) -> None:
+    def _check_space(self, command: c.Command[object]) -> None:
         """Refuse a command if the disk lacks space for it. Raise `NoLeader` if another server can take over and execute it."""
         if not self.space.is_full:
             try:

@@ -16,11 +16,12 @@ from discovery.base.errors import DiscoveryError
 from discovery.base.identifiers import Address, ServerId
 from discovery.config.options import Options
 from discovery.model.authors import Author
+from discovery.model.commands import Command, R
 from discovery.model.query_results import QueryResult
 from discovery.model.records import DirEntry
 from discovery.model.rpc.delegate import ArchiveSink
 from discovery.model.rpc.methods import Method, Reply, Request
-from discovery.model.rpc.requests import Empty, QueryOptions
+from discovery.model.rpc.requests import QueryOptions
 from discovery.model.rpc.state_comparison import StateComparison
 from discovery.model.server_members import ALIVE, Member, ServerMember
 from discovery.replication.replica import Replica
@@ -145,7 +146,7 @@ class GroupContext:
         self.dispatcher.add(method, Endpoint(rule, read=replace(read, selection=selection), allow_stale=True))
 
     def add_write(
-        self, method: Method[Request, Any], validate: Callable[[Request], Any], *, rule: Rule, duration: Sample | None = None
+        self, method: Method[Request, R], validate: Callable[[Request], Command[R]], *, rule: Rule, duration: Sample | None = None
     ) -> None:
         """Add an RPC method that the leader turns into one log command. The command's result is the reply.
 
@@ -153,9 +154,8 @@ class GroupContext:
         numbers or options, because all servers must apply the command in the same way.
         """
 
-        async def write(request: Request) -> Any:
-            result = await self.propose(validate(request), duration)
-            return Empty() if method.reply_type is Empty else result
+        async def write(request: Request) -> R:
+            return await self.propose(validate(request), duration)
 
         self.add_endpoint(method, write, rule=rule, is_write=True)
 
@@ -179,7 +179,7 @@ class GroupContext:
         timed = handler if duration is None else partial(_measure, handler, duration)
         self.dispatcher.add(method, Endpoint(rule, timed, any_server=any_server, allow_stale=allow_stale, is_write=is_write))
 
-    async def propose(self, command: Any, duration: Sample | None = None) -> Any:
+    async def propose(self, command: Command[R], duration: Sample | None = None) -> R:
         """Execute a command on the leader, and return its result. Raises `NoLeader`, `OutcomeUnknown` and the command's error."""
         started = runtime.monotonic()
         result = await self.replica.propose(self.add_author(command))
@@ -190,7 +190,7 @@ class GroupContext:
         return result
 
     @staticmethod
-    def add_author(command: Any) -> Any:
+    def add_author(command: Command[R]) -> Command[R]:
         """Return the command with its author set to that of the current request, if the command has a field for the author."""
         if hasattr(command, "author") and command.author is None and (author := authors.get_author()):
             return replace(command, author=author)

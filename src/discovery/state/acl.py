@@ -28,7 +28,7 @@ from discovery.model.acl import (
     BindingRule,
     TokenRow,
 )
-from discovery.model.commands import AclBootstrap, AclDelete, AclSet
+from discovery.model.commands import AclBootstrap, AclDelete, AclRow, AclSet
 from discovery.model.query_results import QueryResult, Topic
 from discovery.model.snapshot_rows import IndexRow
 from discovery.syntax.timestamp import Timestamp
@@ -57,7 +57,6 @@ _STEP_MASK: Final = 0xFF
 
 Row = TypeVar("Row", bound=Indexed)
 Linked = TypeVar("Linked", AclPolicy, AclRole)
-AclRow = TokenRow | AclPolicy | AclRole | AuthMethod | BindingRule
 
 
 def token_topic(accessor: str) -> Topic:
@@ -227,14 +226,14 @@ class AccessControl:
                 yield
         self._remove(self.auth_methods, (key,), AUTH_METHODS)
 
-    def create_first_token(self, command: AclBootstrap) -> Steps[tuple[AclRow, ...]]:
+    def create_first_token(self, command: AclBootstrap) -> tuple[TokenRow]:
         """Store the first management token. Raises `InvalidRequest`.
 
         After an earlier bootstrap, the command succeeds only if its `reset_index` is the state index of that bootstrap.
         """
         self.check_bootstrap(command.reset_index)
         self.bootstrap.put(BOOTSTRAP, IndexRow(BOOTSTRAP, self._changes.index))
-        return (yield from self.set(AclSet(tokens=[command.token])))
+        return (self._set_token(command.token),)
 
     def check_bootstrap(self, reset_index: int) -> None:
         """Raise `InvalidRequest` unless `reset_index` is `bootstrap_index`."""

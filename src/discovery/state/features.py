@@ -4,6 +4,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from importlib import import_module
 from typing import Any, NamedTuple, Self
 
+from discovery.model.commands import Handler
 from discovery.model.feature import Feature
 from discovery.model.mesh.peers import MeshPeer
 from discovery.model.query_results import QueryResult
@@ -14,9 +15,6 @@ from .containers.tables import Changes, Table, Topics
 from .kv import KVStore
 from .session import Sessions
 from .snapshot import Releasable, Rows, iterate_sorted
-
-Handler = Callable[[Any], Any]
-"""Function that executes a command. It returns the result, or `Steps` that end with it, or raises `RequestFailed`."""
 
 
 class Section(NamedTuple):
@@ -59,9 +57,9 @@ class FeatureState:
     def __init__(self, core: CoreTables) -> None:
         self.changes = core.changes
 
-    def handlers(self) -> Mapping[type, Handler]:
-        """Return the function for each type in `Feature.commands`."""
-        return {}
+    def handlers(self) -> list[Handler]:
+        """Return the handler for each type in `Feature.commands`."""
+        return []
 
     def sections(self) -> Mapping[str, Section]:
         """Return the table for each name in `Feature.sections`."""

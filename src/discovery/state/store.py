@@ -37,7 +37,7 @@ The store is not thread-safe, except where a method says so. Where to find what:
 - Most other modules have one resource each, such as `kv.py`, `session.py` and `catalog/writes.py`.
 """
 
-from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Sequence
 from contextlib import closing
 from types import GeneratorType
 from typing import Any, Final, TypeVar
@@ -67,9 +67,9 @@ from .catalog.writes import CHECKS, NODES, SERVICES, Catalog
 from .change_feed import BATCH_SIZE, OBJECTS, ChangeBatch, ChangeFeed, Restore, to_change, watched_topics
 from .containers.tables import START, Changes, Steps, Table
 from .database import ALL_KEYS, Database, SnapshotLoader, SnapshotVerifier
-from .features import FeatureState, Handler, import_state
+from .features import FeatureState, import_state
 from .snapshot import InvalidSnapshot, Snapshot, limit_frames, split_snapshots
-from .txn import Txn, TxnOutcome, apply_txn
+from .txn import Txn, apply_txn
 from .watches import Watches
 
 S = TypeVar("S", bound=FeatureState)
@@ -221,26 +221,28 @@ class StateStore:
         self._apply_kv = database.kv.apply
         self.used_capabilities = database.used_capabilities
         """Names of the capabilities that a server must know to read this state."""
-        self._handlers: dict[type, Handler] = {}
+        self._handlers: dict[type, Callable[[Any], object]] = {}
         """Handler for each type of command that has been applied to the current database."""
-        self._core_handlers: Mapping[type, Handler] = {
-            c.Register: lambda command: database.catalog.register(command.request),
-            c.Skipped: lambda _command: None,
-            c.UseNewRules: lambda _command: None,
-            c.RegisterMany: self._register_many,
-            c.Deregister: lambda command: database.catalog.deregister(command.request),
-            c.SessionChange: lambda command: database.sessions.apply(command.request, database.catalog),
-            c.Txn: lambda command: apply_txn(database.kv, database.catalog, self._changes, command.request),
-            c.PreparedQueryChange: lambda command: database.queries.apply(command.request),
-            c.CoordinateBatch: lambda command: database.coordinates.update(command.updates, database.catalog.nodes.rows),
-            c.AutopilotChange: lambda command: database.autopilot.set(command.config, cas=command.cas),
-            c.ReapTombstones: lambda command: database.reap(command.index),
-            c.RestoreChunk: self._apply_restore,
-            c.AclSet: database.acl.set,
-            c.AclDelete: database.acl.delete,
-            c.AclBootstrap: database.acl.create_first_token,
-            c.OriginChange: lambda command: database.origin.set(command.origin),
-        }
+        self._core_handlers: list[c.Handler] = [
+            c.Register.handled_by(lambda command: database.catalog.register(command.request)),
+            c.Skipped.handled_by(lambda _command: None),
+            c.UseNewRules.handled_by(lambda _command: None),
+            c.RegisterMany.handled_by(self._register_many),
+            c.Deregister.handled_by(lambda command: database.catalog.deregister(command.request)),
+            c.SessionChange.handled_by(lambda command: database.sessions.apply(command.request, database.catalog)),
+            c.Txn.handled_by(lambda command: apply_txn(database.kv, database.catalog, self._changes, command.request)),
+            c.PreparedQueryChange.handled_by(lambda command: database.queries.apply(command.request)),
+            c.CoordinateBatch.handled_by(
+                lambda command: database.coordinates.update(command.updates, database.catalog.nodes.rows)
+            ),
+            c.AutopilotChange.handled_by(lambda command: database.autopilot.set(command.config, cas=command.cas)),
+            c.ReapTombstones.handled_by(lambda command: database.reap(command.index)),
+            c.RestoreChunk.handled_by(self._apply_restore),
+            c.AclSet.handled_by(database.acl.set),
+            c.AclDelete.handled_by(database.acl.delete),
+            c.AclBootstrap.handled_by(database.acl.create_first_token),
+            c.OriginChange.handled_by(lambda command: database.origin.set(command.origin)),
+        ]
 
     def feature(self, kind: type[S]) -> S:
         """Return the state of a feature by its class `State`. Do not keep the object: a restore replaces it."""
@@ -248,7 +250,7 @@ class StateStore:
 
     # --- Writes -------------------------------------------------------------------------------------------------------
 
-    def apply(self, commands: Sequence[c.Command]) -> list[Result]:
+    def apply(self, commands: Sequence[c.Command[object]]) -> list[Result]:
         """Execute a block of commands and return their results.
 
         A command that is refused has a `RequestFailed` as its result. If this method itself raises an exception, do not apply
@@ -258,9 +260,9 @@ class StateStore:
         results: list[Result] = []
         for _ in self.apply_in_steps(commands, results):
             pass
-        return [result.to_response() if isinstance(result, TxnOutcome) else result for result in results]
+        return [result.to_response() if isinstance(result, c.TxnOutcome) else result for result in results]
 
-    def apply_in_steps(self, commands: Sequence[c.Command], results: list[Result]) -> Iterator[None]:
+    def apply_in_steps(self, commands: Sequence[c.Command[object]], results: list[Result]) -> Iterator[None]:
         """Execute a block like `apply`, append the results to `results`, and yield so that the caller can pause.
 
         The result of a transaction is a `TxnOutcome`. Raises what `apply` raises, such as `StateLost`.
@@ -336,14 +338,14 @@ class StateStore:
         for state in list(self._database.features.values()):
             yield from state.recover(survivors)
 
-    def _add_handler(self, kind: type) -> Handler:
+    def _add_handler(self, kind: type) -> Callable[[Any], object]:
         """Look up and cache the handler for a type of command, when the first such command is applied.
 
         If the command belongs to a capability that is not disposable, also record that the state now depends on that capability.
         """
         if (capability := self.schema.capability_of.get(kind)) and not capability.disposable:
             self.used_capabilities.add(capability.name)
-        self._handlers[kind] = self._core_handlers.get(kind) or self._database.find_owner(kind).handlers()[kind]
+        self._handlers[kind] = dict(self._core_handlers).get(kind) or dict(self._database.find_owner(kind).handlers())[kind]
         return self._handlers[kind]
 
     def _fire_watches(self) -> Iterator[None]:
@@ -501,7 +503,7 @@ class StateStore:
         """Return whether the command `ReapTombstones(index)` would remove anything."""
         return self._database.has_tombstones(index)
 
-    def txn_read_in_chunks(self, ops: Sequence[TxnOp]) -> TxnOutcome:
+    def txn_read_in_chunks(self, ops: Sequence[TxnOp]) -> c.TxnOutcome:
         return Txn(self.kv, self.catalog).read(ops)
 
     def service_is_large(self, name: str, *, with_times: bool = False, peer_name: str = "") -> bool:

@@ -12,6 +12,7 @@ import msgspec
 from msgspec.structs import replace
 
 from discovery.base.errors import InvalidRequest, RequestFailed
+from discovery.model.commands import TxnOutcome
 from discovery.model.records import DirEntry, HealthCheck, Node, NodeService
 from discovery.model.rpc.requests import (
     TxnCheckOp,
@@ -20,13 +21,12 @@ from discovery.model.rpc.requests import (
     TxnNodeOp,
     TxnOp,
     TxnRequest,
-    TxnResponse,
     TxnResult,
     TxnServiceOp,
 )
 
 from .catalog.writes import Catalog
-from .containers.chunks import Chunks, join_chunks
+from .containers.chunks import Chunks
 from .containers.tables import Changes, Steps
 from .kv import KVStore
 from .lookup import validate_node_id
@@ -52,16 +52,6 @@ def is_read(op: TxnOp) -> bool:
         return op.kv.verb in _KV_READS
     part = op.node or op.service or op.check
     return part is None or part.verb == "get"
-
-
-class TxnOutcome(msgspec.Struct, frozen=True):
-    """Errors of a transaction, or its results if there are none. Only the server that answers the client reads the results."""
-
-    errors: list[TxnError]
-    results: Chunks[TxnResult]
-
-    def to_response(self) -> TxnResponse:
-        return TxnResponse(errors=self.errors) if self.errors else TxnResponse(results=join_chunks(self.results))
 
 
 class Txn(msgspec.Struct, frozen=True):

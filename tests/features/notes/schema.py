@@ -2,8 +2,7 @@
 
 from typing import Final
 
-import msgspec
-
+from discovery.model.commands import Command
 from discovery.model.records import Record
 from discovery.model.rpc.methods import Method
 from discovery.model.rpc.requests import Empty, NodeSpecificRequest, QueryMeta, Request
@@ -24,7 +23,7 @@ class IndexedNote(QueryMeta, frozen=True, kw_only=True):
     note: Note | None = None
 
 
-class NoteChange(msgspec.Struct, array_like=True, tag=200, frozen=True):
+class NoteChange(Command[Empty], tag=200, frozen=True):
     node: str
     text: str
 

@@ -19,6 +19,7 @@ from dnslib import QTYPE, RCODE
 from msgspec.structs import replace
 
 from discovery.features.peering import schema as s
+from discovery.model.commands import Command
 from discovery.model.records import CheckServiceNode, Connect, HealthCheck, Node, NodeService, PeerMeta, Proxy
 from discovery.server.context import ServerContext
 from discovery.server.endpoints import catalog
@@ -51,7 +52,7 @@ class Rig(NamedTuple):
     client: Agent
     context: ServerContext
 
-    def propose(self, command: object) -> None:
+    def propose(self, command: Command[object]) -> None:
         process: Any = self.server.process
         process.loop.due = 0
         task: asyncio.Task[object] = process.loop.create_task(self.context.propose(command))
@@ -334,7 +335,7 @@ def test_template_chooses_the_peer(rig: Rig) -> None:
 def test_blocking_query_follows_a_peering_from_before_its_creation_to_its_deletion(rig: Rig) -> None:
     path = "/v1/health/service/web?peer=late"
 
-    def observe(*commands: object) -> tuple[int, str | None]:
+    def observe(*commands: Command[object]) -> tuple[int, str | None]:
         """Return the number of instances and the last contact, which must be equal for all queries that `commands` wake."""
         index = rig.server.exchange("GET", path)[1]["X-Consul-Index"]
         with background() as pool:

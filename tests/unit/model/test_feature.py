@@ -2,12 +2,12 @@
 
 from typing import Any
 
-import msgspec
 import pytest
 
 from discovery.features.etcd.state import State as EtcdState
 from discovery.model import commands as c
 from discovery.model.capabilities import Capability
+from discovery.model.commands import Command
 from discovery.model.feature import Feature, Schema
 from discovery.model.rpc.methods import Method
 from discovery.model.rpc.requests import Empty
@@ -16,7 +16,7 @@ from discovery.state.store import StateStore
 from tests.framework.schema import SCHEMA
 
 
-class Clash(msgspec.Struct, array_like=True, tag=19):
+class Clash(Command[None], tag=19, frozen=True):
     pass
 
 

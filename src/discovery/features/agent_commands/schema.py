@@ -11,11 +11,10 @@ The leader and the agent exchange only durations, so their clocks may differ.
 
 from typing import Final
 
-import msgspec
-
 from discovery.base.errors import InvalidRequest
 from discovery.model.agent import CheckRun, parse_drain_seconds
 from discovery.model.capabilities import Capability
+from discovery.model.commands import Command
 from discovery.model.records import Record
 from discovery.model.rpc.methods import Method
 from discovery.model.rpc.requests import Empty, NodeSpecificRequest, QueryMeta, Request
@@ -114,7 +113,7 @@ def validate_command(command: AgentCommand) -> None:
     parse_drain_seconds(command.wait)
 
 
-class AgentCommandChange(msgspec.Struct, array_like=True, tag=130, frozen=True):
+class AgentCommandChange(Command[None], tag=130, frozen=True):
     """Change of the commands that wait for their agents. `removed` has IDs."""
 
     removed: list[str]

@@ -6,9 +6,10 @@ from msgspec.structs import replace
 
 from discovery.base.identifiers import fold
 from discovery.features.agent_commands.schema import AgentCommandChange
+from discovery.model.commands import Handler
 from discovery.model.query_results import QueryResult, Topic
 from discovery.state.containers.tables import Index, Table
-from discovery.state.features import CoreTables, FeatureState, Handler, Section, table_section
+from discovery.state.features import CoreTables, FeatureState, Section, table_section
 
 from .schema import NO_COMMANDS_INDEX, StoredCommand
 
@@ -25,8 +26,8 @@ class State(FeatureState):
         self._by_node: Index[str, str, StoredCommand] = Index(lambda _id, row: (row.node,))
         self.table: Table[str, StoredCommand] = Table(core.changes, self._by_node)
 
-    def handlers(self) -> Mapping[type, Handler]:
-        return {AgentCommandChange: self._apply}
+    def handlers(self) -> list[Handler]:
+        return [AgentCommandChange.handled_by(self._apply)]
 
     def sections(self) -> Mapping[str, Section]:
         return {"agent_commands": table_section(self.table, lambda row: row.id)}

@@ -1,15 +1,17 @@
 """The log command of etcd's API, and the RPC methods with which followers forward its calls."""
 
 import struct
-from typing import Final, Literal
-
-import msgspec
+from typing import TYPE_CHECKING, Final, Literal
 
 from discovery.model.capabilities import Capability
+from discovery.model.commands import Command
 from discovery.model.records import Record
 from discovery.model.rpc.methods import Method
 from discovery.model.rpc.requests import QueryOptions, Request
 from discovery.syntax.field_names import always, new_list
+
+if TYPE_CHECKING:
+    from .state.operations import Result
 
 MAGIC: Final = 0xED0CDAED
 """Number after the first page header, by which every agent recognizes a database file of etcd."""
@@ -133,8 +135,8 @@ class LeaseList(Record, frozen=True, kw_only=True):
     cursor: str = ""
 
 
-class Etcd(msgspec.Struct, array_like=True, tag=19, frozen=True, gc=False, omit_defaults=True):
-    """Operation of the etcd API: an encoded `etcd_store.operations.Request`. Its result is a `Result` of that module."""
+class Etcd(Command["Result"], tag=19, frozen=True, gc=False, omit_defaults=True):
+    """Operation of the etcd API: an encoded `etcd_store.operations.Request`."""
 
     request: bytes
     tracker_id: int = 0

@@ -7,6 +7,7 @@ from typing import Final
 
 import msgspec
 
+from discovery.model.commands import Command
 from discovery.model.records import Record
 from discovery.model.rpc.methods import Method
 from discovery.model.rpc.requests import QueryMeta, QueryOptions, Request
@@ -223,7 +224,7 @@ class KeyRecorder(msgspec.Struct, frozen=True):
     digest: str
 
 
-class ErasureChange(msgspec.Struct, array_like=True, tag=140, frozen=True):
+class ErasureChange(Command[None], tag=140, frozen=True):
     """Log command that removes and adds reports of recorders, or stores an erasure.
 
     `erasure` replaces an earlier erasure of the same key or prefix.

@@ -5,9 +5,10 @@ from collections.abc import Iterable, Iterator, Mapping
 from typing import Final, Self
 
 from discovery.base.identifiers import fold
+from discovery.model.commands import Handler
 from discovery.model.query_results import Topic
 from discovery.state.containers.tables import Table
-from discovery.state.features import CoreTables, FeatureState, Handler, Section, table_section
+from discovery.state.features import CoreTables, FeatureState, Section, table_section
 
 from .schema import Erasure, ErasureChange, KeyRecorder
 
@@ -26,8 +27,8 @@ class State(FeatureState):
         self.erasures: Table[tuple[str, bool], Erasure] = Table(core.changes)
         self.recorders: Table[tuple[str, ...], KeyRecorder] = Table(core.changes)
 
-    def handlers(self) -> Mapping[type, Handler]:
-        return {ErasureChange: self._apply}
+    def handlers(self) -> list[Handler]:
+        return [ErasureChange.handled_by(self._apply)]
 
     def sections(self) -> Mapping[str, Section]:
         return {

@@ -15,7 +15,7 @@ from discovery.base.errors import DiscoveryError, InvalidRequest
 from discovery.base.identifiers import fold
 from discovery.model import acl as a
 from discovery.model.acl import AuthMethod, BindingRule
-from discovery.model.commands import AclDelete, AclSet
+from discovery.model.commands import AclDelete
 from discovery.model.query_results import QueryResult
 from discovery.server.access.tokens import MAX_LIFETIME, MIN_LIFETIME, create_token
 from discovery.server.context import ServerContext
@@ -84,8 +84,7 @@ def _list_methods(acl: AccessControl, _request: schema.AuthMethodListRequest) ->
 
 async def _set_method(service: AclService, request: schema.AuthMethodSetRequest) -> AuthMethod:
     _require_local_tokens(service)
-    method: AuthMethod = await service.write(AclSet(auth_methods=[await _complete_method(service, request.auth_method)]))
-    return method
+    return await service.write(await _complete_method(service, request.auth_method))
 
 
 def _require_local_tokens(service: AclService) -> None:
@@ -152,8 +151,7 @@ def _rules_of(acl: AccessControl, method: str) -> list[BindingRule]:
 
 async def _set_rule(service: AclService, request: schema.BindingRuleSetRequest) -> BindingRule:
     _require_local_tokens(service)
-    rule: BindingRule = await service.write(AclSet(binding_rules=[await _complete_rule(service, request.binding_rule)]))
-    return rule
+    return await service.write(await _complete_rule(service, request.binding_rule))
 
 
 async def _complete_rule(service: AclService, rule: BindingRule) -> BindingRule:
@@ -244,7 +242,7 @@ async def _create_token(service: AclService, method: AuthMethod, attributes: Att
         reason = f"TokenNameFormat gives a name of {len(token.name)} characters, expected at most {_MAX_FIELD_LENGTH}"
         raise PermissionDenied(f"Permission denied: {reason}")
     row = create_token(service.acl, token, runtime.time_ns(), is_login=True)
-    stored = await service.write(AclSet(tokens=[row]))
+    stored = await service.write(row)
     service.server.log.info("token created by login", extra=fields(auth_method=method.name, accessor=stored.accessor))
     return service.acl.show_token(stored)
 

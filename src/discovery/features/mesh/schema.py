@@ -13,6 +13,7 @@ import msgspec
 from discovery.features.mesh.chains.records import Chain
 from discovery.model.authors import Author
 from discovery.model.capabilities import Capability
+from discovery.model.commands import Command
 from discovery.model.mesh.gateway_services import CATALOG_GATEWAY_SERVICES, Named
 from discovery.model.mesh.peers import INTERNAL_MESH_PEERS, MeshPeer
 from discovery.model.mesh.virtual_ips import INTERNAL_VIRTUAL_IP, IndexedVirtualIps, VirtualIp
@@ -452,7 +453,7 @@ class VirtualIpCursor(msgspec.Struct, frozen=True):
     version: int = 0
 
 
-class VirtualIpChange(msgspec.Struct, array_like=True, tag=133, frozen=True):
+class VirtualIpChange(Command[bool], tag=133, frozen=True):
     """Log command that stores `rows`, and removes the virtual IPs of the services in `released`, which are keys of the table.
 
     It applies only if the table still has `version`. With version 0, `rows` replaces the whole table, whatever its version is.
@@ -464,19 +465,19 @@ class VirtualIpChange(msgspec.Struct, array_like=True, tag=133, frozen=True):
     released: list[str]
 
 
-class ConfigEntryChange(msgspec.Struct, array_like=True, tag=7, frozen=True):
+class ConfigEntryChange(Command[bool], tag=7, frozen=True):
     request: ConfigEntryRequest
     author: Author | None = None
     is_admitted: bool = False
 
 
-class IntentionChange(msgspec.Struct, array_like=True, tag=8, frozen=True):
+class IntentionChange(Command[str], tag=8, frozen=True):
     request: IntentionRequest
     author: Author | None = None
     is_admitted: bool = False
 
 
-class CaChange(msgspec.Struct, array_like=True, tag=17, frozen=True):
+class CaChange(Command[None], tag=17, frozen=True):
     """Log command that replaces the settings and all roots of the certificate authority.
 
     It applies only if the stored authority still has `expected_version`, which is 0 if there is no authority yet.
@@ -491,11 +492,11 @@ class VaultCaChange(CaChange, tag=20, frozen=True):
     """Change to an authority whose keys are in Vault. It differs from `CaChange` only in needing a capability."""
 
 
-class CaSerial(msgspec.Struct, array_like=True, tag=18, frozen=True):
+class CaSerial(Command[int], tag=18, frozen=True):
     """Log command that changes nothing, and returns its state index as the serial number for a new certificate."""
 
 
-class ReplicationStart(msgspec.Struct, array_like=True, tag=131, frozen=True):
+class ReplicationStart(Command[None], tag=131, frozen=True):
     """Record that the configuration entries and intentions are copies of those in `datacenter` from now on."""
 
     datacenter: str

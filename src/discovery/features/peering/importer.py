@@ -17,6 +17,7 @@ from discovery.base.identifiers import fold
 from discovery.features.mesh.ca import identity
 from discovery.features.mesh.state import State as MeshState
 from discovery.model import records
+from discovery.model.commands import Command
 from discovery.model.mesh.config_entries import HTTP_PROTOCOLS, WILDCARD
 from discovery.model.mesh.peers import NEW_TOKEN_ADVICE
 from discovery.model.mesh.service_kinds import CONNECT_PROXY
@@ -141,7 +142,7 @@ class Importer:
             raise InvalidRequest("the peering has ended")
         return self._state.imports.rows[self._peering.name]
 
-    async def _write(self, command: object, rows: int = 0) -> None:
+    async def _write(self, command: Command[object], rows: int = 0) -> None:
         await self._status.spend(writes=1, size=measure_bytes(command), rows=rows)
         await self._server.propose(command)
 

@@ -118,7 +118,7 @@ class ImportedNames(msgspec.Struct, frozen=True, gc=False):
 # --- Commands ---------------------------------------------------------------------------------------------------------
 
 
-class TokenCreation(msgspec.Struct, array_like=True, tag=80, frozen=True):
+class TokenCreation(Command[str], tag=80, frozen=True):
     """Command that stores the secret of a new token at the acceptor. Its result is the ID of the peering.
 
     `id` and `meta` are used only if the name is new.
@@ -131,7 +131,7 @@ class TokenCreation(msgspec.Struct, array_like=True, tag=80, frozen=True):
     author: Author | None = None
 
 
-class Establishment(msgspec.Struct, array_like=True, tag=81, frozen=True):
+class Establishment(Command[None], tag=81, frozen=True):
     """Command that stores a peering at the dialer. An existing one keeps its ID.
 
     Without a stream secret, the command only creates a missing peering as pending.
@@ -142,7 +142,7 @@ class Establishment(msgspec.Struct, array_like=True, tag=81, frozen=True):
     author: Author | None = None
 
 
-class SecretExchange(msgspec.Struct, array_like=True, tag=82, frozen=True):
+class SecretExchange(Command[bool], tag=82, frozen=True):
     """Command that replaces the secret of the token by a pending stream secret. Its result is false for a wrong secret."""
 
     id: str
@@ -150,14 +150,14 @@ class SecretExchange(msgspec.Struct, array_like=True, tag=82, frozen=True):
     pending: str
 
 
-class SecretPromotion(msgspec.Struct, array_like=True, tag=83, frozen=True):
+class SecretPromotion(Command[bool], tag=83, frozen=True):
     """Command that makes the pending stream secret the active one. Its result says whether `secret` is now the active one."""
 
     id: str
     secret: str
 
 
-class PeeringEnd(msgspec.Struct, array_like=True, tag=84, frozen=True):
+class PeeringEnd(Command[None], tag=84, frozen=True):
     """Command that removes the secrets, the trust bundle and the imports of a peering.
 
     With `is_deletion` it also removes the peering. Otherwise the peer has ended it, and it stays as terminated.
@@ -168,7 +168,7 @@ class PeeringEnd(msgspec.Struct, array_like=True, tag=84, frozen=True):
     author: Author | None = None
 
 
-class ServiceImport(msgspec.Struct, array_like=True, tag=85, frozen=True):
+class ServiceImport(Command[None], tag=85, frozen=True):
     """Command that replaces all instances of one service in a peer's catalog."""
 
     id: str
@@ -176,14 +176,14 @@ class ServiceImport(msgspec.Struct, array_like=True, tag=85, frozen=True):
     instances: list[CheckServiceNode]
 
 
-class ListImport(msgspec.Struct, array_like=True, tag=86, frozen=True):
+class ListImport(Command[None], tag=86, frozen=True):
     """Command that stores the list of a peer's services, and removes all others except the sidecars of listed ones."""
 
     id: str
     names: list[str]
 
 
-class TrustBundleImport(msgspec.Struct, array_like=True, tag=87, frozen=True):
+class TrustBundleImport(Command[None], tag=87, frozen=True):
     """Command that replaces the trust bundle of a peer. It fails if another peer has this trust domain."""
 
     id: str
@@ -191,14 +191,14 @@ class TrustBundleImport(msgspec.Struct, array_like=True, tag=87, frozen=True):
     root_pems: list[str]
 
 
-class AddressImport(msgspec.Struct, array_like=True, tag=88, frozen=True):
+class AddressImport(Command[None], tag=88, frozen=True):
     """Command that replaces the addresses of the acceptor's servers at the dialer."""
 
     id: str
     addresses: list[str]
 
 
-class ContactChange(msgspec.Struct, array_like=True, tag=89, frozen=True):
+class ContactChange(Command[None], tag=89, frozen=True):
     """Command that makes a peering active or failing, so that all servers know it.
 
     `last_contact` is in nanoseconds since 1970. If it is 0, or if `remote` is None, the stored value stays.
@@ -227,7 +227,7 @@ SECTIONS: Final[Mapping[int, tuple[str, Any]]] = {
 }
 
 
-def needs_space(command: Command) -> bool:
+def needs_space(command: Command[object]) -> bool:
     """Leave out imports, which carry the health of instances. The importer adds no instances while space is low."""
     return isinstance(command, TokenCreation | Establishment)
 

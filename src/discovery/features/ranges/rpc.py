@@ -36,6 +36,6 @@ def install(server: ServerContext) -> ServerRanges:
     gauges.install(server.metrics, server.store, controller.find_status)
     external_data = ExternalData(
         attach=partial(save.attach, server, processes.groups),
-        restore=Restorer(server, controller, link.propose).restore,
+        restore=Restorer(server, controller, link).restore,
     )
     return ServerRanges(processes, controller, link, external_data)

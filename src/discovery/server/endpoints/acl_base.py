@@ -14,8 +14,9 @@ from discovery.acl.permissions import ACL, Access
 from discovery.base.error_kinds import ErrorKind
 from discovery.base.errors import DiscoveryError
 from discovery.base.identifiers import fold
+from discovery.model import acl as a
 from discovery.model.acl import TokenRow
-from discovery.model.commands import AclDelete, AclSet
+from discovery.model.commands import AclDelete, AclRow, AclSet
 from discovery.model.query_results import QueryResult
 from discovery.model.rpc.methods import Method, Reply
 from discovery.model.rpc.requests import QueryOptions, Request
@@ -23,9 +24,11 @@ from discovery.server.access.call import READ, SELF_CHECKED, WRITE
 from discovery.server.access.resolver import is_expired
 from discovery.server.context import ServerContext
 from discovery.state.acl import ANONYMOUS_SECRET, AccessControl
+from discovery.state.containers.tables import with_indexes
 from discovery.tasks import authors, runtime
 
 T = TypeVar("T")
+Row = TypeVar("Row", bound=AclRow)
 RequestT = TypeVar("RequestT", bound=Request)
 
 StubT = TypeVar("StubT", bound=msgspec.Struct)
@@ -122,26 +125,34 @@ class AclService:
         authors.set_token(identity.known_accessor, identity.description)
         return identity
 
-    async def write(self, command: AclSet) -> Any:
+    async def write(self, row: Row) -> Row:
         """Store one ACL object, and return it as stored. Raises `DiscoveryError`, with status 409 if it is being deleted.
 
         `AclSet` creates an object that is missing. So an update that follows a deletion in the log would undo that deletion,
         although the object still existed when the update was checked. Callers must not `await` anything between their check and
         this call.
         """
-        keys = [
-            *(("token", token.accessor) for token in command.tokens),
-            *(("auth method", fold(token.auth_method)) for token in command.tokens if token.auth_method),
-            *(("policy", policy.id) for policy in command.policies),
-            *(("role", role.id) for role in command.roles),
-            *(("auth method", fold(method.name)) for method in command.auth_methods),
-            *(("binding rule", rule.id) for rule in command.binding_rules),
-        ]
+        match row:
+            case a.TokenRow():
+                command = AclSet(tokens=[row])
+                keys = [("token", row.accessor), ("auth method", fold(row.auth_method))]
+            case a.AclPolicy():
+                command = AclSet(policies=[row])
+                keys = [("policy", row.id)]
+            case a.AclRole():
+                command = AclSet(roles=[row])
+                keys = [("role", row.id)]
+            case a.AuthMethod():
+                command = AclSet(auth_methods=[row])
+                keys = [("auth method", fold(row.name))]
+            case a.BindingRule():
+                command = AclSet(binding_rules=[row])
+                keys = [("binding rule", row.id)]
         for kind, key in keys:
-            if self.server.acl_deletions[kind, key]:
+            if key and self.server.acl_deletions[kind, key]:
                 raise DiscoveryError(f"Cannot write: another request is deleting the {kind} {key}", status=409)
         (stored,) = await self.server.propose(command)
-        return stored
+        return with_indexes(row, stored.create_index, stored.modify_index)
 
     async def delete(self, command: AclDelete) -> None:
         """Delete objects, and refuse writes to them meanwhile. Raises `DiscoveryError`."""

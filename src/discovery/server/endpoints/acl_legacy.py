@@ -9,7 +9,7 @@ from discovery.acl.rules import check_length
 from discovery.base.errors import InvalidRequest
 from discovery.model import acl as a
 from discovery.model.acl import LegacyToken, TokenRow
-from discovery.model.commands import AclDelete, AclSet
+from discovery.model.commands import AclDelete
 from discovery.model.query_results import QueryResult
 from discovery.model.rpc import methods
 from discovery.server.access.call import WRITE
@@ -79,7 +79,7 @@ async def _apply(service: AclService, request: a.LegacyApplyRequest) -> str:
         legacy_type=given.type,
         legacy_rules=given.rules if given.type == CLIENT else "",
     )
-    await service.write(AclSet(tokens=[row]))
+    await service.write(row)
     await service.server.access_duty.revocations.allow(row)
     return row.secret
 

@@ -8,7 +8,7 @@ from discovery.acl.permissions import ACL
 from discovery.acl.rules import parse
 from discovery.model import acl as a
 from discovery.model.acl import AclPolicy, AclRole, TokenRow
-from discovery.model.commands import AclDelete, AclSet
+from discovery.model.commands import AclDelete
 from discovery.model.query_results import QueryResult
 from discovery.model.rpc import methods
 from discovery.server.access.call import READ
@@ -66,8 +66,7 @@ async def _set_policy(service: AclService, request: a.PolicySetRequest) -> AclPo
     await service.server.replica.finish_entry()
     # It may have been deleted meanwhile.
     policy = complete_policy(service.acl, request.policy)
-    stored: AclPolicy = await service.write(AclSet(policies=[with_hash(policy)]))
-    return stored
+    return await service.write(with_hash(policy))
 
 
 async def _delete_policy(service: AclService, request: a.PolicyDeleteRequest) -> str:
@@ -120,7 +119,7 @@ async def _set_role(service: AclService, request: a.RoleSetRequest) -> AclRole:
         await service.server.access_duty.revocations.record_holders(existing, role)
         # It may have been deleted meanwhile.
         role = complete_role(service.acl, request.role)
-    stored = await service.write(AclSet(roles=[with_hash(role)]))
+    stored = await service.write(with_hash(role))
     return service.acl.show_role(stored)
 
 

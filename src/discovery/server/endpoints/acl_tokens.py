@@ -12,7 +12,7 @@ from discovery.base.errors import DiscoveryError, InvalidRequest
 from discovery.base.identifiers import fold
 from discovery.model import acl as a
 from discovery.model.acl import TokenRow
-from discovery.model.commands import AclDelete, AclSet
+from discovery.model.commands import AclDelete
 from discovery.model.query_results import QueryResult
 from discovery.model.rpc import methods
 from discovery.server.access.call import READ, WRITE
@@ -181,7 +181,7 @@ async def _write(service: AclService, token: a.AclToken, *, is_new: bool) -> a.A
         await service.server.access_duty.revocations.record_if_demoted(old, row)
         # The token may have been deleted meanwhile, and must not return.
         row = update_token(service.acl, token, now)
-    stored = await service.write(AclSet(tokens=[row]))
+    stored = await service.write(row)
     await service.server.access_duty.revocations.allow(row)
     return service.acl.show_token(stored)
 

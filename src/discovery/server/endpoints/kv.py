@@ -13,9 +13,9 @@ the leader refuses a lock during a *lock-delay*, the waiting time after the sess
 The error texts are Consul's.
 """
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 from msgspec.structs import replace
 
@@ -36,7 +36,7 @@ from discovery.server.execution.sizes import check_repeated_reads
 from discovery.server.execution.store_reads import LongRead
 from discovery.server.leader.admission import judge_operation
 from discovery.state.store import StateStore
-from discovery.state.txn import TxnOutcome, is_read
+from discovery.state.txn import is_read
 from discovery.tasks import join_in_steps
 
 from .catalog import validate_check_id, wait_for_virtual_ips
@@ -48,14 +48,14 @@ _FREE_REPEATS: Final = 4
 It is also the maximum number of `get-tree` operations that may cover the same key.
 """
 
-Prepare = Callable[[c.KV | c.Txn], Awaitable[Any]]
-"""Hook with which a feature can replace the command for a lock or a transaction before the leader proposes it.
 
-The lock-delays are checked after the hook has returned.
-"""
+class Prepare(Protocol):
+    """Hook with which a feature can replace the command for a lock or a transaction, before the lock-delays are checked."""
+
+    def __call__(self, command: c.Command[c.R], /) -> Awaitable[c.Command[c.R]]: ...
 
 
-async def _keep(command: c.KV | c.Txn) -> c.KV | c.Txn:
+async def _keep(command: c.Command[c.R]) -> c.Command[c.R]:
     return command
 
 
@@ -119,7 +119,7 @@ def install(server: GroupContext, prepare: Prepare = _keep) -> None:
 
 
 async def _apply(server: GroupContext, prepare: Prepare, request: r.KVSRequest) -> bool:
-    command = validate_kv(request)
+    command: c.Command[bool] = validate_kv(request)
     if server.admit_write is not None:
         await server.admit_write([request.dir_ent])
     require_writable(server.store, request.op, request.dir_ent)
@@ -129,8 +129,7 @@ async def _apply(server: GroupContext, prepare: Prepare, request: r.KVSRequest) 
         if server.lock_delays.is_delayed(request.dir_ent.key) or _may_skip_delay(server, request.dir_ent, prepared is command):
             return False
         command = prepared
-    is_written: bool = await server.propose(command, server.metrics.kvs_apply)
-    return is_written
+    return await server.propose(command, server.metrics.kvs_apply)
 
 
 async def _wait_for_holders(server: GroupContext) -> None:
@@ -240,12 +239,12 @@ async def _write_transaction(server: GroupContext, prepare: Prepare, request: r.
             errors.append(r.TxnError(op_index=number, what=f'failed to lock key "{wanted.key}", lock is already held'))
     if errors:
         return r.TxnResponse(errors=errors)
-    outcome: TxnOutcome = await server.propose(command, server.metrics.txn_apply)
+    outcome = await server.propose(command, server.metrics.txn_apply)
     await wait_for_virtual_ips(server, (op.service.service for op in ops if op.service is not None))
     return await _build_response(outcome)
 
 
-async def _build_response(outcome: TxnOutcome) -> r.TxnResponse:
+async def _build_response(outcome: c.TxnOutcome) -> r.TxnResponse:
     return r.TxnResponse(errors=outcome.errors or None, results=None if outcome.errors else await join_in_steps(outcome.results))
 
 

@@ -88,10 +88,7 @@ async def _apply(server: ServerContext, ttl_min: Duration, request: r.SessionReq
             return session.id
     else:
         raise InvalidRequest(f"Invalid session operation '{request.op}'")
-    session_id: str = await server.propose(
-        c.SessionChange(replace(request, token="", session=session)), server.metrics.session_apply
-    )
-    return session_id
+    return await server.propose(c.SessionChange(replace(request, token="", session=session)), server.metrics.session_apply)
 
 
 def _new_session(ttl_min: Duration, request: r.SessionRequest) -> Session:

@@ -6,7 +6,7 @@ from contextlib import suppress
 from typing import Final
 
 from discovery.base.errors import DiscoveryError, RequestFailed
-from discovery.model.commands import Command, encode_block
+from discovery.model.commands import Command, R, encode_block
 from discovery.replication.proposals import MAX_BLOCK_BYTES
 from discovery.replication.replica import Replica
 
@@ -15,14 +15,15 @@ _MAX_COPY_WAIT_SECONDS: Final = 60.0
 _COMPARED_PER_SECOND: Final = 2000
 
 
-async def propose(replica: Replica, command: Command) -> None:
-    """Execute a command. Raises `NoLeader`, `OutcomeUnknown` and the command's error."""
+async def propose(replica: Replica, command: Command[R]) -> R:
+    """Execute a command, and return its result. Raises `NoLeader`, `OutcomeUnknown` and the command's error."""
     result = await replica.propose(command)
     if isinstance(result, DiscoveryError):
         raise result
+    return result
 
 
-async def propose_groups(replica: Replica, groups: Sequence[Sequence[Command]]) -> list[str]:
+async def propose_groups(replica: Replica, groups: Sequence[Sequence[Command[object]]]) -> list[str]:
     """Execute groups of commands in order, and return the errors of refused commands. Later commands run despite a refusal.
 
     Each group is in one log entry, so no reader and no later leader sees only a part of it. If all groups fit into one entry,

@@ -152,7 +152,7 @@ class AclReplicator:
         acl = await self._read_state()
         deleted = acl.policies.rows.keys() - remote.keys()
         changed = [policy for policy in policies if not _is_equal(acl.policies.rows.get(policy.id), policy)]
-        groups: list[list[Command]] = [[AclDelete(policies=batch)] for batch in _split(sorted(deleted))]
+        groups: list[list[Command[object]]] = [[AclDelete(policies=batch)] for batch in _split(sorted(deleted))]
         groups += ([AclSet(policies=[policy])] for policy in _free_names(changed, acl.find_policy, deleted))
         self._finish("policies", len(remote), await propose_groups(self._replica, groups))
 
@@ -162,7 +162,7 @@ class AclReplicator:
         # A revocation must still hold after a promotion, even if the primary datacenter has lost it or has never had it.
         deleted = {key for key, role in acl.roles.rows.items() if key not in remote and not is_permanent(role)}
         changed = [role for key, role in remote.items() if not _is_equal(acl.roles.rows.get(key), role)]
-        groups: list[list[Command]] = [[AclDelete(roles=batch)] for batch in _split(sorted(deleted))]
+        groups: list[list[Command[object]]] = [[AclDelete(roles=batch)] for batch in _split(sorted(deleted))]
         groups += ([AclSet(roles=[role])] for role in _free_names(changed, acl.find_role, deleted))
         self._finish("roles", len(remote), await propose_groups(self._replica, groups))
 
@@ -209,7 +209,7 @@ class AclReplicator:
                 self._compared[row.accessor] = _identify_pair(token, own_hash)
         return [_HIDDEN, *errors] if reply.redacted else errors
 
-    def _delete_colliding(self, copy: a.TokenRow, acl: AccessControl) -> list[list[Command]]:
+    def _delete_colliding(self, copy: a.TokenRow, acl: AccessControl) -> list[list[Command[object]]]:
         """Return the commands that delete a different token that has the secret of `copy`, if there is such a token.
 
         If the deleted token is global, replication copies it again with its new secret.

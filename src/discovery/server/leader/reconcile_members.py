@@ -360,7 +360,7 @@ class Reconciler:
 
     # --- Catalog ---
 
-    async def _propose(self, command: c.Command) -> None:
+    async def _propose(self, command: c.Command[object]) -> None:
         """Write a command, and wait until the store may be read again. The next entry may already be half applied."""
         await propose(self._replica, command)
         await self._replica.finish_entry()

@@ -17,7 +17,7 @@ from discovery.model import commands as c
 from discovery.replication.replica import Replica
 from discovery.server.external_data import FindExternalData
 from discovery.state.snapshot import InvalidSnapshot, split_snapshots
-from discovery.state.store import Result, StateStore, verify_backup
+from discovery.state.store import StateStore, verify_backup
 from discovery.tasks import RAFT_THREADS, load_module, runtime
 from discovery.telemetry import fields
 from discovery.wire.archive import read_start, read_state
@@ -93,7 +93,7 @@ class Restores:
     async def _write_chunks(self, chunks: Iterator[bytes], term: int) -> None:
         async with self._lock:
             restore_id = runtime.create_uuid()
-            proposed: deque[asyncio.Future[Result]] = deque()
+            proposed: deque[asyncio.Future[RequestFailed | None]] = deque()
             pending = bytearray()
             try:
                 while chunk := await RAFT_THREADS.run(_take_chunk, chunks, pending):
@@ -110,7 +110,7 @@ class Restores:
             proposed[0].add_done_callback(lambda _: self._duties.start_after_restore() if self._replica.leader_ready else None)
             await _wait_for_results(proposed, remaining=0)
 
-    def _propose(self, command: c.RestoreChunk, term: int) -> asyncio.Future[Result]:
+    def _propose(self, command: c.RestoreChunk, term: int) -> asyncio.Future[RequestFailed | None]:
         """Propose a chunk of a restore.
 
         Raise `NoLeader` if the term is no longer `term`, because earlier chunks may be missing.
@@ -135,7 +135,7 @@ def _read_state(archive: BinaryIO) -> Iterator[bytes]:
     yield from read_state(archive)
 
 
-async def _wait_for_results(proposed: deque[asyncio.Future[Result]], *, remaining: int) -> None:
+async def _wait_for_results(proposed: deque[asyncio.Future[RequestFailed | None]], *, remaining: int) -> None:
     """Wait until at most `remaining` commands are in progress. Raise the error of one that has failed."""
     while proposed and (len(proposed) > remaining or proposed[0].done()):
         result = await asyncio.shield(proposed.popleft())

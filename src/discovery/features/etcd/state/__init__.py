@@ -4,7 +4,8 @@ from collections.abc import Collection, Iterator, Mapping
 from typing import Any, Self
 
 from discovery.features.etcd.schema import ETCD, Etcd
-from discovery.state.features import CoreTables, FeatureState, Handler
+from discovery.model.commands import Handler
+from discovery.state.features import CoreTables, FeatureState
 from discovery.state.snapshot import Releasable, Rows
 
 from .roster import derive_id
@@ -27,10 +28,10 @@ class State(FeatureState):
             self._used_capabilities.add(ETCD.name)
         return self.store
 
-    def handlers(self) -> Mapping[type, Handler]:
+    def handlers(self) -> list[Handler]:
         apply = self._use_store().apply
         changes = self.changes
-        return {Etcd: lambda command: apply(command.request, changes.index)}
+        return [Etcd.handled_by(lambda command: apply(command.request, changes.index))]
 
     def capture(self) -> tuple[Mapping[str, Rows], list[Releasable]]:
         if self.store is None:

@@ -14,7 +14,7 @@ from discovery.acl.authorizer import ALLOW_ALL
 from discovery.base.errors import DiscoveryError, NoLeader, RequestFailed
 from discovery.features.mesh.schema import INTERNAL_MESH_CONFIGURATION, MeshConfiguration, ReplicationStart
 from discovery.features.mesh.state import State as MeshState
-from discovery.model.rpc.methods import Method
+from discovery.model.rpc.methods import Method, Reply
 from discovery.model.rpc.requests import ConfigEntryRequest, Request
 from discovery.server.context import ServerContext
 from discovery.server.leader import choose_copy_wait_ns, propose_groups
@@ -58,19 +58,19 @@ class EntryReplicator:
         """Run until cancelled."""
         await self._replication.run()
 
-    async def write(self, method: Method[Any, Any], request: Request, write_locally: Callable[[], Awaitable[Any]]) -> Any:
+    async def write(self, method: Method[Any, Reply], request: Request, write_locally: Callable[[], Awaitable[Reply]]) -> Reply:
         """Execute the write of a client in the datacenter that owns the data, and return its reply when it can be read here."""
         if isinstance(request, ConfigEntryRequest) and request.kind == LOCAL_KIND:
             return await write_locally()
 
-        async def try_locally() -> tuple[bool, Any]:
+        async def try_locally() -> Reply | None:
             async with self._start_lock:
                 is_local = not self._has_started() and await self._is_local_write(request)
-                return is_local, await write_locally() if is_local else None
+                return await write_locally() if is_local else None
 
         # A command stays in the log if its request ends, and the next comparison must still wait for it.
-        is_local, reply = await asyncio.shield(try_locally())
-        if not is_local:
+        reply = await asyncio.shield(try_locally())
+        if reply is None:
             reply = await self._primary.forward(method, request)
         if method.write:
             await self._replication.catch_up()

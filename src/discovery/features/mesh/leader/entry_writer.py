@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import ExitStack
 from functools import partial
 from itertools import chain
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final, overload
 
 from msgspec.structs import replace
 
@@ -46,7 +46,11 @@ class EntryWriter:
         self._intention_lock = asyncio.Lock()
         """Lock for all changes. Other entries take it after their long checks, so that a denial does not wait for those."""
 
-    async def write(self, command: Change) -> Any:
+    @overload
+    async def write(self, command: ConfigEntryChange) -> bool: ...
+    @overload
+    async def write(self, command: IntentionChange) -> str: ...
+    async def write(self, command: Change) -> object:
         """Return the result of a normalized change. Raises the error of the first rule that refuses it, and those of a write."""
         replica = self._server.replica
         store = self._server.store
@@ -62,12 +66,12 @@ class EntryWriter:
         # As in Consul, the deletion of a missing entry succeeds with any index. The stored command must keep its result.
         return is_deleted or value
 
-    async def check(self, command: Change) -> None:
+    async def check(self, command: ConfigEntryChange) -> None:
         """Raise the error that `write` would have, and change nothing."""
         with ExitStack() as locks:
             await self._admit(command, locks)
             store = self._server.store
-            store.try_change(partial(store.feature(MeshState).apply_change, command))
+            store.try_change(partial(store.feature(MeshState).writes.apply_entry, command.request))
 
     async def _wait_for_store(self) -> None:
         """Wait until no entry is half applied, and until a restore has ended or this server no longer leads.

@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any
+from typing import Any, TypeVar
 
 import msgspec
 from msgspec.structs import replace
@@ -18,7 +18,7 @@ from discovery.features.mesh.ca.identity import trust_domain
 from discovery.features.mesh.chains.compiler import NO_TRUST_DOMAIN
 from discovery.features.mesh.chains.records import Chain, ChainOverrides
 from discovery.features.mesh.leader.entry_replication import EntryReplicator
-from discovery.features.mesh.leader.entry_writer import Change, EntryWriter
+from discovery.features.mesh.leader.entry_writer import EntryWriter
 from discovery.features.mesh.leader.primary import PrimaryDatacenter
 from discovery.features.mesh.state import State as MeshState
 from discovery.features.mesh.state.intentions import pair_key, with_defaults
@@ -26,7 +26,7 @@ from discovery.model.mesh.config_entries import FIXED_NAMES, SERVICE_INTENTIONS
 from discovery.model.mesh.peers import MeshPeer
 from discovery.model.query_results import QueryResult
 from discovery.model.rpc import requests as r
-from discovery.model.rpc.methods import Method
+from discovery.model.rpc.methods import Method, Reply
 from discovery.model.rpc.requests import DCSpecificRequest
 from discovery.server.access.call import OPERATOR_WRITE, READ, Rule, keep, requires
 from discovery.server.context import ServerContext
@@ -44,6 +44,7 @@ from discovery.wire.consul_forms import check_field
 
 from . import access, peers
 
+_Write = TypeVar("_Write", bound=r.ConfigEntryRequest | schema.IntentionRequest)
 _Normalize = Callable[[str, str, Any, Any], tuple[str, dict[str, Any]]]
 """Type of `entries.rules.normalize_config_entry`, which is loaded with the first write."""
 
@@ -54,8 +55,10 @@ def install(server: ServerContext, writer: EntryWriter, primary: PrimaryDatacent
     if replicator is not None:
         server.add_leader_task(replicator.run)
 
-    def add_write(method: Method[Any, Any], write: Callable[..., Awaitable[Any]], *, rule: Rule) -> None:
-        async def handle(request: Any) -> Any:
+    def add_write(
+        method: Method[_Write, Reply], write: Callable[[ServerContext, EntryWriter, _Write], Awaitable[Reply]], *, rule: Rule
+    ) -> None:
+        async def handle(request: _Write) -> Reply:
             write_here = partial(write, server, writer, request)
             if replicator is None:
                 return await write_here()
@@ -117,12 +120,8 @@ def install(server: ServerContext, writer: EntryWriter, primary: PrimaryDatacent
 # --- Writes ---
 
 
-async def _write_entry(server: ServerContext, writer: EntryWriter, request: r.ConfigEntryRequest) -> Any:
-    return await _propose(server, writer, await _prepare_entry_change(server, request))
-
-
-async def _propose(server: ServerContext, writer: EntryWriter, command: Change) -> Any:
-    result = await writer.write(command)
+async def _write_entry(server: ServerContext, writer: EntryWriter, request: r.ConfigEntryRequest) -> bool:
+    result = await writer.write(await _prepare_entry_change(server, request))
     await server.assign_virtual_ips()
     return result
 
@@ -134,7 +133,7 @@ async def _try_entry(server: ServerContext, writer: EntryWriter, request: r.Conf
     return schema.ConfigEntryLocation(kind=request.kind, name=command.request.name, datacenter=server.options.datacenter)
 
 
-async def _write_intention(server: ServerContext, writer: EntryWriter, request: schema.IntentionRequest) -> Any:
+async def _write_intention(server: ServerContext, writer: EntryWriter, request: schema.IntentionRequest) -> str:
     normalize = await _load_normalize()
     await server.replica.finish_entry()
     _refuse_fixed_fields(server.store, request)
@@ -143,7 +142,9 @@ async def _write_intention(server: ServerContext, writer: EntryWriter, request: 
         await server.dispatcher.wait_until_readable()
         await server.replica.finish_entry()
         server.store.feature(MeshState).intentions.require_existing(request.intention.id, "delete")
-    return await _propose(server, writer, await asyncio.to_thread(_validate_intention, normalize, request))
+    result = await writer.write(await asyncio.to_thread(_validate_intention, normalize, request))
+    await server.assign_virtual_ips()
+    return result
 
 
 async def _load_normalize() -> _Normalize:

@@ -16,11 +16,12 @@ from discovery.features.mesh.schema import (
     VaultCaChange,
     VirtualIpChange,
 )
+from discovery.model.commands import Handler
 from discovery.model.mesh.config_entries import SERVICE_INTENTIONS, ConfigEntry
 from discovery.model.query_results import QueryResult
 from discovery.state.config_entries import CONFIG_ENTRIES
 from discovery.state.containers.tables import Table
-from discovery.state.features import CoreTables, FeatureState, Handler, Section, table_section
+from discovery.state.features import CoreTables, FeatureState, Section, table_section
 
 from .api_gateways import COMPUTED_KINDS, ApiGateways
 from .chains import Chains
@@ -47,22 +48,16 @@ class State(FeatureState):
         self.api_gateways = ApiGateways(core.topics, core.config_entries)
         self._source: Table[str, str] = Table(core.changes)
 
-    def handlers(self) -> Mapping[type, Handler]:
-        return {
-            ConfigEntryChange: self.apply_change,
-            IntentionChange: self.apply_change,
-            ReplicationStart: lambda command: self._source.put(_SOURCE_KEY, command.datacenter),
-            CaChange: self.connect_ca.apply,
-            VaultCaChange: self.connect_ca.apply,
-            CaSerial: self.connect_ca.next_serial,
-            VirtualIpChange: self.virtual_ips.apply,
-        }
-
-    def apply_change(self, command: ConfigEntryChange | IntentionChange) -> bool | str:
-        """Change an entry or an intention, and return the result for the client. Raises `InvalidRequest`."""
-        if isinstance(command, ConfigEntryChange):
-            return self.writes.apply_entry(command.request)
-        return self.writes.apply_intention(command.request)
+    def handlers(self) -> list[Handler]:
+        return [
+            ConfigEntryChange.handled_by(lambda command: self.writes.apply_entry(command.request)),
+            IntentionChange.handled_by(lambda command: self.writes.apply_intention(command.request)),
+            ReplicationStart.handled_by(lambda command: self._source.put(_SOURCE_KEY, command.datacenter)),
+            CaChange.handled_by(self.connect_ca.apply),
+            VaultCaChange.handled_by(self.connect_ca.apply),
+            CaSerial.handled_by(self.connect_ca.next_serial),
+            VirtualIpChange.handled_by(self.virtual_ips.apply),
+        ]
 
     def sections(self) -> Mapping[str, Section]:
         return {

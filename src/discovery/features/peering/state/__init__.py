@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from discovery.base.errors import InvalidRequest
 from discovery.base.identifiers import fold, join_host_port
 from discovery.features.peering import schema as s
+from discovery.model.commands import Handler
 from discovery.model.mesh.config_entries import WILDCARD
 from discovery.model.mesh.peers import MeshPeer, list_exported_names
 from discovery.model.mesh.service_kinds import TERMINATING_GATEWAY
@@ -22,7 +23,7 @@ from discovery.state.catalog.reads import CatalogReads
 from discovery.state.catalog.writes import CHECKS, NODES, SERVICES, Catalog, service_topic, state_topic
 from discovery.state.config_entries import CONFIG_ENTRIES
 from discovery.state.containers.tables import Index, Steps, Table
-from discovery.state.features import CoreTables, FeatureState, Handler, Section, table_section
+from discovery.state.features import CoreTables, FeatureState, Section, table_section
 from discovery.state.snapshot import Releasable, Rows, iterate_sorted
 from discovery.syntax.timestamp import Timestamp
 
@@ -166,19 +167,19 @@ class State(FeatureState):
 
     # --- Commands -----------------------------------------------------------------------------------------------------
 
-    def handlers(self) -> Mapping[type, Handler]:
-        return {
-            s.TokenCreation: self._create_token,
-            s.Establishment: self._establish,
-            s.SecretExchange: self._exchange_secret,
-            s.SecretPromotion: self._promote_secret,
-            s.PeeringEnd: self._end,
-            s.ServiceImport: self._import_service,
-            s.ListImport: self._import_list,
-            s.TrustBundleImport: self._import_trust_bundle,
-            s.AddressImport: self._import_addresses,
-            s.ContactChange: self._change_contact,
-        }
+    def handlers(self) -> list[Handler]:
+        return [
+            s.TokenCreation.handled_by(self._create_token),
+            s.Establishment.handled_by(self._establish),
+            s.SecretExchange.handled_by(self._exchange_secret),
+            s.SecretPromotion.handled_by(self._promote_secret),
+            s.PeeringEnd.handled_by(self._end),
+            s.ServiceImport.handled_by(self._import_service),
+            s.ListImport.handled_by(self._import_list),
+            s.TrustBundleImport.handled_by(self._import_trust_bundle),
+            s.AddressImport.handled_by(self._import_addresses),
+            s.ContactChange.handled_by(self._change_contact),
+        ]
 
     def find_in_role(self, name: str, *, is_dialer: bool) -> s.Peering | None:
         """Return the peering with this name, if there is one. Raises `InvalidRequest` if it has the other role."""

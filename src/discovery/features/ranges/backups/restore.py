@@ -10,21 +10,23 @@ Steps 3 and 4 need only the table, so any later leader finishes them.
 
 import asyncio
 import dataclasses
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
 from msgspec.structs import replace
 
 from discovery.base.errors import DiscoveryError, InvalidRequest, NoLeader, OutcomeUnknown, RequestFailed
 from discovery.features.ranges.controller.duty import Controller
 from discovery.features.ranges.logic.actions import MAX_REPLICAS_PER_PROCESS, add_range, list_candidates, put_range
+from discovery.features.ranges.logic.group_leader import GroupLeader
 from discovery.features.ranges.logic.survey import Survey
-from discovery.features.ranges.schema import OWNED, Load, MoveStatus, Own, Range, RangedPrefix, RangeTable
+from discovery.features.ranges.schema import OWNED, Load, Own, Range, RangedPrefix, RangeTable
 from discovery.features.ranges.schema.backups import RESTORED, RETIRED, STAGED, RemoveRetired, Retire
 from discovery.features.ranges.schema.spans import Span
 from discovery.features.ranges.state import State
+from discovery.model.commands import Command, R
 from discovery.server.context import ServerContext
 from discovery.state.snapshot import InvalidSnapshot
 from discovery.tasks import RAFT_THREADS
@@ -43,12 +45,12 @@ _POLL_SECONDS: Final = 0.1
 
 
 class Restorer:
-    """Restores of one server. `propose` commits a command in the range with an id, and returns its result."""
+    """Restores of one server."""
 
-    def __init__(self, server: ServerContext, controller: Controller, propose: Callable[[int, Any], Awaitable[Any]]) -> None:
+    def __init__(self, server: ServerContext, controller: Controller, leader: GroupLeader) -> None:
         self._server = server
         self._controller = controller
-        self._propose = propose
+        self._propose = leader.propose
         self._log = server.log.getChild("ranges")
         self._lock = asyncio.Lock()
         server.add_leader_task(self._continue)
@@ -92,8 +94,9 @@ class Restorer:
             await _wait_until(partial(self._is_settled, row))
             commands = read_commands(schema, snapshot, row, span)
             while command := await RAFT_THREADS.run(next, commands, None):
-                status = await self._propose_repeatedly(row, command, WAIT_SECONDS)
-                if isinstance(command, Load) and status.cursor != command.chunk.end:
+                if not isinstance(command, Load):
+                    await self._propose_repeatedly(row, command, WAIT_SECONDS)
+                elif (await self._propose_repeatedly(row, command, WAIT_SECONDS)).cursor != command.chunk.end:
                     raise RequestFailed(f"range {row.id} has not stored its rows; the state is unchanged, repeat the restore")
         if await RAFT_THREADS.run(next, snapshots, None) is not None:
             raise InvalidSnapshot("it has more ranges than its table")
@@ -107,7 +110,7 @@ class Restorer:
         if not self._server.replica.is_leader or self._table.find_range(row.id) is None:
             raise RequestFailed("restore interrupted: the leader changed; the state is unchanged, repeat the restore")
 
-    async def _propose_repeatedly(self, row: Range, command: Any, seconds: float) -> Any:
+    async def _propose_repeatedly(self, row: Range, command: Command[R], seconds: float) -> R:
         """Commit a command that may be repeated, even during an election. Raises `TimeoutError` and `DiscoveryError`."""
         async with asyncio.timeout(seconds):
             while True:
@@ -133,18 +136,17 @@ class Restorer:
     async def _retire(self, row: Range) -> int | None:
         """Make an old range stop serving, and return its state index. None: it is unavailable."""
         try:
-            index: int = await self._propose_repeatedly(row, Retire(row.prefix), RETIRE_SECONDS)
+            return await self._propose_repeatedly(row, Retire(row.prefix), RETIRE_SECONDS)
         except (DiscoveryError, TimeoutError) as error:
             reason = describe_failure(error)
             self._log.warning(
                 "range from before the restore is unavailable, removing it", extra=fields(range=row.id, error=reason)
             )
             return None
-        return index
 
     async def _publish(self, row: Range) -> None:
         try:
-            status: MoveStatus = await self._propose(row.id, Own(row.id, ATTEMPT, self._server.store.index))
+            status = await self._propose(row.id, Own(row.id, ATTEMPT, self._server.store.index))
         except DiscoveryError as error:
             self._log.warning("restored range is unavailable, will retry", extra=fields(range=row.id, error=error))
             return

@@ -1,9 +1,10 @@
 """The interface through which the logic of moves and sessions reaches other groups and the clock."""
 
 from collections.abc import Sequence
-from typing import Any, Protocol
+from typing import Protocol
 
 from discovery.features.ranges.schema import Chunk, Cursor, Move
+from discovery.model.commands import Command, R
 from discovery.model.query_results import Topic
 from discovery.model.rpc.requests import IndexedSessions
 from discovery.state.store import StateStore
@@ -20,7 +21,7 @@ class GroupLeader(Protocol):
     def store(self) -> StateStore:
         """Store of the own group. It must be readable whenever one of the methods returns."""
 
-    async def propose(self, group: int, command: Any) -> Any:
+    async def propose(self, group: int, command: Command[R]) -> R:
         """Commit a command in the own group or in another one, and return its result."""
 
     async def read_chunk(self, move: Move, attempt: int, start: Cursor) -> Chunk | None:

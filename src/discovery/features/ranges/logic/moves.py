@@ -40,7 +40,7 @@ async def drive_move(leader: GroupLeader, move: s.Move) -> None:
 
 async def _take_from_source(leader: GroupLeader, move: s.Move, target: s.MoveStatus) -> s.MoveStatus:
     """Make attempts until the source has released the span, or the move is over. Return the last status of the source."""
-    source: s.MoveStatus = await leader.propose(move.source, s.Begin(move, 1))
+    source = await leader.propose(move.source, s.Begin(move, 1))
     while _is_in(source, move, s.COPYING, s.FROZEN, s.ABORTED):
         if source.phase != s.ABORTED and await _copy(leader, move, source, target):
             source = await leader.propose(move.source, s.Release(move.id, source.attempt))

@@ -60,7 +60,7 @@ async def _decide_as_target(leader: GroupLeader, move: s.Move, own: s.MoveStatus
 async def _read_status(leader: GroupLeader, move: s.Move, group: int) -> s.MoveStatus:
     """Return the part of another group in a move, or the empty status. Raises `NoLeader` if it has gone on to a later move."""
     # No attempt has the number 0, so this changes nothing.
-    status: s.MoveStatus = await leader.propose(group, s.Own(move.id, 0, 0))
+    status = await leader.propose(group, s.Own(move.id, 0, 0))
     if status.move_id > move.id:
         raise NoLeader("the range table is outdated")
     return status if status.move_id == move.id else s.MoveStatus()

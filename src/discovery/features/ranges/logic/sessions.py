@@ -19,14 +19,13 @@ COMPARISON_SECONDS: Final = 0.25
 """Pause between two comparisons with the main group. A lock is released within two of them after the end of its session."""
 
 
-async def prepare_locks(leader: GroupLeader, command: c.KV | c.Txn) -> c.KV | c.Txn | WithSessions:
+async def prepare_locks(leader: GroupLeader, command: c.Command[c.R]) -> c.Command[c.R]:
     """Return the command that a range must propose for a write. Check the lock-delays afterwards, and then propose at once.
 
     First releases the wanted locks if their sessions have ended. Raises `Moved`, or the `DiscoveryError` of a call. In both cases
     the write has not been executed.
     """
-    locks = list_locks(command)
-    if not locks:
+    if not isinstance(command, (c.KV, c.Txn)) or not (locks := list_locks(command)):
         return command
     if (owner := leader.store.kv.owner) is not None:
         # The holder of a key that is still moving here is not known yet.

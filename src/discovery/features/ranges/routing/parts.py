@@ -2,7 +2,6 @@
 
 import asyncio
 from functools import partial
-from typing import Any
 
 from discovery.base.errors import DiscoveryError
 from discovery.features.ranges.logic import parts
@@ -49,7 +48,7 @@ class _Counter:
 
     def __init__(self, group: GroupContext) -> None:
         self._group = group
-        self._proposal: asyncio.Task[Any] | None = None
+        self._proposal: asyncio.Task[int] | None = None
         self._proposed_index = 0
 
     async def raise_index(self, request: s.RaiseRequest) -> Empty:

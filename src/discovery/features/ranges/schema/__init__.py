@@ -16,10 +16,9 @@ the caller learns only from the status whether a step is done. A group takes par
 
 from typing import Final
 
-import msgspec
-
 from discovery.model import commands as c
 from discovery.model.authors import Author
+from discovery.model.commands import Command, R
 from discovery.model.records import DirEntry, Record, Session
 from discovery.syntax.field_names import always, new_list
 
@@ -116,13 +115,13 @@ class RangeTable(Record, frozen=True, kw_only=True):
         return Ownership(group == MAIN, join_spans(spans))
 
 
-class SetTable(msgspec.Struct, array_like=True, tag=60, frozen=True):
+class SetTable(Command[bool], tag=60, frozen=True):
     """Replacement of the range table if the stored one still has `table.index`. The result tells whether it had."""
 
     table: RangeTable
 
 
-class Publish(msgspec.Struct, array_like=True, tag=61, frozen=True):
+class Publish(Command[None], tag=61, frozen=True):
     """End of a move in the range table. It also removes a range without keys, and a deleted prefix without ranges."""
 
     move_id: int
@@ -186,14 +185,14 @@ class Chunk(Record, frozen=True, kw_only=True):
     delays: list[LockDelay] = always(new_list)
 
 
-class Begin(msgspec.Struct, array_like=True, tag=62, frozen=True):
+class Begin(Command[MoveStatus], tag=62, frozen=True):
     """Start of an attempt, which ends all lower ones. Attempts count from 1. Fails unless the group owns the span."""
 
     move: Move
     attempt: int
 
 
-class Load(msgspec.Struct, array_like=True, tag=63, frozen=True):
+class Load(Command[MoveStatus], tag=63, frozen=True):
     """Chunk that is stored if it starts at the target's cursor. The first one of a higher attempt discards all earlier rows."""
 
     move: Move
@@ -201,24 +200,24 @@ class Load(msgspec.Struct, array_like=True, tag=63, frozen=True):
     chunk: Chunk
 
 
-class Freeze(msgspec.Struct, array_like=True, tag=64, frozen=True):
+class Freeze(Command[MoveStatus], tag=64, frozen=True):
     move_id: int
     attempt: int
 
 
-class Abort(msgspec.Struct, array_like=True, tag=65, frozen=True):
+class Abort(Command[MoveStatus], tag=65, frozen=True):
     move_id: int
     attempt: int
 
 
-class Release(msgspec.Struct, array_like=True, tag=66, frozen=True):
+class Release(Command[MoveStatus], tag=66, frozen=True):
     """End of the source's ownership of a frozen span. Propose it only after the target has reported `LOADED` for the attempt."""
 
     move_id: int
     attempt: int
 
 
-class Own(msgspec.Struct, array_like=True, tag=67, frozen=True):
+class Own(Command[MoveStatus], tag=67, frozen=True):
     """Start of the target's ownership, at a state index above `source_index`, which is that of `Release`."""
 
     move_id: int
@@ -226,7 +225,7 @@ class Own(msgspec.Struct, array_like=True, tag=67, frozen=True):
     source_index: int
 
 
-class Drop(msgspec.Struct, array_like=True, tag=68, frozen=True):
+class Drop(Command[MoveStatus], tag=68, frozen=True):
     """Cancellation of a move for good. It does nothing after `Release` or `Own`.
 
     Propose it at the source first, and at the target, which discards its rows, only if the source has reported `DROPPED`.
@@ -235,7 +234,7 @@ class Drop(msgspec.Struct, array_like=True, tag=68, frozen=True):
     move_id: int
 
 
-class Reconcile(msgspec.Struct, array_like=True, tag=76, frozen=True):
+class Reconcile(Command[bool], tag=76, frozen=True):
     """Replacement of the ownership and the status of a recovered range, if it still has `expected`. The result tells if it had.
 
     The range removes the rows that it no longer owns, and serves those that it has loaded for a span that it now owns.
@@ -250,13 +249,13 @@ class Reconcile(msgspec.Struct, array_like=True, tag=76, frozen=True):
 # --- Other commands of a group ----------------------------------------------------------------------------------------
 
 
-class RaiseIndex(msgspec.Struct, array_like=True, tag=69, frozen=True):
+class RaiseIndex(Command[int], tag=69, frozen=True):
     """Rise of the group's state index to at least `index`. The result is the state index."""
 
     index: int
 
 
-class DeletePart(msgspec.Struct, array_like=True, tag=70, frozen=True):
+class DeletePart(Command[bool], tag=70, frozen=True):
     """Deletion of the group's keys under `prefix`. Fails with `Moved` unless the group owns exactly `expected` under it."""
 
     prefix: str
@@ -264,7 +263,7 @@ class DeletePart(msgspec.Struct, array_like=True, tag=70, frozen=True):
     author: Author | None = None
 
 
-class WithSessions(msgspec.Struct, array_like=True, tag=71, frozen=True):
+class WithSessions(Command[R], tag=71, frozen=True):
     """Write to a range, with copies of the main group's sessions for which it locks keys. The result is that of `command`."""
 
     sessions: list[Session]
@@ -280,13 +279,13 @@ def list_locks(command: c.KV | c.Txn) -> list[c.KV]:
     return [c.KV("lock", entry.key, entry.value, session=entry.session) for entry in entries]
 
 
-class EndSession(msgspec.Struct, array_like=True, tag=72, frozen=True):
+class EndSession(Command[None], tag=72, frozen=True):
     """Removal of a range's copy of a session, and release of its locks. The main group ignores it."""
 
     session_id: str
 
 
-class SetMaxSize(msgspec.Struct, array_like=True, tag=73, frozen=True):
+class SetMaxSize(Command[None], tag=73, frozen=True):
     """Bytes of keys and values from which on a range refuses writes that add data. 0: no limit.
 
     With `is_full`, it refuses them at any size, because all ranges of its prefix together have reached the limit.

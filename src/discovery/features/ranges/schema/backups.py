@@ -2,8 +2,7 @@
 
 from typing import Final
 
-import msgspec
-
+from discovery.model.commands import Command
 from discovery.model.records import Record
 from discovery.model.rpc.methods import Method
 from discovery.model.rpc.requests import Empty, QueryOptions, Request
@@ -18,13 +17,13 @@ RETIRED: Final = "retired"
 """Phase of a range of the replaced state."""
 
 
-class Retire(msgspec.Struct, array_like=True, tag=74, frozen=True):
+class Retire(Command[int], tag=74, frozen=True):
     """End of a range with keys under `prefix`. It drops them, and ignores all moves. The result is its state index."""
 
     prefix: str
 
 
-class RemoveRetired(msgspec.Struct, array_like=True, tag=75, frozen=True):
+class RemoveRetired(Command[None], tag=75, frozen=True):
     """Removal of all retired ranges from the table, at a state index above `index`, which is the highest of theirs."""
 
     index: int

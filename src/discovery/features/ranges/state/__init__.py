@@ -17,15 +17,16 @@ from discovery.features.ranges.schema import DROPPED, RangeTable
 from discovery.features.ranges.schema.backups import RESTORED, RETIRED, STAGED, RemoveRetired, Retire
 from discovery.features.ranges.schema.spans import Ownership, span_of
 from discovery.model import commands as c
+from discovery.model.commands import Handler, TxnOutcome
 from discovery.model.feature import Schema
 from discovery.model.query_results import QueryResult
 from discovery.model.records import Session
 from discovery.state.containers.tables import Steps
 from discovery.state.database import Database
-from discovery.state.features import CoreTables, FeatureState, Handler, Section, table_section
+from discovery.state.features import CoreTables, FeatureState, Section, table_section
 from discovery.state.snapshot import Releasable, Rows
 from discovery.state.store import StateStore
-from discovery.state.txn import TxnOutcome, apply_txn
+from discovery.state.txn import apply_txn
 
 from .owner import GROUP, Owner
 from .source import CHUNK_KEYS, Source
@@ -103,26 +104,26 @@ class State(FeatureState):
 
     # --- Commands -----------------------------------------------------------------------------------------------------
 
-    def handlers(self) -> Mapping[type, Handler]:
-        return {
-            s.SetTable: self.stored_table.set,
-            s.Publish: self.stored_table.publish,
-            s.Begin: self._begin,
-            s.Load: self._load,
-            s.Freeze: self._source.freeze,
-            s.Abort: self._source.abort,
-            s.Release: self._source.release,
-            s.Own: self._target.own,
-            s.Drop: self._drop,
-            s.Reconcile: self._reconcile,
-            s.RaiseIndex: self._raise_index,
-            s.DeletePart: self._delete_part,
-            s.WithSessions: self._write_with_sessions,
-            s.EndSession: self._end_session,
-            s.SetMaxSize: self._set_max_size,
-            Retire: self._retire,
-            RemoveRetired: self._remove_retired,
-        }
+    def handlers(self) -> list[Handler]:
+        return [
+            s.SetTable.handled_by(self.stored_table.set),
+            s.Publish.handled_by(self.stored_table.publish),
+            s.Begin.handled_by(self._begin),
+            s.Load.handled_by(self._load),
+            s.Freeze.handled_by(self._source.freeze),
+            s.Abort.handled_by(self._source.abort),
+            s.Release.handled_by(self._source.release),
+            s.Own.handled_by(self._target.own),
+            s.Drop.handled_by(self._drop),
+            s.Reconcile.handled_by(self._reconcile),
+            s.RaiseIndex.handled_by(self._raise_index),
+            s.DeletePart.handled_by(self._delete_part),
+            s.WithSessions[bool | TxnOutcome].handled_by(self._write_with_sessions),
+            s.EndSession.handled_by(self._end_session),
+            s.SetMaxSize.handled_by(self._set_max_size),
+            Retire.handled_by(self._retire),
+            RemoveRetired.handled_by(self._remove_retired),
+        ]
 
     def _can_start(self, move_id: int, attempt: int) -> bool:
         """Return whether an attempt is later than all known ones, and its move has not ended here."""
@@ -194,7 +195,7 @@ class State(FeatureState):
         self.changes.recording = False
         return self._core.kv.delete_tree(command.prefix)
 
-    def _write_with_sessions(self, command: s.WithSessions) -> Steps[bool | TxnOutcome]:
+    def _write_with_sessions(self, command: s.WithSessions[object]) -> Steps[bool | TxnOutcome]:
         core = self._core
         write = command.command
         if not self.ownership.is_main:
