@@ -11,6 +11,7 @@ from graphlib import TopologicalSorter
 import pytest
 
 from discovery.features import FEATURES
+from discovery.local.checks.factory import _LIBRARY_MODULES
 from tests.framework.paths import SOURCE
 
 PURE = (
@@ -133,16 +134,75 @@ def test_features_require_each_other_without_a_cycle() -> None:
 
 
 def test_files_import_each_other_without_a_cycle() -> None:
-    require_no_cycle({module: list_own_imports(module) for module in MODULES})
+    imports = {module: list_own_imports(module) for module in MODULES}
+    # The RPC client loads the gRPC client on first use, and that module raises the RPC client's errors.
+    imports["transport.rpc.client"].remove("transport.grpc.client")
+    require_no_cycle(imports)
 
 
-def test_functions_import_none_of_our_modules() -> None:
-    assert {
-        module
-        for module in MODULES
-        for node in list_nodes(parse(module))
-        if isinstance(node, Function) and list_own_imports(module, node)
-    } == {"__main__"}
+PRELOADED_IMPORTS = {
+    # The validation of the configuration has imported it.
+    "features.mesh.rpc": {"features.mesh.validation"},
+    # `_LateProbe` loads the module from this table before it creates the probe.
+    "local.checks.factory": {name.removeprefix("discovery.") for name in _LIBRARY_MODULES.values()},
+}
+
+
+def list_blocking_imports(module: str, tree: ast.AST) -> Iterator[str]:
+    """Yield our modules that a function imports, unless `load_module` has loaded them directly before the imports."""
+    functions = [node for node in list_nodes(tree) if isinstance(node, Function) and list_own_imports(module, node)]
+    nodes = (node for function in functions for node in list_nodes(function))
+    for block in (value for node in nodes for _, value in ast.iter_fields(node) if isinstance(value, list)):
+        loaded: set[str] = set()
+        for statement in block:
+            match statement:
+                case ast.Import() | ast.ImportFrom():
+                    yield from list_own_imports(module, statement) - loaded
+                case ast.Expr(ast.Await(ast.Call(ast.Name("load_module"), [ast.Constant(str(name))]))):
+                    name = name.removeprefix("discovery.")
+                    imports = [each for each in parse(name).body if isinstance(each, ast.ImportFrom)]
+                    loaded = {name}.union(*(list_own_imports(name, each) for each in imports))
+                case _:
+                    loaded = set()
+
+
+def test_lazy_imports_do_not_block_the_event_loop() -> None:
+    commands = ["__main__", *OTHER_PROCESSES, *(f"features.{feature.name}.commands" for feature in FEATURES)]
+    found = {module: set(list_blocking_imports(module, parse(module))) for module in MODULES if not is_below(module, commands)}
+    assert {module: names for module, names in found.items() if names} == PRELOADED_IMPORTS
+
+
+@pytest.mark.parametrize(
+    "before",
+    [
+        "pass",
+        "load_module('discovery.syntax.hcl')",
+        "await load_module('discovery.base.errors')",
+        "if x: await load_module('discovery.syntax.hcl')",
+    ],
+)
+def test_import_without_a_matching_load_is_found(before: str) -> None:
+    tree = ast.parse(f"async def f():\n {before}\n from discovery.syntax import hcl")
+    assert list(list_blocking_imports("daemon.run", tree)) == ["syntax.hcl"]
+
+
+LOADERS_OF_PARTS = {
+    "cli.action", "cli.commands.snapshot", "client.features", "config.features", "daemon.features", "http.router",
+    "features.ranges.process.group", "features.ranges.process.host", "server.external_files", "server.features",
+    "server.leader.restores", "state.features", "tasks.imports",
+}  # fmt: skip
+
+
+def has_import_by_string(module: str) -> bool:
+    nodes = list_nodes(parse(module))
+    discarded = {node.value.value for node in nodes if isinstance(node, ast.Expr) and isinstance(node.value, ast.Await)}
+    called = (node.func for node in nodes if isinstance(node, ast.Call) and node not in discarded)
+    return any(getattr(each, "id", getattr(each, "attr", "")) in ("load_module", "import_module") for each in called)
+
+
+def test_only_feature_parts_and_commands_are_imported_by_string() -> None:
+    """Use an import statement for any other module, because mypy cannot check the result of `load_module` or `import_module`."""
+    assert set(filter(has_import_by_string, MODULES)) == LOADERS_OF_PARTS
 
 
 def test_pure_modules_do_no_io() -> None:

@@ -22,7 +22,10 @@ def is_loaded(name: str) -> bool:
 
 
 async def load_module(name: str) -> ModuleType:
-    """Import a module in a thread, so that the event loop and Raft are not blocked. Raises `ImportError` and `OSError`."""
+    """Import a module in a thread, so that the event loop and Raft are not blocked. Raises `ImportError` and `OSError`.
+
+    Follow the call with an ordinary import, which mypy can check. Use the result only for the parts of a feature.
+    """
     if name not in _loaded.get():
         await _IMPORT_THREAD.run(import_module, name)
         _loaded.get().add(name)

@@ -4,7 +4,6 @@ import base64
 import json
 import sys
 from collections.abc import Iterator, Sequence
-from importlib import import_module
 from operator import itemgetter
 from typing import Any, Final
 
@@ -71,7 +70,9 @@ def _read_pairs(args: Arguments, prefix: str, progress: Progress | None = None) 
     """Yield the entries below `prefix`, from the file of `-snapshot` or from the cluster."""
     if args.text("snapshot"):
         # That module loads the whole state package, which would slow down the start of each `kv` command.
-        yield from import_module("discovery.cli.commands.snapshot").read_saved_pairs(args, prefix, progress)
+        from .snapshot import read_saved_pairs
+
+        yield from read_saved_pairs(args, prefix, progress)
     else:
         client = create_client(args)
         yield from read_pairs(client.with_progress(progress.advance) if progress else client, prefix)

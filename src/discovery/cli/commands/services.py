@@ -2,7 +2,6 @@
 
 import sys
 from collections.abc import Callable
-from importlib import import_module
 from typing import Any, Final
 
 from discovery.cli.action import Action, Group, LazyCommand
@@ -69,8 +68,9 @@ def _warn(text: str) -> None:
 def _read_files(names: tuple[str, ...], warn: Callable[[str], object] = lambda text: None) -> list[dict[str, Any]]:
     """Return the service definitions of all files. An error in any file ends the command before the first request."""
     # That module loads the configuration package, which would double the time of a registration by flags.
-    files = import_module("discovery.cli.service_files")
-    return [service for name in names for service in files.read_definitions(name, warn)]
+    from discovery.cli.service_files import read_definitions
+
+    return [service for name in names for service in read_definitions(name, warn)]
 
 
 def _create_from_flags(args: Arguments) -> dict[str, Any]:

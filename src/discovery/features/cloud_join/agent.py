@@ -15,14 +15,13 @@ from discovery.tasks import load_module
 
 from . import FEATURE
 
-_MODULES: Final = {"aws": f"{__package__}.aws", "k8s": f"{__package__}.kubernetes"}
 _TIMEOUT_SECONDS: Final = 120.0
 """Limit for all requests and pages of one lookup."""
 
 
 @asynccontextmanager
 async def run(agent: AgentContext) -> AsyncIterator[None]:
-    agent.gossip.cloud_providers.update(dict.fromkeys(_MODULES, find_addresses))
+    agent.gossip.cloud_providers.update(aws=find_addresses, k8s=find_addresses)
     yield
 
 
@@ -35,9 +34,14 @@ async def find_addresses(parameters: Mapping[str, str]) -> list[str]:
     for library in ("botocore", "kubernetes_asyncio", "urllib3"):
         logging.getLogger(library).setLevel(logging.CRITICAL)
     try:
-        provider = await load_module(_MODULES[parameters["provider"]])
+        if parameters["provider"] == "aws":
+            await load_module("discovery.features.cloud_join.aws")
+            from discovery.features.cloud_join.aws import find_addresses as find
+        else:
+            await load_module("discovery.features.cloud_join.kubernetes")
+            from discovery.features.cloud_join.kubernetes import find_addresses as find
         async with asyncio.timeout(_TIMEOUT_SECONDS):
-            return list(await provider.find_addresses(parameters))
+            return await find(parameters)
     except RequestFailed:
         raise
     except ModuleNotFoundError as error:

@@ -9,7 +9,6 @@ from discovery.acl.identity import Identity, PermissionDenied
 from discovery.acl.permissions import SERVICE, Access
 from discovery.base.errors import NoLeader
 from discovery.base.identifiers import fold
-from discovery.features.mesh import FEATURE as MESH
 from discovery.model.mesh.service_kinds import API_GATEWAY, CONNECT_PROXY, INGRESS_GATEWAY, TERMINATING_GATEWAY
 from discovery.model.records import AccessLogs, Node, NodeService
 from discovery.server.context import ServerContext
@@ -83,7 +82,9 @@ async def _encode_access_logs(settings: AccessLogs | None) -> list[bytes]:
     """Return the logs of Envoy's admin interface as JSON. The proxy's xDS stream warns of invalid settings."""
     if settings is not None and settings.enabled:
         # This module imports most of the mesh, which would delay the start of the server.
-        module = await load_module(f"{MESH.package}.envoy.access_logs")
+        await load_module("discovery.features.mesh.envoy.access_logs")
+        from discovery.features.mesh.envoy.access_logs import build_access_log
+
         with suppress(ValueError):
-            return [msgspec.json.encode(module.build_access_log(settings))]
+            return [msgspec.json.encode(build_access_log(settings))]
     return []

@@ -296,8 +296,10 @@ class _OidcLogins:
             raise InvalidRequest(f"auth method {quote(method.name)} does not have the type {OIDC}: use acl/login")
         # A method from a snapshot of Consul has not been checked.
         await check_method(method)
-        module = await load_module(f"{__package__}.methods.oidc")
-        self._flow = self._flow or module.CodeFlow(self._verifier, service.server.log)
+        await load_module("discovery.features.login.methods.oidc")
+        from discovery.features.login.methods.oidc import CodeFlow
+
+        self._flow = self._flow or CodeFlow(self._verifier, service.server.log)
         return method, self._flow
 
 

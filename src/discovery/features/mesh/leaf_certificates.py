@@ -149,8 +149,10 @@ class LeafCertificates:
         roots = await self._read_roots()
         place = (roots.trust_domain, self._datacenter)
         uri = gateway_uri(*place) if subject.service is None else service_uri(*place, subject.service)
-        certificates = await load_module("discovery.features.mesh.ca.certificates")
-        csr, private_key = await asyncio.to_thread(certificates.create_signing_request, uri, subject.dns_names)
+        await load_module("discovery.features.mesh.ca.certificates")
+        from discovery.features.mesh.ca.certificates import create_signing_request
+
+        csr, private_key = await asyncio.to_thread(create_signing_request, uri, subject.dns_names)
         request = CaSignRequest(datacenter=self._datacenter, token=token, csr=csr)
         certificate = await self._delegate.call(CONNECT_CA_SIGN, request)
         return msgspec.structs.replace(certificate, private_key_pem=private_key), roots.active_root_id

@@ -2,7 +2,6 @@
 
 from collections.abc import Iterable, Iterator
 from functools import partial
-from importlib import import_module
 from pathlib import Path
 from typing import Final
 
@@ -31,7 +30,11 @@ def _migrate(program: str, args: Arguments) -> None:
         raise UsageError("-temporary-port must be between 1 and 65534")
     try:
         # Only etcd's part needs the libraries of that extra.
-        import_module(f".from_{program}.command", __package__).migrate(args)
+        if program == "etcd":
+            from .from_etcd.command import migrate
+        else:
+            from .from_consul.command import migrate
+        migrate(args)
     except ModuleNotFoundError as error:
         raise CommandError(ETCD_FEATURE.describe_missing_library(error)) from None
     except (*FAILURES, ConfigError) as error:

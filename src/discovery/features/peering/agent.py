@@ -108,10 +108,11 @@ class _LateCertificate:
         self._notice_peering()
         await self._is_needed.wait()
         if self._certificate is None:
-            module = await load_module(f"{FEATURE.package}.certificate")
-            self._certificate = module.ServerCertificate(self._server, lambda: self._agent.options)
+            await load_module("discovery.features.peering.certificate")
+            from discovery.features.peering.certificate import ServerCertificate
+
+            self._certificate = ServerCertificate(self._server, lambda: self._agent.options)
             self._is_loaded.set()
-        assert self._certificate is not None
         await self._certificate.run()
 
     async def get_context(self) -> ssl.SSLContext:

@@ -15,10 +15,10 @@ from msgspec.structs import replace
 from discovery.base.errors import DiscoveryError
 from discovery.config.options import Options
 from discovery.daemon.certificates import grpc_options
+from discovery.features.mesh.ca.certificates import create_signing_request
 from discovery.features.mesh.ca.identity import agent_uri, trust_domain
 from discovery.features.mesh.ca.renewal import ROTATION_SECONDS, choose_renewal_time
 from discovery.features.mesh.ca.roots import to_public
-from discovery.features.mesh.leader.connect_ca import load_certificates
 from discovery.features.mesh.schema import CaSignRequest
 from discovery.features.mesh.state import State as MeshState
 from discovery.model.query_results import QueryResult
@@ -81,9 +81,8 @@ class ServerCertificate:
     async def _renew_and_wait(self) -> None:
         """Request a certificate, and wait until it is due, or until a restore or a later cleanup has removed its root."""
         server = self._server
-        certificates = await load_certificates()
         datacenter = server.options.datacenter
-        csr, key = await asyncio.to_thread(certificates.create_signing_request, agent_uri("unused", datacenter, "unused"))
+        csr, key = await asyncio.to_thread(create_signing_request, agent_uri("unused", datacenter, "unused"))
         await server.replica.finish_entry()
         roots = self._read_roots()
         issued = await server.dispatcher.call(PEERING_SIGN_SERVER, CaSignRequest(datacenter=datacenter, csr=csr))

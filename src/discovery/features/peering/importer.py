@@ -214,7 +214,9 @@ class Importer:
         if len(domain) > _MAX_HOST_LENGTH or not _TRUST_DOMAIN.fullmatch(domain := fold(domain)):
             raise InvalidRequest(f"the trust domain {domain!r:.100} is not a host name")
         peering = self._peering
-        checker = await load_module(f"{__package__}.roots")
+        await load_module("discovery.features.peering.roots")
+        from discovery.features.peering.roots import normalize_roots
+
         await self._server.replica.finish_entry()
         authority = self._server.store.feature(MeshState).connect_ca.authority().value
         if authority is None:
@@ -223,7 +225,7 @@ class Importer:
             raise InvalidRequest("both clusters have the same trust domain, so their services cannot be told apart")
         if peering.is_dialer and not fold(peering.peer_server_name).endswith(f".peering.{domain}"):
             raise InvalidRequest(f"the trust domain {domain!r:.100} is not the one of the token. {NEW_TOKEN_ADVICE}")
-        bundle = s.TrustBundle(peer_name=peering.name, trust_domain=domain, root_pems=checker.normalize_roots(roots))
+        bundle = s.TrustBundle(peer_name=peering.name, trust_domain=domain, root_pems=normalize_roots(roots))
         stored = self._state.find_open(peering.id) or peering
         if bundle != self._state.trust_bundles.rows.get(peering.name) or bundle.root_pems != stored.peer_ca_pems:
             await self._write(s.TrustBundleImport(peering.id, domain, bundle.root_pems))

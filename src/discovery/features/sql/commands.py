@@ -1,6 +1,5 @@
 """`sql`: queries on the catalog, keys, sessions, members and history."""
 
-from importlib import import_module
 from importlib.util import find_spec
 from typing import Final
 
@@ -22,7 +21,9 @@ def _query(args: Arguments) -> None:
     except UnicodeDecodeError:
         raise CommandError("Error in the query: it is not valid UTF-8.") from None
     # This module and the help must work without the libraries.
-    import_module(".terminal", __package__).print_query(args, statement)
+    from .terminal import print_query
+
+    print_query(args, statement)
 
 
 SQL: Final = Action(

@@ -55,9 +55,11 @@ class LazyServer:
         self.loaded: Server | None = None
 
     async def load(self) -> Server:
-        module = await load_module(f"{__package__}.aiohttp_server")
+        await load_module("discovery.http.connection.aiohttp_server")
+        from discovery.http.connection.aiohttp_server import create_server
+
         if self.loaded is None:
-            self.loaded = module.create_server(_respond, self._idle_timeout)
+            self.loaded = create_server(_respond, self._idle_timeout)
         return self.loaded
 
     async def shutdown(self, timeout: float) -> None:

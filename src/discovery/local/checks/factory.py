@@ -5,7 +5,7 @@ import contextlib
 import random
 import ssl
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 
@@ -85,12 +85,10 @@ class _ReroutedProbe:
 class _LateProbe:
     """Probe that is created at its first run, and again when a reload has replaced its TLS context.
 
-    `create` gets the imported `module` and the context. The import does not count towards the timeout of the check.
+    `create` gets the context, and may import `module`. The import does not count towards the timeout of the check.
     """
 
-    def __init__(
-        self, module: str, create: Callable[[Any, ssl.SSLContext | None], Probe], load_context: LoadContext | None
-    ) -> None:
+    def __init__(self, module: str, create: Callable[[ssl.SSLContext | None], Probe], load_context: LoadContext | None) -> None:
         self._module = module
         self._create = create
         self._load_context = load_context
@@ -99,12 +97,12 @@ class _LateProbe:
 
     async def run(self) -> Result:
         try:
-            module = await load_module(self._module)
+            await load_module(self._module)
         except (ImportError, OSError, RuntimeError) as error:
             raise NotStarted(f"cannot load {self._module}: {error}") from None
         context = await self._load_context() if self._load_context else None
         if self._probe is None or context is not self._context:
-            self._probe = self._create(module, context)
+            self._probe = self._create(context)
             self._context = context
         return await self._probe.run()
 
@@ -150,36 +148,37 @@ def create_probe(spec: CheckSpec, environment: CheckEnvironment) -> Probe:
         configured = _TIMEOUT
     timeout = configured.seconds
     args = spec.args or spec.script_args or []
-    name = spec.tls_server_name
 
-    def late(create: Callable[[Any, ssl.SSLContext | None], Probe], *, tls: bool, http2: bool = False) -> Probe:
-        module = _LIBRARY_MODULES.get(check_type, __name__)
-        return _LateProbe(module, create, (lambda: environment.tls().load(spec, http2=http2)) if tls else None)
+    def create(context: ssl.SSLContext | None) -> Probe:
+        name = spec.tls_server_name if context else ""
+        if check_type == "http":
+            from .http import HttpProbe
 
-    match check_type:
-        case "http":
             # The probe loads its own context, because redirects decide whether it needs one.
-            return late(lambda module, _: module.HttpProbe(spec, timeout, limit, lambda: environment.tls().load(spec)), tls=False)
-        case "tcp" if spec.tcp_use_tls:
-            return late(lambda _, context: TcpProbe(spec.tcp, timeout, context, name), tls=True)
+            return HttpProbe(spec, timeout, limit, lambda: environment.tls().load(spec))
+        if check_type == "grpc":
+            from .grpc import GrpcProbe
+
+            return GrpcProbe(spec.grpc, timeout, context, name)
+        if check_type == "h2ping":
+            from .http2 import H2PingProbe
+
+            return H2PingProbe(spec.h2ping, timeout, context, name)
+        if check_type == "docker":
+            from .docker import DockerProbe
+
+            return DockerProbe(spec.docker_container_id, args, timeout, limit)
+        return TcpProbe(spec.tcp, timeout, context, name)
+
+    has_tls = {"tcp": spec.tcp_use_tls, "grpc": spec.grpc_use_tls, "h2ping": spec.h2ping_use_tls}.get(check_type)
+    if has_tls or check_type in _LIBRARY_MODULES:
+        load_context = (lambda: environment.tls().load(spec, http2=check_type != "tcp")) if has_tls else None
+        return _LateProbe(_LIBRARY_MODULES.get(check_type, __name__), create, load_context)
+    match check_type:
         case "tcp":
             return TcpProbe(spec.tcp, timeout)
         case "udp":
             return UdpProbe(spec.udp, timeout)
-        case "grpc":
-            return late(
-                lambda module, context: module.GrpcProbe(spec.grpc, timeout, context, name if context else ""),
-                tls=spec.grpc_use_tls,
-                http2=True,
-            )
-        case "h2ping":
-            return late(
-                lambda module, context: module.H2PingProbe(spec.h2ping, timeout, context, name if context else ""),
-                tls=spec.h2ping_use_tls,
-                http2=True,
-            )
-        case "docker":
-            return late(lambda module, _: module.DockerProbe(spec.docker_container_id, args, timeout, limit), tls=False)
         case "script":
             return ScriptProbe(args, timeout, str(configured), limit)
         case "os_service":

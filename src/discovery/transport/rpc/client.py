@@ -315,7 +315,9 @@ class RpcPool:
         This affects that server's own datacenter, because Consul's request cannot name a datacenter.
         """
         request = go_msgpack.decode(body, OPERATOR_TRANSFER_LEADER.request_type)
-        call_once = (await load_module("discovery.transport.grpc.client")).call_once
+        await load_module("discovery.transport.grpc.client")
+        from discovery.transport.grpc.client import call_once
+
         message = protobuf.encode_message({1: request.id})
         reply = await call_once(self._dialer, address, consul_forms.TRANSFER_LEADER_PATH, request.token, message)
         try:

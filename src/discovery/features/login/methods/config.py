@@ -2,7 +2,6 @@
 
 import re
 from collections.abc import Callable
-from types import ModuleType
 from typing import Final, TypeVar
 from urllib.parse import urlsplit
 
@@ -99,25 +98,22 @@ class KubernetesConfig(
         return (self.host if "://" in self.host else f"https://{self.host}").rstrip("/")
 
 
-async def load_signing_keys() -> ModuleType:
-    """Import `signing_keys` with the libraries for cryptography and HTTP in a thread. Most agents never need them."""
-    return await load_module(f"{__package__}.signing_keys")
-
-
 async def check_method(method: AuthMethod) -> None:
     """Raise `InvalidRequest` if the type or the settings of an auth method are invalid. No other system is contacted."""
     for name, value in (method.config or {}).items():
         if name.lower() in _SECRETS and value == _HIDDEN:
             raise _invalid(f"'{name}' is {_HIDDEN}: set the secret, or read the method with a token that has acl:write")
-    signing_keys = await load_signing_keys()
+    await load_module("discovery.features.login.methods.signing_keys")
+    from discovery.features.login.methods.signing_keys import load_public_key
+
     if method.type == JWT:
-        _check_jwt(read_jwt_config(method), signing_keys.load_public_key)
+        _check_jwt(read_jwt_config(method), load_public_key)
     elif method.type == KUBERNETES:
         _check_kubernetes(read_kubernetes_config(method))
     elif method.type == OIDC:
         config = read_oidc_config(method)
         _check_oidc(method, config)
-        _check_jwt(config, signing_keys.load_public_key)
+        _check_jwt(config, load_public_key)
     else:
         raise _invalid(f"Type should be one of: [{JWT} {KUBERNETES} {OIDC}]")
 

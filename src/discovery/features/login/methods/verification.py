@@ -18,7 +18,7 @@ from discovery.transport.filtering import load_parser
 
 from .attributes import JWT, KUBERNETES, OIDC, Attributes, ServiceAccount, from_service_account
 from .claims import InvalidClaim, check_claims, map_claims
-from .config import ALGORITHMS, JwtConfig, check_method, load_signing_keys, read_jwt_config, read_kubernetes_config
+from .config import ALGORITHMS, JwtConfig, check_method, read_jwt_config, read_kubernetes_config
 
 if TYPE_CHECKING:
     from .signing_keys import KeySet, PublicKey, RemoteKeys
@@ -74,19 +74,22 @@ class LoginVerifier:
         return claims
 
     async def _load_keys(self, config: JwtConfig, key_id: str, algorithm: str) -> "KeySet":
-        module = await load_signing_keys()
+        await load_module("discovery.features.login.methods.signing_keys")
+        from discovery.features.login.methods.signing_keys import KeySet, load_public_key
+
         if config.public_keys:
-            keys: KeySet = module.KeySet(tuple(("", module.load_public_key(pem.encode())) for pem in config.public_keys))
-            return keys
+            return KeySet(tuple(("", load_public_key(pem.encode())) for pem in config.public_keys))
         return await (await self.find_remote_keys(config)).get(key_id, algorithm)
 
     async def find_remote_keys(self, config: JwtConfig) -> "RemoteKeys":
         """Return the cache for the keys at the URL of `config`."""
-        module = await load_signing_keys()
+        await load_module("discovery.features.login.methods.signing_keys")
+        from discovery.features.login.methods.signing_keys import RemoteKeys
+
         url, ca = (config.jwks_url, config.jwks_ca) if config.jwks_url else (config.discovery_url, config.discovery_ca)
         remote = self._remote_keys.get((url, ca))
         if remote is None:
-            remote = module.RemoteKeys(url, ca, is_discovery=not config.jwks_url)
+            remote = RemoteKeys(url, ca, is_discovery=not config.jwks_url)
             self._remote_keys.put((url, ca), remote)
         return remote
 
@@ -124,7 +127,9 @@ def _check_signature(bearer: str, keys: list["PublicKey"], algorithm: str) -> di
 
 async def _verify_kubernetes(method: AuthMethod, bearer: str) -> Attributes:
     """Let the API server review the token, and read the service account that it belongs to."""
-    request_json = (await load_module(f"{__package__}.json_client")).request_json
+    await load_module("discovery.features.login.methods.json_client")
+    from discovery.features.login.methods.json_client import request_json
+
     config = read_kubernetes_config(method)
     reviewer = f"Bearer {config.token}"
     review = {"kind": "TokenReview", "apiVersion": "authentication.k8s.io/v1", "spec": {"token": bearer}}

@@ -36,19 +36,19 @@ async def run(agent: AgentContext) -> AsyncIterator[None]:
     if agent.server:
         agent.metrics.gauge(XDS_STREAM_LIMIT).read = lambda: agent.options.limits.xds_max_streams
 
-    async def serve_xds(module: str, stream: Call) -> None:
+    async def serve_xds(stream: Call, *, is_proxyless: bool) -> None:
         nonlocal catalog
         try:
-            sessions = await load_module(f"{FEATURE.package}.xds.{module}")
+            await load_module("discovery.features.mesh.xds.server")
+            from discovery.features.mesh.xds import reads, sources
+            from discovery.features.mesh.xds.server import XdsServer, serve
         except ModuleNotFoundError as error:
             raise GrpcError(Status.UNIMPLEMENTED, FEATURE.describe_missing_library(error)) from None
-        reads = await load_module(f"{FEATURE.package}.xds.reads")
-        sources = await load_module(f"{FEATURE.package}.xds.sources")
         if agent.server and not catalog:
             catalog = sources.CatalogStreams(
                 agent.server, lambda: agent.options.limits.xds_max_streams, lambda: agent.is_leaving, agent.start_task
             )
-        server = sessions.XdsServer(
+        server = XdsServer(
             caller=reads.Caller(agent.delegate, leaves, options.datacenter, options.node_name),
             local=agent.local,
             catalog=catalog,
@@ -67,10 +67,16 @@ async def run(agent: AgentContext) -> AsyncIterator[None]:
             stream_counts=stream_counts,
             lookups=agent.lookups,
         )
-        await sessions.serve(server, stream)
+        if is_proxyless:
+            await load_module("discovery.features.mesh.xds.proxyless")
+            from discovery.features.mesh.xds import proxyless
 
-    agent.grpc.add_bidi_stream(XDS_PATH, partial(serve_xds, "server"))
-    agent.grpc.add_bidi_stream(PROXYLESS_PATH, partial(serve_xds, "proxyless"))
+            await proxyless.serve(server, stream)
+        else:
+            await serve(server, stream)
+
+    agent.grpc.add_bidi_stream(XDS_PATH, partial(serve_xds, is_proxyless=False))
+    agent.grpc.add_bidi_stream(PROXYLESS_PATH, partial(serve_xds, is_proxyless=True))
     if options.auto_encrypt.allow_tls:
         agent.start_task(partial(trust_issued_certificates, agent.delegate, agent.certificates))
     if options.auto_encrypt.tls and not options.tls.internal_rpc.cert_file:

@@ -98,8 +98,10 @@ class CertificateRequester:
         uri = agent_uri(_UNKNOWN_TRUST_DOMAIN, options.datacenter, options.node_name)
         names = ("localhost", *options.auto_encrypt.dns_san)
         addresses = ("127.0.0.1", "::1", *options.auto_encrypt.ip_san)
-        x509 = await load_module("discovery.features.mesh.ca.certificates")
-        csr, key = await asyncio.to_thread(x509.create_signing_request, uri, names, addresses)
+        await load_module("discovery.features.mesh.ca.certificates")
+        from discovery.features.mesh.ca.certificates import create_signing_request
+
+        csr, key = await asyncio.to_thread(create_signing_request, uri, names, addresses)
         request = CaSignRequest(datacenter=options.datacenter, token=self._token(), csr=csr)
         reply = await call_without_certificate(
             self._dialer, self._rng.choice(servers), AUTO_ENCRYPT_SIGN, request, timeout=_CALL_TIMEOUT_SECONDS

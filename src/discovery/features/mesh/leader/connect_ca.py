@@ -22,7 +22,6 @@ import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from contextlib import asynccontextmanager, suppress
 from functools import partial
-from types import ModuleType
 from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import replace
@@ -341,11 +340,11 @@ class CertificateAuthority:
         settings = _parse_stored(authority)
         if self._vault is None or self._vault.settings != settings:
             try:
-                module = await load_module("discovery.features.mesh.leader.vault")
+                await load_module("discovery.features.mesh.leader.vault")
+                from discovery.features.mesh.leader.vault import Vault
             except ModuleNotFoundError:
                 raise VaultRefused(describe_missing_hvac()) from None
-            self._vault = module.Vault(settings)
-        assert self._vault is not None
+            self._vault = Vault(settings)
         return self._vault
 
     async def renew_vault_token(self) -> None:
@@ -384,8 +383,10 @@ class CertificateAuthority:
         it.
         """
         vault = await self._connect(authority)
-        certificates = await load_certificates()
-        root: schema.CaRoot = await vault.run(vault.open_root, authority.cluster_id)
+        await load_module("discovery.features.mesh.ca.certificates")
+        from discovery.features.mesh.ca import certificates
+
+        root = await vault.run(vault.open_root, authority.cluster_id)
         old = find_signer(to_public(rows))
         cross_signed = []
         if old is not None and old.id == root.id:
@@ -444,7 +445,9 @@ class CertificateAuthority:
         config = without_root(wanted.config)
         cluster_id = cluster_id_of(remote.trust_domain)
         settings = parse_settings(config)
-        certificates = await load_certificates()
+        await load_module("discovery.features.mesh.ca.certificates")
+        from discovery.features.mesh.ca import certificates
+
         cross_signed = await asyncio.to_thread(certificates.select_cross_signed, root)
         if previous is not None and not is_intermediate(previous) and previous.id != root.id:
             # For a moment, some services still trust only the former root of this datacenter.
@@ -541,7 +544,10 @@ class CertificateAuthority:
             # The record of a root from an old release of Consul does not describe its key.
             present_key = (active.private_key_type or settings.key_type, active.private_key_bits or settings.key_bits)
             return current.has_configured_key or present_key != (settings.key_type, settings.key_bits)
-        if not await asyncio.to_thread((await load_certificates()).is_same_key, settings.private_key, current.private_key):
+        await load_module("discovery.features.mesh.ca.certificates")
+        from discovery.features.mesh.ca.certificates import is_same_key
+
+        if not await asyncio.to_thread(is_same_key, settings.private_key, current.private_key):
             return True
         wanted, present = (remove_private_keys(pem).strip() for pem in (settings.root_cert, active.root_cert))
         return bool(settings.root_cert) and wanted != present
@@ -549,7 +555,9 @@ class CertificateAuthority:
     async def _create_root(self, settings: AuthoritySettings, cluster_id: str) -> tuple[str, schema.CaRoot]:
         """Return a private key and a root for it. Each is taken from `settings` if it is there, and is created otherwise."""
         serial = await self._propose(schema.CaSerial())
-        certificates = await load_certificates()
+        await load_module("discovery.features.mesh.ca.certificates")
+        from discovery.features.mesh.ca import certificates
+
         key = settings.private_key or await asyncio.to_thread(certificates.create_key, settings.key_type, settings.key_bits)
         if settings.root_cert:
             return key, await asyncio.to_thread(certificates.describe_root, settings.root_cert, key, cluster_id)
@@ -588,14 +596,18 @@ class CertificateAuthority:
             # An intermediate cannot sign another authority.
             return []
         serial = await self._propose(schema.CaSerial())
-        cross_sign = (await load_certificates()).cross_sign
+        await load_module("discovery.features.mesh.ca.certificates")
+        from discovery.features.mesh.ca.certificates import cross_sign
+
         return [await asyncio.to_thread(cross_sign, new.root_cert, old.root_cert, current.private_key, serial, runtime.time_ns())]
 
     # --- Signatures ---------------------------------------------------------------------------------------------------
 
     async def sign(self, request: "SigningRequest") -> schema.IssuedCertificate:
         """Sign a certificate for a checked request. Raises `CertificateRateExceeded`, and `RequestFailed` for Vault."""
-        sign = (await load_certificates()).sign
+        await load_module("discovery.features.mesh.ca.certificates")
+        from discovery.features.mesh.ca.certificates import sign
+
         await self._replica.finish_entry()
         settings = _parse_stored(self._read_settings())
         async with self._signing_limit.acquire(settings.csr_max_per_second, settings.csr_max_concurrent):
@@ -615,7 +627,9 @@ class CertificateAuthority:
 
     async def sign_intermediate(self, csr: str) -> str:
         """Return the certificate for the authority of a secondary datacenter. Raises `RequestFailed`."""
-        sign = (await load_certificates()).sign_intermediate
+        await load_module("discovery.features.mesh.ca.certificates")
+        from discovery.features.mesh.ca.certificates import sign_intermediate as sign
+
         serial = await self._propose(schema.CaSerial())
         await self._replica.finish_entry()
         authority, roots = self._read()
@@ -638,8 +652,3 @@ def _find_active(roots: Iterable[schema.CaRoot]) -> schema.CaRoot:
 def _parse_stored(authority: schema.CaAuthority) -> AuthoritySettings:
     """Return the settings in use. The key is stored apart from them, but a `RootCert` is valid only together with it."""
     return parse_settings({**authority.config, PRIVATE_KEY: authority.private_key}, authority.provider)
-
-
-async def load_certificates() -> ModuleType:
-    """Return the module `ca.certificates`. Call its functions in a thread."""
-    return await load_module("discovery.features.mesh.ca.certificates")

@@ -155,8 +155,10 @@ class EntryReplicator:
     async def _read_remote(self, index: int) -> MeshConfiguration:
         remote = await self._primary.read(INTERNAL_MESH_CONFIGURATION, index, choose_copy_wait_ns(self._length))
         if remote.is_from_consul:
-            module = await load_module("discovery.features.mesh.entries.from_consul")
-            remote = await asyncio.to_thread(module.convert_configuration, remote)
+            await load_module("discovery.features.mesh.entries.from_consul")
+            from discovery.features.mesh.entries.from_consul import convert_configuration
+
+            remote = await asyncio.to_thread(convert_configuration, remote)
         return remote
 
     async def _read_local(self) -> MeshConfiguration:

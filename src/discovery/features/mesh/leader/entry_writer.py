@@ -93,7 +93,8 @@ class EntryWriter:
         store = self._server.store
         request = command.request
         pauses = Pauses()
-        admission = await load_module("discovery.features.mesh.entries.admission")
+        await load_module("discovery.features.mesh.entries.admission")
+        from discovery.features.mesh.entries import admission
 
         async def take(lock: asyncio.Lock) -> None:
             await lock.acquire()
@@ -111,7 +112,7 @@ class EntryWriter:
         await take(self._intention_lock if is_intention else self._entry_lock)
         term = replica.term
         state = store.feature(MeshState)
-        rules: Iterator[Rule] = admission.list_rules(state, request)
+        rules = admission.list_rules(state, request)
         postponed: list[Rule] = []
         await run(_apply_rules(rules, postponed))
         if not is_intention:

@@ -1,7 +1,5 @@
 """RPC endpoints of the mesh with their access rules, and the start of its leader tasks."""
 
-from importlib import import_module
-
 from discovery.config.options import Options
 from discovery.features.mesh import INTERMEDIATE_OVERDUE, ROOT_EXPIRY, SIGNER_EXPIRY
 from discovery.features.mesh.ca.roots import find_signer, is_intermediate, renewal_time, to_public
@@ -56,7 +54,9 @@ def _read_bootstrap_entries(options: Options) -> tuple[ConfigEntryRequest, ...]:
     if not options.config_entries.bootstrap:
         return ()
     # This large module is loaded already, because it has validated the entries.
-    return tuple(import_module("discovery.features.mesh.validation").read_bootstrap_entries(options))
+    from discovery.features.mesh.validation import read_bootstrap_entries
+
+    return tuple(read_bootstrap_entries(options))
 
 
 def _report_expiry(metrics: Metrics, store: StateStore) -> None:

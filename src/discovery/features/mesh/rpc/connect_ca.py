@@ -23,7 +23,7 @@ from discovery.features.mesh.ca.identity import (
 )
 from discovery.features.mesh.ca.roots import to_public
 from discovery.features.mesh.ca.settings import VAULT, hide_private_key
-from discovery.features.mesh.leader.connect_ca import CertificateAuthority, load_certificates
+from discovery.features.mesh.leader.connect_ca import CertificateAuthority
 from discovery.features.mesh.state import State as MeshState
 from discovery.model.query_results import QueryResult
 from discovery.model.rpc.methods import Method
@@ -31,6 +31,7 @@ from discovery.model.rpc.requests import DCSpecificRequest, Empty
 from discovery.server.access.call import OPEN, OPERATOR_WRITE, SELF_CHECKED, Rule
 from discovery.server.context import ServerContext
 from discovery.server.leader.primary import NotPrimary
+from discovery.tasks import load_module
 from discovery.transport.tls import Tls
 
 if TYPE_CHECKING:
@@ -142,7 +143,7 @@ class ConnectCaEndpoints:
 
     async def _sign(self, request: schema.CaSignRequest) -> schema.IssuedCertificate:
         authority = await self._read_authority()
-        parsed = await _parse_signing_request(request.csr)
+        parsed = await read_signing_request(request.csr)
         subject = parsed.identity
         domain = trust_domain(authority.cluster_id)
         if isinstance(subject, AgentIdentity):
@@ -183,7 +184,7 @@ class ConnectCaEndpoints:
         """Issue the certificate of a client agent that has none yet."""
         if self._authority is None:
             raise RequestFailed("AutoEncrypt.AllowTLS must be enabled in order to use this endpoint")
-        parsed = await _parse_signing_request(request.csr)
+        parsed = await read_signing_request(request.csr)
         if not isinstance(parsed.identity, AgentIdentity):
             raise InvalidRequest("SPIFFE ID in CSR must be an agent ID")
         issued = await self._call(schema.CONNECT_CA_SIGN, replace(request, datacenter=self._datacenter))
@@ -216,5 +217,8 @@ def _check_agent_names(names: Iterable[str]) -> None:
             raise InvalidRequest(f"auto_encrypt.dns_san: {name!r:.100} is reserved for servers, choose a different name")
 
 
-async def _parse_signing_request(text: str) -> "SigningRequest":
-    return await asyncio.to_thread((await load_certificates()).parse_signing_request, text)
+async def read_signing_request(text: str) -> "SigningRequest":
+    await load_module("discovery.features.mesh.ca.certificates")
+    from discovery.features.mesh.ca.certificates import parse_signing_request
+
+    return await asyncio.to_thread(parse_signing_request, text)

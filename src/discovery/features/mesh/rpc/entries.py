@@ -63,10 +63,12 @@ def install(server: ServerContext, writer: EntryWriter, primary: PrimaryDatacent
             if replicator is None:
                 return await write_here()
             # The primary datacenter may run Consul or an earlier release. It would store the protection, and send it back.
-            limits = await load_module("discovery.features.mesh.entries.limits")
+            await load_module("discovery.features.mesh.entries.limits")
+            from discovery.features.mesh.entries.limits import compare_protections
+
             await server.replica.finish_entry()
             intentions = server.store.feature(MeshState).intentions
-            protections = limits.compare_protections(server.store.config_entries, intentions, request)
+            protections = compare_protections(server.store.config_entries, intentions, request)
             refuse_added(protections.after, protections.before)
             return await replicator.write(method, request, write_here)
 
@@ -148,8 +150,10 @@ async def _write_intention(server: ServerContext, writer: EntryWriter, request: 
 
 
 async def _load_normalize() -> _Normalize:
-    normalize: _Normalize = (await load_module("discovery.features.mesh.entries.rules")).normalize_config_entry
-    return normalize
+    await load_module("discovery.features.mesh.entries.rules")
+    from discovery.features.mesh.entries.rules import normalize_config_entry
+
+    return normalize_config_entry
 
 
 async def _prepare_entry_change(server: ServerContext, request: r.ConfigEntryRequest) -> schema.ConfigEntryChange:
@@ -212,7 +216,10 @@ def _normalize_named_intention(normalize: _Normalize, intention: schema.Intentio
 
 
 async def _filter_entries(request: r.ConfigEntryQuery, reply: r.IndexedConfigEntries) -> r.IndexedConfigEntries:
-    entry_type = (await load_module("discovery.features.mesh.entries.kinds")).KINDS.get(request.kind)
+    await load_module("discovery.features.mesh.entries.kinds")
+    from discovery.features.mesh.entries.kinds import KINDS
+
+    entry_type = KINDS.get(request.kind)
     if entry_type is None:
         raise InvalidRequest(f"filtering not supported for config entry kind={request.kind}")
     await load_parser()
