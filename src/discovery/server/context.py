@@ -248,8 +248,8 @@ class ServerContext(GroupContext):
 
     It does not check any token.
     """
-    load_feature: Callable[[str], Awaitable[Any]]
-    """Installs the `rpc.py` of the feature with this name if necessary, and returns what its `install` returned."""
+    load_feature: Callable[[Callable[["ServerContext"], T]], T]
+    """Takes a feature's `rpc.install`, calls it unless the feature is installed already, and returns its result."""
     child_processes: ChildProcesses
     """Registry of the child processes to which this server passes connections from its server port."""
     acl_deletions: Counter[tuple[str, str]] = field(default_factory=Counter)

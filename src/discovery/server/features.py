@@ -7,24 +7,25 @@ so, and otherwise with the first call of one of its methods, or when the state f
 import asyncio
 from collections.abc import Callable, Collection
 from contextvars import Context
-from types import ModuleType
-from typing import Any
+from typing import Any, TypeVar
 
 from discovery.state.store import StateStore
 from discovery.tasks import load_module
 
 from .external_data import ExternalData
 
+T = TypeVar("T")
+
 
 class ServerFeatures:
-    """Features of one server. `install` calls the function `install` of a module with the server's context."""
+    """Features of one server. `get_context` returns the `ServerContext`."""
 
-    def __init__(self, store: StateStore, install: Callable[[ModuleType], Any]) -> None:
+    def __init__(self, store: StateStore, get_context: Callable[[], object]) -> None:
         schema = store.schema
         self._features = {feature.name: feature for feature in schema.features}
         self._store = store
-        self._install = install
-        self._installed: dict[str, Any] = {}
+        self._get_context = get_context
+        self._installed: dict[object, Any] = {}
         self._by_method: dict[str, str] = {method: feature.name for feature in schema.features for method in feature.methods}
         self._waiting = {
             each.name: feature.name for feature in schema.features if feature.methods for each in feature.capabilities
@@ -32,14 +33,19 @@ class ServerFeatures:
         """Names of the features that are not installed yet, by the names of their capabilities."""
         self._is_needed = asyncio.Event()
 
-    async def load(self, name: str) -> Any:
-        """Install a feature once, and return what its `install` returned. Raises `ImportError` and `OSError`."""
-        module = await load_module(f"{self._features[name].package}.rpc")
-        if name not in self._installed:
+    def install(self, install: Callable[[Any], T]) -> T:
+        """Call a feature's `rpc.install` once, and return its result."""
+        if install not in self._installed:
             # The feature's tasks must not inherit the context, such as the caller, of the request that first needed the feature.
-            self._installed[name] = Context().run(self._install, module)
-            self._waiting = {capability: other for capability, other in self._waiting.items() if other != name}
-        return self._installed[name]
+            self._installed[install] = Context().run(install, self._get_context())
+        installed: T = self._installed[install]
+        return installed
+
+    async def load(self, name: str) -> Any:
+        """Import and install a feature, and return the result of its `install`. Raises `ImportError` and `OSError`."""
+        installed = self.install((await load_module(f"{self._features[name].package}.rpc")).install)
+        self._waiting = {capability: other for capability, other in self._waiting.items() if other != name}
+        return installed
 
     async def load_configured(self, agent_options: object) -> None:
         for name, feature in self._features.items():

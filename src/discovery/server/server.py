@@ -163,7 +163,7 @@ class Server:
         self._datacenters = Datacenters(options.datacenter, wan_name, gossip.wan, self._forwarder)
 
         self.store = storage.store
-        self._features = ServerFeatures(self.store, lambda module: module.install(self.context))
+        self._features = ServerFeatures(self.store, lambda: self.context)
         self._primary: Primary | None = None
         self._group = group = self._create_group(storage)
         self.raft_node = group.raft_node
@@ -457,7 +457,7 @@ class Server:
             save_backup=self._archive.save_own_state,
             replace_state=self._restores.replace_state,
             add_leader_task=self.duties.add,
-            load_feature=self._features.load,
+            load_feature=self._features.install,
         )
 
     def _add_endpoints(self) -> None:

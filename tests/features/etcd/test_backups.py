@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from discovery.cli.commands import operator_recover
+from discovery.features.etcd.rpc import install
 from discovery.features.etcd.state import operations as o
 from discovery.replication.peers_file import PEERS_FILE
 from tests.framework.agents import Agent
@@ -64,7 +65,7 @@ def test_watchers_of_lost_clusters_end_as_compacted(agent: Agent, client: Client
 async def test_recovery_continues_above_the_revisions_of_the_lost_majority(tmp_path: Path, uses_peers_file: bool) -> None:
     async with start_cluster(tmp_path, 3) as cluster:
         leader, [survivor, other] = await cluster.leader(), await cluster.followers()
-        backend = await leader.server.context.load_feature("etcd")
+        backend = leader.server.context.load_feature(install)
         await write(backend, o.Put(b"kept"))
         await cluster.wait_for_replication()
         await survivor.stop()
@@ -81,7 +82,7 @@ async def test_recovery_continues_above_the_revisions_of_the_lost_majority(tmp_p
         revisions = set()
         for _ in range(2):
             await survivor.restart()
-            backend = await (await cluster.leader()).server.context.load_feature("etcd")
+            backend = (await cluster.leader()).server.context.load_feature(install)
             assert backend.store.get(b"kept")
             assert backend.store.revision == backend.store.compact_revision > seen + 1
             revisions.add(backend.store.revision)

@@ -10,6 +10,7 @@ from typing import Any
 import grpc
 import pytest
 
+from discovery.features.etcd.rpc import install
 from discovery.features.etcd.state import costs, errors
 from discovery.features.etcd.state import operations as o
 from discovery.features.etcd.state.ranges import find_stop
@@ -47,7 +48,7 @@ def test_estimate_counts_the_keys_of_generated_ranges(seed: int) -> None:
 
 async def test_leader_refuses_only_transactions_that_repeat_many_keys(tmp_path: Path) -> None:
     async with start_cluster(tmp_path, 1) as cluster:
-        backend = await cluster.nodes[0].server.context.load_feature("etcd")
+        backend = cluster.nodes[0].server.context.load_feature(install)
         costly = [o.Txn(success=[o.Put(b"a"), *[part] * 10]) for part in PARTS.values()]
         assert {type(each) for each in await write(backend, *costly)} == {o.TxnResult}
         # The keys are not stored yet when the leader checks the transactions.
@@ -65,7 +66,7 @@ async def test_leader_refuses_only_transactions_that_repeat_many_keys(tmp_path: 
 async def test_log_has_one_costly_proposal_at_a_time(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with start_cluster(tmp_path, 1) as cluster:
         server = cluster.nodes[0].server
-        backend = await server.context.load_feature("etcd")
+        backend = server.context.load_feature(install)
         await write(backend, o.LeaseGrant(1, 600), fill(5000, lease=1))
         order, propose = list[type](), server.replica.propose_keys
 
@@ -130,7 +131,7 @@ def test_transaction_may_not_repeat_many_bytes(read: o.Range) -> None:
 
 async def test_leader_counts_the_bytes_of_puts_that_are_not_stored_yet(tmp_path: Path) -> None:
     async with start_cluster(tmp_path, 1) as cluster:
-        backend = await cluster.nodes[0].server.context.load_feature("etcd")
+        backend = cluster.nodes[0].server.context.load_feature(install)
         put, gets = o.Put(b"k", LARGE), o.Txn(success=[GET] * 100)
         [same_txn] = await write(backend, o.Txn(success=[put, gets]))
         (_, same_entry), [next_entry] = await asyncio.gather(write(backend, put, gets), write(backend, gets))

@@ -6,6 +6,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from discovery.features.etcd.rpc import install
 from discovery.features.etcd.state import costs, errors
 from discovery.features.etcd.state import operations as o
 from discovery.transport.dialer import Dialer
@@ -34,7 +35,7 @@ async def test_follower_forwards_large_writes(tmp_path: Path, monkeypatch: pytes
     monkeypatch.setattr(server_rig, "RAFT", msgspec.structs.replace(server_rig.RAFT, raft_multiplier=10, lease_timeout=0.3))
     async with start_cluster(tmp_path, 2, rpc_hold_time=60.0) as cluster:
         (await cluster.leader()).server._rpc.buffers._max_total = 70 << 20
-        backend = await (await cluster.followers())[0].server.context.load_feature("etcd")
+        backend = (await cluster.followers())[0].server.context.load_feature(install)
         request = o.encode(o.Request(o.Put(b"a", bytes(size))))
         results = await asyncio.gather(*(backend.write([request]) for _ in range(count)))
         assert {type(result) for [result] in results} == {o.PutResult}
@@ -43,7 +44,7 @@ async def test_follower_forwards_large_writes(tmp_path: Path, monkeypatch: pytes
 async def test_forwarded_writes_return_pairs_without_copying_them(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(costs, "MAX_REPEATED_BYTES", 1 << 30)
     async with start_cluster(tmp_path, 2) as cluster:
-        backend = await (await cluster.followers())[0].server.context.load_feature("etcd")
+        backend = (await cluster.followers())[0].server.context.load_feature(install)
         await write(backend, o.Put(b"a", bytes(1 << 20)))
         pair = backend.store.get(b"a")
         assert pair is not None

@@ -4,6 +4,7 @@ import asyncio
 import logging
 from pathlib import Path
 
+from discovery.features.etcd.rpc import install
 from discovery.features.etcd.rpc.compaction import Compactor
 from discovery.features.etcd.state import errors
 from discovery.features.etcd.state import operations as o
@@ -16,7 +17,7 @@ from tests.framework.waiting import wait_until
 async def test_low_disk_space_refuses_only_new_data(tmp_path: Path) -> None:
     async with start_cluster(tmp_path, 1) as cluster:
         server = cluster.nodes[0].server
-        backend = await server.context.load_feature("etcd")
+        backend = server.context.load_feature(install)
         await write(backend, o.Put(b"a"), o.LeaseGrant(1, 600))
         server.replica.space._reserve = SpaceReserve(bytes=1 << 60, fraction=1.0)
         await wait_until(lambda: server.replica.space.is_low, "the low space to be noticed")
@@ -28,7 +29,7 @@ async def test_low_disk_space_refuses_only_new_data(tmp_path: Path) -> None:
 async def test_low_disk_space_leaves_new_data_to_the_next_leader(tmp_path: Path) -> None:
     async with start_cluster(tmp_path, 3) as cluster:
         old = await cluster.leader()
-        replica, backend = old.server.replica, await old.server.context.load_feature("etcd")
+        replica, backend = old.server.replica, old.server.context.load_feature(install)
         await write(backend, o.Put(b"a"))
         replica.space._reserve = SpaceReserve(bytes=1 << 60, fraction=1.0)
         await wait_until(lambda: bool(replica.handover.find_successor()) or not replica.is_leader, "a successor")
@@ -37,7 +38,7 @@ async def test_low_disk_space_leaves_new_data_to_the_next_leader(tmp_path: Path)
 
 async def test_keep_alive_waits_for_a_proposed_revocation(tmp_path: Path) -> None:
     async with start_cluster(tmp_path, 1) as cluster:
-        backend = await cluster.nodes[0].server.context.load_feature("etcd")
+        backend = cluster.nodes[0].server.context.load_feature(install)
         await write(backend, o.LeaseGrant(1, 600), o.LeaseGrant(2, 600))
         assert await backend.keep_alive([1, 2]) == [600, 600]
         _, ttls = await asyncio.gather(write(backend, o.LeaseRevoke(1)), backend.keep_alive([1, 2]))
@@ -46,7 +47,7 @@ async def test_keep_alive_waits_for_a_proposed_revocation(tmp_path: Path) -> Non
 
 async def test_compaction_keeps_the_configured_number_of_revisions(tmp_path: Path) -> None:
     async with start_cluster(tmp_path, 1) as cluster:
-        backend = await cluster.nodes[0].server.context.load_feature("etcd")
+        backend = cluster.nodes[0].server.context.load_feature(install)
         results = await write(backend, *(o.Put(b"a"), o.DeleteRange(b"missing")) * 4)
         compactor = Compactor(backend, logging.getLogger(__name__))
         await compactor._check(o.PublishMember(0, retention_revisions=4))

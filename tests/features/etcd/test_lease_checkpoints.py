@@ -11,6 +11,7 @@ import pytest
 from msgspec.structs import replace
 
 from discovery.config.options import Etcd
+from discovery.features.etcd.rpc import install
 from discovery.features.etcd.rpc import leader as leader_module
 from discovery.features.etcd.state import operations as o
 from discovery.features.etcd.state.leases import Lease
@@ -32,7 +33,7 @@ def set_checkpoints(cluster: Cluster, *, enabled: bool) -> None:
 
 async def find_leader(cluster: Cluster) -> Any:
     """Return the backend of the leader when its timers run."""
-    backend = await (await cluster.leader()).server.context.load_feature("etcd")
+    backend = (await cluster.leader()).server.context.load_feature(install)
     # The first write creates the store, and the timers then start again.
     await write(backend, o.Put(b"a"))
     await backend.time_to_live(1)

@@ -2,6 +2,7 @@
 
 from pathlib import Path
 
+from discovery.features.etcd.rpc import install
 from discovery.features.etcd.state import errors
 from discovery.features.etcd.state import operations as o
 from tests.framework.features.etcd.helpers import write
@@ -10,7 +11,7 @@ from tests.unit.replication.disks import VALUE, start_on_small_disks, wait_for_s
 
 async def test_compaction_of_deleted_keys_ends_the_refusal(tmp_path: Path) -> None:
     async with start_on_small_disks(tmp_path, 1, "32m") as cluster:
-        backend = await cluster.nodes[0].server.context.load_feature("etcd")
+        backend = cluster.nodes[0].server.context.load_feature(install)
         number = 0
         while await write(backend, o.Put(b"large/%d" % number, VALUE)) != [errors.NO_SPACE]:
             number += 1

@@ -4,6 +4,7 @@ from pathlib import Path
 
 import pytest
 
+from discovery.features.etcd.rpc import install
 from discovery.features.etcd.state import State as EtcdState
 from discovery.features.etcd.state import operations as o
 from discovery.features.login.schema import ACL_LOGOUT, LogoutRequest
@@ -25,7 +26,7 @@ async def test_leader_starts_the_tasks_of_a_feature_when_its_state_first_uses_it
     """No server has enabled etcd's API, and the one that leads in the end has received none of its calls."""
     async with start_cluster(tmp_path, 3) as cluster:
         first = await cluster.wait_for_reconciliation()
-        await write(await first.server.context.load_feature("etcd"), o.LeaseGrant(1, 2), o.Put(b"a"))
+        await write(first.server.context.load_feature(install), o.LeaseGrant(1, 2), o.Put(b"a"))
         await first.stop()
         store = (await cluster.leader()).server.store.feature(EtcdState).store
         assert store is not None

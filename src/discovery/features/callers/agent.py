@@ -16,7 +16,7 @@ from discovery.model.rpc.requests import DCSpecificRequest
 from discovery.model.server_members import ALIVE, parse_server
 from discovery.storage.files import atomic_write
 from discovery.storage.pending_files import CLOSE_SECONDS
-from discovery.tasks import DATA_THREADS, ThreadPool, runtime
+from discovery.tasks import DATA_THREADS, ThreadPool, load_module, runtime
 from discovery.telemetry import fields
 
 from . import FEATURE
@@ -50,7 +50,12 @@ async def run(agent: AgentContext) -> AsyncIterator[None]:
     record, confirmed = await DATA_THREADS.run(_load, path, agent.options.node_name)
     own = {agent.gossip.lan.local_member().address, *await asyncio.to_thread(_list_own_addresses)}
     counter = Counter(record, confirmed, own)
-    collector: Collector | None = None if agent.server is None else await agent.server.load_feature(FEATURE.name)
+    collector = None
+    if agent.server is not None:
+        await load_module("discovery.features.callers.rpc")
+        from .rpc import install
+
+        collector = agent.server.load_feature(install)
     reporter = Reporter(agent, counter, path, collector)
     agent.lookups = agent.http.lookups = agent.dns.lookups = counter
     agent.start_task(reporter.run)

@@ -28,6 +28,7 @@ from .api.options import EtcdOptions
 from .api.server import EtcdServer
 from .files.folder import EtcdFolder, UnusableFolder
 from .forced_cluster import ForcedCluster
+from .rpc import install
 from .rpc.backend import ServerBackend
 
 _log = logging.getLogger("discovery.daemon")
@@ -114,7 +115,7 @@ async def run(agent: AgentContext) -> AsyncIterator[None]:
 async def start_member(agent: AgentContext) -> ServerBackend:
     """Start what the server needs among its peers, and return the backend of the API."""
     assert agent.server is not None
-    backend: ServerBackend = await agent.server.load_feature("etcd")
+    backend = agent.server.load_feature(install)
     backend.membership.start_leaving = lambda: agent.tasks.spawn(_leave_for_good(agent))
     if agent.options.etcd.exchange_gossip_keys:
         backend.gossip_keys.attach(agent.gossip.lan)

@@ -12,6 +12,7 @@ from discovery.config.options import History
 from discovery.daemon.features import AgentContext
 from discovery.daemon.kept_limits import keep_limit
 from discovery.model.rpc.requests import QueryOptions
+from discovery.tasks import load_module
 
 from . import records as r
 from .http import OwnHistory
@@ -47,7 +48,10 @@ async def _offer(agent: AgentContext, reader: HistoryReader) -> None:
     """Pass the reader to this agent's HTTP API and, on a server, to the RPC method by which other agents read the history."""
     agent.http.api.share(OwnHistory).reader = reader
     if agent.server is not None:
-        (await agent.server.load_feature("history")).reader = reader
+        await load_module("discovery.features.history.rpc")
+        from .rpc import install
+
+        agent.server.load_feature(install).reader = reader
 
 
 async def _report(agent: AgentContext, request: ErasuresRequest) -> Erasures:

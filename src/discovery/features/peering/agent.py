@@ -10,7 +10,7 @@ import re
 import ssl
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from discovery.base.limits import ClientQuota
 from discovery.base.rate_limit import ClientRateLimit
@@ -26,12 +26,12 @@ from discovery.transport.listeners.tls_listener import NamedService
 from discovery.transport.tls_handshake import HandshakeRefused
 from discovery.wire.grpc import GrpcError, Status
 
-from . import FEATURE
 from .schema import PEERING
 from .wire import EXCHANGE_SECRET_PATH, MAX_MESSAGE_BYTES, STREAM_RESOURCES_PATH
 
 if TYPE_CHECKING:
     from .certificate import ServerCertificate
+    from .leader import Streams
 
 MAX_FIRST_BYTES: Final = 16 * 1024
 """Maximum size of a request before the caller has proved its secret."""
@@ -69,15 +69,17 @@ async def run(agent: AgentContext) -> AsyncIterator[None]:
 def _create_routes(server: ServerContext) -> dict[str, Route]:
     rate_limit = ClientRateLimit(CALLS_PER_SECOND)
 
-    async def admit(call: Call) -> Any:
+    async def admit(call: Call) -> "Streams":
         """Return the server's `Streams`, when the rate limit allows the call."""
         if not await wait_for_client(rate_limit, call.client):
             raise GrpcError(Status.RESOURCE_EXHAUSTED, "too many calls from this address, try again later")
-        return await server.load_feature(FEATURE.name)
+        await load_module("discovery.features.peering.rpc")
+        from .rpc import install
+
+        return server.load_feature(install)
 
     async def exchange_secret(request: bytes, call: Call) -> bytes:
-        reply: bytes = await (await admit(call)).exchange_secret(request, call)
-        return reply
+        return await (await admit(call)).exchange_secret(request, call)
 
     async def accept(call: Call) -> None:
         await (await admit(call)).accept(call)

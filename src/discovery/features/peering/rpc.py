@@ -11,8 +11,8 @@ from msgspec.structs import replace
 from discovery.acl.permissions import MESH, PEERING, SERVICE
 from discovery.base.error_kinds import ErrorKind
 from discovery.base.errors import InvalidRequest, RequestFailed
+from discovery.features.mesh import rpc as mesh
 from discovery.features.mesh.ca.identity import ServerIdentity
-from discovery.features.mesh.leader.connect_ca import CertificateAuthority
 from discovery.features.mesh.rpc.connect_ca import read_signing_request
 from discovery.features.mesh.schema import CONNECT_CA_ROOTS, CaRoots, CaSignRequest, IssuedCertificate
 from discovery.model.rpc.methods import Method
@@ -127,7 +127,8 @@ class Peerings:
     async def sign_server(self, request: CaSignRequest) -> IssuedCertificate:
         identity = ServerIdentity((await self._read_roots()).trust_domain, self._server.options.datacenter)
         parsed = await read_signing_request(request.csr)
-        authority: CertificateAuthority = await self._server.load_feature("mesh")
+        authority = self._server.load_feature(mesh.install)
+        assert authority is not None, "reading the roots fails if Connect is disabled"
         name = format_server_name(identity.datacenter, identity.trust_domain)
         return await authority.sign(replace(parsed, identity=identity, dns_names=(name,)))
 

@@ -16,7 +16,7 @@ from discovery.model.rpc.requests import DCSpecificRequest
 from discovery.model.server_members import FAILED, find_servers
 from discovery.server.context import ServerContext
 from discovery.server.leader.reconcile_members import has_ttl_session
-from discovery.tasks import runtime
+from discovery.tasks import load_module, runtime
 from discovery.telemetry import fields
 
 _log = logging.getLogger(__name__)
@@ -101,7 +101,10 @@ async def run(agent: AgentContext) -> AsyncIterator[None]:
         readiness = _Readiness(partial(_explain_unready_client, agent), _READY_CLIENT_SECONDS)
         agent.before_terminate.append(agent.announce_restart)
     else:
-        pod = await server.load_feature("pods")
+        await load_module("discovery.features.pods.rpc")
+        from .rpc import install
+
+        pod = server.load_feature(install)
         readiness = _Readiness(pod.explain_unready, _CHECK_SECONDS)
         agent.before_terminate.append(pod.wait_until_dispensable)
         joined_at = runtime.monotonic() + _JOIN_SECONDS

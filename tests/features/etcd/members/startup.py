@@ -11,6 +11,7 @@ from pathlib import Path
 from discovery.config.load import LoadedConfig, load
 from discovery.features import FEATURES
 from discovery.features.etcd.commands import create_sources
+from discovery.features.etcd.rpc import install
 from discovery.features.etcd.rpc.backend import ServerBackend
 from tests.framework.agents import Agent
 from tests.framework.server_rig import Node
@@ -72,6 +73,6 @@ def run_members(members: Sequence[Agent]) -> Iterator[None]:
 
 
 async def backend_of(node: Node) -> ServerBackend:
-    backend: ServerBackend = await node.server.context.load_feature("etcd")
+    backend: ServerBackend = node.server.context.load_feature(install)
     await backend.barrier()
     return backend

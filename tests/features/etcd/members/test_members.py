@@ -8,6 +8,7 @@ from typing import Any
 import grpc
 import pytest
 
+from discovery.features.etcd.rpc import install
 from discovery.features.etcd.state.errors import EtcdError
 from discovery.features.etcd.state.roster import derive_id
 from discovery.raft.messages import AppendEntries
@@ -138,7 +139,7 @@ def test_members_change_without_loss_of_the_quorum(cluster: Cluster, tmp_path: P
 
 async def test_removal_needs_a_quorum_that_stores_entries(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with start_cluster(tmp_path, 3, rpc_hold_time=15.0) as servers:
-        backends = {node: await node.server.context.load_feature("etcd") for node in servers.nodes}
+        backends = {node: node.server.context.load_feature(install) for node in servers.nodes}
         leader = await servers.wait_for_reconciliation()
         healthy, stalled = await servers.followers()
         backends[healthy].membership.start_leaving = lambda: None

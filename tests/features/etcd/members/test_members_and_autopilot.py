@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from discovery.config.options import Etcd
-from discovery.features.etcd.rpc import membership
+from discovery.features.etcd.rpc import install, membership
 from discovery.features.etcd.state import operations as o
 from discovery.features.etcd.state.errors import EtcdError
 from discovery.features.etcd.state.roster import derive_id
@@ -119,7 +119,7 @@ async def test_dead_member_stays_until_it_is_removed_and_cannot_return(
     await add_learner(servers, dead)
     await dead.start()
     told = asyncio.Event()
-    (await dead.server.context.load_feature("etcd")).membership.start_leaving = told.set
+    dead.server.context.load_feature(install).membership.start_leaving = told.set
     await wait_until(told.is_set, "the order to exit")
     await dead.stop()
     assert set(leader.server.replica.configuration.ids()).isdisjoint({dead.id, emptied.id})

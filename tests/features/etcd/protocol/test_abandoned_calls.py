@@ -15,6 +15,7 @@ from discovery.features.etcd.api.gateway import connection
 from discovery.features.etcd.api.monitoring.raft import RaftMeasurements
 from discovery.features.etcd.api.options import EtcdOptions
 from discovery.features.etcd.api.server import EtcdServer
+from discovery.features.etcd.rpc import install
 from discovery.features.etcd.rpc.backend import ServerBackend
 from discovery.features.etcd.state import operations as o
 from discovery.telemetry import Metrics
@@ -63,7 +64,7 @@ class Api:
 @pytest.fixture
 async def api(tmp_path: Path) -> AsyncIterator[Api]:
     async with start_cluster(tmp_path, 1) as cluster:
-        started = Api(await cluster.nodes[0].server.context.load_feature("etcd"))
+        started = Api(cluster.nodes[0].server.context.load_feature(install))
         await write(started.backend, o.LeaseGrant(1, 600))
         yield started
         started.disconnect()

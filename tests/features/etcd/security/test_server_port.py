@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from discovery.base.identifiers import Address
 from discovery.config.options import Etcd
+from discovery.features.etcd.rpc import install
 from discovery.features.etcd.schema import ETCD_MEMBER, EtcdMemberRequest
 from discovery.features.etcd.state import operations as o
 from discovery.features.etcd.state.roster import derive_id
@@ -146,7 +147,7 @@ async def test_server_that_has_not_caught_up_executes_and_forwards_nothing(serve
     restarted = servers.nodes[0]
     await servers.stop()
     for node in (await restarted.start(), await servers.add_node().start()):
-        (await node.server.context.load_feature("etcd")).membership.start_leaving = leave = mock.Mock()
+        node.server.context.load_feature(install).membership.start_leaving = leave = mock.Mock()
         with pytest.raises(RpcError, match=f"does not know yet|{REFUSAL}"):
             await pool.call(node.address, methods.OPERATOR_RAFT_REMOVE_PEER_BY_ID, r.RaftRemovePeerRequest(id=node.id))
         with pytest.raises(RpcError, match="cluster id"):

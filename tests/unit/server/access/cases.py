@@ -191,5 +191,5 @@ async def _create_objects(server: Server) -> None:
 async def load_rules(server: Server) -> dict[str, Rule]:
     for feature in SCHEMA.features:
         if feature.methods:
-            await server.node.server.context.load_feature(feature.name)
+            await server.node.server._features.load(feature.name)
     return {name: endpoint.rule for name, endpoint in server.node.server.dispatcher.endpoints.items()}
