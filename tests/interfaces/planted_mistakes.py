@@ -1,0 +1,64 @@
+# mypy: warn-unused-ignores
+"""Mistakes that mypy must reject. This code never runs.
+
+Each `ignore` comment names the expected error. If an interface loses its types, mypy fails because the comment is unused.
+"""
+
+from discovery.features.mesh import rpc as mesh
+from discovery.features.mesh.leader.entry_writer import EntryWriter
+from discovery.features.mesh.schema import CaSerial, ConfigEntryChange
+from discovery.features.pods import rpc as pods
+from discovery.features.ranges.logic.group_leader import GroupLeader
+from discovery.features.ranges.schema import Drop
+from discovery.model import commands as c
+from discovery.model.acl import AclPolicy
+from discovery.model.rpc import methods
+from discovery.replication.replica import Replica
+from discovery.server.access.call import OPEN
+from discovery.server.context import ServerContext
+from discovery.server.endpoints.acl_base import AclService
+from discovery.server.leader import propose
+from discovery.state.store import StateStore
+
+
+async def propose_wrong_commands(server: ServerContext, replica: Replica, leader: GroupLeader, policy: AclPolicy) -> None:
+    await server.propose(policy.id)  # type: ignore[arg-type]
+    await server.propose(CaSerial)  # type: ignore[arg-type]
+    await replica.propose(policy)  # type: ignore[arg-type]
+    await replica.propose_group([policy])  # type: ignore[arg-type]
+    await propose(replica, policy)  # type: ignore[arg-type]
+    await leader.propose(1, policy)  # type: ignore[arg-type]
+
+
+async def misuse_results(server: ServerContext, replica: Replica, leader: GroupLeader) -> None:
+    (await server.propose(CaSerial())).upper()  # type: ignore[attr-defined]
+    (await propose(replica, CaSerial())).upper()  # type: ignore[attr-defined]
+    print((await leader.propose(1, Drop(1))).atempt)  # type: ignore[attr-defined]
+    # The replica returns the error of a rejected command instead of raising it.
+    (await replica.propose(CaSerial())).bit_length()  # type: ignore[union-attr]
+
+
+async def misuse_results_of_writers(acl: AclService, policy: AclPolicy, writer: EntryWriter, change: ConfigEntryChange) -> None:
+    print((await acl.write(policy)).accessor)  # type: ignore[attr-defined]
+    (await writer.write(change)).upper()  # type: ignore[attr-defined]
+
+
+def add_wrong_writes(server: ServerContext) -> None:
+    server.add_write(methods.PREPARED_QUERY_APPLY, lambda request: CaSerial(), rule=OPEN)  # type: ignore[arg-type, return-value]
+    server.add_write(methods.PREPARED_QUERY_APPLY, lambda request: request, rule=OPEN)  # type: ignore[arg-type, return-value]
+
+
+def list_wrong_handlers(store: StateStore) -> list[c.Handler]:
+    return [
+        c.AutopilotChange.handled_by(store.acl.delete),  # type: ignore[arg-type]
+        c.AclDelete.handled_by(lambda command: None),  # type: ignore[arg-type, return-value]
+        c.AclDelete.handled_by(lambda command: store.kv.reap(1)),  # type: ignore[arg-type, return-value]
+        c.ReapTombstones.handled_by(lambda command: store.kv.reap(command.indx)),  # type: ignore[attr-defined]
+        (c.AclSet, store.acl.delete),  # type: ignore[list-item]
+    ]
+
+
+def misuse_features(server: ServerContext) -> None:
+    server.load_feature("pods")  # type: ignore[arg-type]
+    server.load_feature(pods.install).explain_unredy()  # type: ignore[attr-defined]
+    print(server.load_feature(mesh.install).sign)  # type: ignore[union-attr]
