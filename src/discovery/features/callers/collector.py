@@ -17,8 +17,6 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from msgspec.structs import replace
-
 from discovery.base.backoff import Backoff
 from discovery.base.errors import DiscoveryError, InvalidRequest, RequestFailed, get_client_status
 from discovery.base.identifiers import Address, fold

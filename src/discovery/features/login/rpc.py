@@ -15,7 +15,7 @@ from discovery.base.errors import DiscoveryError, InvalidRequest
 from discovery.base.identifiers import fold
 from discovery.model import acl as a
 from discovery.model.acl import AuthMethod, BindingRule
-from discovery.model.commands import AclDelete, AclSet
+from discovery.model.commands import AclDelete
 from discovery.model.query_results import QueryResult
 from discovery.server.access.tokens import MAX_LIFETIME, MIN_LIFETIME, create_token
 from discovery.server.context import ServerContext
@@ -90,8 +90,7 @@ def _list_methods(acl: AccessControl, _request: schema.AuthMethodListRequest) ->
 
 async def _set_method(service: AclService, request: schema.AuthMethodSetRequest) -> AuthMethod:
     _require_local_tokens(service)
-    method: AuthMethod = await service.write(AclSet(auth_methods=[await _complete_method(service, request.auth_method)]))
-    return method
+    return await service.write(await _complete_method(service, request.auth_method))
 
 
 def _require_local_tokens(service: AclService) -> None:
@@ -162,8 +161,7 @@ def _rules_of(acl: AccessControl, method: str) -> list[BindingRule]:
 
 async def _set_rule(service: AclService, request: schema.BindingRuleSetRequest) -> BindingRule:
     _require_local_tokens(service)
-    rule: BindingRule = await service.write(AclSet(binding_rules=[await _complete_rule(service, request.binding_rule)]))
-    return rule
+    return await service.write(await _complete_rule(service, request.binding_rule))
 
 
 async def _complete_rule(service: AclService, rule: BindingRule) -> BindingRule:
@@ -232,7 +230,7 @@ def _limit_fields(limit: int = _MAX_FIELD_LENGTH, /, **values: str) -> None:
 async def _create_token(service: AclService, method: AuthMethod, attributes: Attributes, origin: str, meta: str) -> a.AclToken:
     """Create a token with the permissions that the binding rules grant. Without any, the login is refused."""
     row = await service.read(_build_token, service, method, attributes, f"{origin}: {meta}" if meta else origin)
-    stored = await service.write(AclSet(tokens=[row]))
+    stored = await service.write(row)
     service.server.log.info("token created by login", extra=fields(auth_method=method.name, accessor=stored.accessor))
     return await service.show_written(AccessControl.show_token, stored)
 
@@ -312,8 +310,10 @@ class _OidcLogins:
             raise InvalidRequest(f"auth method {quote(method.name)} does not have the type {OIDC}: use acl/login")
         # A method from a snapshot of Consul has not been checked.
         await check_method(method)
-        module = await load_module(f"{__package__}.methods.oidc")
-        self._flow = self._flow or module.CodeFlow(self._verifier, service.server.log)
+        await load_module("discovery.features.login.methods.oidc")
+        from discovery.features.login.methods.oidc import CodeFlow
+
+        self._flow = self._flow or CodeFlow(self._verifier, service.server.log)
         return method, self._flow
 
 

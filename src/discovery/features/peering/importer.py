@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from discovery.base.errors import InvalidRequest, NoLeader
 from discovery.base.identifiers import fold
 from discovery.model import records
+from discovery.model.commands import Command
 from discovery.model.mesh.config_entries import HTTP_PROTOCOLS, WILDCARD
 from discovery.model.mesh.peers import NEW_TOKEN_ADVICE
 from discovery.model.mesh.service_kinds import CONNECT_PROXY
@@ -141,7 +142,7 @@ class Importer:
             raise InvalidRequest("the peering has ended")
         return store.feature(State).imports.rows[self._peering.name]
 
-    async def _write(self, command: object, rows: int = 0) -> None:
+    async def _write(self, command: Command[object], rows: int = 0) -> None:
         await self._status.spend(writes=1, size=measure_bytes(command), rows=rows)
         await self._server.propose(command)
 
@@ -226,14 +227,16 @@ class Importer:
         if len(domain) > _MAX_HOST_LENGTH or not _TRUST_DOMAIN.fullmatch(domain := fold(domain)):
             raise InvalidRequest(f"the trust domain {domain!r:.100} is not a host name")
         peering = self._peering
-        checker = await load_module(f"{__package__}.roots")
+        await load_module("discovery.features.peering.roots")
+        from discovery.features.peering.roots import normalize_roots
+
         if not (own_domain := await self._reader.read(find_trust_domain)):
             raise NoLeader("the certificate authority of this cluster is not initialized yet")
         if domain == fold(own_domain):
             raise InvalidRequest("both clusters have the same trust domain, so their services cannot be told apart")
         if peering.is_dialer and not fold(peering.peer_server_name).endswith(f".peering.{domain}"):
             raise InvalidRequest(f"the trust domain {domain!r:.100} is not the one of the token. {NEW_TOKEN_ADVICE}")
-        bundle = s.TrustBundle(peer_name=peering.name, trust_domain=domain, root_pems=checker.normalize_roots(roots))
+        bundle = s.TrustBundle(peer_name=peering.name, trust_domain=domain, root_pems=normalize_roots(roots))
         if not await self._reader.read(self._has_bundle, bundle):
             await self._write(s.TrustBundleImport(peering.id, domain, bundle.root_pems))
 

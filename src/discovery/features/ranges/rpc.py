@@ -38,6 +38,6 @@ def install(server: ServerContext) -> ServerRanges:
     gauges.install(server.metrics, controller.find_status)
     external_data = ExternalData(
         attach=partial(save.attach, server, processes.groups),
-        restore=Restorer(server, table, controller, link.propose).restore,
+        restore=Restorer(server, table, controller, link).restore,
     )
     return ServerRanges(processes, controller, link, external_data)

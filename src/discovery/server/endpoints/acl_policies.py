@@ -8,7 +8,7 @@ from discovery.acl.permissions import ACL
 from discovery.acl.rules import parse
 from discovery.model import acl as a
 from discovery.model.acl import AclPolicy, AclRole, TokenRow
-from discovery.model.commands import AclDelete, AclSet
+from discovery.model.commands import AclDelete
 from discovery.model.query_results import QueryResult
 from discovery.model.rpc import methods
 from discovery.server.access.call import READ
@@ -69,8 +69,7 @@ async def _set_policy(service: AclService, request: a.PolicySetRequest) -> AclPo
         await service.server.access_duty.revocations.record_holders(existing, policy)
     # It may have been deleted meanwhile.
     policy = await service.read(complete_policy, request.policy)
-    stored: AclPolicy = await service.write(AclSet(policies=[with_hash(policy)]))
-    return stored
+    return await service.write(with_hash(policy))
 
 
 async def _delete_policy(service: AclService, request: a.PolicyDeleteRequest) -> str:
@@ -123,7 +122,7 @@ async def _set_role(service: AclService, request: a.RoleSetRequest) -> AclRole:
         await service.server.access_duty.revocations.record_holders(existing, role)
         # It may have been deleted meanwhile.
         role = await service.read(complete_role, request.role)
-    stored = await service.write(AclSet(roles=[with_hash(role)]))
+    stored = await service.write(with_hash(role))
     return await service.show_written(AccessControl.show_role, stored)
 
 

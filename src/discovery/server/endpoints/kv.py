@@ -13,9 +13,9 @@ the leader refuses a lock during a *lock-delay*, the waiting time after the sess
 The error texts are Consul's.
 """
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Final, Protocol, TypeVar
 
 from msgspec.structs import replace
 
@@ -36,7 +36,7 @@ from discovery.server.execution.sizes import check_repeated_reads
 from discovery.server.execution.store_reads import LongRead
 from discovery.server.leader.admission import judge_operation
 from discovery.state.store import StateStore
-from discovery.state.txn import TxnOutcome, is_read
+from discovery.state.txn import is_read
 from discovery.tasks import join_in_steps
 
 from .catalog import validate_check_id, wait_for_virtual_ips
@@ -50,14 +50,14 @@ _FREE_REPEATS: Final = 4
 It is also the maximum number of `get-tree` operations that may cover the same key.
 """
 
-Prepare = Callable[[c.KV | c.Txn], Awaitable[Any]]
-"""Hook with which a feature can replace the command for a lock or a transaction before the leader proposes it.
 
-The lock-delays are checked after the hook has returned.
-"""
+class Prepare(Protocol):
+    """Hook with which a feature can replace the command for a lock or a transaction, before the lock-delays are checked."""
+
+    def __call__(self, command: c.Command[c.R], /) -> Awaitable[c.Command[c.R]]: ...
 
 
-async def _keep(command: c.KV | c.Txn) -> c.KV | c.Txn:
+async def _keep(command: c.Command[c.R]) -> c.Command[c.R]:
     return command
 
 
@@ -128,7 +128,7 @@ def install(server: GroupContext, prepare: Prepare = _keep) -> None:
 
 
 async def _apply(server: GroupContext, prepare: Prepare, request: r.KVSRequest) -> bool:
-    command = validate_kv(request)
+    command: c.Command[bool] = validate_kv(request)
     if server.admit_write is not None:
         await server.admit_write([request.dir_ent])
     await server.reader.read(require_writable, request.op, request.dir_ent)
@@ -139,8 +139,7 @@ async def _apply(server: GroupContext, prepare: Prepare, request: r.KVSRequest) 
         if await server.reader.read(_must_refuse_lock, server, request.dir_ent, prepared is command):
             return False
         command = prepared
-    is_written: bool = await server.propose(command, server.metrics.kvs_apply)
-    return is_written
+    return await server.propose(command, server.metrics.kvs_apply)
 
 
 def _must_refuse_lock(store: StateStore, server: GroupContext, wanted: DirEntry, has_all_sessions: bool) -> bool:
@@ -229,7 +228,7 @@ async def _write_transaction(server: GroupContext, prepare: Prepare, request: r.
     command = await prepare(c.Txn(replace(request, token="", ops=ops), current_time(), is_admitted=True))
     if errors := await server.reader.read(_find_errors, server, ops, isinstance(command, c.Txn)):
         return r.TxnResponse(errors=errors)
-    outcome: TxnOutcome = await server.propose(command, server.metrics.txn_apply)
+    outcome = await server.propose(command, server.metrics.txn_apply)
     await wait_for_virtual_ips(server, (op.service.service for op in ops if op.service is not None))
     return await _build_response(outcome)
 
@@ -253,7 +252,7 @@ def _find_errors(store: StateStore, server: GroupContext, ops: list[r.TxnOp], ha
     return errors
 
 
-async def _build_response(outcome: TxnOutcome) -> r.TxnResponse:
+async def _build_response(outcome: c.TxnOutcome) -> r.TxnResponse:
     return r.TxnResponse(errors=outcome.errors or None, results=None if outcome.errors else await join_in_steps(outcome.results))
 
 

@@ -194,14 +194,16 @@ class AclReplicator:
                 self._compared[row.accessor] = _identify_pair(token, own_hash)
         return [_HIDDEN, *errors] if reply.redacted else errors
 
-    def _plan_tokens(self, store: StateStore, accessors: list[str], rows: dict[str, a.TokenRow]) -> list[Sequence[Command]]:
+    def _plan_tokens(
+        self, store: StateStore, accessors: list[str], rows: dict[str, a.TokenRow]
+    ) -> list[Sequence[Command[object]]]:
         acl = store.acl
         outdated = [[AclDelete(tokens=[key])] for key in accessors if key not in rows and _is_global(acl.tokens.rows.get(key))]
         changed = [row for key, row in rows.items() if not _is_equal(acl.tokens.rows.get(key), row)]
         deletions = [deletion for row in changed for deletion in self._delete_colliding(row, acl)]
         return [*outdated, *deletions, *([AclSet(tokens=[row])] for row in changed)]
 
-    def _delete_colliding(self, copy: a.TokenRow, acl: AccessControl) -> list[list[Command]]:
+    def _delete_colliding(self, copy: a.TokenRow, acl: AccessControl) -> list[list[Command[object]]]:
         """Return the commands that delete a different token that has the secret of `copy`, if there is such a token.
 
         If the deleted token is global, replication copies it again with its new secret.
@@ -217,21 +219,21 @@ class AclReplicator:
         return [[AclDelete(tokens=[holder.accessor])]] if holder is not None and holder.accessor != copy.accessor else []
 
 
-def _plan_policies(store: StateStore, remote_ids: Iterable[str], policies: list[a.AclPolicy]) -> list[list[Command]]:
+def _plan_policies(store: StateStore, remote_ids: Iterable[str], policies: list[a.AclPolicy]) -> list[list[Command[object]]]:
     acl = store.acl
     deleted = acl.policies.rows.keys() - remote_ids
     changed = [policy for policy in policies if not _is_equal(acl.policies.rows.get(policy.id), policy)]
-    groups: list[list[Command]] = [[AclDelete(policies=batch)] for batch in _split(sorted(deleted))]
+    groups: list[list[Command[object]]] = [[AclDelete(policies=batch)] for batch in _split(sorted(deleted))]
     groups += ([AclSet(policies=[policy])] for policy in _free_names(changed, acl.find_policy, deleted))
     return groups
 
 
-def _plan_roles(store: StateStore, remote: dict[str, a.AclRole]) -> list[list[Command]]:
+def _plan_roles(store: StateStore, remote: dict[str, a.AclRole]) -> list[list[Command[object]]]:
     acl = store.acl
     # A revocation must still hold after a promotion, even if the primary datacenter has lost it or has never had it.
     deleted = {key for key, role in acl.roles.rows.items() if key not in remote and not is_permanent(role)}
     changed = [role for key, role in remote.items() if not _is_equal(acl.roles.rows.get(key), role)]
-    groups: list[list[Command]] = [[AclDelete(roles=batch)] for batch in _split(sorted(deleted))]
+    groups: list[list[Command[object]]] = [[AclDelete(roles=batch)] for batch in _split(sorted(deleted))]
     groups += ([AclSet(roles=[role])] for role in _free_names(changed, acl.find_role, deleted))
     return groups
 

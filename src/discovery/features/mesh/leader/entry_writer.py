@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import ExitStack
 from functools import partial
 from itertools import chain
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final, overload
 
 from msgspec.structs import replace
 
@@ -47,7 +47,11 @@ class EntryWriter:
         self._intention_lock = asyncio.Lock()
         """Lock for all changes. Other entries take it after their long checks, so that a denial does not wait for those."""
 
-    async def write(self, command: Change) -> Any:
+    @overload
+    async def write(self, command: ConfigEntryChange) -> bool: ...
+    @overload
+    async def write(self, command: IntentionChange) -> str: ...
+    async def write(self, command: Change) -> object:
         """Return the result of a normalized change. Raises the error of the first rule that refuses it, and those of a write."""
         replica = self._server.replica
         reader = self._server.reader
@@ -63,7 +67,7 @@ class EntryWriter:
         # As in Consul, the deletion of a missing entry succeeds with any index. The stored command must keep its result.
         return is_deleted or value
 
-    async def check(self, command: Change) -> None:
+    async def check(self, command: ConfigEntryChange) -> None:
         """Raise the error that `write` would have, and change nothing."""
         with ExitStack() as locks:
             await self._admit(command, locks)
@@ -86,7 +90,8 @@ class EntryWriter:
         replica = self._server.replica
         reader = self._server.reader
         request = command.request
-        admission = await load_module("discovery.features.mesh.entries.admission")
+        await load_module("discovery.features.mesh.entries.admission")
+        from discovery.features.mesh.entries import admission
 
         async def take(lock: asyncio.Lock) -> None:
             await lock.acquire()
@@ -114,8 +119,8 @@ class EntryWriter:
         await reader.read_in_steps(run, _apply_rules(postponed))
 
 
-def _try_change(store: StateStore, command: Change) -> None:
-    store.try_change(partial(store.feature(MeshState).apply_change, command))
+def _try_change(store: StateStore, command: ConfigEntryChange) -> None:
+    store.try_change(partial(store.feature(MeshState).writes.apply_entry, command.request))
 
 
 def _apply_rules(rules: Iterable["Rule"], postponed: list["Rule"] | None = None) -> Iterator[None]:

@@ -1,9 +1,10 @@
 """The interface through which the logic of moves and sessions reaches other groups and the clock."""
 
 from collections.abc import Callable, Sequence
-from typing import Any, Protocol, TypeVar, TypeVarTuple
+from typing import Protocol, TypeVar, TypeVarTuple
 
 from discovery.features.ranges.schema import Chunk, Cursor, Move
+from discovery.model.commands import Command, R
 from discovery.model.query_results import Topic
 from discovery.model.rpc.requests import IndexedSessions
 from discovery.state.store import StateStore
@@ -22,7 +23,7 @@ class GroupLeader(Protocol):
     async def read(self, function: Callable[[StateStore, *Arguments], T], *arguments: *Arguments) -> T:
         """Read this group's store, like `StoreReader.read`."""
 
-    async def propose(self, group: int, command: Any) -> Any:
+    async def propose(self, group: int, command: Command[R]) -> R:
         """Commit a command in the own group or in another one, and return its result."""
 
     async def read_chunk(self, move: Move, attempt: int, start: Cursor) -> Chunk | None:
