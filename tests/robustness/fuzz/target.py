@@ -30,6 +30,9 @@ TARGETS: Final = (
     "write_batches",
     "etcd_databases",
     "sql_messages",
+    "peer_messages",
+    "dataplane_requests",
+    "caller_records",
 )
 """Names of the modules in `targets/`."""
 SEPARATOR: Final = b"\xfe\xfd"
