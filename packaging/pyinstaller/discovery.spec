@@ -46,7 +46,7 @@ modules += collect_submodules("sqlglot") + collect_submodules("duckdb", lambda n
 modules += ["datetime", "decimal", "inspect", "uuid", "zoneinfo"]
 # The metadata contains the licenses of the libraries.
 data_files = copy_metadata("discovery-agent", recursive=True)
-for name in ("bcrypt", "botocore", "jmespath", "kubernetes-asyncio", "protobuf", "python-dateutil", "six", "urllib3", "xds-protos"):
+for name in ("bcrypt", "botocore", "jmespath", "kubernetes-asyncio", "python-dateutil", "six", "urllib3", "xds-protos"):
     data_files += copy_metadata(name)
 for name in ("duckdb", "hvac", "sqlglot"):
     data_files += copy_metadata(name, recursive=True)

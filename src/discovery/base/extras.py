@@ -7,8 +7,8 @@ from typing import Final
 
 LIBRARIES: Final = {
     "cloud": ("botocore>=1.35,<2", "kubernetes-asyncio>=32"),
-    "etcd": ("bcrypt>=4", "protobuf>=6.31"),
-    "mesh": ("protobuf>=6.31", "xds-protos>=1.85,<2"),
+    "etcd": ("bcrypt>=4",),
+    "mesh": ("xds-protos>=1.85,<2",),
     "sql": ("duckdb>=2,<3", "sqlglot>=30.41,<31"),
     "vault": ("hvac>=2.3,<3", "requests>=2.32,<3"),
 }

@@ -6,7 +6,7 @@ from pathlib import Path
 
 _PROGRAM = """
 import runpy, sys
-sys.modules.update({"google.protobuf": None, "bcrypt": None})
+sys.modules.update({"bcrypt": None})
 runpy.run_module("discovery", run_name="__main__")
 """
 

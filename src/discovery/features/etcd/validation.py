@@ -23,8 +23,6 @@ from .settings.peers import parse_members
 from .settings.restored_folder import read_restored_folder
 
 _CLIENT_PORT: Final = 2379
-_LIBRARIES: Final = ("google", "google.protobuf", "bcrypt")
-"""Modules of the extra `etcd`, each after its parent."""
 RANGES: Final = {
     "advertise_peer_port": (0, MAX_PORT),
     "bcrypt_cost": (4, 31),
@@ -127,8 +125,8 @@ def _make_reachable(text: str, address: str) -> str:
 def _check_agent(options: Options) -> Iterator[tuple[str, str]]:
     if not options.server:
         yield "enabled", "only servers offer etcd's API. Move the block to the servers, and point etcd's clients to them"
-    elif not all(map(find_spec, _LIBRARIES)):
-        yield "enabled", f"the libraries protobuf and bcrypt are needed, install them with: {format_install_command('etcd')}"
+    elif not find_spec("bcrypt"):
+        yield "enabled", f"the library bcrypt is needed, install it with: {format_install_command('etcd')}"
 
 
 def _check_numbers(etcd: Etcd) -> Iterator[tuple[str, str]]:

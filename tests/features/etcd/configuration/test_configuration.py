@@ -65,8 +65,8 @@ def test_invalid_block_is_refused(settings: str, message: str) -> None:
 def test_api_needs_a_server_with_the_extra(monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(ConfigError, match="only servers"):
         load_block("", "server = false")
-    monkeypatch.setitem(sys.modules, "google.protobuf", None)
-    with pytest.raises(ConfigError, match=r"pip install 'bcrypt.*' 'protobuf"):
+    monkeypatch.setitem(sys.modules, "bcrypt", None)
+    with pytest.raises(ConfigError, match=r"pip install 'bcrypt"):
         load_block("")
 
 

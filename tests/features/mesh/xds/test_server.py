@@ -196,4 +196,4 @@ def test_agent_and_command_name_the_missing_extra(tmp_path: Path) -> None:
         mesh.agent.program = [sys.executable, "-c", WITHOUT_EXTRA]
         mesh.callback(mesh.agent.kill)
         assert_refused(mesh.agent.start().ready(), WEB, "", "pip install .*xds-protos")
-        assert "pip install 'protobuf" in subprocess.run(mesh.command(), capture_output=True, text=True).stderr
+        assert "pip install 'xds-protos" in subprocess.run(mesh.command(), capture_output=True, text=True).stderr
