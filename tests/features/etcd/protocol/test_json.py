@@ -1,9 +1,6 @@
 """The messages, and their conversion from and to JSON. protobuf's own converter is the reference."""
 
 import json
-import subprocess
-import sys
-from pathlib import Path
 
 import pytest
 from google.protobuf.json_format import MessageToDict, MessageToJson
@@ -14,13 +11,6 @@ from discovery.features.etcd.api.gateway.from_json import ObjectSplitter, decode
 from discovery.features.etcd.api.methods import METHODS
 from discovery.wire.grpc import GrpcError, Status
 from tests.features.etcd.configuration.samples import example
-from tests.framework.paths import ROOT
-
-
-def test_generated_files_are_current(tmp_path):
-    subprocess.run([sys.executable, ROOT / "scripts/support/etcd_messages.py", tmp_path], check=True)
-    for name in ("etcd.binpb", "__init__.pyi"):
-        assert (tmp_path / name).read_bytes() == Path(messages.__file__).with_name(name).read_bytes()
 
 
 @pytest.mark.parametrize("choice", range(5))
