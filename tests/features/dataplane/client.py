@@ -7,11 +7,11 @@ from urllib.parse import unquote
 from dnslib import DNSRecord
 
 from discovery.wire.grpc import MESSAGE_PREFIX, Status
-from discovery.wire.protobuf import Field, Message, encode_message
 from tests.agents.security.cost.grpc_client import Connection, pack
 from tests.features.login.providers import Signer
 from tests.features.login.sso import ROOT
 from tests.framework.agents import Agent
+from tests.framework.operations.protobuf_fields import Field, Message, encode_message
 
 LOGIN: Final = "/hashicorp.consul.acl.ACLService/Login"
 LOGOUT: Final = "/hashicorp.consul.acl.ACLService/Logout"

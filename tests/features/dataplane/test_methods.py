@@ -15,10 +15,10 @@ from discovery.features.dataplane.calls import MAX_FIELDS, MAX_REQUEST_BYTES
 from discovery.features.dataplane.servers import TOKEN_CHECK_SECONDS
 from discovery.model.server_members import ALIVE
 from discovery.wire.grpc import Status
-from discovery.wire.protobuf import Field, Message, encode_map, encode_struct
 from tests.features.login.providers import Signer
 from tests.features.login.sso import ACL, ROOT
 from tests.framework.agents import Agent, BackEnd, Cluster, current_back_end, run_agent, running
+from tests.framework.operations.protobuf_fields import Field, Message, encode_map, encode_struct
 from tests.framework.virtual.agents import VirtualBackEnd, run_virtual_agents
 from tests.framework.waiting import until
 

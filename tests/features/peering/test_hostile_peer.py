@@ -17,9 +17,10 @@ from discovery.validation.sizes import MAX_TEXT
 from discovery.wire.grpc import MESSAGE_PREFIX, Status
 from discovery.wire.health_events import encode_instance
 from discovery.wire.http2 import frames
-from discovery.wire.protobuf import InvalidMessage, Message, encode_message
+from discovery.wire.protobuf import InvalidMessage
 from tests.agents.security.cost.grpc_client import Connection, pack
 from tests.framework.agents import BackEnd, current_back_end
+from tests.framework.operations.protobuf_fields import Message, encode_message
 from tests.framework.plugins.tiers import split_cases
 from tests.framework.virtual.agents import run_virtual_agents
 from tests.framework.waiting import until

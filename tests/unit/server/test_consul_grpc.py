@@ -17,7 +17,7 @@ from discovery.model.rpc.requests import ConfigEntryRequest, TransferLeaderReque
 from discovery.tasks import BackgroundTasks
 from discovery.transport.connection_types import GRPC
 from discovery.transport.rpc.forwarder import LeaderForwarder
-from discovery.wire.protobuf import Message, encode_message
+from tests.framework.operations.protobuf_fields import Message, encode_message
 from tests.framework.server_rig import start_cluster
 from tests.unit.server.access.tokens import ROOT, start_protected_cluster
 from tests.unit.server.subscriptions.helpers import connect

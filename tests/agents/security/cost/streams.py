@@ -16,12 +16,12 @@ from discovery.features.peering.wire import EXCHANGE_SECRET_PATH, STREAM_RESOURC
 from discovery.transport.grpc.calls import Router
 from discovery.wire.consul_forms import TRANSFER_LEADER_PATH
 from discovery.wire.health_events import SUBSCRIBE_PATH
-from discovery.wire.protobuf import encode_message
 from tests.agents.security.cost.grpc_client import GRPC_PORT, SERVER_PORT, Connection, pack
 from tests.features.dataplane import client as dataplane
 from tests.framework.agents import Agent, BackEnd, run_agent
 from tests.framework.features.mesh.envoy import ACL, Mesh
 from tests.framework.instruments import record_instances
+from tests.framework.operations.protobuf_fields import encode_message
 from tests.framework.virtual.agents import run_virtual_agents
 
 Place = tuple[int, ...]

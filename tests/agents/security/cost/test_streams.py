@@ -18,10 +18,10 @@ from discovery.features.mesh.xds import proxyless
 from discovery.features.mesh.xds.messages import CLUSTERS, ENDPOINTS, LISTENERS
 from discovery.features.mesh.xds.queries import QuerySet
 from discovery.wire.grpc import Status
-from discovery.wire.protobuf import encode_message
 from tests.features.dataplane import client as dataplane
 from tests.framework.agents import current_back_end
 from tests.framework.features.mesh.envoy import Mesh
+from tests.framework.operations.protobuf_fields import encode_message
 
 from .counting import count_work
 from .grpc_client import GRPC_PORT, SERVER_PORT, Connection, pack

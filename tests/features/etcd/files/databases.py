@@ -10,8 +10,8 @@ from discovery.features.etcd.files import layout
 from discovery.features.etcd.files.conversion import Conversion
 from discovery.model.commands import RestoreChunk
 from discovery.state.store import StateStore
-from discovery.wire.protobuf import encode_message
 from tests.features.etcd.state.helpers import finish
+from tests.framework.operations.protobuf_fields import encode_message
 
 Content = Mapping[bytes, Mapping[bytes, bytes]]
 """Rows by the name of their bucket."""

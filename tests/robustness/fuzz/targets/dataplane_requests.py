@@ -6,7 +6,8 @@
 from contextlib import suppress
 
 from discovery.features.dataplane.calls import MAX_FIELDS
-from discovery.wire.protobuf import InvalidMessage, Message, encode_map, encode_message
+from discovery.wire.protobuf import InvalidMessage
+from tests.framework.operations.protobuf_fields import Message, encode_map, encode_message
 from tests.robustness.fuzz.target import Target
 
 

@@ -26,8 +26,9 @@ from discovery.syntax.varint import read_varint
 from discovery.tasks.runtime import Runtime, use_runtime
 from discovery.transport.tls import Tls, TlsOptions
 from discovery.wire import health_events
-from discovery.wire.protobuf import encode_duration, encode_message, encode_struct
+from discovery.wire.protobuf import encode_duration
 from tests.framework.certificates import Authority
+from tests.framework.operations.protobuf_fields import encode_message, encode_struct
 from tests.framework.samples.archives import MemorySink, iterate
 from tests.framework.server_rig import Node, start_cluster
 from tests.framework.waiting import wait_until
