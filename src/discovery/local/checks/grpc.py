@@ -6,11 +6,12 @@ in the request, and its status in the response.
 
 import asyncio
 import ssl as tls
+from contextlib import suppress
 from typing import Final
-from urllib.parse import unquote
 
 from discovery.syntax.varint import encode_varint, read_varint
 from discovery.telemetry.logs import describe_error
+from discovery.wire.grpc import GrpcError, Status, build_request_headers, frame_message, read_status, take_message
 
 from .http2 import Connection, ProtocolError, Response
 from .open_connection import ConnectTimeout, DialError
@@ -19,13 +20,8 @@ from .result import Result, critical, passing
 _PATH: Final = "/grpc.health.v1.Health/Check"
 _STATES: Final = {0: "UNKNOWN", 1: "SERVING", 2: "NOT_SERVING", 3: "SERVICE_UNKNOWN"}
 _SERVING: Final = 1
-_CODES: Final = (
-    *("OK", "Canceled", "Unknown", "InvalidArgument", "DeadlineExceeded", "NotFound", "AlreadyExists", "PermissionDenied"),
-    *("ResourceExhausted", "FailedPrecondition", "Aborted", "OutOfRange", "Unimplemented", "Internal", "Unavailable"),
-    *("DataLoss", "Unauthenticated"),
-)
-_PREFIX_BYTES: Final = 5
-"""Size of the prefix of each message: a compression flag and the length."""
+_CODES: Final = {str(each.value): each.name.title().replace("_", "").replace("Cancelled", "Canceled") for each in Status}
+"""Go's names of the statuses, by the value of `grpc-status`."""
 _VARINT: Final = 0
 _LENGTH_PREFIXED: Final = 2
 _FIXED_BYTES: Final = {1: 8, 5: 4}
@@ -70,50 +66,35 @@ class GrpcProbe:
 
     async def _call(self) -> bytes:
         """Call the health service and return its response message. Raises `_RpcError`."""
+        headers = build_request_headers(self._server_name or self._address, _PATH, has_tls=self._context is not None)
+        headers["user-agent"] = "Consul Health Check"
+        request = _encode_request(self._service)
         deadline = asyncio.get_running_loop().time() + self._timeout
         connection = await Connection.open(self._address, self._timeout, self._context, self._server_name)
         try:
             async with asyncio.timeout_at(deadline):
-                return _extract_message(await connection.request(self._headers(), _add_prefix(_encode_request(self._service))))
+                return _extract_message(await connection.request(list(headers.items()), frame_message(request)))
         finally:
             connection.close()
-
-    def _headers(self) -> list[tuple[str, str]]:
-        return [
-            (":method", "POST"),
-            (":scheme", "https" if self._context is not None else "http"),
-            (":path", _PATH),
-            (":authority", self._server_name or self._address),
-            ("content-type", "application/grpc"),
-            ("te", "trailers"),
-            ("user-agent", "Consul Health Check"),
-        ]
 
 
 def _extract_message(response: Response) -> bytes:
     headers = response.headers
-    status = headers.get("grpc-status")
+    status, text = read_status(headers)
     if status is None:
         http = headers.get(":status", "none")
         text = "server closed the stream without sending trailers" if http == "200" else f"unexpected HTTP status code {http}"
         raise _RpcError("Internal" if http == "200" else "Unknown", text)
-    if status != "0":
-        code = _CODES[int(status)] if status.isdecimal() and len(status) <= 2 and int(status) < len(_CODES) else f"Code({status})"
-        raise _RpcError(code, unquote(headers.get("grpc-message", "")))
+    if status is not Status.OK:
+        code = headers["grpc-status"]
+        raise _RpcError(_CODES.get(code, f"Code({code})"), text)
     content_type = headers.get("content-type", "")
     if not content_type.startswith("application/grpc"):
         raise _RpcError("Unknown", f'transport: received unexpected content-type "{content_type}"')
-    body = response.body
-    if len(body) < _PREFIX_BYTES or body[0] or int.from_bytes(body[1:_PREFIX_BYTES]) != len(body) - _PREFIX_BYTES:
-        raise _RpcError("Internal", "the response is not a single uncompressed message")
-    return bytes(body[_PREFIX_BYTES:])
-
-
-# --- Message encoding ------------------------------------------------------------------------------------------------
-
-
-def _add_prefix(message: bytes) -> bytes:
-    return b"\0" + len(message).to_bytes(4) + message
+    with suppress(GrpcError):
+        if (message := take_message(response.body)) is not None and not response.body:
+            return message
+    raise _RpcError("Internal", "the response is not a single uncompressed message")
 
 
 def _encode_request(service: str) -> bytes:

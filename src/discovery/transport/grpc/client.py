@@ -9,7 +9,6 @@ Import this module only when it is needed, because the library `h2` is slow to i
 import asyncio
 from contextlib import suppress
 from typing import Final, Self
-from urllib.parse import unquote
 
 from h2 import events
 from h2.config import H2Configuration
@@ -23,7 +22,7 @@ from discovery.transport.connection_types import GRPC
 from discovery.transport.dialer import Dialer
 from discovery.transport.network_errors import describe_network_error
 from discovery.transport.rpc.client import NoReply, RpcError
-from discovery.wire.grpc import MESSAGE_PREFIX, GrpcError, Status
+from discovery.wire.grpc import GrpcError, Status, build_request_headers, frame_message, read_status, take_message
 
 MAX_MESSAGE_BYTES: Final = 8 * 2**20
 WINDOW_BYTES: Final = 2**20
@@ -42,7 +41,6 @@ _MAX_TEXT_LENGTH: Final = 500
 _MAX_REQUEST_BYTES: Final = 8192
 """Maximum size of the message and the token of `call_once`."""
 _STREAM: Final = 1
-_STATUSES: Final = {str(status.value): status for status in Status}
 
 
 class NoStatus(GrpcError):
@@ -98,9 +96,7 @@ class ClientCall(Connection):
         """Begin the call, and return this object. `timeout` is in seconds, and is only passed on to the server."""
         if self.has_ended:
             return self
-        scheme = "https" if self.transport.get_extra_info("ssl_object") else "http"
-        headers = {":method": "POST", ":scheme": scheme, ":path": path, ":authority": self.authority}
-        headers |= {"te": "trailers", "content-type": "application/grpc"}
+        headers = build_request_headers(self.authority, path, has_tls=bool(self.transport.get_extra_info("ssl_object")))
         if token is not None:
             headers["x-consul-token"] = token
         if timeout is not None:
@@ -150,8 +146,7 @@ class ClientCall(Connection):
         if len(self._unsent) > MAX_UNSENT_BYTES:
             self._end(GrpcError(Status.RESOURCE_EXHAUSTED, "the server does not read the requests"))
         if not (self.has_ended or self._has_all_requests):
-            self._unsent += MESSAGE_PREFIX.pack(False, len(message))
-            self._unsent += message
+            self._unsent += frame_message(message)
             self._flush()
 
     def end_requests(self) -> None:
@@ -208,20 +203,11 @@ class ClientCall(Connection):
         return message
 
     def _take_message(self) -> bytes | None:
-        if len(self._received) < MESSAGE_PREFIX.size:
-            return None
-        is_compressed, size = MESSAGE_PREFIX.unpack_from(self._received)
-        if is_compressed or size > MAX_MESSAGE_BYTES:
+        try:
+            return take_message(self._received, MAX_MESSAGE_BYTES)
+        except GrpcError:
             self.close()
-            if is_compressed:
-                raise GrpcError(Status.INTERNAL, "the response is compressed, expected no compression")
-            raise GrpcError(Status.RESOURCE_EXHAUSTED, f"the response has {size} bytes, expected at most {MAX_MESSAGE_BYTES}")
-        end = MESSAGE_PREFIX.size + size
-        if len(self._received) < end:
-            return None
-        message = bytes(self._received[MESSAGE_PREFIX.size : end])
-        del self._received[:end]
-        return message
+            raise
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
@@ -277,14 +263,13 @@ class ClientCall(Connection):
                     self._end(NoStatus("the server has sent too many settings of HTTP/2"))
 
     def _find_error(self) -> GrpcError | None:
-        code = self._headers.get("grpc-status")
-        if code is None:
+        status, text = read_status(self._headers)
+        if status is None:
             return NoStatus(f"the response has the HTTP status {self._headers.get(':status')!r:.20} and no status of gRPC")
-        if code == "0":
+        if status is Status.OK:
             return None
-        status = _STATUSES.get(code, Status.UNKNOWN)
         # The text appears in logs and on terminals.
-        text = "".join(filter(str.isprintable, unquote(self._headers.get("grpc-message", ""))[:_MAX_TEXT_LENGTH]))
+        text = "".join(filter(str.isprintable, text[:_MAX_TEXT_LENGTH]))
         return GrpcError(status, text or f"gRPC status {status.value}")
 
 

@@ -5,7 +5,6 @@ import ssl
 from collections import deque
 from collections.abc import Iterable, Iterator
 from typing import Final
-from urllib.parse import unquote
 
 from h2 import events
 from h2.config import H2Configuration
@@ -15,7 +14,7 @@ from h2.settings import SettingCodes
 
 from discovery.base.identifiers import join_host_port
 from discovery.features.etcd.urls import Url
-from discovery.wire.grpc import MESSAGE_PREFIX, GrpcError, Status
+from discovery.wire.grpc import GrpcError, Status, build_request_headers, frame_message, read_status, take_message
 
 _WINDOW_BYTES: Final = 16 << 20
 _CONCURRENT_CALLS: Final = 64
@@ -23,26 +22,9 @@ _CONCURRENT_CALLS: Final = 64
 
 class _Call:
     def __init__(self) -> None:
-        self.headers: dict[bytes, bytes] = {}
+        self.headers: dict[str, str] = {}
         self.received = bytearray()
         self.has_ended = False
-
-    def take_message(self) -> bytes | None:
-        if len(self.received) < MESSAGE_PREFIX.size:
-            return None
-        end = MESSAGE_PREFIX.size + MESSAGE_PREFIX.unpack_from(self.received)[1]
-        if len(self.received) < end:
-            return None
-        message = bytes(self.received[MESSAGE_PREFIX.size : end])
-        del self.received[:end]
-        return message
-
-    def check_status(self) -> None:
-        code = self.headers.get(b"grpc-status")
-        if code is None:
-            raise ConnectionError(f"got the HTTP status {self.headers.get(b':status', b'').decode()}, expected gRPC")
-        if code != b"0":
-            raise GrpcError(Status(int(code)), unquote(self.headers.get(b"grpc-message", b"")))
 
 
 class Connection:
@@ -55,7 +37,7 @@ class Connection:
         if url.has_tls:
             self.socket = tls.wrap_socket(self.socket, server_hostname=url.host)
         self._calls: dict[int, _Call] = {}
-        self._http2 = H2Connection(H2Configuration(client_side=True))
+        self._http2 = H2Connection(H2Configuration(header_encoding="latin-1"))
         self._http2.initiate_connection()
         self._http2.update_settings({SettingCodes.INITIAL_WINDOW_SIZE: _WINDOW_BYTES})
         self._http2.increment_flow_control_window(_WINDOW_BYTES)
@@ -75,31 +57,28 @@ class Connection:
 
     def _start(self, path: str, request: bytes, token: str) -> int:
         stream_id = self._http2.get_next_available_stream_id()
-        headers = {
-            ":method": "POST",
-            ":scheme": "https" if self._url.has_tls else "http",
-            ":authority": join_host_port(self._url.host, self._url.port),
-            ":path": path,
-            "content-type": "application/grpc",
-            "te": "trailers",
-            # A member that is cut off from its leader then fails, instead of sending no changes.
-            "hasleader": "true",
-        }
+        headers = build_request_headers(join_host_port(self._url.host, self._url.port), path, has_tls=self._url.has_tls)
+        # A member that is cut off from its leader then fails, instead of sending no changes.
+        headers["hasleader"] = "true"
         self._http2.send_headers(stream_id, [*headers.items(), *([("token", token)] if token else [])])
-        self._http2.send_data(stream_id, MESSAGE_PREFIX.pack(False, len(request)) + request, end_stream=True)
+        self._http2.send_data(stream_id, frame_message(request), end_stream=True)
         self._calls[stream_id] = _Call()
         return stream_id
 
     def _read(self, stream_id: int) -> Iterator[bytes]:
         call = self._calls[stream_id]
         while True:
-            while (message := call.take_message()) is not None:
+            while call.headers.get(":status") == "200" and (message := take_message(call.received)) is not None:
                 yield message
             if call.has_ended:
                 break
             self._exchange()
         del self._calls[stream_id]
-        call.check_status()
+        status, text = read_status(call.headers)
+        if status is None:
+            raise ConnectionError(f"got the HTTP status {call.headers.get(':status', '')}, expected gRPC")
+        if status is not Status.OK:
+            raise GrpcError(status, text)
 
     def _exchange(self) -> None:
         self.socket.sendall(self._http2.data_to_send())
@@ -109,7 +88,7 @@ class Connection:
         for event in self._http2.receive_data(data):
             match event:
                 case events.ResponseReceived() | events.TrailersReceived():
-                    self._calls[event.stream_id].headers.update(event.headers)
+                    self._calls[event.stream_id].headers.update((str(name), str(value)) for name, value in event.headers)
                 case events.DataReceived():
                     self._calls[event.stream_id].received += event.data
                     self._http2.acknowledge_received_data(event.flow_controlled_length, event.stream_id)
