@@ -1,32 +1,23 @@
-"""gRPC checks: the standard health protocol (`grpc.health.v1.Health/Check`) over HTTP/2.
-
-Source: gRPC health checking protocol; gRPC over HTTP/2; protobuf encoding. Both messages have one field: the name of the service
-in the request, and its status in the response.
-"""
+"""gRPC checks: the standard health protocol (`grpc.health.v1.Health/Check`) over HTTP/2."""
 
 import asyncio
 import ssl as tls
 from contextlib import suppress
 from typing import Final
 
-from discovery.syntax.varint import encode_varint, read_varint
 from discovery.telemetry.logs import describe_error
 from discovery.wire.grpc import GrpcError, Status, build_request_headers, frame_message, read_status, take_message
+from discovery.wire.protobuf import InvalidMessage, MessageTooLarge, decode
 
+from .grpc_messages import HealthCheckRequest, HealthCheckResponse
 from .http2 import Connection, ProtocolError, Response
 from .open_connection import ConnectTimeout, DialError
 from .result import Result, critical, passing
 
 _PATH: Final = "/grpc.health.v1.Health/Check"
-_STATES: Final = {0: "UNKNOWN", 1: "SERVING", 2: "NOT_SERVING", 3: "SERVICE_UNKNOWN"}
-_SERVING: Final = 1
+_STATES: Final = {value.number: name for name, value in HealthCheckResponse.DESCRIPTOR.enum_values_by_name.items()}
 _CODES: Final = {str(each.value): each.name.title().replace("_", "").replace("Cancelled", "Canceled") for each in Status}
 """Go's names of the statuses, by the value of `grpc-status`."""
-_VARINT: Final = 0
-_LENGTH_PREFIXED: Final = 2
-_FIXED_BYTES: Final = {1: 8, 5: 4}
-"""Size in bytes of protobuf's fixed-width values, by wire type."""
-_STATUS_TAG: Final = 1 << 3 | _VARINT
 _MAX_FIELDS: Final = 10_000
 """Maximum number of protobuf fields in a response, so that decoding it cannot block the event loop for long."""
 
@@ -50,7 +41,11 @@ class GrpcProbe:
 
     async def run(self) -> Result:
         try:
-            status = _decode_status(await self._call())
+            status = decode(HealthCheckResponse, await self._call(), max_fields=_MAX_FIELDS).status
+        except MessageTooLarge:
+            return critical(str(_RpcError("Internal", f"the response has more than {_MAX_FIELDS} fields")))
+        except InvalidMessage:
+            return critical(str(_RpcError("Internal", "the response is not a valid protobuf message")))
         except _RpcError as error:
             return critical(str(error))
         except (TimeoutError, ConnectTimeout):
@@ -60,7 +55,7 @@ class GrpcProbe:
             return critical(str(_RpcError("Unavailable", text)))
         except (ProtocolError, OSError, EOFError) as error:
             return critical(str(_RpcError("Unavailable", describe_error(error))))
-        if status != _SERVING:
+        if status != HealthCheckResponse.SERVING:
             return critical(f"gRPC {self._target} serving status: {_STATES.get(status, status)}")
         return passing(f"gRPC check {self._target}: success")
 
@@ -68,7 +63,7 @@ class GrpcProbe:
         """Call the health service and return its response message. Raises `_RpcError`."""
         headers = build_request_headers(self._server_name or self._address, _PATH, has_tls=self._context is not None)
         headers["user-agent"] = "Consul Health Check"
-        request = _encode_request(self._service)
+        request = HealthCheckRequest(service=self._service).SerializeToString()
         deadline = asyncio.get_running_loop().time() + self._timeout
         connection = await Connection.open(self._address, self._timeout, self._context, self._server_name)
         try:
@@ -95,28 +90,3 @@ def _extract_message(response: Response) -> bytes:
         if (message := take_message(response.body)) is not None and not response.body:
             return message
     raise _RpcError("Internal", "the response is not a single uncompressed message")
-
-
-def _encode_request(service: str) -> bytes:
-    """Encode a `HealthCheckRequest`: field 1 is a string, which is omitted if empty."""
-    name = service.encode()
-    return b"\x0a" + encode_varint(len(name)) + name if name else b""
-
-
-def _decode_status(message: bytes) -> int:
-    """Decode the status of a `HealthCheckResponse`: the last field 1, or 0 if there is none. Raises `_RpcError`."""
-    status = position = 0
-    try:
-        for _ in range(_MAX_FIELDS):
-            if position == len(message):
-                return status
-            tag, position = read_varint(message, position)
-            if tag & 7 in (_VARINT, _LENGTH_PREFIXED):
-                value, position = read_varint(message, position)
-                position += value if tag & 7 == _LENGTH_PREFIXED else 0
-                status = value if tag == _STATUS_TAG else status
-            else:
-                position += _FIXED_BYTES[tag & 7]
-    except LookupError:
-        raise _RpcError("Internal", "the response is not a valid protobuf message") from None
-    raise _RpcError("Internal", f"the response has more than {_MAX_FIELDS} fields")
