@@ -27,6 +27,7 @@ from .go_msgpack import Buffer, DecodeError
 T = TypeVar("T")
 Document: TypeAlias = dict[str, Any]
 
+SUBSCRIBE_PATH: Final = "/subscribe.StateChangeSubscription/Subscribe"
 TRANSFER_LEADER_PATH: Final = "/hashicorp.consul.internal.operator.OperatorService/TransferLeader"
 """Path of Consul's method that transfers leadership, which it offers only over gRPC.
 

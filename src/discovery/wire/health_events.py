@@ -1,25 +1,37 @@
-"""Messages of Consul's health stream. Source: the field numbers of Consul 1.16.4, and messages captured from it.
+"""Conversion between catalog records and the messages of Consul's health stream."""
 
-Nested messages that Consul always sends are present even if they are empty.
-"""
+from collections.abc import Mapping, Sequence
+from functools import cache
+from typing import Any, Final, NamedTuple
 
-from collections.abc import Sequence
-from typing import Any, Final
+from google.protobuf.descriptor import Descriptor
 
 from discovery.model import records
 from discovery.model.rpc.requests import ServiceSpecificRequest
 
-from .protobuf import InvalidMessage, Message, encode_duration, encode_map, encode_message, encode_struct
+from . import consul_messages as m
+from .protobuf import InvalidMessage, decode
 
-SUBSCRIBE_PATH: Final = "/subscribe.StateChangeSubscription/Subscribe"
-NEW_SNAPSHOT_FOLLOWS: Final = encode_message({3: True})
+NEW_SNAPSHOT_FOLLOWS: Final = m.Event(new_snapshot_follows=True).SerializeToString()
 """Event that makes a client drop its instances, because a new snapshot follows.
 
 Clients accept it only as the first event of a call that resumes at an index.
 """
 
-_SERVICE_HEALTH: Final = 1
-_MESH_HEALTH: Final = 2
+_ALWAYS_PRESENT: Final = (
+    m.Duration.DESCRIPTOR,
+    m.TransparentProxy.DESCRIPTOR,
+    m.AccessLogs.DESCRIPTOR,
+    m.HeaderValues.DESCRIPTOR,
+)
+"""Messages that Consul sends even if they are empty, although a record has no value for them."""
+_INLINED: Final = (m.RaftIndex.DESCRIPTOR, m.EnterpriseMeta.DESCRIPTOR)
+"""Messages whose fields are attributes of the enclosing record."""
+
+
+class _MapEntry(NamedTuple):
+    key: str
+    value: object
 
 
 def decode_request(data: bytes) -> ServiceSpecificRequest:
@@ -27,26 +39,22 @@ def decode_request(data: bytes) -> ServiceSpecificRequest:
 
     `min_query_index` of the result is the index up to which the client already has the data. Raises `InvalidMessage`.
     """
-    request = Message(data)
-    topic = request.get_integer(1)
-    if topic not in (_SERVICE_HEALTH, _MESH_HEALTH):
-        raise InvalidMessage(f"unknown topic {topic}, expected ServiceHealth or ServiceHealthConnect")
-    if subject := request.get_bytes(10):
-        name, namespace, partition, peer = map(Message(subject).get_text, (1, 2, 3, 4))
-    else:
-        name, namespace, partition, peer = map(request.get_text, (2, 6, 7, 8))
-    if not name:
+    request = decode(m.SubscribeRequest, data)
+    if request.topic not in (request.SERVICE_HEALTH, request.MESH_HEALTH):
+        raise InvalidMessage(f"unknown topic {request.topic}, expected ServiceHealth or ServiceHealthConnect")
+    subject = request.subject if request.subject.ByteSize() else request
+    if not subject.key:
         raise InvalidMessage("Key is required")
-    for field, value in {"namespace": namespace, "partition": partition}.items():
+    for field, value in {"namespace": subject.namespace, "partition": subject.partition}.items():
         if not records.is_default_scope(records.NodeService, field, value):
             raise InvalidMessage(f"{field} {value!r} does not exist, this cluster has no namespaces or partitions")
     return ServiceSpecificRequest(
-        service_name=name,
-        peer_name=peer,
-        connect=topic == _MESH_HEALTH,
-        token=request.get_text(3),
-        min_query_index=request.get_integer(4),
-        datacenter=request.get_text(5),
+        service_name=subject.key,
+        peer_name=subject.peer_name,
+        connect=request.topic == request.MESH_HEALTH,
+        token=request.token,
+        min_query_index=request.index,
+        datacenter=request.datacenter,
     )
 
 
@@ -56,13 +64,12 @@ def encode_update(instance: records.CheckServiceNode, is_removed: bool) -> bytes
         instance = records.CheckServiceNode(
             records.Node(node=instance.node.node, peer_name=instance.node.peer_name), instance.service, []
         )
-    return encode_message({10: encode_message({1: is_removed, 2: encode_instance(instance)})})
+    return m.Event(update=m.HealthUpdate(is_removed=is_removed, instance=encode_instance(instance))).SerializeToString()
 
 
 def encode_instance(instance: records.CheckServiceNode) -> bytes:
     """Encode a `CheckServiceNode`, which cluster peers exchange too."""
-    checks = [_encode_check(check) for check in instance.checks]
-    return encode_message({1: _encode_node(instance.node), 2: _encode_service(instance.service), 3: checks})
+    return m.CheckServiceNode(**_convert_record(m.CheckServiceNode.DESCRIPTOR, instance)).SerializeToString()
 
 
 def encode_events(index: int, updates: Sequence[bytes], is_snapshot: bool) -> list[bytes]:
@@ -70,103 +77,71 @@ def encode_events(index: int, updates: Sequence[bytes], is_snapshot: bool) -> li
 
     All updates of one change go into one event, so that clients never see half of a change.
     """
-    start = encode_message({1: index})
+    # Concatenating two encoded messages merges their fields.
+    start = m.Event(index=index).SerializeToString()
     events = [start + update for update in updates]
     if is_snapshot:
-        return [*events, start + encode_message({2: True})]
-    return events if len(events) < 2 else [start + encode_message({4: encode_message({1: events})})]
+        return [*events, m.Event(index=index, end_of_snapshot=True).SerializeToString()]
+    return events if len(events) < 2 else [m.Event(index=index, batch=m.EventBatch(events=events)).SerializeToString()]
 
 
-def _encode_indexes(row: records.Node | records.NodeService | records.HealthCheck) -> bytes:
-    return encode_message({1: row.create_index, 2: row.modify_index})
+@cache
+def _list_fields(descriptor: Descriptor) -> list[tuple[str, Descriptor | None, bool]]:
+    return [(field.name, field.message_type, field.is_repeated) for field in descriptor.fields]
 
 
-def _encode_locality(locality: records.Locality | None) -> bytes | None:
-    return None if locality is None else encode_message({1: locality.region, 2: locality.zone})
+def _convert_record(descriptor: Descriptor, record: object) -> dict[str, Any]:
+    """Return the arguments for a message's constructor. Each comes from the record's attribute with the same name."""
+    fields: dict[str, object] = {}
+    for name, kind, is_repeated in _list_fields(descriptor):
+        if kind in _INLINED:
+            fields[name] = _convert_record(kind, record)
+        elif (value := getattr(record, name)) and is_repeated:
+            items = map(_MapEntry._make, value.items()) if isinstance(value, dict) else value
+            fields[name] = [_convert_value(kind, item) for item in items]
+        elif value:
+            fields[name] = _convert_value(kind, value)
+        elif kind in _ALWAYS_PRESENT:
+            fields[name] = {}
+    return fields
 
 
-def _encode_config(config: dict[str, Any] | None) -> bytes | None:
-    return encode_struct(config) if config else None
+def _convert_value(kind: Descriptor | None, value: object) -> object:
+    match value:
+        case str():
+            # The library rejects the whole message if one string has a lone surrogate.
+            return value.encode(errors="replace")
+        case bool():
+            return value
+        case int() if kind is m.Duration.DESCRIPTOR:
+            seconds, nanos = divmod(abs(value), 10**9)
+            return m.Duration(seconds=seconds, nanos=nanos) if value > 0 else m.Duration(seconds=-seconds, nanos=-nanos)
+        case int():
+            return value % 2**64
+        case dict():
+            return encode_struct(value)
+        case list():
+            return {"values": [_convert_value(None, item) for item in value]}
+    return _convert_record(kind, value)
 
 
-def _encode_node(node: records.Node) -> bytes:
-    return encode_message({
-        1: node.id, 2: node.node, 3: node.address, 4: node.datacenter, 5: encode_map(node.tagged_addresses),
-        6: encode_map(node.meta), 7: _encode_indexes(node), 9: node.peer_name, 10: _encode_locality(node.locality),
-    })  # fmt: skip
+def encode_struct(values: Mapping[str, object]) -> bytes:
+    """Encode a JSON object as `google.protobuf.Struct`."""
+    entries = [m.StructEntry(key=str(key).encode(errors="replace"), value=_build_value(value)) for key, value in values.items()]
+    return m.Struct(fields=entries).SerializeToString()
 
 
-def _encode_service(service: records.NodeService) -> bytes:
-    weights = service.weights
-    addresses = {tag: encode_message({1: each.address, 2: each.port}) for tag, each in (service.tagged_addresses or {}).items()}
-    return encode_message({
-        1: service.kind, 2: service.id, 3: service.service, 4: service.tags, 5: service.address, 6: encode_map(service.meta),
-        7: service.port, 8: None if weights is None else encode_message({1: weights.passing, 2: weights.warning}),
-        9: service.enable_tag_override, 11: _encode_proxy(service.proxy), 12: _encode_connect(service.connect),
-        13: service.locally_registered_as_sidecar, 14: _encode_indexes(service), 15: encode_map(addresses), 16: b"",
-        17: service.socket_path, 18: service.peer_name, 19: _encode_locality(service.locality),
-    })  # fmt: skip
-
-
-def _encode_connect(connect: records.Connect) -> bytes:
-    meta = connect.peer_meta
-    encoded = None if meta is None else encode_message({1: meta.sni, 2: meta.spiffe_id, 3: meta.protocol})
-    return encode_message({1: connect.native, 4: encoded})
-
-
-def _encode_proxy(proxy: records.Proxy) -> bytes:
-    transparent = proxy.transparent_proxy or records.TransparentProxy()
-    logs = proxy.access_logs or records.AccessLogs()
-    paths = [
-        encode_message(
-            {1: path.listener_port, 2: path.path, 3: path.local_path_port, 4: path.protocol, 5: path.parsed_from_check}
-        )
-        for path in proxy.expose.paths or ()
-    ]
-    extensions = [
-        encode_message({
-            1: each.name, 2: each.required, 3: _encode_config(each.arguments), 4: each.consul_version, 5: each.envoy_version,
-        })
-        for each in proxy.envoy_extensions or ()
-    ]  # fmt: skip
-    return encode_message({
-        1: proxy.destination_service_name, 2: proxy.destination_service_id, 3: proxy.local_service_address,
-        4: proxy.local_service_port, 5: _encode_config(proxy.config), 6: [*map(_encode_upstream, proxy.upstreams or ())],
-        7: encode_message({1: proxy.mesh_gateway.mode}), 8: encode_message({1: proxy.expose.checks, 2: paths}), 9: proxy.mode,
-        10: encode_message({1: transparent.outbound_listener_port, 2: transparent.dialed_directly}),
-        11: proxy.local_service_socket_path, 12: extensions,
-        13: encode_message({
-            1: logs.enabled, 2: logs.disable_listener_logs, 3: logs.type, 4: logs.path, 5: logs.json_format, 6: logs.text_format,
-        }),
-    })  # fmt: skip
-
-
-def _encode_upstream(upstream: records.Upstream) -> bytes:
-    return encode_message({
-        1: upstream.destination_type, 2: upstream.destination_namespace, 3: upstream.destination_name, 4: upstream.datacenter,
-        5: upstream.local_bind_address, 6: upstream.local_bind_port, 7: _encode_config(upstream.config),
-        8: encode_message({1: upstream.mesh_gateway.mode}), 9: upstream.centrally_configured, 10: upstream.local_bind_socket_path,
-        11: upstream.local_bind_socket_mode, 12: upstream.destination_partition, 13: upstream.destination_peer,
-    })  # fmt: skip
-
-
-def _encode_check(check: records.HealthCheck) -> bytes:
-    return encode_message({
-        1: check.node, 2: check.check_id, 3: check.name, 4: check.status, 5: check.notes, 6: check.output, 7: check.service_id,
-        8: check.service_name, 9: check.service_tags, 10: _encode_definition(check.definition), 11: _encode_indexes(check),
-        12: check.type, 13: b"", 14: check.exposed_port, 15: check.interval, 16: check.timeout, 17: check.peer_name,
-    })  # fmt: skip
-
-
-def _encode_definition(definition: records.CheckDefinition) -> bytes:
-    headers = {name: encode_message({1: values}) for name, values in (definition.header or {}).items()}
-    return encode_message({
-        1: definition.http, 2: definition.tls_skip_verify, 3: encode_map(headers), 4: definition.method, 5: definition.tcp,
-        6: encode_duration(definition.interval), 7: encode_duration(definition.timeout),
-        8: encode_duration(definition.deregister_critical_service_after), 9: definition.output_max_size,
-        10: definition.script_args, 11: definition.docker_container_id, 12: definition.shell, 13: definition.grpc,
-        14: definition.grpc_use_tls, 15: definition.alias_node, 16: definition.alias_service, 17: encode_duration(definition.ttl),
-        18: definition.body, 19: definition.tls_server_name, 20: definition.h2ping, 21: definition.h2ping_use_tls,
-        22: definition.disable_redirects, 23: definition.udp, 24: definition.os_service, 25: definition.tcp_use_tls,
-        26: definition.session_name,
-    })  # fmt: skip
+def _build_value(value: object) -> m.Value:
+    match value:
+        case None:
+            return m.Value(null_value=0)
+        case bool():
+            return m.Value(bool_value=value)
+        case int() | float():
+            return m.Value(number_value=value)
+        case dict():
+            return m.Value(struct_value=encode_struct(value))
+        case list() | tuple():
+            return m.Value(list_value=m.ListValue(values=[_build_value(item) for item in value]).SerializeToString())
+    text = value.decode(errors="replace") if isinstance(value, bytes) else str(value)
+    return m.Value(string_value=text.encode(errors="replace"))

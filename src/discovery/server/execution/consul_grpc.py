@@ -1,6 +1,6 @@
 """Calls that Consul's client agents, since release 1.13, make by gRPC on the server port, except for the health stream.
 
-Source: the field numbers and the names of the metadata of Consul 1.16.4.
+Source: the metadata names of Consul 1.16.4.
 """
 
 import asyncio
@@ -13,11 +13,12 @@ from discovery.model.capabilities import is_unavailable
 from discovery.model.mesh.peers import IndexedMeshPeers, MeshPeersRequest
 from discovery.model.rpc.requests import TransferLeaderRequest, TransferLeaderResponse
 from discovery.syntax.duration import Duration, InvalidDuration
+from discovery.tasks import load_module
 from discovery.transport.grpc.calls import Call, Router
 from discovery.transport.grpc.server_port import report_errors
 from discovery.wire.consul_forms import TRANSFER_LEADER_PATH
 from discovery.wire.grpc import GrpcError, Status
-from discovery.wire.protobuf import Message, encode_message
+from discovery.wire.protobuf import decode
 
 _TRUST_BUNDLES_PATH: Final = "/hashicorp.consul.internal.peering.PeeringService/TrustBundleListByService"
 _MAX_WAIT_SECONDS: Final = 600.0
@@ -34,9 +35,12 @@ def add_routes(router: Router, *, read_peers: ReadPeers, transfer: Transfer) -> 
 
 
 async def _transfer_leader(transfer: Transfer, message: bytes, call: Call) -> bytes:
+    await load_module("discovery.wire.consul_messages")
+    from discovery.wire import consul_messages as m
+
     with report_errors():
-        reply = await transfer(TransferLeaderRequest(id=Message(message).get_text(1), token=call.metadata.token))
-    return encode_message({1: reply.success})
+        reply = await transfer(TransferLeaderRequest(id=decode(m.TransferLeaderRequest, message).id, token=call.metadata.token))
+    return m.TransferLeaderResponse(success=reply.success).SerializeToString()
 
 
 async def _list_trust_bundles(read: ReadPeers, message: bytes, call: Call) -> bytes:
@@ -46,6 +50,9 @@ async def _list_trust_bundles(read: ReadPeers, message: bytes, call: Call) -> by
     Consul's agents repeat the call for each sidecar as soon as it returns, so it must wait even if the servers are too old.
     """
     call.hold(len(message))
+    await load_module("discovery.wire.consul_messages")
+    from discovery.wire import consul_messages as m
+
     metadata = call.metadata
     try:
         seconds = Duration.parse(metadata.max_query_time.decode("latin-1") or "0") / 1e9
@@ -55,7 +62,7 @@ async def _list_trust_bundles(read: ReadPeers, message: bytes, call: Call) -> by
     index = int(metadata.min_query_index[:18]) if metadata.min_query_index.isdigit() else 0
     with report_errors():
         request = MeshPeersRequest(
-            service_name=Message(message).get_text(1),
+            service_name=decode(m.TrustBundlesRequest, message).service_name,
             token=metadata.token,
             allow_stale=True,
             min_query_index=index,
@@ -68,5 +75,6 @@ async def _list_trust_bundles(read: ReadPeers, message: bytes, call: Call) -> by
                 raise
             await asyncio.sleep(min(seconds, _UPGRADE_SECONDS) if index else 0)
             reply = IndexedMeshPeers()
-    bundles = [encode_message({1: each.trust_domain, 2: each.name, 4: each.roots}) for each in reply.peers if each.services]
-    return encode_message({1: reply.index or 1, 2: bundles})
+    peers = [each for each in reply.peers if each.services]
+    bundles = [m.TrustBundle(trust_domain=each.trust_domain, peer_name=each.name, root_pems=each.roots) for each in peers]
+    return m.TrustBundlesResponse(index=reply.index or 1, bundles=bundles).SerializeToString()

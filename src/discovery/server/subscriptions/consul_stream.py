@@ -8,11 +8,10 @@ from functools import partial
 from typing import Final
 
 from discovery.base.errors import ViewInvalid
-from discovery.model.rpc.requests import ServiceSpecificRequest
-from discovery.tasks import get_scheduler
+from discovery.tasks import get_scheduler, load_module
 from discovery.transport.grpc.calls import Call, Router
 from discovery.transport.grpc.server_port import report_errors
-from discovery.wire import health_events
+from discovery.wire.consul_forms import SUBSCRIBE_PATH
 
 from .publisher import Publisher
 from .topics import Format
@@ -27,7 +26,6 @@ MIN_INSTANCES_TO_RESUME = 100
 
 That costs little, and it helps the client, which forgets its last error only when it receives an event.
 """
-_FORMAT: Final = Format(health_events.encode_update, health_events.encode_events)
 _MESSAGES_PER_STEP: Final = 256
 _COPIES_OF_REQUEST: Final = 4
 """Factor by which the size of a request is multiplied to estimate the memory that its subscription uses.
@@ -39,7 +37,7 @@ The subscription, its topic and the store's watch each keep a copy of the servic
 def create_router(publisher: Publisher, admit: Callable[[], Awaitable[None]]) -> Router:
     """Return a router with the stream. `admit` delays a call, or refuses it with `DiscoveryError`."""
     router = Router()
-    router.add_server_stream(health_events.SUBSCRIBE_PATH, partial(_subscribe, publisher, admit))
+    router.add_server_stream(SUBSCRIBE_PATH, partial(_subscribe, publisher, admit))
     return router
 
 
@@ -47,16 +45,20 @@ async def _subscribe(publisher: Publisher, admit: Callable[[], Awaitable[None]],
     call.hold(_COPIES_OF_REQUEST * len(message))
     with report_errors():
         await admit()
-        await _send_events(publisher, health_events.decode_request(message), call)
+        await _send_events(publisher, message, call)
 
 
-async def _send_events(publisher: Publisher, request: ServiceSpecificRequest, call: Call) -> None:
+async def _send_events(publisher: Publisher, encoded_request: bytes, call: Call) -> None:
+    await load_module("discovery.wire.health_events")
+    from discovery.wire import health_events
+
+    request = health_events.decode_request(encoded_request)
     async with publisher.subscribe(request) as subscription:
         if subscription.count_instances() < MIN_INSTANCES_TO_RESUME:
             subscription.index = 0
         while not call.has_ended:
             is_first = not subscription.index
-            update, messages = await subscription.receive(_FORMAT)
+            update, messages = await subscription.receive(Format(health_events.encode_update, health_events.encode_events))
             if is_first:
                 if request.min_query_index:
                     call.send(health_events.NEW_SNAPSHOT_FOLLOWS)

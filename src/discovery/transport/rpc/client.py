@@ -316,10 +316,14 @@ class RpcPool:
         """
         request = go_msgpack.decode(body, OPERATOR_TRANSFER_LEADER.request_type)
         call_once = (await load_module("discovery.transport.grpc.client")).call_once
-        message = protobuf.encode_message({1: request.id})
+        await load_module("discovery.wire.consul_messages")
+        from discovery.wire import consul_messages as m
+
+        message = m.TransferLeaderRequest(id=request.id).SerializeToString()
         reply = await call_once(self._dialer, address, consul_forms.TRANSFER_LEADER_PATH, request.token, message)
         try:
-            return consul_forms.to_record({"Success": bool(protobuf.Message(reply).get_integer(1))}, method.reply_type)
+            response = protobuf.decode(m.TransferLeaderResponse, reply)
+            return consul_forms.to_record({"Success": response.success}, method.reply_type)
         except protobuf.InvalidMessage as error:
             raise RpcError(f"invalid reply: {error}") from error
 

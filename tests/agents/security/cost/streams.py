@@ -14,8 +14,7 @@ from discovery.features.mesh.agent import PROXYLESS_PATH, XDS_PATH
 from discovery.features.mesh.xds.messages import CLUSTERS, ENDPOINTS, LISTENERS, ROUTES
 from discovery.features.peering.wire import EXCHANGE_SECRET_PATH, STREAM_RESOURCES_PATH
 from discovery.transport.grpc.calls import Router
-from discovery.wire.consul_forms import TRANSFER_LEADER_PATH
-from discovery.wire.health_events import SUBSCRIBE_PATH
+from discovery.wire.consul_forms import SUBSCRIBE_PATH, TRANSFER_LEADER_PATH
 from tests.agents.security.cost.grpc_client import GRPC_PORT, SERVER_PORT, Connection, pack
 from tests.features.dataplane import client as dataplane
 from tests.framework.agents import Agent, BackEnd, run_agent

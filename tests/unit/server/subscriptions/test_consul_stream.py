@@ -22,13 +22,14 @@ from discovery.model.rpc import methods
 from discovery.model.rpc import requests as r
 from discovery.model.settings import sections
 from discovery.server.subscriptions import consul_stream, publisher
+from discovery.syntax.duration import Duration
 from discovery.syntax.varint import read_varint
 from discovery.tasks.runtime import Runtime, use_runtime
 from discovery.transport.tls import Tls, TlsOptions
 from discovery.wire import health_events
-from discovery.wire.protobuf import encode_duration
+from discovery.wire.consul_forms import SUBSCRIBE_PATH
 from tests.framework.certificates import Authority
-from tests.framework.operations.protobuf_fields import encode_message, encode_struct
+from tests.framework.operations.protobuf_fields import encode_message
 from tests.framework.samples.archives import MemorySink, iterate
 from tests.framework.server_rig import Node, start_cluster
 from tests.framework.waiting import wait_until
@@ -73,7 +74,7 @@ def describe(event: bytes) -> list[str]:
 
 
 class Stream:
-    def __init__(self, channel: Any, request: bytes, path: str = health_events.SUBSCRIBE_PATH) -> None:
+    def __init__(self, channel: Any, request: bytes, path: str = SUBSCRIBE_PATH) -> None:
         self.call = channel.unary_stream(path)(request, timeout=60)
         self.index = 0
 
@@ -123,9 +124,12 @@ def test_check_has_its_interval_and_timeout() -> None:
 
 def test_structs_and_durations_are_read_by_the_protobuf_library() -> None:
     config = {"": "", "zero": 0, "no": False, "null": None, "list": [1.5, -2, "é", [], {}], "map": {"a": {"b": True}}}
-    assert json_format.MessageToDict(struct_pb2.Struct.FromString(encode_struct(config))) == config
+    assert json_format.MessageToDict(struct_pb2.Struct.FromString(health_events.encode_struct(config))) == config
     for nanoseconds in (0, 1, 90_500_000_000, -1_500_000_000):
-        assert duration_pb2.Duration.FromString(encode_duration(nanoseconds)).ToNanoseconds() == nanoseconds
+        check = HealthCheck(definition=records.CheckDefinition(interval=Duration(nanoseconds)))
+        encoded = health_events.encode_instance(records.CheckServiceNode(records.Node(), NodeService(), [check]))
+        interval = parse(parse(parse(encoded)[3][0])[10][0])[6][0]
+        assert duration_pb2.Duration.FromString(interval).ToNanoseconds() == nanoseconds
 
 
 async def test_client_gets_a_snapshot_and_then_changes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
