@@ -9,7 +9,7 @@ from typing import Final
 from dnslib import DNSRecord
 
 from discovery.features.mesh.agent import PROXYLESS_PATH, XDS_PATH
-from discovery.features.peering.wire import EXCHANGE_SECRET_PATH, STREAM_RESOURCES_PATH
+from discovery.features.peering.schema import EXCHANGE_SECRET_PATH, STREAM_RESOURCES_PATH
 from discovery.wire.grpc import Status
 from tests.agents.security.cost.grpc_client import GRPC_PORT
 from tests.agents.security.cost.streams import METHODS, Port, back_end, port

@@ -9,6 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from discovery.features.peering import exporter, importer, status, wire
+from discovery.features.peering.schema import EXCHANGE_SECRET_PATH, STREAM_RESOURCES_PATH
 from discovery.features.peering.token import decode_token
 from discovery.model import records
 from discovery.replication import disk_space
@@ -72,7 +73,7 @@ class Peer(RawCall):
     """Stream of a dialer."""
 
     def __init__(self, side: Side, opening: wire.Open) -> None:
-        super().__init__(side, wire.STREAM_RESOURCES_PATH, wire.encode(opening))
+        super().__init__(side, STREAM_RESOURCES_PATH, wire.encode(opening))
         self.opening = opening
         self.take()
 
@@ -128,7 +129,7 @@ def peer(side: Side) -> Iterator[Peer]:
     """Yield the stream of a new peering. It must leave the local catalog unchanged."""
     local, token = read_local(side), decode_token(create_token(side, NAME))
     request = wire.encode_exchange_request(token.peer_id, token.establishment_secret)
-    with closing(RawCall(side, wire.EXCHANGE_SECRET_PATH, request)) as call:
+    with closing(RawCall(side, EXCHANGE_SECRET_PATH, request)) as call:
         (reply,) = until(call.take, "the stream secret")
     with closing(Peer(side, wire.Open(token.peer_id, wire.decode_exchange_reply(reply), "dc9"))) as peer:
         peer.write(wire.encode(wire.Heartbeat()))
@@ -147,13 +148,13 @@ def wait_for_error(side: Side, text: str) -> None:
 def test_stream_needs_the_secret_and_replaces_the_previous_one(side: Side, peer: Peer) -> None:
     peer_id = peer.opening.peer_id
     for path, request, expected in [
-        (wire.EXCHANGE_SECRET_PATH, wire.encode_exchange_request(peer_id, ""), Status.PERMISSION_DENIED),
-        (wire.EXCHANGE_SECRET_PATH, wire.encode_exchange_request(peer_id, peer.opening.secret), Status.PERMISSION_DENIED),
-        (wire.EXCHANGE_SECRET_PATH, b"\xff", Status.INVALID_ARGUMENT),
-        (wire.STREAM_RESOURCES_PATH, wire.encode(wire.Open(peer_id, "")), Status.PERMISSION_DENIED),
-        (wire.STREAM_RESOURCES_PATH, wire.encode(wire.Open(peer_id, "ä")), Status.PERMISSION_DENIED),
-        (wire.STREAM_RESOURCES_PATH, wire.encode(wire.Open("other", peer.opening.secret)), Status.INVALID_ARGUMENT),
-        (wire.STREAM_RESOURCES_PATH, wire.encode(wire.Terminated()), Status.INVALID_ARGUMENT),
+        (EXCHANGE_SECRET_PATH, wire.encode_exchange_request(peer_id, ""), Status.PERMISSION_DENIED),
+        (EXCHANGE_SECRET_PATH, wire.encode_exchange_request(peer_id, peer.opening.secret), Status.PERMISSION_DENIED),
+        (EXCHANGE_SECRET_PATH, b"\xff", Status.INVALID_ARGUMENT),
+        (STREAM_RESOURCES_PATH, wire.encode(wire.Open(peer_id, "")), Status.PERMISSION_DENIED),
+        (STREAM_RESOURCES_PATH, wire.encode(wire.Open(peer_id, "ä")), Status.PERMISSION_DENIED),
+        (STREAM_RESOURCES_PATH, wire.encode(wire.Open("other", peer.opening.secret)), Status.INVALID_ARGUMENT),
+        (STREAM_RESOURCES_PATH, wire.encode(wire.Terminated()), Status.INVALID_ARGUMENT),
     ]:
         with closing(RawCall(side, path, request)) as call:
             assert (call.wait_for_end(), call.take()) == (expected, [])

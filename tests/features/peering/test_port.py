@@ -15,6 +15,7 @@ from cryptography import x509
 from discovery.features.mesh.agent import XDS_PATH
 from discovery.features.peering import wire
 from discovery.features.peering.agent import CALLS_PER_SECOND, MAX_FIRST_BYTES
+from discovery.features.peering.schema import EXCHANGE_SECRET_PATH, MAX_MESSAGE_BYTES, STREAM_RESOURCES_PATH
 from discovery.wire.grpc import MESSAGE_PREFIX, Status
 from tests.agents.security.cost.grpc_client import Connection, pack
 from tests.features.dataplane import client as dataplane
@@ -129,7 +130,7 @@ def test_connection_of_a_peer_reaches_only_peering(tmp_path: Path) -> None:
             with closing(Connection(server, opened=(opened := connect(server, context, token["ServerName"])))) as connection:
                 others = (XDS_PATH, HEALTH, dataplane.LOGIN, dataplane.FEATURES, dataplane.QUERY, dataplane.WATCH_SERVERS)
                 assert {call(connection, path) for path in others} == {Status.PERMISSION_DENIED}
-                assert call(connection, wire.STREAM_RESOURCES_PATH) == Status.INVALID_ARGUMENT
+                assert call(connection, STREAM_RESOURCES_PATH) == Status.INVALID_ARGUMENT
                 session = opened.session
             with connect(server, context, token["ServerName"], session) as opened:
                 assert opened.session_reused
@@ -141,7 +142,7 @@ def test_connection_of_a_peer_reaches_only_peering(tmp_path: Path) -> None:
         (context := trust(*roots)).load_cert_chain(*authority.issue("proxy"))
         exchange = wire.encode_exchange_request(token["PeerID"], token["EstablishmentSecret"])
         with closing(Connection(server, opened=connect(server, context, "localhost"))) as connection:
-            assert call(connection, HEALTH) == call(connection, wire.EXCHANGE_SECRET_PATH, exchange) == Status.OK
+            assert call(connection, HEALTH) == call(connection, EXCHANGE_SECRET_PATH, exchange) == Status.OK
 
 
 def test_server_name_may_arrive_in_parts(tmp_path: Path, back_end: VirtualBackEnd) -> None:
@@ -161,7 +162,7 @@ def test_caller_without_a_secret_costs_little(tmp_path: Path) -> None:
     with run_agent(tmp_path, "server", *SINGLE) as server:
         token = create_token(server)
         with closing(Connection(server, opened=connect(server, trust(*token["CA"]), token["ServerName"]))) as connection:
-            for path in (wire.EXCHANGE_SECRET_PATH, wire.STREAM_RESOURCES_PATH):
+            for path in (EXCHANGE_SECRET_PATH, STREAM_RESOURCES_PATH):
                 connection.send(stream := connection.open(path, {}), MESSAGE_PREFIX.pack(False, MAX_FIRST_BYTES + 1))
                 connection.wait()
                 assert connection.results[stream][0] == Status.RESOURCE_EXHAUSTED
@@ -169,7 +170,7 @@ def test_caller_without_a_secret_costs_little(tmp_path: Path) -> None:
             index, started = server.http("GET", "/v1/agent/self")["Stats"]["raft"]["last_log_index"], current_back_end().now()
             guess = pack(wire.encode_exchange_request(token["PeerID"], "guess"))
             for _ in range(3 * CALLS_PER_SECOND):
-                connection.send(stream := connection.open(wire.EXCHANGE_SECRET_PATH, {}), guess)
+                connection.send(stream := connection.open(EXCHANGE_SECRET_PATH, {}), guess)
                 while stream not in connection.results:
                     connection.wait(0.002)
                 assert connection.results[stream][0] == Status.PERMISSION_DENIED
@@ -183,10 +184,10 @@ def test_dialer_may_send_the_largest_message_after_its_secret(tmp_path: Path) ->
         opened = connect(server, trust(*token["CA"]), token["ServerName"])
         with closing(Connection(server, opened=opened, keeps_data=True)) as connection:
             exchange = wire.encode_exchange_request(token["PeerID"], token["EstablishmentSecret"])
-            assert call(connection, wire.EXCHANGE_SECRET_PATH, exchange) == Status.OK
+            assert call(connection, EXCHANGE_SECRET_PATH, exchange) == Status.OK
             secret = wire.decode_exchange_reply(bytes(connection.data[1][MESSAGE_PREFIX.size :]))
-            assert call(connection, wire.STREAM_RESOURCES_PATH, wire.encode(wire.Open(token["PeerID"], secret))) is None
-            large = wire.Response(wire.SERVICE, "api", bytes(wire.MAX_MESSAGE_BYTES - 1000), nonce="large")
+            assert call(connection, STREAM_RESOURCES_PATH, wire.encode(wire.Open(token["PeerID"], secret))) is None
+            large = wire.Response(wire.SERVICE, "api", bytes(MAX_MESSAGE_BYTES - 1000), nonce="large")
             connection.send(3, pack(wire.encode(large)))
             connection.wait(5)
             assert b"large" in connection.data[3]

@@ -12,6 +12,7 @@ from typing import Any, Final, Self
 import pytest
 
 from discovery.features.peering import transport, wire
+from discovery.features.peering.schema import EXCHANGE_SECRET_PATH, STREAM_RESOURCES_PATH
 from discovery.wire.grpc import MESSAGE_PREFIX
 from tests.agents.security.cost.grpc_client import Connection, pack
 from tests.framework.agents import Agent, BackEnd, current_back_end, run_agent
@@ -61,11 +62,11 @@ class ConsulAcceptor:
         return self
 
     async def call(self, path: str, message: bytes, **_options: object) -> bytes:
-        assert (path, message) == (wire.EXCHANGE_SECRET_PATH, EXCHANGE["dialer"])
+        assert (path, message) == (EXCHANGE_SECRET_PATH, EXCHANGE["dialer"])
         return EXCHANGE["acceptor"]
 
     def open_stream(self, path: str) -> Self:
-        assert path == wire.STREAM_RESOURCES_PATH
+        assert path == STREAM_RESOURCES_PATH
         return self
 
     def send(self, message: bytes) -> None:
@@ -89,10 +90,10 @@ class ConsulDialer:
         token = json.loads(base64.b64decode(agent.http("POST", "/v1/peering/token", {"PeerName": "other"})["PeeringToken"]))
         self._replaced = {TOKEN[key]: token[key] for key in ("PeerID", "EstablishmentSecret")}
         self._connection = Connection(agent, keeps_data=True)
-        self._stream = self._connection.open(wire.EXCHANGE_SECRET_PATH, {})
+        self._stream = self._connection.open(EXCHANGE_SECRET_PATH, {})
         (reply,) = self.replay([EXCHANGE["dialer"]])
         self._replaced[wire.decode_exchange_reply(EXCHANGE["acceptor"])] = wire.decode_exchange_reply(reply)
-        self._stream = self._connection.open(wire.STREAM_RESOURCES_PATH, {})
+        self._stream = self._connection.open(STREAM_RESOURCES_PATH, {})
 
     def replay(self, messages: list[bytes]) -> list[bytes]:
         for message in messages:

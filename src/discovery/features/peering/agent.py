@@ -27,8 +27,7 @@ from discovery.transport.tls_handshake import HandshakeRefused
 from discovery.wire.grpc import GrpcError, Status
 
 from . import FEATURE
-from .schema import PEERING
-from .wire import EXCHANGE_SECRET_PATH, MAX_MESSAGE_BYTES, STREAM_RESOURCES_PATH
+from .schema import EXCHANGE_SECRET_PATH, MAX_MESSAGE_BYTES, PEERING, STREAM_RESOURCES_PATH
 
 if TYPE_CHECKING:
     from .certificate import ServerCertificate

@@ -41,7 +41,7 @@ ROUND_SECONDS: Final = 0.05
 RETRY_SECONDS: Final = 30.0
 """Time after which a resource that the peer has refused is sent again."""
 _MAX_ROUND_SECONDS: Final = 2.0
-_MAX_CONTENT_BYTES: Final = wire.MAX_MESSAGE_BYTES - 2**17
+_MAX_CONTENT_BYTES: Final = s.MAX_MESSAGE_BYTES - 2**17
 
 Resource: TypeAlias = tuple[str, str]
 """Type URL and ID."""

@@ -287,6 +287,9 @@ def _validate(name: str, instance: CheckServiceNode) -> CheckServiceNode:
     """Return an instance in the form in which it is stored. Raises `InvalidRequest`."""
     node = instance.node
     service = instance.service
+    # Sizes come first, so that no other check has to process megabytes of text.
+    if problem := describe_excess(node) or describe_excess(service) or validate_address(service.address):
+        raise InvalidRequest(problem)
     if fold(service.service) != fold(name):
         raise InvalidRequest(f"it belongs to the service {service.service!r:.100}")
     if not node.node or not service.id:
@@ -295,8 +298,6 @@ def _validate(name: str, instance: CheckServiceNode) -> CheckServiceNode:
     numbers = [service.port, weights.passing, weights.warning, *(each.port for each in (service.tagged_addresses or {}).values())]
     if max(numbers) > _MAX_PORT:
         raise InvalidRequest(f"a port or a weight of {service.id!r:.100} is not between 0 and {_MAX_PORT}")
-    if problem := validate_address(service.address) or describe_excess(node) or describe_excess(service):
-        raise InvalidRequest(problem)
     if not service.kind:
         service = replace(service, proxy=records.NO_PROXY, connect=records.NO_CONNECT)
     elif service.kind != CONNECT_PROXY or fold(service.proxy.destination_service_name) + s.SIDECAR_SUFFIX != fold(name):

@@ -163,7 +163,7 @@ class Streams:
             return False, error
         session = Session(self._server, peering, status, call, lambda: call.received_bytes)
         try:
-            call.open_stream(wire.STREAM_RESOURCES_PATH)
+            call.open_stream(s.STREAM_RESOURCES_PATH)
             call.send(wire.encode(wire.Open(peering.peer_id, secret, self._server.options.datacenter)))
             await session.run()
         except GrpcError as error:

@@ -27,6 +27,10 @@ FAILING: Final = "FAILING"
 TERMINATED: Final = "TERMINATED"
 """State of a peering that the other side has deleted. Consul also has `DELETING`, but here a deletion is one command."""
 
+EXCHANGE_SECRET_PATH: Final = "/hashicorp.consul.internal.peerstream.PeerStreamService/ExchangeSecret"
+STREAM_RESOURCES_PATH: Final = "/hashicorp.consul.internal.peerstream.PeerStreamService/StreamResources"
+MAX_MESSAGE_BYTES: Final = 8 * 2**20
+
 SIDECAR_SUFFIX: Final = "-sidecar-proxy"
 """End of the name under which a peer exports its mesh gateways as the proxies of a service."""
 

@@ -12,7 +12,7 @@ from envoy.service.discovery.v3.discovery_pb2 import DeltaDiscoveryRequest, Disc
 from discovery.base.limits import MemoryBudget
 from discovery.features.mesh.agent import PROXYLESS_PATH, XDS_PATH
 from discovery.features.mesh.xds.messages import CLUSTERS, ENDPOINTS, LISTENERS, ROUTES
-from discovery.features.peering.wire import EXCHANGE_SECRET_PATH, STREAM_RESOURCES_PATH
+from discovery.features.peering.schema import EXCHANGE_SECRET_PATH, STREAM_RESOURCES_PATH
 from discovery.transport.grpc.calls import Router
 from discovery.wire.consul_forms import SUBSCRIBE_PATH, TRANSFER_LEADER_PATH
 from tests.agents.security.cost.grpc_client import GRPC_PORT, SERVER_PORT, Connection, pack

@@ -16,6 +16,7 @@ from unittest import mock
 from discovery.features.diagnostics.doctor.peerings import needs_new_token
 from discovery.features.mesh.ca.certificates import create_key
 from discovery.features.peering import exporter, importer, leader, status, stream, wire
+from discovery.features.peering.schema import EXCHANGE_SECRET_PATH, STREAM_RESOURCES_PATH
 from discovery.features.peering.token import Token, decode_token
 from discovery.features.peering.transport import DIAL_SECONDS, dial
 from discovery.model import records
@@ -449,14 +450,14 @@ async def _send_as_peer(token: Token, messages: list[wire.Response]) -> list[str
     addresses, reasons = token.server_addresses or [], ""
     try:
         request = wire.encode_exchange_request(token.peer_id, token.establishment_secret)
-        secret = wire.decode_exchange_reply(await (await connect(addresses)).call(wire.EXCHANGE_SECRET_PATH, request, timeout=10))
+        secret = wire.decode_exchange_reply(await (await connect(addresses)).call(EXCHANGE_SECRET_PATH, request, timeout=10))
     except GrpcError as error:
         return f"the exchange of the secret fails: {error}"
     for address in addresses:
         try:
             async with asyncio.timeout(_RECONNECT_SECONDS):
                 with contextlib.closing(await connect([address])) as call:
-                    call.open_stream(wire.STREAM_RESOURCES_PATH).send(wire.encode(wire.Open(token.peer_id, secret)))
+                    call.open_stream(STREAM_RESOURCES_PATH).send(wire.encode(wire.Open(token.peer_id, secret)))
                     return await _exchange(call, messages)
         except (GrpcError, TimeoutError) as error:
             reasons += f"{address}: {error!r} "
