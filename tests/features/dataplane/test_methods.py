@@ -253,7 +253,7 @@ def test_audit_log_records_each_login_and_logout(tmp_path: Path) -> None:
             assert call(agent, path, fields).status is Status[status]
             expected.append((path, status, recorded_accessor))
         with (
-            mock.patch("discovery.features.dataplane.agent.identify", mock.Mock(return_value=asyncio.Event().wait())),
+            mock.patch("discovery.features.dataplane.methods.identify", mock.Mock(return_value=asyncio.Event().wait())),
             closing(OpenCall(agent, LOGOUT, {1: secret})) as abandoned,
         ):
             assert abandoned.read().status is None

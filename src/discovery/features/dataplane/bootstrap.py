@@ -17,18 +17,21 @@ from discovery.state.catalog.central_settings import CentralSettings
 from discovery.tasks import load_module
 from discovery.transport.grpc.calls import Call
 from discovery.wire.grpc import GrpcError, Status
-from discovery.wire.protobuf import Message, encode_message, encode_struct
+from discovery.wire.health_events import encode_struct
+from discovery.wire.protobuf import decode
 
-from .calls import identify, require_default_tenancy
+from . import messages as m
+from .calls import MAX_FIELDS, identify, require_default_tenancy
 
 _KINDS: Final = {"": 1, CONNECT_PROXY: 2, "mesh-gateway": 3, TERMINATING_GATEWAY: 4, INGRESS_GATEWAY: 5, API_GATEWAY: 6}
 
 
-async def get_bootstrap_params(server: ServerContext, request: Message, call: Call) -> bytes:
-    require_default_tenancy(partition=request.get_text(4), namespace=request.get_text(5))
-    node_id = request.get_text(1)
-    node_name = request.get_text(2)
-    proxy_id = request.get_text(6) or request.get_text(3)
+async def get_bootstrap_params(server: ServerContext, data: bytes, call: Call) -> bytes:
+    request = decode(m.BootstrapRequest, data, max_fields=MAX_FIELDS)
+    require_default_tenancy(partition=request.partition, namespace=request.namespace)
+    node_id = request.node_id
+    node_name = request.node_name
+    proxy_id = request.proxy_id or request.service_id
     if not (node_id or node_name):
         raise GrpcError(Status.INVALID_ARGUMENT, "the request names no node, expected its ID or its name")
     # The proxy may have been registered a moment ago, and `consul-dataplane` exits if it is not found.
@@ -62,21 +65,18 @@ def _may_read(identity: Identity, service: NodeService) -> bool:
 
 async def _encode_params(node: Node, service: NodeService, datacenter: str) -> bytes:
     name = service.proxy.destination_service_name if service.kind == CONNECT_PROXY else service.service
-    return encode_message(
-        {
-            1: _KINDS.get(service.kind, 0),
-            2: name,
-            3: "default",
-            4: "default",
-            5: datacenter,
-            6: encode_struct(service.proxy.config or {}),
-            7: node.id,
-            8: node.node,
-            9: await _encode_access_logs(service.proxy.access_logs),
-            # Releases after 1.16 have replaced field 2 by this one.
-            10: name,
-        }
-    )
+    return m.BootstrapResponse(
+        service_kind=_KINDS.get(service.kind, 0),
+        service=name,
+        identity=name,
+        namespace="default",
+        partition="default",
+        datacenter=datacenter,
+        config=encode_struct(service.proxy.config or {}),
+        node_id=node.id,
+        node_name=node.node,
+        access_logs=await _encode_access_logs(service.proxy.access_logs),
+    ).SerializeToString()
 
 
 async def _encode_access_logs(settings: AccessLogs | None) -> list[bytes]:

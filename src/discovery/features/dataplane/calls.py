@@ -16,14 +16,14 @@ from discovery.server.request_limits import PortLimits
 from discovery.tasks import client_address
 from discovery.transport.grpc.calls import Call, Kind, Route, Router
 from discovery.wire.grpc import GrpcError, Status
-from discovery.wire.protobuf import InvalidMessage, Message
+from discovery.wire.protobuf import InvalidMessage
 
-Handler = Callable[[Message, Call], Awaitable[bytes | None]]
+Handler = Callable[[bytes, Call], Awaitable[bytes | None]]
 
 MAX_REQUEST_BYTES: Final = 128 * 1024
 """Limit for a request. The longest valid ones have a bearer token or a DNS message of 64 KiB."""
-MAX_FIELDS: Final = 256
-"""Limit for the fields of a request. The metadata of a login, which has at most 1,024 characters, fits into fewer."""
+MAX_FIELDS: Final = 768
+"""Limit for the fields of a request. A login's metadata has at most 1,024 characters, and needs three fields per entry."""
 _TASK_BYTES: Final = 4096
 """Estimated memory of the task of a call."""
 
@@ -61,7 +61,7 @@ def add_method(
         try:
             if limits is not None:
                 await limits.admit(counted_as, is_leader=False)
-            return await handler(Message(request, MAX_FIELDS), call)
+            return await handler(request, call)
         except InvalidMessage as error:
             raise GrpcError(Status.INVALID_ARGUMENT, f"the request is not valid: {error}") from None
         except DiscoveryError as error:

@@ -10,9 +10,10 @@ from discovery.server.context import ServerContext
 from discovery.tasks import OrderedSet
 from discovery.tasks.ticks import sleep_until_tick
 from discovery.transport.grpc.calls import Call
-from discovery.wire.protobuf import Message, encode_message
+from discovery.wire.protobuf import decode
 
-from .calls import require_token
+from . import messages as m
+from .calls import MAX_FIELDS, require_token
 
 TOKEN_CHECK_SECONDS: Final = 60.0
 """Interval at which a stream checks its token again. No watch reports that a token has expired."""
@@ -27,8 +28,8 @@ class ServerWatch:
         self._responses: dict[bool, bytes] = {}
         """Encoded list, by whether it has WAN addresses. It is empty while the task does not run."""
 
-    async def serve(self, request: Message, call: Call) -> None:
-        is_wan = bool(request.get_integer(1))
+    async def serve(self, data: bytes, call: Call) -> None:
+        is_wan = decode(m.WatchServersRequest, data, max_fields=MAX_FIELDS).wan
         identities = self._server.identities
         changed = asyncio.Event()
         sent = None
@@ -74,12 +75,12 @@ class ServerWatch:
         configuration = self._server.replica.configuration
         alive = {each.id: each for each in server.list_servers() if each.status == ALIVE}
         sees_majority = 2 * len(alive.keys() & configuration.voters()) > len(configuration.voters())
-        rows: dict[bool, list[bytes]] = {False: [], True: []}
+        rows: dict[bool, list[m.Server]] = {False: [], True: []}
         for each in sorted(configuration.servers, key=lambda each: each.id):
             if (member := alive.get(each.id)) or not sees_majority:
                 host, build = (member.host, member.build) if member else (split_address(each.address, 0)[0], "")
                 node = server.store.catalog.nodes.find_by_id(each.id)
                 wan_address = (node.tagged_addresses or {}).get("wan") if node else None
                 for is_wan, address in ((False, host), (True, wan_address or host)):
-                    rows[is_wan].append(encode_message({1: each.id, 2: address, 3: build}))
-        return {is_wan: encode_message({1: servers}) for is_wan, servers in rows.items()}
+                    rows[is_wan].append(m.Server(id=each.id, address=address, version=build))
+        return {is_wan: m.WatchServersResponse(servers=servers).SerializeToString() for is_wan, servers in rows.items()}

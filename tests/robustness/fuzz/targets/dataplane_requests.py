@@ -1,23 +1,40 @@
 """Requests from `consul-dataplane`.
 
 - The decoder raises only `InvalidMessage`.
+- The scan lets no request with too many fields pass.
+- A decoded request has the same strings as with the parser of the tests.
 """
 
-from contextlib import suppress
-
-from discovery.features.dataplane.calls import MAX_FIELDS
-from discovery.wire.protobuf import InvalidMessage
+from discovery.features.dataplane import messages as m
+from discovery.wire.protobuf import InvalidMessage, decode
 from tests.framework.operations.protobuf_fields import Message, encode_map, encode_message
 from tests.robustness.fuzz.target import Target
 
+_REQUESTS: list[type[m.Message]] = [
+    m.LoginRequest,
+    m.LogoutRequest,
+    m.FeaturesRequest,
+    m.BootstrapRequest,
+    m.WatchServersRequest,
+    m.DnsRequest,
+]
+_MAX_FIELDS = 12
+"""Lower than the server's limit, so that short inputs are scanned and can exceed it."""
+
 
 def _check(data: bytes) -> None:
-    for number in range(1, 7):
-        with suppress(InvalidMessage):
-            request = Message(data, MAX_FIELDS)
-            request.get_text(number)
-            for entry in request.get_repeated(number):
-                Message(entry, MAX_FIELDS).get_text(1)
+    for kind in _REQUESTS:
+        try:
+            request = decode(kind, data, max_fields=_MAX_FIELDS)
+        except InvalidMessage:
+            continue
+        if isinstance(request, m.LoginRequest):
+            assert sum(1 + len(entry.ListFields()) for entry in request.meta) <= _MAX_FIELDS
+        # In a message that is too short to be scanned, the library skips groups.
+        if len(data) > _MAX_FIELDS:
+            expected = Message(data, _MAX_FIELDS)
+            for field in kind.DESCRIPTOR.fields:
+                assert field.type != field.TYPE_STRING or getattr(request, field.name) == expected.get_text(field.number)
 
 
 TARGET = Target(
