@@ -2,12 +2,10 @@
 
 import hashlib
 import sys
-import typing
 from collections.abc import Collection, Iterable, Mapping
 from typing import Final, NamedTuple, TypeAlias
 
 # The import of a message registers its type, which `ParseDict` then finds by the name in `@type`.
-import envoy.config.cluster.v3.cluster_pb2
 import envoy.config.endpoint.v3.endpoint_pb2
 import envoy.config.listener.v3.listener_pb2
 import envoy.config.route.v3.route_pb2
@@ -26,12 +24,11 @@ import envoy.extensions.filters.network.tcp_proxy.v3.tcp_proxy_pb2
 import envoy.extensions.matching.common_inputs.network.v3.network_inputs_pb2
 import envoy.extensions.transport_sockets.tls.v3.tls_pb2
 import envoy.extensions.upstreams.http.v3.http_protocol_options_pb2  # noqa: F401
+from envoy.config.cluster.v3.cluster_pb2 import Cluster
 from envoy.service.discovery.v3.discovery_pb2 import DeltaDiscoveryResponse, DiscoveryResponse
 from google.protobuf.any_pb2 import Any
-from google.protobuf.descriptor_pb2 import FieldDescriptorProto, FileDescriptorProto
 from google.protobuf.json_format import ParseDict, ParseError
 from google.protobuf.message import DecodeError
-from google.protobuf.message_factory import GetMessages
 from google.protobuf.struct_pb2 import Struct
 from msgspec import json
 
@@ -39,7 +36,8 @@ from discovery.features.mesh.envoy.inputs import Resources
 from discovery.features.mesh.envoy.routes import build_closed_route_table
 from discovery.features.mesh.envoy.values import Json
 from discovery.wire.grpc import GrpcError, Status
-from discovery.wire.protobuf import encode_message
+
+from . import requests
 
 CLUSTERS: Final = "type.googleapis.com/envoy.config.cluster.v3.Cluster"
 ENDPOINTS: Final = "type.googleapis.com/envoy.config.endpoint.v3.ClusterLoadAssignment"
@@ -96,59 +94,12 @@ class Response(NamedTuple):
     removed: Iterable[str]
 
 
-def _define_messages(**messages: Mapping[int, str]) -> Mapping[str, typing.Any]:
-    """Return classes of messages by name. A field is written as `[repeated] TYPE NAME`."""
-    file = FileDescriptorProto(name="requests.proto", syntax="proto3")
-    field = FieldDescriptorProto
-    scalars = {"string": field.TYPE_STRING, "bytes": field.TYPE_BYTES}
-    for message, fields in messages.items():
-        definitions = file.message_type.add(name=message).field
-        for number, text in fields.items():
-            *is_repeated, kind, name = text.split()
-            definitions.add(
-                name=name,
-                number=number,
-                label=field.LABEL_REPEATED if is_repeated else field.LABEL_OPTIONAL,
-                type=scalars.get(kind, field.TYPE_MESSAGE),
-                type_name=None if kind in scalars else f".{kind}",
-            )
-    return dict(GetMessages([file]))
-
-
-_MESSAGES: Final = _define_messages(
-    Node={1: "string id", 3: "bytes metadata", 6: "string user_agent_name"},
-    Error={2: "string message"},
-    Version={1: "string name", 2: "string version"},
-    DeltaDiscoveryRequest={
-        1: "Node node",
-        2: "string type_url",
-        3: "repeated string subscribe",
-        4: "repeated string unsubscribe",
-        5: "repeated bytes initial_versions",
-        6: "string nonce",
-        7: "Error error",
-    },
-    DiscoveryRequest={
-        1: "string version_info",
-        2: "Node node",
-        3: "repeated string names",
-        4: "string type_url",
-        5: "string nonce",
-        6: "Error error",
-    },
-)
-"""Protobuf types for requests, which have only the fields that the agent reads.
-
-Envoy's full types would be unsafe, because 2 kB of compressed data could decode to a million nested objects.
-"""
-
-
 def decode_request(data: bytes) -> Request:
     """Decode a request. Raises `GrpcError`."""
     try:
-        request = _MESSAGES["DeltaDiscoveryRequest"].FromString(data)
+        request = requests.DeltaDiscoveryRequest.FromString(data)
         check_name_count(max(len(request.subscribe), len(request.unsubscribe), len(request.initial_versions)))
-        entries = map(_MESSAGES["Version"].FromString, request.initial_versions)
+        entries = map(requests.Version.FromString, request.initial_versions)
         versions = {entry.name: entry.version[:_MAX_VERSION_LENGTH] for entry in entries}
     except DecodeError:
         raise GrpcError(Status.INVALID_ARGUMENT, "the message is not a DeltaDiscoveryRequest") from None
@@ -163,7 +114,7 @@ def decode_request(data: bytes) -> Request:
 def decode_full_request(data: bytes) -> Request:
     """Decode a request of the variant "state of the world". `subscribe` has all wanted names. Raises `GrpcError`."""
     try:
-        request = _MESSAGES["DiscoveryRequest"].FromString(data)
+        request = requests.DiscoveryRequest.FromString(data)
     except DecodeError:
         raise GrpcError(Status.INVALID_ARGUMENT, "the message is not a DiscoveryRequest") from None
     check_name_count(len(request.names))
@@ -246,7 +197,8 @@ def add_name(template: Resource, name: str) -> Resource:
 
     It must be cheap: a client can request thousands.
     """
-    return Resource(template.version, encode_message({1: name}) + template.data)
+    # The name has the same field number in both types.
+    return Resource(template.version, Cluster(name=name).SerializeToString() + template.data)
 
 
 def encode_resource(kind: str, content: Json, previous: Resource | None = None) -> Resource:

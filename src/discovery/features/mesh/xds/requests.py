@@ -1,0 +1,21 @@
+# Generated from requests.proto by scripts/support/compile_protos.py. Do not edit.
+# ruff: noqa
+# fmt: off
+"""One protobuf class for each message of `requests.proto`."""
+
+from base64 import b64decode
+
+from google.protobuf.descriptor_pool import DescriptorPool
+from google.protobuf.message import DecodeError, Message
+from google.protobuf.message_factory import GetMessageClass
+
+_FILE = DescriptorPool().AddSerializedFile(b64decode(b"""
+Cg5yZXF1ZXN0cy5wcm90byLsAQoVRGVsdGFEaXNjb3ZlcnlSZXF1ZXN0EhkKBG5vZGUYASABKAsyBS5Ob2RlUgRub2RlEhkKCHR5cGVfdXJsGAIgASgJUgd0eXBlVXJs
+EhwKCXN1YnNjcmliZRgDIAMoCVIJc3Vic2NyaWJlEiAKC3Vuc3Vic2NyaWJlGAQgAygJUgt1bnN1YnNjcmliZRIpChBpbml0aWFsX3ZlcnNpb25zGAUgAygMUg9pbml0
+aWFsVmVyc2lvbnMSFAoFbm9uY2UYBiABKAlSBW5vbmNlEhwKBWVycm9yGAcgASgLMgYuRXJyb3JSBWVycm9yIrUBChBEaXNjb3ZlcnlSZXF1ZXN0EiEKDHZlcnNpb25f
+aW5mbxgBIAEoCVILdmVyc2lvbkluZm8SGQoEbm9kZRgCIAEoCzIFLk5vZGVSBG5vZGUSFAoFbmFtZXMYAyADKAlSBW5hbWVzEhkKCHR5cGVfdXJsGAQgASgJUgd0eXBl
+VXJsEhQKBW5vbmNlGAUgASgJUgVub25jZRIcCgVlcnJvchgGIAEoCzIGLkVycm9yUgVlcnJvciJaCgROb2RlEg4KAmlkGAEgASgJUgJpZBIaCghtZXRhZGF0YRgDIAEo
+DFIIbWV0YWRhdGESJgoPdXNlcl9hZ2VudF9uYW1lGAYgASgJUg11c2VyQWdlbnROYW1lIiEKBUVycm9yEhgKB21lc3NhZ2UYAiABKAlSB21lc3NhZ2UiNwoHVmVyc2lv
+bhISCgRuYW1lGAEgASgJUgRuYW1lEhgKB3ZlcnNpb24YAiABKAlSB3ZlcnNpb25iBnByb3RvMw==
+"""))
+globals().update({name: GetMessageClass(descriptor) for name, descriptor in _FILE.message_types_by_name.items()})

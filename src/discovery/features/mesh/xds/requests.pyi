@@ -1,0 +1,56 @@
+# Generated from requests.proto by scripts/support/compile_protos.py. Do not edit.
+# ruff: noqa
+# fmt: off
+from collections.abc import Iterable, MutableSequence
+from typing import Any, ClassVar, Literal, Self
+
+class DecodeError(Exception): ...
+
+class Message:
+    DESCRIPTOR: ClassVar[Any]
+    @classmethod
+    def FromString(cls, data: bytes | memoryview) -> Self: ...
+    def SerializeToString(self) -> bytes: ...
+    def MergeFromString(self, data: bytes | memoryview) -> int: ...
+    def CopyFrom(self, other: Self) -> None: ...
+    def SetInParent(self) -> None: ...
+    def ByteSize(self) -> int: ...
+    def ClearField(self, name: str) -> None: ...
+    def ListFields(self) -> list[tuple[Any, Any]]: ...
+    def WhichOneof(self, name: str) -> str | None: ...
+
+class DeltaDiscoveryRequest(Message):
+    node: Node; NODE_FIELD_NUMBER: ClassVar[int]
+    type_url: str; TYPE_URL_FIELD_NUMBER: ClassVar[int]
+    subscribe: MutableSequence[str]; SUBSCRIBE_FIELD_NUMBER: ClassVar[int]
+    unsubscribe: MutableSequence[str]; UNSUBSCRIBE_FIELD_NUMBER: ClassVar[int]
+    initial_versions: MutableSequence[bytes]; INITIAL_VERSIONS_FIELD_NUMBER: ClassVar[int]
+    nonce: str; NONCE_FIELD_NUMBER: ClassVar[int]
+    error: Error; ERROR_FIELD_NUMBER: ClassVar[int]
+    def __init__(self, *, node: Node | None = ..., type_url: str | None = ..., subscribe: Iterable[str] | None = ..., unsubscribe: Iterable[str] | None = ..., initial_versions: Iterable[bytes] | None = ..., nonce: str | None = ..., error: Error | None = ...) -> None: ...
+    def HasField(self, name: Literal['node', 'error']) -> bool: ...
+
+class DiscoveryRequest(Message):
+    version_info: str; VERSION_INFO_FIELD_NUMBER: ClassVar[int]
+    node: Node; NODE_FIELD_NUMBER: ClassVar[int]
+    names: MutableSequence[str]; NAMES_FIELD_NUMBER: ClassVar[int]
+    type_url: str; TYPE_URL_FIELD_NUMBER: ClassVar[int]
+    nonce: str; NONCE_FIELD_NUMBER: ClassVar[int]
+    error: Error; ERROR_FIELD_NUMBER: ClassVar[int]
+    def __init__(self, *, version_info: str | None = ..., node: Node | None = ..., names: Iterable[str] | None = ..., type_url: str | None = ..., nonce: str | None = ..., error: Error | None = ...) -> None: ...
+    def HasField(self, name: Literal['node', 'error']) -> bool: ...
+
+class Node(Message):
+    id: str; ID_FIELD_NUMBER: ClassVar[int]
+    metadata: bytes; METADATA_FIELD_NUMBER: ClassVar[int]
+    user_agent_name: str; USER_AGENT_NAME_FIELD_NUMBER: ClassVar[int]
+    def __init__(self, *, id: str | None = ..., metadata: bytes | None = ..., user_agent_name: str | None = ...) -> None: ...
+
+class Error(Message):
+    message: str; MESSAGE_FIELD_NUMBER: ClassVar[int]
+    def __init__(self, *, message: str | None = ...) -> None: ...
+
+class Version(Message):
+    name: str; NAME_FIELD_NUMBER: ClassVar[int]
+    version: str; VERSION_FIELD_NUMBER: ClassVar[int]
+    def __init__(self, *, name: str | None = ..., version: str | None = ...) -> None: ...
