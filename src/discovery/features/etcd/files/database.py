@@ -10,9 +10,10 @@ from discovery.features.etcd.state.auth import ROOT, AuthState, Role, User
 from discovery.features.etcd.state.leases import Lease
 from discovery.features.etcd.state.pairs import Pair, make_deletion, make_pair
 from discovery.features.etcd.state.store import EtcdStore
-from discovery.wire.protobuf import Message
+from discovery.wire.protobuf import decode_trusted
 
 from . import layout
+from . import messages as m
 from .bbolt import BoltFile, DamagedFile
 
 T = TypeVar("T")
@@ -98,10 +99,6 @@ def _decode_number(settings: dict[bytes, bytes], name: bytes) -> int:
     return number
 
 
-def _get_signed(message: Message, field: int) -> int:
-    return (message.get_integer(field) + 2**63) % 2**64 - 2**63
-
-
 def _decode_version(row_key: bytes, encoded: bytes) -> tuple[int, Pair | None]:
     """Decode an `mvccpb.KeyValue`, and return it with its revision."""
     revision = int.from_bytes(row_key[:8])
@@ -111,48 +108,41 @@ def _decode_version(row_key: bytes, encoded: bytes) -> tuple[int, Pair | None]:
     if not encoded:
         # `etcdutl snapshot restore --bump-revision` raises the revision with an empty row.
         return revision, None
-    message = Message(encoded)
-    key = message.get_bytes(1)
-    created = message.get_integer(2)
-    modified = message.get_integer(3)
-    version = message.get_integer(4)
+    message = decode_trusted(m.KeyValue, encoded)
+    key = message.key
+    created = message.create_revision
+    modified = message.mod_revision
+    version = message.version
     if not key:
         raise ValueError("it has no key")
     if suffix:
         return revision, make_deletion(key, revision)
     if not (0 < created <= modified == revision and 0 < version <= _MAX_NUMBER):
         raise ValueError(f"it states version {version} and the revisions {created} and {modified}, expected {revision}")
-    return revision, make_pair(key, created, revision, version, message.get_bytes(5), _get_signed(message, 6))
+    return revision, make_pair(key, created, revision, version, message.value, message.lease)
 
 
 def _decode_lease(key: bytes, encoded: bytes) -> Lease:
-    """Decode a `leasepb.Lease`."""
-    message = Message(encoded)
-    lease_id = _get_signed(message, 1)
-    if not lease_id or key != lease_id.to_bytes(8, signed=True):
-        raise ValueError(f"it has the id {lease_id}")
-    return Lease(lease_id, _get_signed(message, 2), granted_at=1, remaining=max(0, _get_signed(message, 3)))
+    lease = decode_trusted(m.Lease, encoded)
+    if not lease.id or key != lease.id.to_bytes(8, signed=True):
+        raise ValueError(f"it has the id {lease.id}")
+    return Lease(lease.id, lease.ttl, granted_at=1, remaining=max(0, lease.remaining_ttl))
 
 
-def _decode_name(key: bytes, message: Message) -> str:
-    if message.get_bytes(1) != key:
+def _decode_name(key: bytes, message: m.User | m.Role) -> str:
+    if message.name.encode() != key:
         raise ValueError("its name differs from its key")
-    return message.get_text(1)
+    return message.name
 
 
 def _decode_user(key: bytes, encoded: bytes, auth_revision: int) -> User:
-    """Decode an `authpb.User`."""
-    message = Message(encoded)
-    no_password = bool(Message(message.get_bytes(4)).get_integer(1))
-    roles = tuple(role.decode() for role in message.get_repeated(3))
-    return User(_decode_name(key, message), message.get_bytes(2), no_password, auth_revision, roles)
+    user = decode_trusted(m.User, encoded)
+    return User(_decode_name(key, user), user.password_hash, user.options.no_password, auth_revision, tuple(user.roles))
 
 
 def _decode_role(key: bytes, encoded: bytes) -> Role:
-    """Decode an `authpb.Role`."""
-    message = Message(encoded)
-    fields = map(Message, message.get_repeated(2))
-    permissions = tuple(o.Permission(each.get_integer(1), each.get_bytes(2), each.get_bytes(3)) for each in fields)
+    message = decode_trusted(m.Role, encoded)
+    permissions = tuple(o.Permission(each.kind, each.key, each.range_end) for each in message.permissions)
     if any(each.kind not in (o.READ, o.WRITE, o.READ_WRITE) for each in permissions):
         raise ValueError("a permission has an unknown type")
     return Role(_decode_name(key, message), permissions)

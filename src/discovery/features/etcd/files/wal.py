@@ -1,7 +1,6 @@
 """Reader of etcd's write-ahead log: its positions, which tell whether the database has all writes, and its last requests.
 
 A file consists of frames: 8 bytes with the sizes of a `walpb.Record` and of its padding, and then both. Zeros follow the last.
-Source of the field numbers: etcd's `record.proto`, `raft.proto` and `raft_internal.proto`.
 """
 
 from collections.abc import Iterator, Sequence
@@ -9,27 +8,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from discovery.wire.protobuf import InvalidMessage, Message
+from discovery.wire.protobuf import InvalidMessage, decode_trusted
 
-_ENTRY = 2
-_HARD_STATE = 3
+from . import messages as m
+
 _MAX_RECORD_BYTES: Final = 256 << 20
-_ALARM_FIELD = 10
-_DEACTIVATE = 2
-_AUTH_FIELDS: Final = {
-    1000: "auth enable",
-    1011: "auth disable",
-    1100: "user add",
-    1101: "user delete",
-    1103: "user passwd",
-    1104: "user grant-role",
-    1105: "user revoke-role",
-    1200: "role add",
-    1201: "role delete",
-    1203: "role grant-permission",
-    1204: "role revoke-permission",
-}
-"""etcdctl's names of the requests that change users and roles, by their field in `InternalRaftRequest`."""
 
 
 class Position(NamedTuple):
@@ -39,10 +22,14 @@ class Position(NamedTuple):
 
 def read_positions(file: Path) -> Iterator[Position]:
     """Yield the position of each entry, and each commit index with its term. Raises `InvalidMessage` and `OSError`."""
-    for record in map(Message, _read_records(file)):
-        if (kind := record.get_integer(1)) in (_ENTRY, _HARD_STATE):
-            content = Message(record.get_bytes(3))
-            yield Position(content.get_integer(2 if kind == _ENTRY else 1), content.get_integer(3))
+    for encoded in _read_records(file):
+        record = decode_trusted(m.Record, encoded)
+        if record.type == record.ENTRY:
+            entry = decode_trusted(m.Entry, record.data)
+            yield Position(entry.term, entry.index)
+        elif record.type == record.HARD_STATE:
+            state = decode_trusted(m.HardState, record.data)
+            yield Position(state.term, state.commit)
 
 
 def list_late_changes(files: Sequence[Path], index: int) -> list[str]:
@@ -53,19 +40,20 @@ def list_late_changes(files: Sequence[Path], index: int) -> list[str]:
     """
     changes = set()
     for entry in _read_entries_backwards(files):
-        if entry.get_integer(3) <= index:
+        if entry.index <= index:
             break
-        if entry.get_integer(1):
+        if entry.type != entry.REQUEST:
             changes.add("change of members")
             continue
-        request = Message(entry.get_bytes(4))
-        changes |= {name for field, name in _AUTH_FIELDS.items() if request.get_repeated(field)}
-        if Message(request.get_bytes(_ALARM_FIELD)).get_integer(1) == _DEACTIVATE:
+        request = decode_trusted(m.Request, entry.data)
+        names = [field.name for field, _ in request.ListFields() if field.number != m.Request.ALARM_FIELD_NUMBER]
+        changes |= {name.replace("_", " ", 1).replace("_", "-") for name in names}
+        if request.alarm.action == m.Alarm.DEACTIVATE:
             changes.add("alarm disarm")
     return sorted(changes)
 
 
-def _read_entries_backwards(files: Sequence[Path]) -> Iterator[Message]:
+def _read_entries_backwards(files: Sequence[Path]) -> Iterator[m.Entry]:
     """Yield each `raftpb.Entry`, the newest first. Decoding a whole file would add seconds to the pause of the clients."""
     for file in reversed(files):
         records = list(_read_records(file, may_be_cut=file == files[-1]))
@@ -78,9 +66,9 @@ def _read_entries_backwards(files: Sequence[Path]) -> Iterator[Message]:
             yield from _decode_entry(encoded)
 
 
-def _decode_entry(encoded: bytes) -> list[Message]:
-    record = Message(encoded)
-    return [Message(record.get_bytes(3))] if record.get_integer(1) == _ENTRY else []
+def _decode_entry(encoded: bytes) -> list[m.Entry]:
+    record = decode_trusted(m.Record, encoded)
+    return [decode_trusted(m.Entry, record.data)] if record.type == record.ENTRY else []
 
 
 def _read_records(file: Path, *, may_be_cut: bool = False) -> Iterator[bytes]:

@@ -5,9 +5,9 @@ import zlib
 from collections.abc import Callable, Iterator
 from typing import TypeVar
 
-from discovery.features.etcd.api.services.encoding import message_field, number_field
 from discovery.features.etcd.api.version import CLUSTER_VERSION
 from discovery.features.etcd.files import layout
+from discovery.features.etcd.files import messages as m
 from discovery.features.etcd.files.layout import Row
 from discovery.features.etcd.state.auth import Role, User
 from discovery.features.etcd.state.leases import Lease
@@ -84,7 +84,10 @@ class StoreView:
             position = position + 1 if pair.mod_revision == revision else 0
             revision = pair.mod_revision
             key = layout.REVISION.pack(revision, b"_", position)
-            yield (key, pair.encoded) if pair.version else (key + layout.DELETION_MARK, message_field(1, pair.key))
+            if pair.version:
+                yield key, pair.encoded
+            else:
+                yield key + layout.DELETION_MARK, m.KeyValue(key=pair.key).SerializeToString()
 
 
 def hash_buckets(buckets: Buckets) -> Steps[int]:
@@ -111,22 +114,15 @@ def _encode_lease_id(lease: Lease) -> bytes:
 
 
 def _encode_lease(lease: Lease) -> Row:
-    """Encode a `leasepb.Lease`."""
-    return _encode_lease_id(lease), number_field(1, lease.id) + number_field(2, lease.ttl) + number_field(3, lease.remaining)
+    return _encode_lease_id(lease), m.Lease(id=lease.id, ttl=lease.ttl, remaining_ttl=lease.remaining).SerializeToString()
 
 
 def _encode_user(user: User) -> Row:
-    """Encode an `authpb.User`."""
-    name = user.name.encode()
-    roles = b"".join(message_field(3, role.encode()) for role in user.roles)
-    options = message_field(4, number_field(1, user.no_password))
-    return name, message_field(1, name) + message_field(2, user.password_hash) + roles + options
+    options = m.UserOptions(no_password=user.no_password)
+    message = m.User(name=user.name, password_hash=user.password_hash, roles=user.roles, options=options)
+    return user.name.encode(), message.SerializeToString()
 
 
 def _encode_role(role: Role) -> Row:
-    """Encode an `authpb.Role`."""
-    name = role.name.encode()
-    permissions = (
-        number_field(1, each.kind) + message_field(2, each.key) + message_field(3, each.range_end) for each in role.permissions
-    )
-    return name, message_field(1, name) + b"".join(message_field(2, each) for each in permissions)
+    permissions = [m.Permission(kind=each.kind, key=each.key, range_end=each.range_end) for each in role.permissions]
+    return role.name.encode(), m.Role(name=role.name, permissions=permissions).SerializeToString()
