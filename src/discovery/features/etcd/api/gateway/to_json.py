@@ -11,11 +11,10 @@ from google.protobuf.descriptor import FieldDescriptor
 
 from discovery.features.etcd.api import messages
 from discovery.features.etcd.api.messages import Message
-from discovery.syntax.varint import read_varint
+from discovery.wire.protobuf import split_fields
 
 MAX_STEP_BYTES: Final = 8 * 1024
 """Size of a message up to which it is converted at once."""
-_LENGTH_DELIMITED: Final = 2
 _encode: Final = msgspec.json.Encoder().encode
 
 
@@ -89,11 +88,8 @@ def _encode_values(field: FieldDescriptor, payloads: Iterator[memoryview]) -> It
 
 
 def _split_records(data: memoryview) -> Iterator[tuple[int, memoryview, memoryview]]:
-    """Yield the field number, all bytes, and the payload of each record. etcd's messages have no fixed-width numbers."""
+    """Yield the field number, all bytes, and the payload of each record."""
     start = 0
-    while start < len(data):
-        tag, position = read_varint(data, start)
-        length, position = read_varint(data, position)
-        end = position + length if tag & 7 == _LENGTH_DELIMITED else position
-        yield tag >> 3, data[start:end], data[position:end]
+    for number, _, position, end in split_fields(data):
+        yield number, data[start:end], data[position:end]
         start = end

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Final, TypeVar
 
+from discovery.features.etcd.api import messages as m
 from discovery.features.etcd.api.access.tokens import Tokens
 from discovery.features.etcd.api.messages import DecodeError, Message
 from discovery.features.etcd.api.options import EtcdOptions
@@ -162,14 +163,17 @@ class Context:
         member_id = self.backend.member_id
         if term != self._header_term or member_id != self._header_member_id:
             cluster_id = self.backend.cluster_id
-            self._encoded_ids = number_field(1, cluster_id) + number_field(2, member_id)
-            self._encoded_term = number_field(4, term)
+            self._encoded_ids = number_field(m.ResponseHeader.CLUSTER_ID_FIELD_NUMBER, cluster_id)
+            self._encoded_ids += number_field(m.ResponseHeader.MEMBER_ID_FIELD_NUMBER, member_id)
+            self._encoded_term = number_field(m.ResponseHeader.RAFT_TERM_FIELD_NUMBER, term)
             self._header_member_id = member_id
             self._header_term = term if cluster_id else -1
         elif revision == self._header_revision:
             return self._header
         self._header_revision = revision
-        self._header = message_field(1, self._encoded_ids + number_field(3, revision) + self._encoded_term)
+        fields = self._encoded_ids + number_field(m.ResponseHeader.REVISION_FIELD_NUMBER, revision) + self._encoded_term
+        # The header has the same field number in all responses.
+        self._header = message_field(m.RangeResponse.HEADER_FIELD_NUMBER, fields)
         return self._header
 
     def encode(self, response: Message, revision: int | None = None) -> bytes:

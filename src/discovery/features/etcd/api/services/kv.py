@@ -25,9 +25,10 @@ _MAX_LONG_READS: Final = 16
 _THREAD_BYTES: Final = 4 << 20
 """Size from which a thread joins the parts of a response. `bytes.join` releases the GIL meanwhile."""
 _MAX_RESPONSE_BYTES: Final = 2**31 - 1
-_COUNT_OF_ONE: Final = number_field(4, 1)
+_KVS_FIELD: Final = m.RangeResponse.KVS_FIELD_NUMBER
+_COUNT_OF_ONE: Final = number_field(m.RangeResponse.COUNT_FIELD_NUMBER, 1)
 
-_KEY_PREFIXES: Final = {2 + size: field_prefix(1, size) for size in range(1, 128)}
+_KEY_PREFIXES: Final = {2 + size: field_prefix(m.RangeRequest.KEY_FIELD_NUMBER, size) for size in range(1, 128)}
 """First two bytes of a range request that consists of only a short key, by the size of the request."""
 
 _Read = tuple[o.Range | bytes, Call]
@@ -88,7 +89,7 @@ class KvService:
                 self._read_key(key, call)
             elif is_public and (pair := store.get(key)) and (size := len(pair.encoded)) <= _SHORT_PAIR_BYTES:
                 keyspace.range_count += 1
-                call.respond(header + field_prefix(2, size) + pair.encoded + _COUNT_OF_ONE)
+                call.respond(header + field_prefix(_KVS_FIELD, size) + pair.encoded + _COUNT_OF_ONE)
             else:
                 self._read_key(o.Range(key), call)
 
@@ -102,9 +103,9 @@ class KvService:
             call.fail(error)
             return
         if not result.kvs:
-            call.respond(self._context.header(result.revision) + number_field(4, result.count))
+            call.respond(self._context.header(result.revision) + number_field(m.RangeResponse.COUNT_FIELD_NUMBER, result.count))
         elif len(result.kvs[0]) <= _SHORT_PAIR_BYTES:
-            call.respond(self._context.header(result.revision) + message_field(2, result.kvs[0]) + _COUNT_OF_ONE)
+            call.respond(self._context.header(result.revision) + message_field(_KVS_FIELD, result.kvs[0]) + _COUNT_OF_ONE)
         else:
             call.respond_with(partial(self._encode, result))
 

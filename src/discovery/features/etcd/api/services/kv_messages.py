@@ -12,8 +12,12 @@ from discovery.features.etcd.state.validation import MAX_NESTED_PARTS
 from .encoding import field_prefix, message_field, number_field
 
 _PAIRS_PER_STEP: Final = 512
-_RESPONSE_FIELDS: Final = {o.RangeResult: 1, o.PutResult: 2, o.DeleteResult: 3, o.TxnResult: 4}
-"""Numbers of the fields of `ResponseOp`."""
+_RESPONSE_FIELDS: Final = {
+    o.RangeResult: m.ResponseOp.RESPONSE_RANGE_FIELD_NUMBER,
+    o.PutResult: m.ResponseOp.RESPONSE_PUT_FIELD_NUMBER,
+    o.DeleteResult: m.ResponseOp.RESPONSE_DELETE_RANGE_FIELD_NUMBER,
+    o.TxnResult: m.ResponseOp.RESPONSE_TXN_FIELD_NUMBER,
+}
 _COMPARED_FIELDS: Final = {
     o.TARGET_VERSION: "version",
     o.TARGET_CREATE: "create_revision",
@@ -97,22 +101,23 @@ def encode_result(result: o.KeyResult, header: bytes) -> Generator[None, None, l
     """Return the parts of a response, in steps."""
     parts = [header]
     if isinstance(result, o.PutResult):
-        yield from _add_pairs(parts, 2, [result.prev_kv] if result.prev_kv else [])
+        yield from _add_pairs(parts, m.PutResponse.PREV_KV_FIELD_NUMBER, [result.prev_kv] if result.prev_kv else [])
     elif isinstance(result, o.RangeResult):
-        yield from _add_pairs(parts, 2, result.kvs)
-        parts += (number_field(3, result.more), number_field(4, result.count))
+        yield from _add_pairs(parts, m.RangeResponse.KVS_FIELD_NUMBER, result.kvs)
+        parts.append(m.RangeResponse(more=result.more, count=result.count).SerializeToString())
     elif isinstance(result, o.DeleteResult):
-        parts.append(number_field(2, result.deleted))
-        yield from _add_pairs(parts, 3, result.prev_kvs)
+        parts.append(number_field(m.DeleteRangeResponse.DELETED_FIELD_NUMBER, result.deleted))
+        yield from _add_pairs(parts, m.DeleteRangeResponse.PREV_KVS_FIELD_NUMBER, result.prev_kvs)
     else:
-        parts.append(number_field(2, result.succeeded))
+        parts.append(number_field(m.TxnResponse.SUCCEEDED_FIELD_NUMBER, result.succeeded))
         for each in result.responses:
             # In etcd, an inner header has only the revision, and that of an inner transaction is empty.
             revision = 0 if isinstance(each, o.TxnResult) else each.revision
-            inner = yield from encode_result(each, message_field(1, number_field(3, revision)))
+            fields = number_field(m.ResponseHeader.REVISION_FIELD_NUMBER, revision)
+            inner = yield from encode_result(each, message_field(m.TxnResponse.HEADER_FIELD_NUMBER, fields))
             size = sum(map(len, inner))
             prefix = field_prefix(_RESPONSE_FIELDS[type(each)], size)
-            parts += (field_prefix(3, len(prefix) + size), prefix, *inner)
+            parts += (field_prefix(m.TxnResponse.RESPONSES_FIELD_NUMBER, len(prefix) + size), prefix, *inner)
     return parts
 
 

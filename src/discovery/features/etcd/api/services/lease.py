@@ -11,7 +11,7 @@ from discovery.tasks import GroupCommit, cancel_task, in_batches, run_in_steps, 
 from discovery.transport.grpc.calls import Call, Router
 
 from .context import Context, parse
-from .encoding import message_field, number_field
+from .encoding import message_field
 
 _MIN_TTL_IN_ELECTION_TIMEOUTS: Final = 1.5
 _MAX_RENEWALS_PER_STREAM: Final = 1024
@@ -64,7 +64,7 @@ class LeaseService:
         async for keys in in_batches(list(lease.keys) if request.keys else []):
             for key in keys:
                 readable.require(key)
-                parts.append(message_field(5, key))
+                parts.append(message_field(m.LeaseTimeToLiveResponse.KEYS_FIELD_NUMBER, key))
         return b"".join(parts)
 
     async def _list(self, _data: bytes, call: Call) -> bytes:
@@ -73,7 +73,7 @@ class LeaseService:
         await run_in_steps(self._check_all_readable(call))
         parts = [self._context.header(self._backend.store.revision)]
         async for lease_ids in in_batches(list(self._backend.store.leases)):
-            parts += [message_field(2, number_field(1, each)) for each in lease_ids]
+            parts.append(m.LeaseLeasesResponse(leases=[m.LeaseStatus(ID=each) for each in lease_ids]).SerializeToString())
         return b"".join(parts)
 
     def _check_all_readable(self, call: Call) -> Steps[None]:

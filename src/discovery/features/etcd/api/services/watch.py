@@ -23,7 +23,7 @@ MAX_WATCHER_BYTES: Final = 512 << 20
 """Limit for the memory of all watchers of a server."""
 _NO_WATCH_ID: Final = -1
 _NO_PUT, _NO_DELETE = range(2)
-_FRAGMENT: Final = number_field(7, True)
+_FRAGMENT: Final = number_field(m.WatchResponse.FRAGMENT_FIELD_NUMBER, True)
 
 
 class WatchService:
@@ -165,7 +165,7 @@ class WatchStream(Subscriber):
     def deliver(self, watcher: Watcher, selection: Selection, revision: int) -> None:
         if self._context.backend.store.auth.is_enabled and not self._confirm_permission(watcher):
             return
-        head = self._context.header(revision) + number_field(2, watcher.id)
+        head = self._context.header(revision) + number_field(m.WatchResponse.WATCH_ID_FIELD_NUMBER, watcher.id)
         events = selection.encoded
         if watcher.fragment:
             *fragments, events = _split(events, self._context.options.max_request_bytes - len(head + _FRAGMENT))

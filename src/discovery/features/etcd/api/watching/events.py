@@ -8,15 +8,17 @@ from typing import Final, Generic, NamedTuple, TypeVar
 
 import msgspec
 
+from discovery.features.etcd.api import messages as m
+from discovery.features.etcd.api.services.encoding import field_prefix
 from discovery.features.etcd.state.pairs import Pair
 from discovery.features.etcd.state.store import EtcdStore
 from discovery.state.containers.tables import Steps
-from discovery.syntax.varint import encode_varint
 
 from .range_index import Group, RangeIndex
 
 T = TypeVar("T")
 
+_DELETION: Final = m.Event(type=m.Event.DELETE).SerializeToString()
 _BATCH_CHANGES: Final = 1000
 _BATCH_BYTES: Final = 512 * 1024
 """Size after which a batch takes no further revision. Many gRPC clients refuse messages above 4 MiB."""
@@ -50,10 +52,10 @@ class Event(msgspec.Struct, gc=False):
 
 
 def _encode_event(pair: Pair, previous: Pair | None) -> bytes:
-    fields = b"%b\x12%b%b" % (b"" if pair.version else b"\x08\x01", encode_varint(len(pair.encoded)), pair.encoded)
+    fields = (b"" if pair.version else _DELETION) + field_prefix(m.Event.KV_FIELD_NUMBER, len(pair.encoded)) + pair.encoded
     if previous:
-        fields += b"\x1a%b%b" % (encode_varint(len(previous.encoded)), previous.encoded)
-    return b"\x5a%b%b" % (encode_varint(len(fields)), fields)
+        fields += field_prefix(m.Event.PREV_KV_FIELD_NUMBER, len(previous.encoded)) + previous.encoded
+    return field_prefix(m.WatchResponse.EVENTS_FIELD_NUMBER, len(fields)) + fields
 
 
 class Selection(NamedTuple):
