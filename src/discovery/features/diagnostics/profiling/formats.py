@@ -1,15 +1,11 @@
-"""Profiles, and their encoding for pprof and as text.
-
-Sources: `profile.proto` of pprof, which defines the field numbers; Protocol Buffers, "Encoding".
-"""
+"""Profiles, and their encoding for pprof and as text."""
 
 import gzip
 import time
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from discovery.syntax.varint import encode_varint
-from discovery.wire.protobuf import encode_message
+from . import pprof as m
 
 _MAPPING_ID: Final = 1
 
@@ -53,43 +49,29 @@ def encode_text(profile: Profile) -> bytes:
 
 
 def encode_pprof(profile: Profile) -> bytes:
-    """Return the compressed message `Profile`."""
-    return gzip.compress(_PprofEncoder().encode(profile))
+    """Return the compressed message `Profile`, which refers to strings and frames by their numbers."""
+    strings = {"": 0}
+    frames: dict[Frame, int] = {}
 
+    def intern(text: str) -> int:
+        return strings.setdefault(text, len(strings))
 
-class _PprofEncoder:
-    """Encoder of one profile. Messages refer to strings and frames by their numbers."""
-
-    def __init__(self) -> None:
-        self._strings = {"": 0}
-        self._frames: dict[Frame, int] = {}
-
-    def encode(self, profile: Profile) -> bytes:
-        value_types = [
-            encode_message({1: self._add_string(name), 2: self._add_string(unit)}) for name, unit in profile.value_types
-        ]
-        samples = [self._encode_sample(sample) for sample in profile.samples]
-        locations = []
-        functions = []
-        for frame, number in self._frames.items():
-            line = encode_message({1: number, 2: max(frame.line, 0)})
-            locations.append(encode_message({1: number, 2: _MAPPING_ID, 4: [line]}))
-            functions.append(encode_message({1: number, 2: self._add_string(frame.function), 4: self._add_string(frame.file)}))
-        # The flags state that functions, files and lines are present, so that pprof does not look for an executable.
-        mapping = encode_message({1: _MAPPING_ID, 5: self._add_string("discovery"), 7: True, 8: True, 9: True})
-        strings = [text.encode(errors="replace") for text in self._strings]
-        times = encode_message({9: time.time_ns() - profile.duration_ns, 10: profile.duration_ns})
-        return encode_message({1: value_types, 2: samples, 3: [mapping], 4: locations, 5: functions, 6: strings}) + times
-
-    def _encode_sample(self, sample: StackSample) -> bytes:
-        locations = b"".join(encode_varint(self._frames.setdefault(frame, len(self._frames) + 1)) for frame in sample.stack)
-        values = b"".join(map(encode_varint, sample.values))
+    message = m.Profile(time_ns=time.time_ns() - profile.duration_ns, duration_ns=profile.duration_ns)
+    message.value_types.extend(m.ValueType(name=intern(name), unit=intern(unit)) for name, unit in profile.value_types)
+    for sample in profile.samples:
+        location_ids = [frames.setdefault(frame, len(frames) + 1) for frame in sample.stack]
         labels = []
         if sample.thread:
-            labels.append(encode_message({1: self._add_string("thread"), 2: self._add_string(sample.thread)}))
+            labels.append(m.Label(key=intern("thread"), text=intern(sample.thread)))
         if sample.time_ns:
-            labels.append(encode_message({1: self._add_string("time"), 3: sample.time_ns, 4: self._add_string("nanoseconds")}))
-        return encode_message({1: [locations], 2: [values], 3: labels})
-
-    def _add_string(self, text: str) -> int:
-        return self._strings.setdefault(text, len(self._strings))
+            labels.append(m.Label(key=intern("time"), number=sample.time_ns, unit=intern("nanoseconds")))
+        message.samples.append(m.Sample(location_ids=location_ids, values=sample.values, labels=labels))
+    for frame, number in frames.items():
+        line = m.Line(function_id=number, line=max(frame.line, 0))
+        message.locations.append(m.Location(id=number, mapping_id=_MAPPING_ID, lines=[line]))
+        message.functions.append(m.Function(id=number, name=intern(frame.function), file_name=intern(frame.file)))
+    # With these flags, pprof does not look for an executable.
+    mapping = m.Mapping(id=_MAPPING_ID, file_name=intern("discovery"), has_functions=True, has_files=True, has_lines=True)
+    message.mappings.append(mapping)
+    message.strings.extend(text.encode(errors="replace") for text in strings)
+    return gzip.compress(message.SerializeToString())
