@@ -42,6 +42,10 @@ class TrustBundle(Message):
     root_pems: MutableSequence[str]; ROOT_PEMS_FIELD_NUMBER: ClassVar[int]
     def __init__(self, *, trust_domain: str | None = ..., peer_name: str | None = ..., root_pems: Iterable[str] | None = ...) -> None: ...
 
+class Peering(Message):
+    name: bytes; NAME_FIELD_NUMBER: ClassVar[int]
+    def __init__(self, *, name: bytes | None = ...) -> None: ...
+
 class SubscribeRequest(Message):
     UNKNOWN: ClassVar[int]
     SERVICE_HEALTH: ClassVar[int]

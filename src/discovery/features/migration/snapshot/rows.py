@@ -19,8 +19,9 @@ from discovery.model.mesh.virtual_ips import VirtualIp, without_virtual_ips
 from discovery.model.records import DirEntry, HealthCheck, Node, NodeCoordinate, NodeService, PreparedQuery, Session
 from discovery.model.snapshot_rows import IndexRow, ServiceRow
 from discovery.state.acl import BOOTSTRAP
+from discovery.wire.consul_messages import Peering
 from discovery.wire.go_msgpack import DecodeError, unpack
-from discovery.wire.protobuf import Message
+from discovery.wire.protobuf import decode_trusted
 
 from .fields import GoStruct, convert_struct, quote
 from .records import PEERING_LOSS, RecordType, describe_type
@@ -219,8 +220,8 @@ def _read_offset(value: GoStruct) -> int:
 
 
 def _refuse_peering(encoded: bytes, _unknown: list[str]) -> Iterator[Row]:
-    """Name a peering as a loss. The record is a protobuf message, whose second field is the name."""
-    raise _Unsupported(f"{PEERING_LOSS}: {quote(Message(encoded).get_bytes(2))}")
+    """Name a peering as a loss."""
+    raise _Unsupported(f"{PEERING_LOSS}: {quote(decode_trusted(Peering, encoded).name)}")
 
 
 def _convert_config_entry(encoded: bytes, unknown: list[str]) -> Iterator[Row]:
