@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from discovery.features.peering.transport import dial
+from discovery.features.peering.transport import DialError, dial
 from discovery.transport.grpc.calls import Router
 from discovery.wire.grpc import GrpcError, Status
 from tests.framework.certificates import Authority
@@ -28,7 +28,7 @@ async def listen(files: tuple[str, str]) -> AsyncIterator[str]:
 
 
 @in_virtual_time
-async def test_dial_skips_addresses_that_are_not_the_peer(tmp_path: Path) -> None:
+async def test_dial_rejects_addresses_that_are_not_the_peer(tmp_path: Path) -> None:
     peer, other = Authority(tmp_path), Authority(tmp_path, "other")
     roots = [await asyncio.to_thread(Path(peer.file).read_text)]
     async with (
@@ -36,17 +36,18 @@ async def test_dial_skips_addresses_that_are_not_the_peer(tmp_path: Path) -> Non
         listen(peer.issue(NAME)) as service,
         listen(peer.issue("server", NAME)) as server,
     ):
-        wrong = ["127.0.0.1:1", "127.0.0.1:none", other_ca, service]
-        with pytest.raises(GrpcError, match=f"{other_ca}: its certificate .*{service}: its certificate") as caught:
-            await dial(wrong, NAME, roots)
-        assert caught.value.status == Status.UNAVAILABLE
-        assert await (await dial([*wrong, server], NAME, roots)).call(PATH, b"hello") == b"hello"
+        for address in ("127.0.0.1:1", "127.0.0.1:none", other_ca, service):
+            with pytest.raises(DialError) as caught:
+                await dial(address, NAME, roots)
+            assert caught.value.status == Status.UNAVAILABLE
+            assert caught.value.needs_new_token == ("its certificate" in str(caught.value)) == (address in (other_ca, service))
+        assert await (await dial(server, NAME, roots)).call(PATH, b"hello") == b"hello"
         with pytest.raises(GrpcError, match="no server name"):
-            await dial([service], "", roots)
+            await dial(service, "", roots)
 
 
 @pytest.mark.parametrize("roots", [[], ["text"], ["ä"]])
 @in_virtual_time
 async def test_dial_refuses_unusable_roots(roots: list[str]) -> None:
     with pytest.raises(GrpcError, match="not certificates"):
-        await dial(["127.0.0.1:1"], NAME, roots)
+        await dial("127.0.0.1:1", NAME, roots)

@@ -24,5 +24,5 @@ from discovery.wire.grpc import GrpcError
 async def test_dial_error_has_no_python_details(error: OSError, reason: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(transport, "_create_context", Mock())
     monkeypatch.setattr(transport, "_connect", AsyncMock(side_effect=error))
-    with pytest.raises(GrpcError, match=f"peer:8503: {reason}$"):
-        await transport.dial(["peer:8503"], "server", [])
+    with pytest.raises(GrpcError, match=f"^{reason}$"):
+        await transport.dial("peer:8503", "server", [])

@@ -54,7 +54,7 @@ def pair(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Pair]:
 
 async def call_as_peer(encoded_token: str, path: str, secret: str) -> Status:
     token = json.loads(base64.b64decode(encoded_token))
-    connection = await dial(token["ServerAddresses"], token["ServerName"], token["CA"])
+    connection = await dial(token["ServerAddresses"][0], token["ServerName"], token["CA"])
     with pytest.raises(GrpcError) as caught:
         await connection.call(path, b"", timeout=30, token=secret)
     return caught.value.status

@@ -24,7 +24,7 @@ from . import wire
 from .state import State, is_same_secret
 from .status import PeerStatus
 from .stream import HEARTBEAT_SECONDS, Session, wait_for_peerings
-from .transport import UnverifiedServer, dial
+from .transport import DialError, dial
 
 _log = logging.getLogger("discovery.peering")
 
@@ -158,7 +158,7 @@ class Streams:
         """Run one stream. Return whether the acceptor has admitted it, and its error, unless the peering has ended."""
         secret = self._state.get_secrets(peering.id).active
         try:
-            call = await dial([address], peering.peer_server_name, peering.peer_ca_pems or ())
+            call = await dial(address, peering.peer_server_name, peering.peer_ca_pems or ())
         except GrpcError as error:
             return False, error
         session = Session(self._server, peering, status, call, lambda: call.received_bytes)
@@ -305,10 +305,9 @@ def _describe_failures(failures: list[tuple[str, GrpcError]]) -> str:
     if not failures:
         return f"the peering has no addresses. {NEW_TOKEN_ADVICE}"
     reasons = (
-        f"{address}: it is not the leader"
-        if error.status is Status.FAILED_PRECONDITION
-        else f"{address}: {str(error).rpartition(f'{address}: ')[2]}"
+        f"{address}: it is not the leader" if error.status is Status.FAILED_PRECONDITION else f"{address}: {error}"
         for address, error in failures[:3]
     )
     text = f"the leader of the acceptor cannot be reached ({'; '.join(reasons)})"
-    return f"{text}. {NEW_TOKEN_ADVICE}" if any(isinstance(error, UnverifiedServer) for _, error in failures) else text
+    needs_new_token = any(isinstance(error, DialError) and error.needs_new_token for _, error in failures)
+    return f"{text}. {NEW_TOKEN_ADVICE}" if needs_new_token else text

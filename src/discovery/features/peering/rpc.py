@@ -228,7 +228,7 @@ async def _obtain_secret(peering: s.Peering, establishment_secret: str) -> str:
             while runtime.monotonic() < last_round:
                 for address in peering.dial_addresses:
                     try:
-                        connection = await dial([address], peering.peer_server_name, peering.peer_ca_pems or ())
+                        connection = await dial(address, peering.peer_server_name, peering.peer_ca_pems or ())
                         reply = await connection.call(s.EXCHANGE_SECRET_PATH, message, timeout=_EXCHANGE_SECONDS)
                         if secret := wire.decode_exchange_reply(reply):
                             return secret

@@ -14,40 +14,37 @@ from discovery.wire.grpc import GrpcError, Status
 
 DIAL_SECONDS: Final = 5.0
 """Maximum time for the connection to one address, including the TLS handshake."""
-_MAX_REPORTED_ADDRESSES: Final = 5
 
 
-class UnverifiedServer(GrpcError):
-    """Failure of `dial` because the stored name and roots do not verify a server. Only a new token replaces them."""
+class DialError(GrpcError):
+    """Failure to connect to one server of a peer.
 
-
-async def dial(addresses: Sequence[str], server_name: str, roots: Sequence[str]) -> ClientCall:
-    """Return a connection for one call, to the first `host:port` that proves `server_name` with one of the PEM `roots`.
-
-    Raises `GrpcError` with the status `UNAVAILABLE`, whose text has the reasons for the first addresses.
+    `needs_new_token` means that the stored name and roots do not verify the server. Only a new token replaces them.
     """
+
+    def __init__(self, reason: str, *, needs_new_token: bool = False) -> None:
+        super().__init__(Status.UNAVAILABLE, reason)
+        self.needs_new_token = needs_new_token
+
+
+async def dial(address: str, server_name: str, roots: Sequence[str]) -> ClientCall:
+    """Connect to a `host:port` that proves `server_name` with one of the PEM `roots`, for one call. Raises `DialError`."""
     context = _create_context(server_name, roots)
-    reasons = []
-    failure = GrpcError
-    for address in addresses:
-        try:
-            async with asyncio.timeout(DIAL_SECONDS):
-                return await _connect(address, server_name, context)
-        except TimeoutError:
-            reasons.append(f"{address}: no response within {DIAL_SECONDS:g} s")
-        except ssl.SSLCertVerificationError as error:
-            reasons.append(f"{address}: its certificate is not that of the peer ({error.verify_message})")
-            failure = UnverifiedServer
-        except (OSError, ValueError, OverflowError) as error:
-            reasons.append(f"{address}: {describe_network_error(error) or 'the server has closed the connection'}")
-    details = "; ".join(reasons[:_MAX_REPORTED_ADDRESSES]) or "it has no addresses"
-    raise failure(Status.UNAVAILABLE, f"no server of the peer accepts a connection: {details}")
+    try:
+        async with asyncio.timeout(DIAL_SECONDS):
+            return await _connect(address, server_name, context)
+    except TimeoutError:
+        raise DialError(f"no response within {DIAL_SECONDS:g} s") from None
+    except ssl.SSLCertVerificationError as error:
+        raise DialError(f"its certificate is not that of the peer ({error.verify_message})", needs_new_token=True) from None
+    except (OSError, ValueError, OverflowError) as error:
+        raise DialError(describe_network_error(error) or "the server has closed the connection") from None
 
 
 def _create_context(server_name: str, roots: Sequence[str]) -> ssl.SSLContext:
     # With an empty name, the event loop would accept the certificate of any service of the peer.
     if not server_name:
-        raise UnverifiedServer(Status.UNAVAILABLE, "the peering has no server name")
+        raise DialError("the peering has no server name", needs_new_token=True)
     context = AlertingContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     context.hostname_checks_common_name = False
@@ -58,7 +55,7 @@ def _create_context(server_name: str, roots: Sequence[str]) -> ssl.SSLContext:
     try:
         context.load_verify_locations(cadata="\n".join(roots))
     except (ssl.SSLError, ValueError, TypeError):
-        raise UnverifiedServer(Status.UNAVAILABLE, "the peer's roots are not certificates in PEM") from None
+        raise DialError("the peer's roots are not certificates in PEM", needs_new_token=True) from None
     return context
 
 

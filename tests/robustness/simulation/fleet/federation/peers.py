@@ -444,9 +444,16 @@ def _forge(name: str, *, resource: str = "", node: str = "n1", peer: str = "", p
     return wire.Response(wire.SERVICE, resource or name, wire.encode_list([encode_instance(instance)]), "1")
 
 
+async def _dial_any(token: Token, addresses: list[str]) -> ClientCall:
+    for address in addresses[:-1]:
+        with contextlib.suppress(GrpcError):
+            return await dial(address, token.server_name, token.ca or ())
+    return await dial(addresses[-1], token.server_name, token.ca or ())
+
+
 async def _send_as_peer(token: Token, messages: list[wire.Response]) -> list[str] | str:
     """Send responses on a new stream. Return the error in the acknowledgement of each, or else why no server has answered all."""
-    connect = partial(dial, server_name=token.server_name, roots=token.ca or ())
+    connect = partial(_dial_any, token)
     addresses, reasons = token.server_addresses or [], ""
     try:
         request = wire.encode_exchange_request(token.peer_id, token.establishment_secret)
