@@ -160,7 +160,7 @@ class Importer:
         count = 0
         for name, size in [(name, len(stored[name])) for name in stored if name not in kept]:
             if count + size > MAX_REMOVALS:
-                await asyncio.gather(*map(self._server.replica.propose, batch))
+                await asyncio.gather(*map(self._server.propose, batch))
                 batch = []
                 count = 0
             batch.append(s.ServiceImport(self._peering.id, name, []))
