@@ -160,7 +160,8 @@ class Peerings:
             manual_server_addresses=token.manual_server_addresses or None,
             remote=token.remote,
         )
-        # The token works only once, so find out first whether the peering can be stored.
+        # As in Consul, the peering is stored as pending first, and stays so if the exchange fails. The token works only once,
+        # so a name conflict or a lost quorum must fail the request before the exchange.
         await server.propose(s.Establishment(peering))
         await server.propose(s.Establishment(peering, await _obtain_secret(peering, token.establishment_secret)))
         server.log.info("Established the peering %s", peering.name)
