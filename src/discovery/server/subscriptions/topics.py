@@ -39,7 +39,7 @@ Subscribers need different versions if they use different protocols, or if their
 """
 
 
-class Format(msgspec.Struct, frozen=True, eq=False):
+class Format(msgspec.Struct, frozen=True):
     """Functions that encode updates for one protocol, such as our RPC stream or Consul's gRPC stream."""
 
     encode_instance: Callable[[CheckServiceNode, bool], bytes]
