@@ -32,7 +32,7 @@ from discovery.tasks import Pauses, join_in_steps, runtime
 from discovery.wire.health_events import encode_instance
 
 from . import wire
-from .schema import SIDECAR_SUFFIX, Peering
+from .schema import MAX_MESSAGE_BYTES, SIDECAR_SUFFIX, Peering
 from .state import State
 from .status import PeerStatus
 
@@ -41,7 +41,7 @@ ROUND_SECONDS: Final = 0.05
 RETRY_SECONDS: Final = 30.0
 """Time after which a resource that the peer has refused is sent again."""
 _MAX_ROUND_SECONDS: Final = 2.0
-_MAX_CONTENT_BYTES: Final = s.MAX_MESSAGE_BYTES - 2**17
+_MAX_CONTENT_BYTES: Final = MAX_MESSAGE_BYTES - 2**17
 
 Resource: TypeAlias = tuple[str, str]
 """Type URL and ID."""
