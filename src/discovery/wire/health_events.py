@@ -18,14 +18,9 @@ NEW_SNAPSHOT_FOLLOWS: Final = m.Event(new_snapshot_follows=True).SerializeToStri
 Clients accept it only as the first event of a call that resumes at an index.
 """
 
-_ALWAYS_PRESENT: Final = (
-    m.Duration.DESCRIPTOR,
-    m.TransparentProxy.DESCRIPTOR,
-    m.AccessLogs.DESCRIPTOR,
-    m.HeaderValues.DESCRIPTOR,
-)
+_ALWAYS_PRESENT: Final = {each.DESCRIPTOR for each in (m.Duration, m.TransparentProxy, m.AccessLogs, m.HeaderValues)}
 """Messages that Consul sends even if they are empty, although a record has no value for them."""
-_INLINED: Final = (m.RaftIndex.DESCRIPTOR, m.EnterpriseMeta.DESCRIPTOR)
+_INLINED: Final = {m.RaftIndex.DESCRIPTOR, m.EnterpriseMeta.DESCRIPTOR}
 """Messages whose fields are attributes of the enclosing record."""
 
 
@@ -96,32 +91,30 @@ def _convert_record(descriptor: Descriptor, record: object) -> dict[str, Any]:
     for name, kind, is_repeated in _list_fields(descriptor):
         if kind in _INLINED:
             fields[name] = _convert_record(kind, record)
-        elif (value := getattr(record, name)) and is_repeated:
+        elif not (value := getattr(record, name)):
+            if kind in _ALWAYS_PRESENT:
+                fields[name] = {}
+        elif is_repeated:
             items = map(_MapEntry._make, value.items()) if isinstance(value, dict) else value
             fields[name] = [_convert_value(kind, item) for item in items]
-        elif value:
+        else:
             fields[name] = _convert_value(kind, value)
-        elif kind in _ALWAYS_PRESENT:
-            fields[name] = {}
     return fields
 
 
 def _convert_value(kind: Descriptor | None, value: object) -> object:
-    match value:
-        case str():
-            # The library rejects the whole message if one string has a lone surrogate.
-            return value.encode(errors="replace")
-        case bool():
-            return value
-        case int() if kind is m.Duration.DESCRIPTOR:
-            seconds, nanos = divmod(abs(value), 10**9)
-            return m.Duration(seconds=seconds, nanos=nanos) if value > 0 else m.Duration(seconds=-seconds, nanos=-nanos)
-        case int():
-            return value % 2**64
-        case dict():
-            return encode_struct(value)
-        case list():
-            return {"values": [_convert_value(None, item) for item in value]}
+    if isinstance(value, str):
+        # The library rejects the whole message if one string has a lone surrogate.
+        return value.encode(errors="replace")
+    if isinstance(value, int):
+        if kind is None:
+            return value if isinstance(value, bool) else value % 2**64
+        seconds, nanos = divmod(abs(value), 10**9)
+        return m.Duration(seconds=seconds, nanos=nanos) if value > 0 else m.Duration(seconds=-seconds, nanos=-nanos)
+    if isinstance(value, dict):
+        return encode_struct(value)
+    if isinstance(value, list):
+        return m.HeaderValues(values=[item.encode(errors="replace") for item in value])
     return _convert_record(kind, value)
 
 
