@@ -8,8 +8,10 @@ from typing import Any, Final
 import pytest
 from msgspec.structs import replace
 
+from discovery.base.errors import InvalidRequest
 from discovery.features.peering import exporter, importer, status, wire
 from discovery.features.peering.schema import EXCHANGE_SECRET_PATH, STREAM_RESOURCES_PATH
+from discovery.features.peering.state.imports import Imports
 from discovery.features.peering.token import decode_token
 from discovery.model import records
 from discovery.replication import disk_space
@@ -359,6 +361,21 @@ def test_large_removal_takes_several_log_entries(
         assert peer.offer_list("s3") == ""
     assert count_entries() - before >= 4
     assert list(side.http("GET", f"catalog/services?peer={NAME}")) == ([] if is_termination else ["s3"])
+
+
+def test_failed_removal_is_reported_to_the_peer(peer: Peer, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert peer.offer_list("api", "db") + peer.offer_service("api", build("api")) + peer.offer_service("db", build("db")) == ""
+    replace_service = Imports.replace_service
+    failures = [InvalidRequest("the removal failed")]
+
+    def fail_once(*arguments: Any) -> Any:
+        if failures:
+            raise failures.pop()
+        return replace_service(*arguments)
+
+    monkeypatch.setattr(importer, "MAX_REMOVALS", 1)
+    monkeypatch.setattr(Imports, "replace_service", fail_once)
+    assert peer.offer_list() == "the removal failed"
 
 
 def test_service_is_sent_again_if_another_one_may_have_carried_an_old_state_of_its_node(side: Side, peer: Peer) -> None:
