@@ -12,6 +12,7 @@ import pytest
 from msgspec.structs import replace
 
 from discovery.features.callers.answer import RESTART_SECONDS
+from discovery.features.callers.rpc import install
 from discovery.features.callers.schema import CALLERS_READ, ReadRequest
 from discovery.model.records import HealthCheck, NodeService
 from discovery.model.rpc import methods
@@ -60,7 +61,7 @@ async def test_answers_never_list_services_of_a_failed_bulk_registration(tmp_pat
     invalid = replace(node, checks=[HealthCheck(check_id="lost", service_id="missing")])
     async with start_cluster(tmp_path, 1) as cluster:
         leader = await cluster.wait_for_reconciliation()
-        collector = await leader.server.context.load_feature("callers")
+        collector = await leader.server.context.load_feature(install)
         await leader.call(methods.CATALOG_REGISTER, replace(node, service=NodeService(service="db")))
         writes = []
 

@@ -82,7 +82,7 @@ async def test_recovery_continues_above_the_revisions_of_the_lost_majority(tmp_p
         revisions = set()
         for _ in range(2):
             await survivor.restart()
-            backend = (await cluster.leader()).server.context.load_feature(install)
+            backend = await (await cluster.leader()).server.context.load_feature(install)
             assert backend.store.get(b"kept")
             assert backend.store.revision == backend.store.compact_revision > seen + 1
             revisions.add(backend.store.revision)

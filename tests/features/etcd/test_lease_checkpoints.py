@@ -33,7 +33,7 @@ def set_checkpoints(cluster: Cluster, *, enabled: bool) -> None:
 
 async def find_leader(cluster: Cluster) -> Any:
     """Return the backend of the leader when its timers run."""
-    backend = (await cluster.leader()).server.context.load_feature(install)
+    backend = await (await cluster.leader()).server.context.load_feature(install)
     # The first write creates the store, and the timers then start again.
     await write(backend, o.Put(b"a"))
     await backend.time_to_live(1)

@@ -9,6 +9,7 @@ from unittest.mock import AsyncMock
 import pytest
 
 from discovery.features.etcd import rpc
+from discovery.features.etcd.rpc import install
 from discovery.features.etcd.rpc.backend import ServerBackend
 from discovery.features.etcd.schema import ETCD
 from discovery.features.etcd.state import errors
@@ -50,7 +51,7 @@ async def test_loading_state_neither_hides_data_nor_opens_access(
 ) -> None:
     async with start_cluster(tmp_path, 1) as cluster:
         server = (await cluster.leader()).server
-        backend: ServerBackend = await server.context.load_feature("etcd")
+        backend: ServerBackend = await server.context.load_feature(install)
         await write(backend, *DATA, *AUTH)
         await wait_until(lambda: server.replica.configuration.cluster_id, "the cluster id")
         seen = set()
@@ -88,7 +89,7 @@ async def test_feature_requested_during_an_entry_waits_for_it(tmp_path: Path, mo
         monkeypatch.setattr(StateStore, "apply_in_steps", hold)
         proposal = server.replica.propose_keys(list(map(command, AUTH)))
         await wait_until(lambda: server.replica.is_applying, "the entry to begin")
-        loading = asyncio.ensure_future(await server.context.load_feature("etcd"))
+        loading = asyncio.ensure_future(server.context.load_feature(install))
         await asyncio.sleep(0)
         is_premature = loading.done()
         is_held = False

@@ -8,7 +8,10 @@ from typing import Any, Final
 import pytest
 from msgspec.structs import replace
 
+from discovery.base.errors import InvalidRequest
 from discovery.features.peering import exporter, importer, status, wire
+from discovery.features.peering.schema import EXCHANGE_SECRET_PATH, STREAM_RESOURCES_PATH
+from discovery.features.peering.state.imports import Imports
 from discovery.features.peering.token import decode_token
 from discovery.model import records
 from discovery.replication import disk_space
@@ -17,9 +20,10 @@ from discovery.validation.sizes import MAX_TEXT
 from discovery.wire.grpc import MESSAGE_PREFIX, Status
 from discovery.wire.health_events import encode_instance
 from discovery.wire.http2 import frames
-from discovery.wire.protobuf import InvalidMessage, Message, encode_message
+from discovery.wire.protobuf import InvalidMessage
 from tests.agents.security.cost.grpc_client import Connection, pack
 from tests.framework.agents import BackEnd, current_back_end
+from tests.framework.operations.protobuf_fields import Message, encode_message
 from tests.framework.plugins.tiers import split_cases
 from tests.framework.virtual.agents import run_virtual_agents
 from tests.framework.waiting import until
@@ -71,7 +75,7 @@ class Peer(RawCall):
     """Stream of a dialer."""
 
     def __init__(self, side: Side, opening: wire.Open) -> None:
-        super().__init__(side, wire.STREAM_RESOURCES_PATH, wire.encode(opening))
+        super().__init__(side, STREAM_RESOURCES_PATH, wire.encode(opening))
         self.opening = opening
         self.take()
 
@@ -127,7 +131,7 @@ def peer(side: Side) -> Iterator[Peer]:
     """Yield the stream of a new peering. It must leave the local catalog unchanged."""
     local, token = read_local(side), decode_token(create_token(side, NAME))
     request = wire.encode_exchange_request(token.peer_id, token.establishment_secret)
-    with closing(RawCall(side, wire.EXCHANGE_SECRET_PATH, request)) as call:
+    with closing(RawCall(side, EXCHANGE_SECRET_PATH, request)) as call:
         (reply,) = until(call.take, "the stream secret")
     with closing(Peer(side, wire.Open(token.peer_id, wire.decode_exchange_reply(reply), "dc9"))) as peer:
         peer.write(wire.encode(wire.Heartbeat()))
@@ -146,13 +150,13 @@ def wait_for_error(side: Side, text: str) -> None:
 def test_stream_needs_the_secret_and_replaces_the_previous_one(side: Side, peer: Peer) -> None:
     peer_id = peer.opening.peer_id
     for path, request, expected in [
-        (wire.EXCHANGE_SECRET_PATH, wire.encode_exchange_request(peer_id, ""), Status.PERMISSION_DENIED),
-        (wire.EXCHANGE_SECRET_PATH, wire.encode_exchange_request(peer_id, peer.opening.secret), Status.PERMISSION_DENIED),
-        (wire.EXCHANGE_SECRET_PATH, b"\xff", Status.INVALID_ARGUMENT),
-        (wire.STREAM_RESOURCES_PATH, wire.encode(wire.Open(peer_id, "")), Status.PERMISSION_DENIED),
-        (wire.STREAM_RESOURCES_PATH, wire.encode(wire.Open(peer_id, "ä")), Status.PERMISSION_DENIED),
-        (wire.STREAM_RESOURCES_PATH, wire.encode(wire.Open("other", peer.opening.secret)), Status.INVALID_ARGUMENT),
-        (wire.STREAM_RESOURCES_PATH, wire.encode(wire.Terminated()), Status.INVALID_ARGUMENT),
+        (EXCHANGE_SECRET_PATH, wire.encode_exchange_request(peer_id, ""), Status.PERMISSION_DENIED),
+        (EXCHANGE_SECRET_PATH, wire.encode_exchange_request(peer_id, peer.opening.secret), Status.PERMISSION_DENIED),
+        (EXCHANGE_SECRET_PATH, b"\xff", Status.INVALID_ARGUMENT),
+        (STREAM_RESOURCES_PATH, wire.encode(wire.Open(peer_id, "")), Status.PERMISSION_DENIED),
+        (STREAM_RESOURCES_PATH, wire.encode(wire.Open(peer_id, "ä")), Status.PERMISSION_DENIED),
+        (STREAM_RESOURCES_PATH, wire.encode(wire.Open("other", peer.opening.secret)), Status.INVALID_ARGUMENT),
+        (STREAM_RESOURCES_PATH, wire.encode(wire.Terminated()), Status.INVALID_ARGUMENT),
     ]:
         with closing(RawCall(side, path, request)) as call:
             assert (call.wait_for_end(), call.take()) == (expected, [])
@@ -357,6 +361,21 @@ def test_large_removal_takes_several_log_entries(
         assert peer.offer_list("s3") == ""
     assert count_entries() - before >= 4
     assert list(side.http("GET", f"catalog/services?peer={NAME}")) == ([] if is_termination else ["s3"])
+
+
+def test_failed_removal_is_reported_to_the_peer(peer: Peer, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert peer.offer_list("api", "db") + peer.offer_service("api", build("api")) + peer.offer_service("db", build("db")) == ""
+    replace_service = Imports.replace_service
+    failures = [InvalidRequest("the removal failed")]
+
+    def fail_once(*arguments: Any) -> Any:
+        if failures:
+            raise failures.pop()
+        return replace_service(*arguments)
+
+    monkeypatch.setattr(importer, "MAX_REMOVALS", 1)
+    monkeypatch.setattr(Imports, "replace_service", fail_once)
+    assert peer.offer_list() == "the removal failed"
 
 
 def test_service_is_sent_again_if_another_one_may_have_carried_an_old_state_of_its_node(side: Side, peer: Peer) -> None:

@@ -26,7 +26,7 @@ async def test_leader_starts_the_tasks_of_a_feature_when_its_state_first_uses_it
     """No server has enabled etcd's API, and the one that leads in the end has received none of its calls."""
     async with start_cluster(tmp_path, 3) as cluster:
         first = await cluster.wait_for_reconciliation()
-        await write(first.server.context.load_feature(install), o.LeaseGrant(1, 2), o.Put(b"a"))
+        await write(await first.server.context.load_feature(install), o.LeaseGrant(1, 2), o.Put(b"a"))
         await first.stop()
         store = (await cluster.leader()).server.store.feature(EtcdState).store
         assert store is not None

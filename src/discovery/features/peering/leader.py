@@ -26,7 +26,7 @@ from . import wire
 from .state import State, is_same_secret
 from .status import PeerStatus
 from .stream import HEARTBEAT_SECONDS, Session, wait_for_peerings
-from .transport import UnverifiedServer, dial
+from .transport import DialError, dial
 
 _log = logging.getLogger("discovery.peering")
 
@@ -154,12 +154,12 @@ class Streams:
         """Run one stream. Return whether the acceptor has admitted it, and its error, unless the peering has ended."""
         secret = (await self._reader.read(get_secrets, peering.id)).active
         try:
-            call = await dial([address], peering.peer_server_name, peering.peer_ca_pems or ())
+            call = await dial(address, peering.peer_server_name, peering.peer_ca_pems or ())
         except GrpcError as error:
             return False, error
         session = Session(self._server, peering, status, call, lambda: call.received_bytes)
         try:
-            call.open_stream(wire.STREAM_RESOURCES_PATH)
+            call.open_stream(s.STREAM_RESOURCES_PATH)
             call.send(wire.encode(wire.Open(peering.peer_id, secret, self._server.options.datacenter)))
             await session.run()
         except GrpcError as error:
@@ -311,10 +311,9 @@ def _describe_failures(failures: list[tuple[str, GrpcError]]) -> str:
     if not failures:
         return f"the peering has no addresses. {NEW_TOKEN_ADVICE}"
     reasons = (
-        f"{address}: it is not the leader"
-        if error.status is Status.FAILED_PRECONDITION
-        else f"{address}: {str(error).rpartition(f'{address}: ')[2]}"
+        f"{address}: it is not the leader" if error.status is Status.FAILED_PRECONDITION else f"{address}: {error}"
         for address, error in failures[:3]
     )
     text = f"the leader of the acceptor cannot be reached ({'; '.join(reasons)})"
-    return f"{text}. {NEW_TOKEN_ADVICE}" if any(isinstance(error, UnverifiedServer) for _, error in failures) else text
+    needs_new_token = any(isinstance(error, DialError) and error.needs_new_token for _, error in failures)
+    return f"{text}. {NEW_TOKEN_ADVICE}" if needs_new_token else text

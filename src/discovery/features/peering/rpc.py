@@ -163,7 +163,8 @@ class Peerings:
             manual_server_addresses=token.manual_server_addresses or None,
             remote=token.remote,
         )
-        # The token works only once, so find out first whether the peering can be stored.
+        # As in Consul, the peering is stored as pending first, and stays so if the exchange fails. The token works only once,
+        # so a name conflict or a lost quorum must fail the request before the exchange.
         await server.propose(s.Establishment(peering))
         await server.propose(s.Establishment(peering, await _obtain_secret(peering, token.establishment_secret)))
         server.log.info("Established the peering %s", peering.name)
@@ -242,8 +243,8 @@ async def _obtain_secret(peering: s.Peering, establishment_secret: str) -> str:
             while runtime.monotonic() < last_round:
                 for address in peering.dial_addresses:
                     try:
-                        connection = await dial([address], peering.peer_server_name, peering.peer_ca_pems or ())
-                        reply = await connection.call(wire.EXCHANGE_SECRET_PATH, message, timeout=_EXCHANGE_SECONDS)
+                        connection = await dial(address, peering.peer_server_name, peering.peer_ca_pems or ())
+                        reply = await connection.call(s.EXCHANGE_SECRET_PATH, message, timeout=_EXCHANGE_SECONDS)
                         if secret := wire.decode_exchange_reply(reply):
                             return secret
                         reasons[address] = "it has sent an empty secret"
