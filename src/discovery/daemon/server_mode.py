@@ -99,7 +99,7 @@ class ServerMode:
         replica = self._server.replica
         reader = replica.reader
         gossip = self._gossip
-        metrics.raft_leader_last_contact.read = replica.last_contact
+        metrics.raft_leader_last_contact.read = replica.freshness.last_contact
         metrics.server_is_leader.read = lambda: float(replica.is_leader)
         metrics.state_nodes.read = _create_gauge_read(reader, lambda store: store.usage().nodes)
         metrics.state_services.read = _create_gauge_read(reader, lambda store: store.usage().services)

@@ -1,12 +1,11 @@
 """Decision whether the cluster may use a capability (`model.capabilities`)."""
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Container, Iterable
 from typing import Final
 
 from discovery.base.identifiers import ServerId
 from discovery.model.capabilities import Capability, CapabilityUnavailable
 from discovery.model.server_members import ServerMember, is_current, is_placeholder
-from discovery.state.store import StateStore
 from discovery.tasks import runtime
 
 _DISPOSABLE_VALID_SECONDS: Final = 1.0
@@ -19,18 +18,18 @@ Each check reads all gossip members, and there may be thousands.
 class CapabilityGate:
     """Checks in the gossip tags of the `servers` that all of them support a capability.
 
-    `peers` returns the ids of the servers in the Raft configuration.
+    `used` returns the capabilities that the state depends on, and `peers` the ids of the servers in the Raft configuration.
     """
 
     def __init__(
         self,
-        store: StateStore,
+        used: Callable[[], Container[str]],
         *,
         peers: Callable[[], Iterable[ServerId]],
         servers: Callable[[], Iterable[ServerMember]],
         is_leader: Callable[[], bool],
     ) -> None:
-        self._store = store
+        self._used = used
         self._peers = peers
         self._servers = servers
         self._is_leader = is_leader
@@ -41,7 +40,7 @@ class CapabilityGate:
         now = runtime.monotonic()
         if now < self._available_until.get(capability.name, now):
             return
-        if capability.name not in self._store.used_capabilities and (names := self._find_unprepared(capability)):
+        if capability.name not in self._used() and (names := self._find_unprepared(capability)):
             raise CapabilityUnavailable(capability, names)
         if capability.disposable:
             self._available_until[capability.name] = now + _DISPOSABLE_VALID_SECONDS

@@ -54,7 +54,7 @@ class CatchUpMonitor:
     def _describe(self, server: ServerId, target: int) -> str:
         """Return the progress of a server, or an empty text if it has reached the index `target`."""
         replica = self._replica
-        received = replica.find_rebuilding_servers().get(server)
+        received = replica.followers.find_rebuilding_servers().get(server)
         if server == replica.server_id:
             if received is not None and replica.known_leader:
                 return f"received {received} log entries, no vote until it has all"
@@ -63,7 +63,7 @@ class CatchUpMonitor:
             )
         if (percent := self._snapshot_percent.get(server)) is not None:
             return f"receiving a snapshot, {percent}%" if percent < 100 else "loading a snapshot"
-        index, silence = replica.follower_state(server)
+        index, silence = replica.followers.find_progress(server)
         if index >= target:
             return ""
         last = received or index
@@ -111,7 +111,9 @@ class StallMonitor:
 
     def _report(self, seconds: float) -> None:
         replica = self._replica
-        behind = (voter for voter in replica.configuration.voters() if replica.follower_state(voter)[0] <= replica.commit_index)
+        behind = (
+            voter for voter in replica.configuration.voters() if replica.followers.find_progress(voter)[0] <= replica.commit_index
+        )
         names = ", ".join(sorted(map(self._name_of, behind))) or "the disk of the leader"
         self.reason = f"{COMMITS_STALLED} for {seconds:.0f} s although followers reply; waiting for {names}"
         self._gauge.set(seconds)

@@ -1,7 +1,7 @@
 """The condition of a replica: whether its state follows the log of the leader, and which reads it therefore allows.
 
 Messages from the leader do not prove that a state is current. A follower still receives them while its disk is full, or after
-it has failed to apply an entry. So `Replica.condition` combines all causes into one value, and each path of reads decides by it.
+it has failed to apply an entry. So `Freshness.condition` combines all causes into one value, and each path of reads decides by it.
 
 To *replay* the log is to apply the stored entries again after a restart. The leader *rebuilds* a server that has lost its log by
 sending it again. A state is *frozen* if it cannot follow the log until an operator acts or the disk recovers.
@@ -27,14 +27,14 @@ The columns "stale reads" and "tokens" say whose state answers a stale read, and
 - "leader": the request is forwarded to the leader.
 - "leader, or own": the leader if one replies, and otherwise this replica, whose reply then states its true age. For tokens,
   `acl.down_policy` must allow that. Also, no leader may have continued to work after the state froze, because that leader may
-  have revoked tokens (`Replica.find_token_source`). etcd's API cannot state an age, so it refuses all reads after such a leader
-  (`Replica.is_left_behind`).
+  have revoked tokens (`Freshness.find_token_source`). etcd's API cannot state an age, so it refuses all reads after such a leader
+  (`Freshness.is_left_behind`).
 - "refused": the request fails. During CATCHING_UP, the check of a token first waits for the end of that condition
   (`Replica.finish_replay`).
 
 When a state freezes, all watches fire, so that no cache or blocking query keeps waiting for a change. A frozen replica serves no
 subscriptions, and leaves all reads that are not stale to the leader. A CURRENT replica may have lost its leader, and
-`Replica.last_contact` says for how long.
+`Freshness.last_contact` says for how long.
 
 Example:
 

@@ -68,7 +68,15 @@ class SpaceReserve(msgspec.Struct, frozen=True):
 class DiskSpace:
     """Free space in the directory of the Raft log."""
 
-    def __init__(self, schema: Schema, directory: Path, reserve: SpaceReserve, metrics: Metrics, log: logging.Logger) -> None:
+    def __init__(
+        self,
+        schema: Schema,
+        directory: Path,
+        reserve: SpaceReserve,
+        measure_growth: Callable[[], int],
+        metrics: Metrics,
+        log: logging.Logger,
+    ) -> None:
         self._schema = schema
         self._directory = directory
         self._reserve = reserve
@@ -91,7 +99,7 @@ class DiskSpace:
         self._is_check_due = asyncio.Event()
         self.measure_proposals: Callable[[], int] = lambda: 0
         """Returns the bytes of the accepted commands that may not be on the disk yet."""
-        self.measure_growth: Callable[[], int] = lambda: 0
+        self._measure_growth = measure_growth
         """Returns the bytes by which the files of the log will grow without further writes. May block."""
         self.is_low = False
         self.is_full = False
@@ -176,7 +184,7 @@ class DiskSpace:
                     await self._is_check_due.wait()
 
     def _measure(self) -> None:
-        self._growth_bytes = self.measure_growth()
+        self._growth_bytes = self._measure_growth()
         self._free_bytes, total_bytes = measure_space(self._directory)
         self._required_bytes = self._reserve.compute_bytes(total_bytes)
 

@@ -26,10 +26,6 @@ Without the limit, a server that writes without a pause would never compact its 
 Job = Callable[[], None]
 
 
-def _do_nothing() -> None:
-    return
-
-
 class LogWriter:
     """Runs one job at a time in its own thread, which is a worker of the runtime.
 
@@ -38,8 +34,10 @@ class LogWriter:
     `on_hang` is called each second while `hanging_seconds` is not 0.
     """
 
-    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
-        self._loop = loop
+    def __init__(
+        self, *, on_idle: Job, on_failure: Callable[[BaseException], None], on_full: Job, on_writable: Job, on_hang: Job
+    ) -> None:
+        self._loop = asyncio.get_running_loop()
         self._queued: deque[tuple[Job, Job]] = deque()
         self._deferred: deque[tuple[Job, Job]] = deque()
         self._overtaking_jobs = 0
@@ -47,11 +45,11 @@ class LogWriter:
         self._running = False
         self.busy = False
         """Whether a job is running or queued. Deferred jobs do not count until they run."""
-        self.on_idle: Job = _do_nothing
-        self.on_failure: Callable[[BaseException], None] = lambda error: None
-        self.on_full: Job = _do_nothing
-        self.on_writable: Job = _do_nothing
-        self.on_hang: Job = _do_nothing
+        self._on_idle = on_idle
+        self._on_failure = on_failure
+        self._on_full = on_full
+        self._on_writable = on_writable
+        self._on_hang = on_hang
         self._is_full = False
         self._timer: asyncio.TimerHandle | None = None
         self._job_seconds = 0
@@ -88,7 +86,7 @@ class LogWriter:
         if self._timer is not None:
             self._job_seconds += 1
             if self.hanging_seconds and not self._is_full:
-                self.on_hang()
+                self._on_hang()
 
     def _start(self) -> None:
         if self._running or self._stopped:
@@ -111,7 +109,7 @@ class LogWriter:
         except DiskFull:
             self._call_on_loop(self._on_disk_full, job, done)
         except BaseException as error:
-            self._call_on_loop(self.on_failure, error)
+            self._call_on_loop(self._on_failure, error)
         else:
             self._call_on_loop(self._on_completed, done)
 
@@ -119,7 +117,7 @@ class LogWriter:
         self._loop.call_later(_RETRY_SECONDS, self._retry, job, done)
         if not self._is_full:
             self._is_full = True
-            self.on_full()
+            self._on_full()
 
     def _retry(self, job: Job, done: Job) -> None:
         if not self._stopped:
@@ -139,13 +137,13 @@ class LogWriter:
         """
         if self._is_full:
             self._is_full = False
-            self.on_writable()
+            self._on_writable()
         self._running = False
         self.busy = bool(self._queued)
         self._job_seconds = 0
         if self._queued:
             self._start()
         done()
-        self.on_idle()
+        self._on_idle()
         if self._deferred:
             self._loop.call_soon(self._start)

@@ -33,17 +33,15 @@ class PeerAccess:
     `create_token` returns a random text.
     """
 
-    def __init__(self, raft: Raft, addresses: ServerAddresses, create_token: Callable[[], str]) -> None:
+    def __init__(
+        self, raft: Raft, addresses: ServerAddresses, create_token: Callable[[], str], is_removed: Callable[[ServerId], bool]
+    ) -> None:
         self._raft = raft
         self._addresses = addresses
         self._create_token = create_token
         self.send_hello: Callable[[ServerId], None] = lambda server_id: None
         """Sends a `Hello` to the server with this id, at its known address."""
-        self.is_removed: Callable[[ServerId], bool] = lambda server_id: False
-        """Returns whether a server was removed permanently.
-
-        After a forced change of members, such servers may have their own leader.
-        """
+        self._is_removed = is_removed
         self._presented: dict[ServerId, str] = {}
         """Cluster id in the last `Hello` of each server."""
         self._challenges: dict[ServerId, str] = {}
@@ -78,7 +76,7 @@ class PeerAccess:
         server_id = hello.server_id
         if server_id == self._raft.server_id:
             raise PeerRefused("the peer uses the id of this server: each server needs its own data_dir", "node_id")
-        if self.is_removed(server_id):
+        if self._is_removed(server_id):
             raise PeerRefused(f"server {server_id!r:.60} was removed from the cluster: stop it")
         hosts = self._addresses.find_hosts(server_id)
         if not hosts:

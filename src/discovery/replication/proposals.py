@@ -65,10 +65,10 @@ class _Block(msgspec.Struct):
 class Proposals:
     """Commands that are not applied yet. All methods must be called on the event loop."""
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, metrics: Metrics) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop, metrics: Metrics, on_added: Callable[[int], None]) -> None:
         self._loop = loop
         self._metrics = metrics
-        self.on_added: Callable[[int], None] = lambda size: None
+        self._on_added = on_added
         """Called with the size in bytes of each proposal that is added."""
         self._waiting: deque[_Proposal] = deque()
         self._waiting_bytes = 0
@@ -99,7 +99,7 @@ class Proposals:
         future = self._loop.create_future()
         self._waiting.append(_Proposal(encoded, size, is_group, future))
         self._waiting_bytes += size
-        self.on_added(size)
+        self._on_added(size)
         return future
 
     def measure_bytes(self) -> int:

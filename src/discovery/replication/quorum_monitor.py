@@ -55,7 +55,7 @@ class QuorumMonitor:
         while True:
             await asyncio.sleep(_INTERVAL_SECONDS)
             # A follower knows a failed leader until its election timeout, which may be longer than requests wait.
-            has_leader = replica.known_leader and replica.measure_silence() < 2 * _INTERVAL_SECONDS
+            has_leader = replica.known_leader and replica.freshness.measure_silence() < 2 * _INTERVAL_SECONDS
             if has_leader or not replica.configuration.voters():
                 self.reason = ""
                 self._checks_without_clients = 0
@@ -69,7 +69,7 @@ class QuorumMonitor:
         # The member that replies at the address of a placeholder has another id, and only a leader can add it.
         placeholders = set(filter(is_placeholder, voters))
         # Before the first election there is nothing to lose, and `bootstrap` gives the other founders their vote.
-        rebuilding = {} if self._replica.awaits_first_election else self._replica.find_rebuilding_servers()
+        rebuilding = {} if self._replica.awaits_first_election else self._replica.followers.find_rebuilding_servers()
         empty = {each for each in reachable - placeholders if each in rebuilding or self._is_replaced(each)}
         reason = f"{len(reachable)} of {len(voters)} voters reachable"
         for text, servers in (

@@ -1,6 +1,5 @@
 """Raft node of a server: its log, replica, snapshots and connections to the other servers, created in this order."""
 
-import asyncio
 import logging
 import math
 import random
@@ -22,18 +21,17 @@ from discovery.storage.log import LogStore
 from discovery.storage.recovery import RecoveredState, recover
 from discovery.storage.replacement import estimate_repair_bytes, finish_replacement, repair_alone, set_aside, trust_without_count
 from discovery.storage.snapshots import SnapshotStore
-from discovery.tasks import RAFT_THREADS, runtime
+from discovery.tasks import runtime
 from discovery.telemetry import Metrics, fields
 from discovery.transport.dialer import Dialer
 
 from .disk_space import DiskSpace, SpaceReserve
-from .log_writer import LogWriter
 from .old_entries import OLD_ENTRY_ADVICE, needs_old_rules
 from .peer_access import PeerAccess
 from .peers_file import recover_from_peers_file
 from .quorum_monitor import RECOVERY_ADVICE
 from .raft_transport import RaftTransport
-from .replica import Replica
+from .replica import Hooks, Replica
 from .server_addresses import ServerAddresses
 from .snapshot_sender import SnapshotSender
 from .snapshots import SnapshotPolicy, Snapshots
@@ -70,13 +68,13 @@ class RaftNode:
         snapshot_policy: SnapshotPolicy,
         space_reserve: SpaceReserve,
         storage: Storage,
+        hooks: Hooks,
         dialer: Dialer,
         hello_timeout: float,
         rng: random.Random,
         metrics: Metrics,
         log: logging.Logger,
     ) -> None:
-        loop = asyncio.get_running_loop()
         self.log_store, snapshot_files, recovered, store, restore_seconds = storage
         if restore_seconds is not None:
             metrics.raft_last_restore_ms.set(restore_seconds * 1000)
@@ -90,22 +88,25 @@ class RaftNode:
             now=runtime.monotonic(),
         )
         self._contact_timeout = options.timings().lease_timeout
-        self.addresses = ServerAddresses(server_id, address, datacenter, has_contact=self.has_contact)
+        self.addresses = ServerAddresses(
+            server_id, address, datacenter, has_contact=self.has_contact, is_trusted=hooks.is_trusted
+        )
         self.addresses.update_from_configuration(raft.configuration)
-        self.peer_access = PeerAccess(raft, self.addresses, create_token=lambda: runtime.create_secret(16).hex())
-        self.log_writer = LogWriter(loop)
-        self._space = DiskSpace(storage.store.schema, directory, space_reserve, metrics, log)
-        self.replica = Replica(
+        self.peer_access = PeerAccess(raft, self.addresses, lambda: runtime.create_secret(16).hex(), hooks.is_removed)
+        self._space = DiskSpace(store.schema, directory, space_reserve, self.log_store.measure_growth, metrics, log)
+        self.replica: Replica = Replica(
             raft=raft,
-            timings=options.timings(),
             log_store=self.log_store,
-            writer=self.log_writer,
             space=self._space,
             store=store,
+            hooks=hooks,
             address_of=self.addresses.find,
+            send=lambda server_id, frame: self.transport.send(server_id, frame),
+            send_snapshot=lambda header: self.snapshot_sender.start_transfer(header),
+            install_snapshot=lambda meta: self.snapshots.start_install(meta),
+            on_configuration_changed=lambda configuration: self.transport.on_configuration_changed(configuration),
             metrics=metrics,
             log=log,
-            loop=loop,
         )
         self.snapshots = Snapshots(
             replica=self.replica, store=store, files=snapshot_files, policy=snapshot_policy, metrics=metrics, log=log
@@ -134,7 +135,7 @@ class RaftNode:
 
     def start(self) -> None:
         self._space.start()
-        self.replica.start(self.transport.send)
+        self.replica.start()
         self.transport.start()
         self.snapshots.start()
 
@@ -155,8 +156,7 @@ class RaftNode:
     async def close(self) -> None:
         """Close connections and files. Close the server's listener before."""
         await self.transport.close()
-        await RAFT_THREADS.run(self.log_writer.stop)
-        await RAFT_THREADS.run(self.log_store.close)
+        await self.replica.close()
 
 
 def open_storage(

@@ -74,7 +74,6 @@ class RaftTransport:
         self._greeting: set[ServerId] = set()
         """Servers to which a `Hello` is being sent."""
         access.send_hello = self._greet
-        replica.hooks.configuration_changed = self._on_configuration_changed
 
     def start(self) -> None:
         self._tasks.spawn(keep_running(self._keep_voters_connected))
@@ -145,7 +144,7 @@ class RaftTransport:
     # --- Detection of a dead leader ---
 
     def _on_connection_lost(self, server_id: ServerId) -> None:
-        if server_id == self._replica.leader_id:
+        if server_id == self._replica.freshness.leader_id:
             self._tasks.spawn(self._probe_leader(server_id))
 
     async def _probe_leader(self, leader_id: ServerId) -> None:
@@ -163,7 +162,7 @@ class RaftTransport:
 
     # --- Changes of the Raft configuration ---
 
-    def _on_configuration_changed(self, configuration: Configuration) -> None:
+    def on_configuration_changed(self, configuration: Configuration) -> None:
         removed = {server.id for server in self._configuration.servers} - configuration.ids()
         self._configuration = configuration
         self._addresses.update_from_configuration(configuration)

@@ -24,7 +24,13 @@ class ServerAddresses:
     """
 
     def __init__(
-        self, own_id: ServerId, own_address: Address, datacenter: str, *, has_contact: Callable[[ServerId], bool]
+        self,
+        own_id: ServerId,
+        own_address: Address,
+        datacenter: str,
+        *,
+        has_contact: Callable[[ServerId], bool],
+        is_trusted: Callable[[Member], bool],
     ) -> None:
         self._own_id = own_id
         self._own_address = own_address
@@ -40,7 +46,7 @@ class ServerAddresses:
         """Ids of the servers in the current Raft configuration."""
         self._running: dict[str, ServerId] = {}
         """Servers that run according to gossip, by name."""
-        self.is_trusted: Callable[[Member], bool] = lambda member: True
+        self._is_trusted = is_trusted
         """Returns whether the address of a member may replace a known one."""
 
     def update_from_configuration(self, configuration: Configuration) -> None:
@@ -58,7 +64,7 @@ class ServerAddresses:
             if server.status != ALIVE:
                 continue
             self._running[member.name] = server.id
-            if self.is_trusted(member):
+            if self._is_trusted(member):
                 self.announce(server.id, server.rpc_address)
             else:
                 self._untrusted[server.id] = server.rpc_address

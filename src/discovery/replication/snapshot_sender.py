@@ -48,12 +48,11 @@ class SnapshotSender:
         self._tasks = BackgroundTasks()
         self.percent_sent: dict[ServerId, int] = {}
         """Progress of the running transfers, by receiver."""
-        replica.hooks.send_snapshot = self._start
 
     async def stop(self) -> None:
         await self._tasks.cancel_all()
 
-    def _start(self, header: InstallSnapshot) -> None:
+    def start_transfer(self, header: InstallSnapshot) -> None:
         self._tasks.spawn(self._send(header))
 
     async def _send(self, header: InstallSnapshot) -> None:

@@ -92,7 +92,8 @@ class Snapshots:
         self._metrics = metrics
         self._log = log
         self._progress_log = RateLimitedLog(log)
-        self._last = LastSnapshot(replica.snapshot.size if replica.snapshot else 0, self._measure_state(), runtime.monotonic())
+        self._size = _measure(store)
+        self._last = LastSnapshot(replica.snapshot.size if replica.snapshot else 0, self._size, runtime.monotonic())
         self._is_compacted = True
         """False while the log still has old entries that were kept only because lagging followers need them."""
         self._retry_at = 0.0
@@ -116,7 +117,6 @@ class Snapshots:
         self._interrupted: Receiver | None = None
         """Partial snapshot of a transfer whose connection was lost."""
         self._tasks = BackgroundTasks()
-        replica.hooks.install_snapshot = self._start_install
         replica.compaction.on_grown = self._record_peak
         replica.space.estimate_snapshot = self._estimate_reserve
 
@@ -136,6 +136,7 @@ class Snapshots:
             await asyncio.sleep(min(self.policy.interval, _CHECK_INTERVAL))
             if self._interrupted is not None and self._interrupted.meta.index <= self._replica.applied_index:
                 await self._discard_interrupted()
+            await self._replica.applier.finish_entry()
             now = runtime.monotonic()
             snapshot = self._replica.snapshot
             if checks_threshold := now - checked_at >= self.policy.interval:
@@ -198,7 +199,7 @@ class Snapshots:
             now=now,
             last=self._last,
             state=self._measure_state(),
-            is_state_complete=not (replica.condition.lacks_state or replica.is_applying),
+            is_state_complete=not replica.freshness.condition.lacks_state,
             peak_bytes=self._peak_bytes,
             commands=commands,
             log_bytes=log_bytes,
@@ -213,14 +214,19 @@ class Snapshots:
         )
 
     def _measure_state(self) -> StateSize:
-        usage = self._store.usage()
-        return StateSize(usage.keys + usage.nodes + usage.instances, usage.large_bytes)
+        """Return the size of the state, or the last known size while an entry is half applied."""
+        self._size = self._replica.reader.try_read(_measure) or self._size
+        return self._size
 
     async def take(self) -> None:
         """Take a snapshot and compact the log. If this fails, log the error and keep the log and the last snapshot."""
         async with self._lock:
             await self._prepare_capture()
-            if self._is_outdated() or self._replica.applied_index == 0 or self._replica.condition is Condition.CANNOT_APPLY:
+            if (
+                self._is_outdated()
+                or self._replica.applied_index == 0
+                or self._replica.freshness.condition is Condition.CANNOT_APPLY
+            ):
                 return
             started = runtime.monotonic()
             share = self._estimate_share()
@@ -252,9 +258,7 @@ class Snapshots:
     async def _prepare_capture(self) -> None:
         """Do the slow preparation for copying the state, with pauses. The caller must then copy it without another `await`."""
         if not self._replica.installing:
-            await self._replica.finish_entry()
-            await run_in_steps(self._store.catalog.node_rows.build_outdated())
-            await self._replica.finish_entry()
+            await self._replica.reader.read_in_steps(lambda store: store.catalog.node_rows.build_outdated())
 
     async def _take(self) -> None:
         clock = runtime.monotonic
@@ -342,7 +346,7 @@ class Snapshots:
         return _IncomingSnapshot(self, self._replica, receiver, header, self._metrics)
 
     def _require_no_installation(self) -> None:
-        if self._replica.condition is Condition.STOPPED:
+        if self._replica.freshness.condition is Condition.STOPPED:
             raise SnapshotRefused("the server has stopped")
         if self._installation is not None and not self._installation.done():
             raise SnapshotRefused("another snapshot is being installed")
@@ -365,7 +369,7 @@ class Snapshots:
         self._replica.check_snapshot(header)
         await RAFT_THREADS.run(receiver.finish)
         # A half applied entry would leave its locks and watches in an undefined state until the snapshot is installed.
-        await self._replica.finish_entry()
+        await self._replica.applier.finish_entry()
         self._installed.clear()
         self._replica.receive([header])
         if self._replica.installing:
@@ -406,7 +410,7 @@ class Snapshots:
             self._interrupted = None
             await RAFT_THREADS.run(receiver.abort)
 
-    def _start_install(self, meta: SnapshotMeta) -> None:
+    def start_install(self, meta: SnapshotMeta) -> None:
         self._tasks.spawn(self._replace_state(meta))
 
     async def _replace_state(self, meta: SnapshotMeta) -> None:
@@ -420,7 +424,8 @@ class Snapshots:
             # The old state is lost. The next start loads the newest intact snapshot.
             self._replica.fail(error)
             return
-        self._last = LastSnapshot(meta.size, self._measure_state(), started)
+        self._size = _measure(self._store)
+        self._last = LastSnapshot(meta.size, self._size, started)
         self._record_peak()
         seconds = runtime.monotonic() - started
         self._metrics.raft_fsm_restore.observe(seconds)
@@ -432,6 +437,11 @@ class Snapshots:
             self._log.info("snapshot installed", extra=fields(index=meta.index))
 
         self._replica.restart_log_after(meta, on_log_restarted)
+
+
+def _measure(store: StateStore) -> StateSize:
+    usage = store.usage()
+    return StateSize(usage.keys + usage.nodes + usage.instances, usage.large_bytes)
 
 
 class _StateReplaced(Exception):

@@ -108,7 +108,6 @@ class GroupContext:
     """Parts of one replica of a Raft group, and the functions that add RPC methods and tasks to it."""
 
     replica: Replica
-    store: StateStore
     reader: StoreReader
     blocking_queries: BlockingQueries
     dispatcher: Dispatcher
@@ -121,8 +120,6 @@ class GroupContext:
     """Tasks that end when the replica stops."""
     add_leader_task: Callable[[Callable[[], Awaitable[None]]], None]
     """Adds a task that runs while this replica is the leader. If the task ends, it is started again."""
-    on_applied: list[Callable[[], None]] = field(default_factory=list)
-    """Functions to call after each pass that applies log entries."""
     admit_write: Callable[[Iterable[DirEntry]], Awaitable[None]] | None = None
     """Waits until the leader may propose writes of these entries. A feature sets it to slow writers down."""
     assign_virtual_ips: Callable[[], Awaitable[None]] = _do_nothing
@@ -217,7 +214,7 @@ class GroupContext:
         return replace(
             reply_type(*values, **fields),
             index=index,
-            last_contact=int(self.replica.last_contact() * 1e9),
+            last_contact=int(self.replica.freshness.last_contact() * 1e9),
             known_leader=self.replica.known_leader,
             consistency_level=request.name_consistency(),
         )

@@ -24,8 +24,8 @@ class ServerFeatures:
     def __init__(self, store: StateStore, get_reader: Callable[[], StoreReader], get_context: Callable[[], object]) -> None:
         schema = store.schema
         self._features = {feature.name: feature for feature in schema.features}
-        self._used = set(store.used_capabilities)
-        """Capabilities that the state has used. It is a copy, because calls such as pings must not wait for a long entry."""
+        self.used = set(store.used_capabilities)
+        """Capabilities that the state uses. It is a copy, because calls such as pings must not wait for a long entry."""
         self._get_reader = get_reader
         self._get_context = get_context
         self._installed: dict[object, Any] = {}
@@ -69,7 +69,7 @@ class ServerFeatures:
 
     async def load_used(self) -> None:
         """Return when all features that the state uses are installed."""
-        while used := self._waiting.keys() & self._used:
+        while used := self._waiting.keys() & self.used:
             await self.load(self._waiting[min(used)])
 
     async def find_external_data(self, capabilities: Collection[str]) -> ExternalData | None:
@@ -85,8 +85,8 @@ class ServerFeatures:
 
     def notice_changes(self, store: StateStore) -> None:
         """Wake `run` if the state has begun to use another capability. Call it after each log entry."""
-        if not store.used_capabilities <= self._used:
-            self._used |= store.used_capabilities
+        if store.used_capabilities != self.used:
+            self.used = set(store.used_capabilities)
             self._is_needed.set()
 
     async def run(self) -> None:

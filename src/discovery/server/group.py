@@ -17,7 +17,7 @@ from discovery.model.rpc import methods
 from discovery.model.rpc.methods import Method, Reply, Request
 from discovery.model.server_members import Member
 from discovery.replication.raft_node import RaftNode, Storage
-from discovery.replication.replica import Replica
+from discovery.replication.replica import Hooks, Replica
 from discovery.tasks import BackgroundTasks, keep_running
 from discovery.telemetry import Metrics
 from discovery.transport.dialer import Dialer
@@ -62,6 +62,7 @@ class Group(Generic[IdentitiesT]):
         server_id: ServerId,
         address: Address,
         directory: Path,
+        hooks: Hooks,
         dialer: Dialer,
         create_identities: Callable[[Replica], IdentitiesT],
         is_called_by_server: Callable[[], bool],
@@ -92,6 +93,7 @@ class Group(Generic[IdentitiesT]):
             snapshot_policy=options.snapshots,
             space_reserve=options.space_reserve,
             storage=storage,
+            hooks=hooks,
             dialer=dialer,
             hello_timeout=options.limits.rpc_handshake_timeout,
             rng=rng,
@@ -116,7 +118,7 @@ class Group(Generic[IdentitiesT]):
             default_wait=options.default_query_time,
             max_wait=options.max_query_time,
             catch_up=self._catch_up,
-            is_frozen=lambda: replica.condition.is_frozen,
+            is_frozen=lambda: replica.freshness.condition.is_frozen,
         )
         self.lock_delays = LockDelays()
         replica.reader.on_applied.append(self.lock_delays.update)
@@ -141,22 +143,11 @@ class Group(Generic[IdentitiesT]):
     async def _catch_up(self) -> bool:
         return await self.dispatcher.confirm_consistency()
 
-    def attach(
-        self, context: GroupContext, duties: LeaderTasks, limits: PortLimits, failed: Callable[[BaseException], None]
-    ) -> None:
-        """Finish the setup with the parts that can be created only after this group and its key endpoints exist.
-
-        `failed` is called if the replica cannot continue.
-        """
-        self._context = context
+    def attach(self, context: GroupContext, duties: LeaderTasks, limits: PortLimits) -> None:
+        """Finish the setup with the parts that can be created only after this group and its key endpoints exist."""
         self._duties = duties
         self._limits = limits
         self.keys = ServerKeys(context, self.guard, self._leader_link)
-        hooks = self.replica.hooks
-        hooks.leadership_acquired = duties.start
-        hooks.leadership_lost = duties.stop
-        hooks.applied = self._on_applied
-        hooks.failed = failed
 
     def start(self) -> None:
         self.raft_node.start()
@@ -166,10 +157,6 @@ class Group(Generic[IdentitiesT]):
     def find_no_leader_reason(self) -> str:
         """Return why this replica has no leader, or an empty text."""
         return self.replica.explain_condition() or self._explain_no_leader()
-
-    def _on_applied(self) -> None:
-        for callback in self._context.on_applied:
-            callback()
 
     # --- Requests at the server port, which have passed `PortGate` ---
 

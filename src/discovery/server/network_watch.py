@@ -106,15 +106,15 @@ class NetworkWatch:
     async def _test_leader(self) -> None:
         """Call the voters repeatedly, until the leader replies or changes."""
         replica = self._replica
-        leader = replica.leader_id
+        leader = replica.freshness.leader_id
         if leader is None or replica.is_leader or await self._can_call(leader):
             return
         try:
-            while replica.leader_id == leader:
+            while replica.freshness.leader_id == leader:
                 voters = self._list_other_voters()
                 results = await asyncio.gather(*map(self._can_call, voters))
                 replied = tuple(voter for voter, has_replied in zip(voters, results, strict=True) if has_replied)
-                if leader in replied or replica.leader_id != leader:
+                if leader in replied or replica.freshness.leader_id != leader:
                     return
                 replica.handover.better_leaders = replied if self._is_majority_with(len(replied)) else ()
                 await asyncio.sleep(_CHECK_SECONDS)

@@ -38,7 +38,7 @@ from discovery.replication.catch_up import CatchUpMonitor, StallMonitor
 from discovery.replication.known_servers import KnownServers
 from discovery.replication.quorum_monitor import RECOVERY_ADVICE, QuorumMonitor
 from discovery.replication.raft_node import Storage
-from discovery.replication.replica import Replica
+from discovery.replication.replica import Hooks, Replica
 from discovery.replication.snapshots import SnapshotPolicy
 from discovery.state.store import StateStore
 from discovery.tasks import keep_running, runtime
@@ -166,7 +166,7 @@ class Server:
         self.store = storage.store
         self._features = ServerFeatures(self.store, lambda: self.replica.reader, lambda: self.context)
         self._primary: Primary | None = None
-        self._group = group = self._create_group(storage)
+        self._group = group = self._create_group(storage, failed)
         self.raft_node = group.raft_node
         self.replica = group.replica
         self._tasks = group.tasks
@@ -176,7 +176,6 @@ class Server:
         metrics.is_leader = lambda: self.replica.leader_ready
         self._proofs = AddressProofs(lambda: self.replica.configuration.cluster_id, are_required=options.requires_address_proofs)
         self._servers = self._create_known_servers()
-        self.raft_node.addresses.is_trusted = lambda member: self._servers.check(member) and self._proofs.is_trusted(member)
         self._bootstrap = self._create_bootstrap()
         self._catch_up = CatchUpMonitor(self.replica, self.raft_node.snapshot_sender.percent_sent, self._find_name, log)
         self._stalls = StallMonitor(self.replica, self._find_name, metrics, log)
@@ -202,7 +201,6 @@ class Server:
         self.holds_lease: Callable[[], bool] = partial(dispatcher.may_read, "leader")
         self.context = self._create_context(agent_options)
         self.replica.reader.on_applied.append(self._on_applied)
-        self.raft_node.peer_access.is_removed = lambda peer: any(each.is_removed(peer) for each in self.context.protections)
         self._add_endpoints()
         self.publisher = publisher = Publisher(self.context)
         metrics.rpc_subscriptions.read = lambda: float(publisher.count_subscriptions())
@@ -212,28 +210,38 @@ class Server:
         self.limits = RequestLimits(options.limits.request_limits, metrics.rpc_rate_limit_exceeded, log)
         self._port_limits = PortLimits(self.limits, options.limits.client_request_rate, book.is_trusted_host)
 
-        group.attach(self.context, self.duties, self._port_limits, failed)
+        group.attach(self.context, self.duties, self._port_limits)
         self.direct_keys = group.keys
         self._announced_cluster_id = ""
         self._announce_cluster_id()
-        self.replica.hooks.may_lead = lambda: not options.is_read_replica
-        self.replica.hooks.require_capability = CapabilityGate(
-            self.store,
-            peers=lambda: self.replica.configuration.ids(),
-            servers=self._servers.list_all,
-            is_leader=lambda: self.replica.is_leader,
-        ).require
 
     # --- Components ---
 
-    def _create_group(self, storage: Storage) -> Group[ServerIdentityResolver]:
+    def _create_group(self, storage: Storage, failed: Callable[[BaseException], None]) -> Group[ServerIdentityResolver]:
         options = self._options
+        capabilities = CapabilityGate(
+            lambda: self._features.used,
+            peers=lambda: self.replica.configuration.ids(),
+            servers=lambda: self._servers.list_all(),
+            is_leader=lambda: self.replica.is_leader,
+        )
+        hooks = Hooks(
+            is_trusted=lambda member: self._servers.check(member) and self._proofs.is_trusted(member),
+            is_removed=lambda peer: any(each.is_removed(peer) for each in self.context.protections),
+            require_capability=capabilities.require,
+            may_lead=lambda: not options.is_read_replica,
+            leadership_acquired=lambda: self.duties.start(),
+            leadership_lost=lambda: self.duties.stop(),
+            failed=failed,
+            failure_effect="the server stops",
+        )
         return Group(
             options,
             storage,
             server_id=options.node_id,
             address=join_host_port(options.advertise_address, options.advertise_port or options.port),
             directory=options.directory,
+            hooks=hooks,
             dialer=self._dialer,
             create_identities=self._create_identities,
             is_called_by_server=self._is_called_by_server,
@@ -267,7 +275,7 @@ class Server:
             log=DecisionLog(runtime.time),
             uses=TokenUseLog(runtime.time(), options.token_use_file if options.access.enabled else None, self._log),
             wait_for_state=replica.finish_replay,
-            find_source=replica.find_token_source,
+            find_source=replica.freshness.find_token_source,
             ask_leader=self._ask_leader_for_permissions,
             primary=None if missing is None else RemoteTokens(options.access, options.datacenter, missing.call),
             missing_copies=missing,
@@ -283,7 +291,7 @@ class Server:
         if not (address := replica.leader_address):
             raise NoLeader
         request = PermissionsRequest(datacenter=self._options.datacenter, token=secret, allow_stale=True)
-        return await replica.wait_for_leader_reply(self._leader_link.call(address, methods.ACL_PERMISSIONS, request))
+        return await replica.leadership.wait_for_leader_reply(self._leader_link.call(address, methods.ACL_PERMISSIONS, request))
 
     def _create_known_servers(self) -> KnownServers:
         return KnownServers(
@@ -412,7 +420,6 @@ class Server:
             options=options,
             agent_options=agent_options,
             replica=self.replica,
-            store=self.store,
             reader=self.replica.reader,
             blocking_queries=self.blocking_queries,
             identities=self.identities,
@@ -615,7 +622,7 @@ class Server:
         candidates = [server for server in self.replica.configuration.servers if server.voter and server.id in alive]
         if not self.replica.is_leader or not candidates:
             return
-        target = max(candidates, key=lambda server: self.replica.follower_state(server.id)[0])
+        target = max(candidates, key=lambda server: self.replica.followers.find_progress(server.id)[0])
         try:
             async with asyncio.timeout(max(_MIN_TRANSFER_SECONDS, self.replica.timings.election_timeout)):
                 await self.replica.transfer_leadership(target.id)
@@ -635,7 +642,7 @@ class Server:
         try:
             async with asyncio.timeout(max(_MIN_REMOVAL_SECONDS, self.replica.timings.election_timeout)):
                 while not await self._try_removal(request):
-                    await self.replica.wait_for_leadership_change(_REMOVAL_RETRY_SECONDS)
+                    await self.replica.leadership.wait_for_change(_REMOVAL_RETRY_SECONDS)
         except (DiscoveryError, TimeoutError) as error:
             self._log.warning(
                 'leader did not remove this server; if it stays listed after its stop, use "operator raft remove-peer"',

@@ -150,7 +150,7 @@ class SnapshotArchive:
         With `stale`, any server may write its own state. A server whose state is not up to date does so only if there is no
         leader, because its state may then be all that is left.
         """
-        stale = stale and (self._replica.condition.stale_reads == "own" or not self._replica.known_leader)
+        stale = stale and (self._replica.freshness.condition.stale_reads == "own" or not self._replica.known_leader)
         if datacenter not in ("", self._datacenter):
             await self._forwarder.save_snapshot(sink, datacenter, token=token, stale=stale)
         elif not stale and not self._replica.is_leader:
@@ -159,7 +159,7 @@ class SnapshotArchive:
             await as_discovery_errors(call)
         else:
             if not stale:
-                await self._replica.read_barrier()
+                await self._replica.barriers.confirm_leadership()
             await self._require_permission(token)
             await self._serve_download(sink)
 
@@ -211,7 +211,7 @@ class SnapshotArchive:
             external = await self._find_external_data(view.capabilities)
             attachment = await views.enter_async_context(external.attach(view)) if external else None
             size = await run_in_steps(view.measure()) + (attachment.size if attachment else 0)
-            last_contact = int(self._replica.last_contact() * 1e9)
+            last_contact = int(self._replica.freshness.last_contact() * 1e9)
             await sink.start(QueryMeta(index=view.index, known_leader=self._replica.known_leader, last_contact=last_contact))
             packer = archive.Packer(_describe(position, view.index, size))
             await send(packer.add(view.chunks()))

@@ -155,7 +155,7 @@ class Scene:
                 cast(Any, server.process).loop.call_soon(self.replica.stop)
             case _:
                 assert name == "CURRENT"
-        until(lambda: self.leader.put("filler", bytes(100_000)) and self.replica.condition.name == name, name)
+        until(lambda: self.leader.put("filler", bytes(100_000)) and self.replica.freshness.condition.name == name, name)
 
     # --- Reads ---
 
@@ -257,7 +257,7 @@ def test_no_path_of_reads_calls_old_data_current(tmp_path: Path, name: str) -> N
 
         expected = dict(zip(PATHS, ROWS[name], strict=True))
         assert scene.read_all() == expected
-        assert scene.replica.condition.name == name
+        assert scene.replica.freshness.condition.name == name
         assert bool(scene.count_subscriptions()) == (name == "CURRENT")
         if name == "STOPPED":
             scene.server.kill()

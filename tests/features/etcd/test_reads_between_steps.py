@@ -88,7 +88,7 @@ async def test_feature_requested_during_an_entry_waits_for_it(tmp_path: Path, mo
 
         monkeypatch.setattr(StateStore, "apply_in_steps", hold)
         proposal = server.replica.propose_keys(list(map(command, AUTH)))
-        await wait_until(lambda: server.replica.is_applying, "the entry to begin")
+        await wait_until(lambda: server.replica.applier.is_applying, "the entry to begin")
         loading = asyncio.ensure_future(server.context.load_feature(install))
         await asyncio.sleep(0)
         is_premature = loading.done()

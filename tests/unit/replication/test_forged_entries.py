@@ -44,7 +44,7 @@ async def test_server_with_entry_that_cannot_be_applied_starts_and_returns_stale
         index = store_poison(only)
         for _ in range(2):
             await only.start()
-            await wait_until(lambda: only.server.replica.condition is Condition.CANNOT_APPLY, "the failure")
+            await wait_until(lambda: only.server.replica.freshness.condition is Condition.CANNOT_APPLY, "the failure")
             assert await only.get("a", allow_stale=True) == b"1"
             with pytest.raises(NoLeader) as caught:
                 await only.put("b")
@@ -71,7 +71,7 @@ async def test_follower_that_cannot_apply_an_entry_never_leads(tmp_path: Path, m
         await leader.put("before", b"1")
         await cluster.wait_for_replication()
         await leader.put("poison", b"2")
-        await wait_until(lambda: broken.server.replica.condition is Condition.CANNOT_APPLY, "the failure")
+        await wait_until(lambda: broken.server.replica.freshness.condition is Condition.CANNOT_APPLY, "the failure")
         await leader.put("after", b"3")
         assert await broken.get("before", allow_stale=True) == b"1"
         assert await broken.get("after", allow_stale=True) == b"3"
@@ -186,4 +186,4 @@ async def test_forged_messages_of_a_member_end_no_server(tmp_path: Path) -> None
         for node in cluster.nodes:
             assert not node.failures
             await node.restart()
-            assert node.server.replica.condition is not Condition.CANNOT_APPLY
+            assert node.server.replica.freshness.condition is not Condition.CANNOT_APPLY

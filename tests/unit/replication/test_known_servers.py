@@ -116,7 +116,9 @@ async def test_tags_cannot_give_a_feature_to_an_older_server(tmp_path: Path) -> 
 async def test_older_server_counts_before_it_is_added(tmp_path: Path) -> None:
     async with start_cluster(tmp_path, 1) as cluster:
         leader, added = await cluster.wait_for_reconciliation(), asyncio.Event()
-        with mock.patch.object(leader.server.replica, "add_server", mock.AsyncMock(side_effect=lambda *_, **__: added.set())):
+        with mock.patch.object(
+            leader.server.replica.changes, "add_server", mock.AsyncMock(side_effect=lambda *_, **__: added.set())
+        ):
             await cluster.add_node(features="").start()
             await wait_until(added.is_set, "the attempt to add the server")
             assert not is_available(leader)

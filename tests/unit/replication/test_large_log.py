@@ -100,7 +100,7 @@ async def test_server_stops_if_an_old_entry_is_damaged(tmp_path: Path, monkeypat
         await only.restart()
         await wait_until(lambda: only.failures, "the failure")
         assert isinstance(only.failures.pop(), CorruptLog)
-        assert only.server.replica.condition is Condition.STOPPED
+        assert only.server.replica.freshness.condition is Condition.STOPPED
 
 
 async def test_snapshot_waits_for_a_log_as_large_as_the_state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

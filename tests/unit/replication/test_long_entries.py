@@ -51,7 +51,7 @@ async def test_reads_see_large_commands_completely_or_not_at_all(tmp_path: Path)
             nonlocal half_applied
             while True:
                 for node in cluster.nodes:
-                    half_applied += node.server.replica.is_applying
+                    half_applied += node.server.replica.applier.is_applying
                     counts.add(await count_instances(node))
                 await asyncio.sleep(0)
 
@@ -74,7 +74,7 @@ async def test_snapshot_is_taken_between_entries(tmp_path: Path) -> None:
     async with start_cluster(tmp_path, 1) as cluster:
         leader = await cluster.leader()
         writing = asyncio.create_task(register_all(leader))
-        await wait_until(lambda: leader.server.replica.is_applying, "a half applied entry")
+        await wait_until(lambda: leader.server.replica.applier.is_applying, "a half applied entry")
         await leader.server.raft_node.snapshots.take()
         await writing
         await leader.restart()
@@ -100,7 +100,7 @@ async def test_stale_read_after_a_restart_does_not_see_a_part_of_the_log(tmp_pat
             await leader.call(methods.CATALOG_REGISTER, registration(number))
         await wait_until(lambda: node.server.store.index == leader.server.store.index, "the replication")
         await node.restart()
-        await node.server.replica.wait_until_applied(1)
+        await node.server.replica.barriers.wait_until_applied(1)
         assert await count_instances(node) == 50
 
 
@@ -113,14 +113,18 @@ async def test_stale_read_during_a_replay_survives_the_loss_of_the_leader(tmp_pa
 
         async def fail_after_the_replay(*_call: object) -> None:
             has_forwarded.set()
-            await follower.server.replica.wait_until_applied(index)
-            await wait_until(lambda: follower.server.replica.condition is not Condition.CATCHING_UP, "the end of the replay")
+            await follower.server.replica.barriers.wait_until_applied(index)
+            await wait_until(
+                lambda: follower.server.replica.freshness.condition is not Condition.CATCHING_UP, "the end of the replay"
+            )
             raise NoLeader
 
         with mock.patch.object(replica.Replica, "_apply"):
             await follower.restart()
             follower.server.dispatcher._leader_link = mock.Mock(call=fail_after_the_replay)
-            await wait_until(lambda: follower.server.replica.condition is Condition.CATCHING_UP, "contact with the leader")
+            await wait_until(
+                lambda: follower.server.replica.freshness.condition is Condition.CATCHING_UP, "contact with the leader"
+            )
             read = asyncio.create_task(follower.get("a", allow_stale=True))
             await wait_until(has_forwarded.is_set, "the forwarded read")
         assert await read == b"old"

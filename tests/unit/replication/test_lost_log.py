@@ -40,7 +40,7 @@ async def fill(cluster: Cluster) -> Node:
 
 async def wait_for_refused_vote(node: Node, empty: Node) -> None:
     def has_ended() -> bool:
-        return node.server.replica.is_leader or empty.id in node.server.replica.find_rebuilding_servers()
+        return node.server.replica.is_leader or empty.id in node.server.replica.followers.find_rebuilding_servers()
 
     await wait_until(has_ended, "the end of an election")
     assert not node.server.replica.is_leader
@@ -56,7 +56,9 @@ async def test_leader_sends_a_lost_log_again_and_the_server_votes(tmp_path: Path
         replica = victim.server.replica
         await wait_until(lambda: replica.known_leader, "contact with the leader")
         assert await victim.get("k19", allow_stale=True) == b"v"
-        await wait_until(lambda: replica.applied_index > 20 and replica.condition is not Condition.CATCHING_UP, "the log")
+        await wait_until(
+            lambda: replica.applied_index > 20 and replica.freshness.condition is not Condition.CATCHING_UP, "the log"
+        )
         assert leader.server.replica.term == term
         await leader.stop()
         await victim.put("after")

@@ -28,7 +28,6 @@ from discovery.transport.tls_handshake import HandshakeRefused
 from discovery.wire.grpc import GrpcError, Status
 
 from .schema import EXCHANGE_SECRET_PATH, MAX_MESSAGE_BYTES, PEERING, STREAM_RESOURCES_PATH
-from .wire import EXCHANGE_SECRET_PATH, MAX_MESSAGE_BYTES, STREAM_RESOURCES_PATH
 
 if TYPE_CHECKING:
     from .certificate import ServerCertificate

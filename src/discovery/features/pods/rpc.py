@@ -55,12 +55,13 @@ class ServerPod:
     def _is_current(self, store: StateStore, server_id: ServerId) -> bool:
         replica = self._server.replica
         # The index is 0 until the server has replied to this leader, and while it is being rebuilt.
-        index, silent_seconds = replica.follower_state(server_id)
+        index, silent_seconds = replica.followers.find_progress(server_id)
         return (
             index > 0
             and replica.handover.find_problem(server_id) is None
             and silent_seconds <= _REPLY_SECONDS + replica.timings.heartbeat_interval
-            and replica.count_trailing_entries(server_id) <= self._server.autopilot.get_settings(store).max_trailing_logs
+            and replica.followers.count_trailing_entries(server_id)
+            <= self._server.autopilot.get_settings(store).max_trailing_logs
         )
 
     async def _ask(self, server_id: ServerId | None) -> PodStatus | None:
@@ -79,7 +80,7 @@ class ServerPod:
         return status if status.id == server_id else None
 
     async def _read_quorum(self) -> Quorum | None:
-        status = await self._ask(self._server.replica.leader_id)
+        status = await self._ask(self._server.replica.freshness.leader_id)
         return status.quorum if status else None
 
     async def explain_unready(self) -> str:

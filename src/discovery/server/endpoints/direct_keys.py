@@ -123,7 +123,7 @@ class ServerKeys:
         return outcomes
 
     def _is_follower(self) -> bool:
-        return not self._replica.is_leader and self._replica.condition is not Condition.STOPPED
+        return not self._replica.is_leader and self._replica.freshness.condition is not Condition.STOPPED
 
     async def write_keys(self, requests: Sequence[KVSRequest]) -> list[bool | Exception]:
         self._metrics.client_rpc.inc_many(1.0, len(requests))

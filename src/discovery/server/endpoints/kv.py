@@ -213,7 +213,7 @@ async def _apply_transaction(server: GroupContext, prepare: Prepare, request: r.
     await server.reader.read(_validate_operations, request)
     if all(map(is_read, request.ops)):
         # Reads need no permission to write, so they must not reach the log.
-        await server.replica.read_barrier()
+        await server.replica.barriers.confirm_leadership()
         return await _build_response(await server.reader.read(StateStore.txn_read_in_chunks, request.ops))
     async with server.repeated_data.admit(server.reader, request):
         return await _write_transaction(server, prepare, request)
@@ -267,7 +267,7 @@ async def _read_transaction(server: GroupContext, request: r.TxnReadRequest) -> 
         results=None if outcome.errors else await join_in_steps(outcome.results),
         errors=outcome.errors or None,
         known_leader=server.replica.known_leader,
-        last_contact=int(server.replica.last_contact() * 1e9),
+        last_contact=int(server.replica.freshness.last_contact() * 1e9),
     )
 
 

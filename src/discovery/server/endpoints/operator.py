@@ -82,7 +82,7 @@ async def _get_raft_configuration(
     server: ServerContext, describe_progress: Callable[[ServerId], str], _request: r.DCSpecificRequest
 ) -> r.RaftConfigurationResponse:
     names = {peer.id: peer.name for peer in server.list_servers()}
-    leader = server.replica.leader_id
+    leader = server.replica.freshness.leader_id
     return r.RaftConfigurationResponse(
         servers=[
             RaftServer(
@@ -92,7 +92,7 @@ async def _get_raft_configuration(
                 leader=peer.id == leader,
                 protocol_version="3",
                 voter=peer.voter,
-                last_index=server.replica.follower_state(peer.id)[0],
+                last_index=server.replica.followers.find_progress(peer.id)[0],
                 progress=describe_progress(peer.id),
             )
             for peer in server.replica.configuration.servers
@@ -114,7 +114,7 @@ async def _remove_peer_by_id(server: ServerContext, request: r.RaftRemovePeerReq
 async def _remove_peer(server: ServerContext, server_id: ServerId) -> r.Empty:
     if need := server.autopilot.other_groups.explain_need(server_id):
         raise InvalidRequest(need)
-    await server.replica.remove_server(server_id)
+    await server.replica.changes.remove_server(server_id)
     return r.Empty()
 
 

@@ -86,7 +86,7 @@ class GroupComparer:
         request, outcomes = await self._capture_all()
         captured = [server_id for server_id, reason in outcomes.items() if not reason]
         results = await _collect(captured, lambda server_id: self._read_digests(server_id, request))
-        await self._replica.read_barrier()
+        await self._replica.barriers.confirm_leadership()
         comparison = self._evaluate(request.raft_index, {**outcomes, **results})
         for each in comparison.servers:
             if each.status == DIFFERS:
@@ -167,7 +167,7 @@ class GroupComparer:
         order = DigestRequest(raft_index=comparison.raft_index, cluster_id=replica.configuration.cluster_id)
         agreeing = [ServerId(each.id) for each in comparison.servers if each.status == AGREES and each.voter]
         if replica.server_id not in agreeing:
-            await replica.transfer_leadership(max(agreeing, key=lambda voter: replica.follower_state(voter)[0]))
+            await replica.transfer_leadership(max(agreeing, key=lambda voter: replica.followers.find_progress(voter)[0]))
         await self._call(methods.STATUS_REBUILD, order, ServerId(server_id))
 
     async def _start_again(self, request: DigestRequest) -> Empty:

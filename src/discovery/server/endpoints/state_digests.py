@@ -57,7 +57,7 @@ class StateDigests:
         it.
         """
         replica = self._replica
-        if replica.server_id in replica.find_rebuilding_servers():
+        if replica.server_id in replica.followers.find_rebuilding_servers():
             raise RequestFailed("the leader is still sending it the log")
         if not hmac.compare_digest(request.cluster_id.encode(errors="replace"), replica.configuration.cluster_id.encode()):
             raise PermissionDenied("Permission denied: the caller lacks the cluster id that this server has")
@@ -67,7 +67,7 @@ class StateDigests:
         self.check(request)
         replica = self._replica
         computation = _Computation(request)
-        if replica.condition is Condition.CANNOT_APPLY:
+        if replica.freshness.condition is Condition.CANNOT_APPLY:
             raise RequestFailed(replica.explain_condition())
         self._current = None
         with suppress(TimeoutError):
@@ -100,7 +100,7 @@ class StateDigests:
         replica = self._replica
         if computation is None or computation.task or replica.applied_index != computation.request.raft_index:
             return
-        if replica.condition not in (Condition.CANNOT_APPLY, Condition.STOPPED):
+        if replica.freshness.condition not in (Condition.CANNOT_APPLY, Condition.STOPPED):
             work = self._compute(computation, store.capture(), store.drops)
             computation.task = self._tasks.spawn(work, expected=(RequestFailed,))
 
@@ -109,7 +109,9 @@ class StateDigests:
             steps = compute_digests(self._reader.schema, view, computation.request.cluster_id.encode())
             # The view would keep a dropped state in memory.
             while (
-                self._current is computation and self._reader.drops == drops and self._replica.condition is not Condition.STOPPED
+                self._current is computation
+                and self._reader.drops == drops
+                and self._replica.freshness.condition is not Condition.STOPPED
             ):
                 try:
                     next(steps)

@@ -45,7 +45,7 @@ async def _get_delays(server: ServerContext, request: Empty) -> DelaysReply:
 
     Do not wait for an election or a quorum, because their absence may be the cause of the delays.
     """
-    if server.replica.leader_id == server.replica.server_id:
+    if server.replica.freshness.leader_id == server.replica.server_id:
         return server.replica.delays.report()
     if not server.replica.leader_address:
         raise NoLeader
@@ -75,12 +75,12 @@ def _hash(text: str) -> str:
 
 
 async def _confirm_read_index(server: ServerContext, request: ReadIndexRequest) -> int:
-    return await server.replica.confirm_follower_read(ServerId(request.follower), request.term)
+    return await server.replica.barriers.confirm_follower_read(ServerId(request.follower), request.term)
 
 
 async def remove_leaving(server: ServerContext, request: RaftRemovePeerRequest) -> Empty:
     """Remove a server from the Raft configuration at its own request. Raises `NoLeader`."""
     if not server.replica.leader_ready:
         raise NoLeader
-    await server.replica.remove_server(ServerId(request.id))
+    await server.replica.changes.remove_server(ServerId(request.id))
     return Empty()

@@ -168,14 +168,14 @@ class Dispatcher:
         which must be called after the read has arrived.
         """
         if consistency == "leader":
-            return self._replica.has_valid_lease()
-        condition = self._replica.condition
+            return self._replica.barriers.has_valid_lease()
+        condition = self._replica.freshness.condition
         return condition.stale_reads == "own" if consistency == "stale" else condition is not Condition.STOPPED
 
     async def wait_until_readable(self) -> None:
         """Wait until the leader may read in the default mode. Raises `NoLeader`."""
         if not self.may_read("leader"):
-            await self._replica.read_barrier()
+            await self._replica.barriers.confirm_leadership()
 
     # --- Delegate (`model.rpc.delegate.Delegate`) ---
 
@@ -285,7 +285,7 @@ class Dispatcher:
         endpoint = self.endpoints[method]
         if endpoint.any_server:
             return await self._execute(self._execute_locally, method, request)
-        if self._replica.condition is Condition.STOPPED:
+        if self._replica.freshness.condition is Condition.STOPPED:
             raise NoLeader("this server has stopped")
         if getattr(request, "allow_stale", False) and endpoint.allow_stale:
             return await self._execute_stale(method, request)
@@ -311,7 +311,7 @@ class Dispatcher:
         if (
             request.min_query_index
             or request.require_consistent
-            or replica.is_applying
+            or replica.applier.is_applying
             or has_selection(request, self.datacenter)
         ):
             return None
@@ -342,8 +342,8 @@ class Dispatcher:
         outcomes: list[Any] = [None] * len(requests)
         if consistency == "consistent" and not await self.confirm_consistency():
             return outcomes
-        await self._replica.finish_entry()
-        if self._replica.is_applying or not self.may_read(consistency):
+        await self._replica.applier.finish_entry()
+        if self._replica.applier.is_applying or not self.may_read(consistency):
             return outcomes
         for position, request in enumerate(requests):
             try:
@@ -359,7 +359,7 @@ class Dispatcher:
         replica = self._replica
         if not self.may_read("stale"):
             return None
-        return LeaderContact(replica.known_leader, int(replica.last_contact() * 1e9))
+        return LeaderContact(replica.known_leader, int(replica.freshness.last_contact() * 1e9))
 
     async def confirm_consistency(self) -> bool:
         if not self._replica.leader_ready:
@@ -421,7 +421,7 @@ class Dispatcher:
             seconds = deadline - clock() if watches.restores == restores else 0
             return replace(request, max_query_time=max(1, int(seconds * 1e9)))
 
-        while replica.condition is not Condition.STOPPED:
+        while replica.freshness.condition is not Condition.STOPPED:
             with suppress(NoLeader):
                 if is_leader := replica.leader_ready:
                     await self.wait_until_readable()
@@ -450,7 +450,7 @@ class Dispatcher:
             if address and not self._replica.is_leader:
                 try:
                     call = self._leader_link.call(address, method, request)
-                    return WatchedReply(await (self._replica.wait_for_leader_reply(call) if may_move else call))
+                    return WatchedReply(await (self._replica.leadership.wait_for_leader_reply(call) if may_move else call))
                 except NoLeader:
                     pass
             await self._wait_for_leader(deadline)
@@ -461,33 +461,33 @@ class Dispatcher:
         remaining = deadline - asyncio.get_running_loop().time()
         if remaining <= 0:
             raise NoLeader(self._no_leader_reason())
-        await self._replica.wait_for_leadership_change(min(remaining, self._hold_time / 16 * self._rng.uniform(0.1, 1)))
+        await self._replica.leadership.wait_for_change(min(remaining, self._hold_time / 16 * self._rng.uniform(0.1, 1)))
 
     # --- Consistency ---
 
     async def _execute_stale(self, method: Method[Any, Reply], request: Any) -> WatchedReply[Reply]:
         replica = self._replica
-        if replica.condition.stale_reads == "leader":
+        if replica.freshness.condition.stale_reads == "leader":
             # DNS would otherwise deny services that have existed for a long time, and resolvers would cache that.
             try:
                 return await self._execute_on_next_leader(method, request)
             except NoLeader:
-                if replica.condition.stale_reads in ("leader", "refused"):
+                if replica.freshness.condition.stale_reads in ("leader", "refused"):
                     raise
-        if replica.condition.stale_reads == "leader, or own":
+        if replica.freshness.condition.stale_reads == "leader, or own":
             with suppress(NoLeader):
                 if (forwarded := await self._forward_while_frozen(method, request)) is not None:
                     return forwarded
             # Only this server's state is left, but a client that has seen newer data must not get older data.
             is_older = getattr(request, "min_query_index", 0) > self._store.index
             # A refusal of the token would make client agents drop the permissions and replies that they keep for an outage.
-            if is_older or (self._guard is not None and replica.find_token_source() == "leader"):
+            if is_older or (self._guard is not None and replica.freshness.find_token_source() == "leader"):
                 raise NoLeader(self._no_leader_reason())
-        if replica.condition.stale_reads in ("leader", "refused"):
+        if replica.freshness.condition.stale_reads in ("leader", "refused"):
             raise NoLeader(self._no_leader_reason())
         reply = await self._execute(self._read, method, request, "stale")
         # A watch of a frozen state would not fire, so a cache would keep the reply after a leader has returned.
-        return WatchedReply(reply.reply) if replica.condition.is_frozen else reply
+        return WatchedReply(reply.reply) if replica.freshness.condition.is_frozen else reply
 
     async def _forward_while_frozen(self, method: Method[Any, Reply], request: Any) -> WatchedReply[Reply] | None:
         """Forward a stale read to the leader, because this server's state has stopped following the log.
@@ -496,9 +496,9 @@ class Dispatcher:
         work after this server's state had stopped. Otherwise the state has missed no write, and can answer the read.
         """
         replica = self._replica
-        if replica.condition is Condition.DISK_HANGS and not replica.is_left_behind:
+        if replica.freshness.condition is Condition.DISK_HANGS and not replica.freshness.is_left_behind:
             return None
-        seconds = min(replica.last_contact(), self._hold_time) - replica.measure_silence()
+        seconds = min(replica.freshness.last_contact(), self._hold_time) - replica.freshness.measure_silence()
         if seconds <= 0 and not replica.known_leader:
             return None
         return await self._forward_to_leader(method, request, asyncio.get_running_loop().time() + seconds)
@@ -506,26 +506,26 @@ class Dispatcher:
     async def _execute_as_leader(self, method: Method[Any, Reply], request: Any) -> WatchedReply[Reply]:
         endpoint = self.endpoints[method]
         if endpoint.is_write:
-            if self._replica.is_applying:
-                await self._replica.finish_entry()
+            if self._replica.applier.is_applying:
+                await self._replica.applier.finish_entry()
             return await self._execute_locally(method, request)
         if getattr(request, "require_consistent", False):
             await self._confirm_leadership()
             return await self._read(method, request, "consistent")
         if not self.may_read("leader"):
-            await self._replica.read_barrier()
+            await self._replica.barriers.confirm_leadership()
             return await self._read(method, request, "leader")
         reply = await self._read(method, request, "leader")
         if self.may_read("leader") or endpoint.read is None or request.min_query_index:
             return reply
         # The lease expired during the read, because the process was suspended. There may be a new leader with newer data.
-        await self._replica.read_barrier()
+        await self._replica.barriers.confirm_leadership()
         return await self._read(method, request, "leader")
 
     async def _confirm_leadership(self) -> None:
         """Wait until a quorum confirms that this server leads. Raises `NoLeader`."""
         started = runtime.monotonic()
-        await self._replica.read_barrier()
+        await self._replica.barriers.confirm_leadership()
         self._metrics.rpc_consistent_read.observe(runtime.monotonic() - started)
 
     # --- Reads ---
@@ -533,13 +533,13 @@ class Dispatcher:
     async def _read(self, method: Method[Any, Reply], request: Any, consistency_level: Consistency) -> WatchedReply[Reply]:
         read = self.endpoints[method].read
         if read is None:
-            await self._replica.finish_entry()
+            await self._replica.applier.finish_entry()
             return await self._execute_locally(method, request)
         self._metrics.rpc_query.inc()
         confirm = self._confirm_leadership if consistency_level == "consistent" else None
         store = self._store
-        if self._replica.is_applying:
-            await self._replica.finish_entry()
+        if self._replica.applier.is_applying:
+            await self._replica.applier.finish_entry()
         shared = SharedQuery(self._shared, method, read.field, request) if request.min_query_index > 0 else None
         if read.long is not None and read.long.is_long(store, request):
             reading = await self._read_long(read.long, request, confirm, shared)
@@ -550,7 +550,7 @@ class Dispatcher:
         reading = reading.copy()
         if method in methods.PEER_READS and request.peer_name:
             # The reply includes the stored time of the last contact with the peer.
-            await self._replica.finish_entry()
+            await self._replica.applier.finish_entry()
         return WatchedReply(self._reply(read, method, request, reading.result, consistency_level), reading.watch, reading.shared)
 
     async def _read_blocking(
@@ -595,7 +595,7 @@ class Dispatcher:
             return read.query(store, request)
 
         async def find_shared() -> Reading | None:
-            await self._replica.finish_entry()
+            await self._replica.applier.finish_entry()
             return None if shared is None else shared.find()
 
         async def query_within_limit() -> QueryResult[Any]:
@@ -648,7 +648,7 @@ class Dispatcher:
         is_imported = method in methods.PEER_READS and request.peer_name
         return method.reply_type(
             index=result.index or 1,
-            last_contact=int(replica.last_contact() * 1e9) if consistency_level == "stale" else 0,
+            last_contact=int(replica.freshness.last_contact() * 1e9) if consistency_level == "stale" else 0,
             known_leader=is_confirmed or replica.known_leader,
             consistency_level=consistency_level,
             peer_last_contact=self._store.find_last_contact(request.peer_name) if is_imported else "",

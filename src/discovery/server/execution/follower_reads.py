@@ -66,7 +66,7 @@ class FollowerReads:
     async def _check_while_watched(self) -> None:
         try:
             while self._callbacks:
-                await self._replica.wait_for_leadership_change(_CHECK_SECONDS)
+                await self._replica.leadership.wait_for_change(_CHECK_SECONDS)
                 if self._callbacks and not self._replica.leader_ready and not await self.catch_up():
                     await self._notify()
         finally:
@@ -86,7 +86,7 @@ class FollowerReads:
 
     async def catch_up(self) -> bool:
         """Wait until the store has all writes that ended before this call. Return False if the read has to be forwarded."""
-        if self._replica.condition is Condition.STOPPED:
+        if self._replica.freshness.condition is Condition.STOPPED:
             return False
         if self._next is None:
             self._next = self._tasks.spawn(self._run_round())
@@ -96,16 +96,16 @@ class FollowerReads:
         async with self._lock:
             self._next = None
             replica = self._replica
-            condition = self._replica.condition
+            condition = self._replica.freshness.condition
             if not replica.leader_address or replica.is_leader or condition.is_frozen or condition is Condition.STOPPED:
                 return False
             try:
                 request = ReadIndexRequest(follower=replica.server_id, term=replica.proven_term)
                 started = runtime.monotonic()
-                index = await replica.wait_for_leader_reply(self._request_index(replica.leader_address, request))
+                index = await replica.leadership.wait_for_leader_reply(self._request_index(replica.leader_address, request))
                 if replica.applied_index < index:
                     async with asyncio.timeout(_TIMEOUT_SECONDS + runtime.monotonic() - started):
-                        await replica.wait_until_applied(index)
+                        await replica.barriers.wait_until_applied(index)
             except (DiscoveryError, TimeoutError):
                 # The forwarded read reports the error if it remains.
                 return False

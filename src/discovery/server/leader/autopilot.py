@@ -226,14 +226,14 @@ class Autopilot:
     async def _apply(self, decision: Decision, observations: dict[str, Observation]) -> None:
         for server_id in decision.promote:
             self._log.info("promoting server to voter", extra=fields(name=observations[server_id].status.name, id=server_id))
-            await self._replica.add_server(server_id, observations[server_id].server.address, voter=True)
+            await self._replica.changes.add_server(server_id, observations[server_id].server.address, voter=True)
         for server_id in decision.demote:
             self._log.info("demoting voter to non-voter", extra=fields(name=observations[server_id].status.name, id=server_id))
-            await self._replica.demote_server(server_id)
+            await self._replica.changes.demote_server(server_id)
         for server_id in decision.remove:
             name = observations[server_id].status.name
             self._log.info("attempting removal of failed server node", extra=fields(name=name, id=server_id))
-            await self._replica.remove_server(server_id)
+            await self._replica.changes.remove_server(server_id)
         if decision.successor:
             name = observations[decision.successor].status.name
             self._log.info("transferring leadership, this server is a read replica", extra=fields(target=name))
@@ -258,7 +258,7 @@ class Autopilot:
     def _read_gauge(self, observed: float) -> float | None:
         """Return `observed` on the leader, 0 on a server without a leader, and None on a follower, which cannot know it."""
         replica = self._replica
-        if replica.measure_leaderless_seconds() > _OUTAGE_ELECTION_TIMEOUTS * replica.timings.election_timeout:
+        if replica.leadership.measure_leaderless_seconds() > _OUTAGE_ELECTION_TIMEOUTS * replica.timings.election_timeout:
             return 0.0
         return observed if replica.leader_ready and self._observed_term == replica.term else None
 
@@ -270,13 +270,18 @@ class Autopilot:
 
     def _observe(self, store: StateStore, server: Server, member: ServerMember | None, settings: AutopilotConfig) -> Observation:
         leader = server.id == self._replica.server_id
-        last_index, last_contact = self._replica.follower_state(server.id)
+        last_index, last_contact = self._replica.followers.find_progress(server.id)
         gossip_status = member.status if member is not None else None
-        trailing_logs = self._replica.count_trailing_entries(server.id)
+        trailing_logs = self._replica.followers.count_trailing_entries(server.id)
         delay = last_contact - self._options.heartbeat_interval
         in_sync = leader or (delay <= settings.last_contact_threshold.seconds and trailing_logs <= settings.max_trailing_logs)
         problem = self._replica.handover.find_problem(server.id) if gossip_status == ALIVE else None
-        healthy = gossip_status == ALIVE and in_sync and not problem and server.id not in self._replica.find_rebuilding_servers()
+        healthy = (
+            gossip_status == ALIVE
+            and in_sync
+            and not problem
+            and server.id not in self._replica.followers.find_rebuilding_servers()
+        )
         health = self._record_health(server.id, healthy)
         meta = find_server_meta(store, server.id)
         now = running_time.now()

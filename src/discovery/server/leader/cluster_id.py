@@ -47,7 +47,7 @@ class ClusterIdCreator:
         If that is refused because another membership change is in progress, the caller tries again.
         """
         try:
-            await self._replica.set_cluster_id(runtime.create_secret(16).hex())
+            await self._replica.changes.set_cluster_id(runtime.create_secret(16).hex())
         except (NoLeader, OutcomeUnknown):
             raise
         except RequestFailed as error:

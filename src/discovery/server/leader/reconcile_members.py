@@ -435,7 +435,7 @@ class Reconciler:
         for server in former:
             if not self._keeps_server(FAILED) and not self._is_needed(server.id):
                 self._log.info("removing server, it is a client now", extra=fields(server=client.name, id=server.id))
-                await self._replica.remove_server(server.id)
+                await self._replica.changes.remove_server(server.id)
         return True
 
     async def _deregister_consul_service(self, node: str) -> None:
@@ -542,7 +542,7 @@ class Reconciler:
         if (report := self.liveness.find(node)) is not None:
             has_synced = report.synced == failed_at
         # A new leader counts its election as contact with all servers. Only a matched index shows that one has replied.
-        elif self._find_replying(ServerId(node.id)) is not None and self._replica.follower_state(ServerId(node.id))[0]:
+        elif self._find_replying(ServerId(node.id)) is not None and self._replica.followers.find_progress(ServerId(node.id))[0]:
             since = replying[1] if replying is not None and replying[0] == failed_at else running_time.now()
             self._replying_since[name] = (failed_at, since)
             has_synced = running_time.now() >= since + _MAX_SYNC_WAIT
@@ -688,7 +688,7 @@ class Reconciler:
             await self._remove_previous_owner(other)
         event = "adding server to the cluster" if known is None else "server address changed"
         self._log.info(event, extra=fields(server=server.name, id=server.id, address=server.rpc_address))
-        await self._replica.add_server(server.id, server.rpc_address, voter=known is not None and known.voter)
+        await self._replica.changes.add_server(server.id, server.rpc_address, voter=known is not None and known.voter)
         return True
 
     def _is_copy(self, server: ServerMember) -> bool:
@@ -719,12 +719,12 @@ class Reconciler:
             host, _, port = address.rpartition(":")
             address = Address(f"{host}:0{port}")
         self._log.info("server address changed", extra=fields(id=server.id, address=address))
-        await self._replica.add_server(server.id, address, voter=server.voter)
+        await self._replica.changes.add_server(server.id, address, voter=server.voter)
 
     async def _remove_previous_owner(self, server: Server) -> None:
         """Remove a server whose address now belongs to a different one. If it is alive at a new address, it is added again."""
         self._log.info("removing server, its address has a new owner", extra=fields(id=server.id, address=server.address))
-        await self._replica.remove_server(server.id)
+        await self._replica.changes.remove_server(server.id)
 
     async def _remove_from_raft(self, server: ServerMember) -> bool:
         """Remove a server that left. Return False if it still replies."""
@@ -735,7 +735,7 @@ class Reconciler:
             self._log_contradiction(known, "it has left")
             return False
         self._log.info("removing server from the cluster", extra=fields(server=server.name, id=server.id))
-        await self._replica.remove_server(server.id)
+        await self._replica.changes.remove_server(server.id)
         return True
 
 

@@ -304,7 +304,7 @@ class Publisher:
 
     def _is_cut_off(self) -> bool:
         replica = self._server.replica
-        return replica.condition.is_frozen or replica.last_contact() > CONTACT_SECONDS
+        return replica.freshness.condition.is_frozen or replica.freshness.last_contact() > CONTACT_SECONDS
 
     # --- Permissions ---
 

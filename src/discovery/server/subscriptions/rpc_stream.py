@@ -147,7 +147,7 @@ class RpcSubscriptions:
         stream.send(go_msgpack.encode(update))
 
     def _get_last_contact(self) -> int:
-        return int(self._replica.last_contact() * 1e9)
+        return int(self._replica.freshness.last_contact() * 1e9)
 
 
 @contextmanager

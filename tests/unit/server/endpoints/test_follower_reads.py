@@ -88,7 +88,7 @@ async def test_up_to_date_follower_reads_without_a_heartbeat_round(tmp_path: Pat
     async with start_cluster(tmp_path, 3) as cluster:
         leader, follower = await cluster.wait_for_reconciliation(), (await cluster.followers())[0]
         await leader.put("a", b"new")
-        with mock.patch.object(leader.server.replica, "read_barrier", side_effect=NoLeader):
+        with mock.patch.object(leader.server.replica.barriers, "confirm_leadership", side_effect=NoLeader):
             async with asyncio.timeout(30):
                 # The leader needs a round until it has sent its commit index.
                 while not await follower.server.dispatcher.confirm_consistency():

@@ -398,7 +398,7 @@ async def test_concurrent_membership_changes_run_in_sequence(tmp_path: Path) -> 
         replica = only.server.replica
         await asyncio.gather(
             *(
-                replica.add_server(ServerId(node_id(900 + number)), Address(f"127.0.22.251:{number + 1}"), voter=False)
+                replica.changes.add_server(ServerId(node_id(900 + number)), Address(f"127.0.22.251:{number + 1}"), voter=False)
                 for number in range(5)
             )
         )

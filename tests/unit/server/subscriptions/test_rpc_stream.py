@@ -285,7 +285,7 @@ async def test_subscriber_resumes_on_the_next_server(tmp_path: Path, monkeypatch
                         patches.setattr(subscriptions, "SILENCE_SECONDS", 0.5)
                         (await client.pool.get_connection(follower.address)).transport.pause_reading()
                     elif fault == "cut off":
-                        patches.setattr(follower.server.replica, "last_contact", lambda: publisher.CONTACT_SECONDS + 1)
+                        patches.setattr(follower.server.replica.freshness, "last_contact", lambda: publisher.CONTACT_SECONDS + 1)
                     else:
                         await follower.server.finish_calls()
                     with pytest.raises(DiscoveryError) as end:

@@ -135,20 +135,20 @@ class ServerBackend:
 
     @property
     def has_leader(self) -> bool:
-        condition = self._replica.condition
+        condition = self._replica.freshness.condition
         return self._replica.known_leader and not condition.is_frozen and condition is not Condition.STOPPED
 
     @property
     def is_left_behind(self) -> bool:
-        return self._replica.is_left_behind
+        return self._replica.freshness.is_left_behind
 
     @property
     def has_caught_up(self) -> bool:
-        return self._has_passed_barrier and not self.is_left_behind and self._replica.condition is not Condition.STOPPED
+        return self._has_passed_barrier and not self.is_left_behind and self._replica.freshness.condition is not Condition.STOPPED
 
     def status(self) -> RaftStatus:
         replica = self._replica
-        leader_id = self.roster.id_of(replica.leader_id) if replica.leader_id else 0
+        leader_id = self.roster.id_of(replica.freshness.leader_id) if replica.freshness.leader_id else 0
         return RaftStatus(leader_id, replica.commit_index, replica.applied_index)
 
     @property
@@ -222,11 +222,11 @@ class ServerBackend:
         """Repeat `attempt` while it raises `NoLeader`, which means that it had no effect. Convert all errors to `EtcdError`."""
         try:
             async with asyncio.timeout(self._options.rpc_hold_time):
-                while self._replica.condition is not Condition.STOPPED and not self.membership.is_leaving:
+                while self._replica.freshness.condition is not Condition.STOPPED and not self.membership.is_leaving:
                     try:
                         return await attempt()
                     except NoLeader:
-                        await self._replica.wait_for_leadership_change(_RETRY_SECONDS)
+                        await self._replica.leadership.wait_for_change(_RETRY_SECONDS)
         except TimeoutError:
             raise EtcdError(errors.TIMEOUT) from None
         except DiscoveryError as error:
@@ -279,7 +279,7 @@ class ServerBackend:
             return await self.execute(request)
         # If a keep-alive waited for a silent leader, the next leader would let the lease expire.
         call = self._leader_link.call(self._find_leader(), ETCD_LEASES, request)
-        reply = await self._replica.wait_for_leader_reply(call)
+        reply = await self._replica.leadership.wait_for_leader_reply(call)
         if not renew:
             await self._catch_up(reply)
         return reply
@@ -305,7 +305,7 @@ class ServerBackend:
         """Wait until this server has applied what the leader had. This never raises `NoLeader`, which would repeat a write."""
         self._replica.report_committed(reply.index, reply.term)
         if self._replica.applied_index < reply.index:
-            await self._retry_until_leader(lambda: self._replica.wait_until_applied(reply.index))
+            await self._retry_until_leader(lambda: self._replica.barriers.wait_until_applied(reply.index))
 
     # --- Calls of other servers ---
 

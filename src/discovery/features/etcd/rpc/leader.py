@@ -234,7 +234,7 @@ class EtcdLeader:
         if renew:
             # The leases must not expire while this call waits for a quorum.
             self._renew(lease_ids)
-        await self._replica.read_barrier()
+        await self._replica.barriers.confirm_leadership()
         while True:
             # The store may refuse a revocation, so only its result tells whether the lease still exists.
             while proposals := [each for each, changed in self._lease_changes.items() if not changed.isdisjoint(lease_ids)]:

@@ -70,7 +70,7 @@ class Membership:
 
     async def _lead_change(self, request: EtcdMemberRequest) -> None:
         async with self._lock:
-            await self._replica.read_barrier()
+            await self._replica.barriers.confirm_leadership()
             member = self._backend.roster.find(request.member_id)
             if member and member.server:
                 self._refuse_with_acls()
@@ -110,7 +110,7 @@ class Membership:
         if member.announcement:
             # If the leader fails after this step, autopilot does the next one.
             await self._write(o.UpdateMember(member.id, is_learner=False))
-        await self._replica.add_server(server.id, server.address, voter=True)
+        await self._replica.changes.add_server(server.id, server.address, voter=True)
 
     async def _remove(self, member: Member, server: Server) -> None:
         status = (await self._server.reader.read(self._observe, server)).status
@@ -124,7 +124,7 @@ class Membership:
         is_running = self._replica.seconds_since_contact(server.id) <= self._replica.timings.election_timeout
         # This comes first, because the leader would add a server again that stays in the gossip pool.
         await self._write(o.RemoveMember(member.id, derive_id(server.id), server.address))
-        await self._replica.remove_server(server.id)
+        await self._replica.changes.remove_server(server.id)
         self._log.info("server removed for an etcd client", extra=fields(name=status.name, id=server.id))
         if is_running:
             await self._dismiss(server.id, server.address)
@@ -148,10 +148,10 @@ class Membership:
         committed = self._replica.commit_index
         while True:
             await asyncio.sleep(_POLL_SECONDS)
-            await replica.read_barrier()
+            await replica.barriers.confirm_leadership()
             elapsed = runtime.monotonic() - started
             running = (each for each in replica.configuration.ids() if replica.seconds_since_contact(each) <= elapsed)
-            replying = {each for each in running if replica.follower_state(each)[0] >= committed}
+            replying = {each for each in running if replica.followers.find_progress(each)[0] >= committed}
             if are_enough(replying):
                 return replying
             if elapsed >= max(min_seconds, replica.timings.election_timeout / 2):
@@ -240,7 +240,7 @@ class Membership:
         urls = announced.peer_urls if announced else self._list_initial_urls(placeholder)
         addresses = await resolve(urls)
         if any(other.server not in (None, placeholder) for other in self._backend.roster.find_at(addresses)):
-            await self._replica.remove_server(placeholder.id)
+            await self._replica.changes.remove_server(placeholder.id)
         elif announced is None or announced.addresses != addresses:
             await self._write(o.UpdateMember(member.id, urls, addresses, joined_as=derive_id(placeholder.id)))
 
@@ -268,7 +268,7 @@ class Membership:
 
     async def _remove_dropped(self, dropped: list[Server]) -> None:
         """Record the removal of all other members, also of learners and unstarted ones. This may be repeated."""
-        await self._replica.read_barrier()
+        await self._replica.barriers.confirm_leadership()
         own_id = self._replica.server_id
         servers = dict.fromkeys([*self._replica.configuration.servers, *dropped])
         for member in Roster(servers, self._backend.store.announcements.values()).members:
@@ -276,7 +276,7 @@ class Membership:
                 await self._write(o.RemoveMember(member.id))
             elif member.server.id != own_id:
                 await self._write(o.RemoveMember(member.id, derive_id(member.server.id), member.server.address))
-                await self._replica.remove_server(member.server.id)
+                await self._replica.changes.remove_server(member.server.id)
         await DATA_THREADS.run(self._forced.finish)
         self.dropped = None
 

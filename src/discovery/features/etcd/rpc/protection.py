@@ -67,7 +67,7 @@ class EtcdProtection:
         replica = self._replica
         if self._is_protected() and replica.configuration.cluster_id:
             return _CLOSED
-        is_current = self._backend.has_caught_up and not replica.condition.is_frozen
+        is_current = self._backend.has_caught_up and not replica.freshness.condition.is_frozen
         return None if is_current else _UNDECIDED
 
     def require_server(self, request: EtcdWriteRequest | EtcdLeasesRequest | EtcdMemberRequest) -> None:

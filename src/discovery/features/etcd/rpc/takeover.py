@@ -82,7 +82,7 @@ class Takeover:
         try:
             conversion = await DATA_THREADS.run(Conversion, file)
             # Another leader may have finished the takeover meanwhile.
-            await server.replica.read_barrier()
+            await server.replica.barriers.confirm_leadership()
             if not self._is_store_in_use():
                 await server.replace_state(conversion.encode(), [ETCD.name])
                 server.log.info("took over etcd's database", extra=fields(file=file.name, revision=conversion.store.revision))

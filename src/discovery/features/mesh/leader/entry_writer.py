@@ -80,7 +80,7 @@ class EntryWriter:
         """
         replica = self._server.replica
         while await self._server.reader.read(lambda store: store.is_restoring) and replica.leader_ready:
-            await replica.wait_for_leadership_change(_RESTORE_CHECK_SECONDS)
+            await replica.leadership.wait_for_change(_RESTORE_CHECK_SECONDS)
 
     async def _admit(self, command: Change, locks: ExitStack) -> None:
         """Raise the error of the first rule that rejects a change. `locks` gets the locks to release.

@@ -161,7 +161,7 @@ class CatalogStreams:
                     # One stream retries for all. Callers need no token to wait here, and must not delay an election.
                     async with self._retry_lock:
                         while self._current_at <= started:
-                            await self.server.replica.wait_for_leadership_change(_RETRY_SECONDS)
+                            await self.server.replica.leadership.wait_for_change(_RETRY_SECONDS)
                             await self._check_current()
                 return
         raise self._describe_outdated()
@@ -199,7 +199,7 @@ class CatalogStreams:
         with suppress(TimeoutError, DiscoveryError):
             async with asyncio.timeout(_REPLY_SECONDS):
                 is_current = await self.server.dispatcher.confirm_consistency()
-        is_current &= self.server.replica.condition is Condition.CURRENT
+        is_current &= self.server.replica.freshness.condition is Condition.CURRENT
         if is_current:
             self._current_at = max(self._current_at, started)
         else:
@@ -207,7 +207,7 @@ class CatalogStreams:
         return is_current
 
     def _describe_outdated(self) -> GrpcError:
-        reason = self.server.replica.condition.reason or "no leader confirms its state"
+        reason = self.server.replica.freshness.condition.reason or "no leader confirms its state"
         return _send_away(f"may have old intentions, because {reason}")
 
     async def _end_streams_when_outdated(self) -> None:

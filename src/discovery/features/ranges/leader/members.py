@@ -58,8 +58,8 @@ class Members:
             is_outdated=self._group.is_outdated,
             is_rebuilding=self._group.is_rebuilding,
             unfit_to_lead=tuple(parse_raft_id(each) for each in followers if not replica.handover.would_keep_leadership(each)),
-            is_replaying=replica.condition.lacks_state or replica.condition is Condition.CANNOT_APPLY,
-            problem=replica.condition.reason if replica.condition.is_frozen else "",
+            is_replaying=replica.freshness.condition.lacks_state or replica.freshness.condition is Condition.CANNOT_APPLY,
+            problem=replica.freshness.condition.reason if replica.freshness.condition.is_frozen else "",
         )
 
     def _measure_write_rate(self) -> float:
@@ -77,8 +77,10 @@ class Members:
 
     def _follows(self, server: Server) -> bool:
         replica = self._replica
-        last_index, silent_seconds = replica.follower_state(server.id)
-        is_current = server.id == replica.server_id or replica.count_trailing_entries(server.id) <= _MAX_TRAILING_ENTRIES
+        last_index, silent_seconds = replica.followers.find_progress(server.id)
+        is_current = (
+            server.id == replica.server_id or replica.followers.count_trailing_entries(server.id) <= _MAX_TRAILING_ENTRIES
+        )
         is_current = is_current and replica.handover.find_problem(server.id) is None
         return replica.is_leader and last_index > 0 and is_current and silent_seconds <= replica.timings.lease_timeout
 
@@ -90,7 +92,7 @@ class Members:
         """Wait until the server is outdated, and transfer the leadership if another voter is not. Raises `DiscoveryError`."""
         await self._group.host.server_check.is_outdated.wait()
         if voters := self._group.list_fresher_voters():
-            successor = max(voters, key=lambda voter: self._replica.follower_state(voter)[0])
+            successor = max(voters, key=lambda voter: self._replica.followers.find_progress(voter)[0])
             self._group.log.info("transferring leadership of range, the server is outdated", extra=fields(to=successor))
             await self._replica.transfer_leadership(successor)
         await asyncio.sleep(_CHECK_SECONDS)
@@ -126,11 +128,11 @@ class Members:
             if change.step is Step.HAND_OVER:
                 await replica.transfer_leadership(server_id)
             elif change.step is Step.REMOVE:
-                await replica.remove_server(server_id)
+                await replica.changes.remove_server(server_id)
             else:
                 added = next(each for each in row.replicas if each.id == change.replica_id)
                 address = find_raft_address(added, self._group.host.servers)
-                await replica.add_server(server_id, address, voter=change.step is Step.PROMOTE)
+                await replica.changes.add_server(server_id, address, voter=change.step is Step.PROMOTE)
         finally:
             self._committed = None
         self._group.log.info(change.step.value, extra=fields(replica=change.replica_id))

@@ -17,6 +17,7 @@ from discovery.model.rpc.methods import Method, Reply, Request
 from discovery.model.rpc.requests import QueryOptions
 from discovery.raft.messages import Configuration, Server
 from discovery.replication.raft_node import Storage
+from discovery.replication.replica import Hooks
 from discovery.server.access.call import OPEN
 from discovery.server.context import GroupContext
 from discovery.server.endpoints import events, kv
@@ -84,7 +85,7 @@ class RangeGroup(GroupContext):
     @property
     def is_rebuilding(self) -> bool:
         """Whether this replica has no vote until a leader has rebuilt it."""
-        return self.replica.server_id in self.replica.find_rebuilding_servers()
+        return self.replica.server_id in self.replica.followers.find_rebuilding_servers()
 
     @property
     def is_outdated(self) -> bool:
@@ -167,6 +168,18 @@ class RunningReplica:
             server_id=raft_id(own.id),
             address=find_raft_address(own, host.servers),
             directory=directory,
+            hooks=Hooks(
+                # A range takes its members and their addresses from the range table, never from gossip.
+                is_trusted=lambda _member: False,
+                is_removed=lambda _server: False,
+                # The main group has checked the capabilities of the servers before it created the range.
+                require_capability=lambda _capability: None,
+                may_lead=lambda: self.group.may_lead(),
+                leadership_acquired=lambda: self._duties.start(),
+                leadership_lost=lambda: self._duties.stop(),
+                failed=failed,
+                failure_effect="this replica stops",
+            ),
             dialer=host.dialer,
             create_identities=lambda _replica: host.identities,
             is_called_by_server=host.is_called_by_server,
@@ -183,11 +196,9 @@ class RunningReplica:
         self.execute = parts.execute
         self.execute_batch = parts.execute_batch
         replica = self._replica = parts.replica
-        replica.hooks.failure_effect = "this replica stops"
         self._duties = LeaderTasks(replica=replica, metrics=metrics, log=log)
         group = self.group = RangeGroup(
             replica=replica,
-            store=store,
             reader=replica.reader,
             blocking_queries=parts.blocking_queries,
             dispatcher=parts.dispatcher,
@@ -202,7 +213,6 @@ class RunningReplica:
             host=host,
             lock_delays=parts.lock_delays,
         )
-        replica.hooks.may_lead = group.may_lead
         kv.install(group, lambda command: group.prepare(command))
         events.install_changes(group)
         for feature in store.schema.features:
@@ -210,7 +220,7 @@ class RunningReplica:
                 import_module(f"{feature.package}.rpc").install_key_reads(group)
         group.add_endpoint(PROBE, self._probe, rule=OPEN, any_server=True)
         self._duties.add(ClusterIdCreator(replica=replica, have_connected=self.raft_node.peer_access.have_connected, log=log).run)
-        parts.attach(group, self._duties, host.limits, failed)
+        parts.attach(group, self._duties, host.limits)
 
     def start(self) -> None:
         replica = self._replica
@@ -258,5 +268,5 @@ class RunningReplica:
         with suppress(TimeoutError):
             async with asyncio.timeout(PROBE_WAIT_SECONDS):
                 while not (is_ready() and self._replica.known_leader):
-                    await self._replica.wait_for_leadership_change(PROBE_WAIT_SECONDS)
+                    await self._replica.leadership.wait_for_change(PROBE_WAIT_SECONDS)
         return is_ready()

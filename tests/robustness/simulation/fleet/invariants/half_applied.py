@@ -1,7 +1,7 @@
 """Search for code that reads the store while a log entry or a snapshot is half applied.
 
 The store applies an entry in steps, and other tasks run between them. A task that reads the store then may see a write that a
-failing transaction is about to undo, or a node without its services. So it must await `Replica.finish_entry` first.
+failing transaction is about to undo, or a node without its services. So it must await `Applier.finish_entry` first.
 
 With this part, each replica pauses after every step. During a pause, the store has the class `_PausedStore`, which records each
 function that uses one of its attributes. The history fails unless that function is in `HARMLESS_READERS`. Code that has taken a

@@ -1,12 +1,19 @@
-"""Metrics of how long followers take to store appended entries, and to answer heartbeats."""
+"""What the leader knows about its followers: how far behind they are, and how long they take to reply."""
 
+import math
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Final
 
-from discovery.base.identifiers import ServerId
+from discovery.base.identifiers import RaftIndex, ServerId
 from discovery.raft.core import Raft
-from discovery.raft.messages import AppendEntries, AppendReply, Heartbeat, HeartbeatReply, Message
+from discovery.raft.messages import (
+    AppendEntries,
+    AppendReply,
+    Heartbeat,
+    HeartbeatReply,
+    Message,
+)
 from discovery.tasks import runtime
 from discovery.telemetry import Metrics
 
@@ -39,8 +46,8 @@ def _record(pending: _Pending, number: int, now: float, last_index: int) -> None
         pending.append((number, now, last_index))
 
 
-class ReplicationMetrics:
-    """Measures the response times of all followers."""
+class Followers:
+    """Progress and response times of all followers."""
 
     def __init__(self, metrics: Metrics, raft: Raft, heartbeat_interval: float) -> None:
         self._raft = raft
@@ -52,7 +59,33 @@ class ReplicationMetrics:
         self._metrics = metrics
         self._followers: dict[str, _PendingMessages] = {}
 
-    def find_expected_index(self, follower: str) -> int:
+    def find_progress(self, server_id: ServerId) -> tuple[RaftIndex, float]:
+        """Return the last index that a server has replicated, and the seconds since its last message. Only for the leader.
+
+        The index is 0 while the server is being rebuilt, because it counts towards no majority then.
+        """
+        progress = self._raft.progress.get(server_id)
+        if progress is None:
+            return (RaftIndex(self._raft.last_index), 0.0) if server_id == self._raft.server_id else (RaftIndex(0), math.inf)
+        return RaftIndex(progress.counted_match), max(0.0, runtime.monotonic() - progress.last_contact)
+
+    def find_rebuilding_servers(self) -> Mapping[ServerId, int]:
+        """Return the servers known to be waiting for the leader to resend their log, each with its last received index."""
+        raft = self._raft
+        if raft.is_rebuilding:
+            return {self._raft.server_id: raft.last_index}
+        followers = {peer: progress.match for peer, progress in raft.progress.items() if progress.is_rebuilding}
+        return followers or dict.fromkeys(raft.rebuilding_voters, 0)
+
+    def count_trailing_entries(self, server_id: ServerId) -> int:
+        """Return how many entries a follower is behind, not counting entries that may still be in transit.
+
+        Only for the leader.
+        """
+        expected = self._find_expected_index(server_id)
+        return max(0, (expected or self._raft.last_index) - self.find_progress(server_id)[0])
+
+    def _find_expected_index(self, follower: str) -> int:
         """Return the log index that a follower should have reached by now, allowing for its round trip. 0 if that is unknown.
 
         Take the newest heartbeat that the follower has answered, or has had time to answer. The result is the index of the last
