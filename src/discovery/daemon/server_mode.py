@@ -17,7 +17,6 @@ from discovery.model.rpc.delegate import Delegate, DirectKeys, RequestLimit, Wat
 from discovery.model.rpc.methods import Method, Reply, Request
 from discovery.model.server_members import ALIVE, Member, find_servers
 from discovery.replication.raft_node import Storage
-from discovery.replication.store_reader import StoreReader
 from discovery.server.execution.datacenters import WanPool
 from discovery.server.request_limits import LimitedDelegate
 from discovery.server.server import Gossip, Server
@@ -101,11 +100,11 @@ class ServerMode:
         gossip = self._gossip
         metrics.raft_leader_last_contact.read = replica.freshness.last_contact
         metrics.server_is_leader.read = lambda: float(replica.is_leader)
-        metrics.state_nodes.read = _create_gauge_read(reader, lambda store: store.usage().nodes)
-        metrics.state_services.read = _create_gauge_read(reader, lambda store: store.usage().services)
-        metrics.state_service_instances.read = _create_gauge_read(reader, lambda store: store.usage().instances)
-        metrics.state_kv_entries.read = _create_gauge_read(reader, lambda store: store.usage().keys)
-        metrics.token_days_left.read = _create_gauge_read(reader, _count_token_days_left)
+        metrics.state_nodes.read = reader.poll(lambda store: store.usage().nodes, None)
+        metrics.state_services.read = reader.poll(lambda store: store.usage().services, None)
+        metrics.state_service_instances.read = reader.poll(lambda store: store.usage().instances, None)
+        metrics.state_kv_entries.read = reader.poll(lambda store: store.usage().keys, None)
+        metrics.token_days_left.read = reader.poll(_count_token_days_left, None)
         metrics.list_health_series = partial(list_health_series, reader, self._options.datacenter)
         metrics.members_servers.read = lambda: gossip.count_alive(servers=True)
         metrics.members_clients.read = lambda: gossip.count_alive(servers=False)
@@ -218,19 +217,6 @@ class ServerMode:
 
     def on_wan_changed(self) -> None:
         self._server.wan_changed()
-
-
-def _create_gauge_read(reader: StoreReader, measure: Callable[[StateStore], float]) -> Callable[[], float | None]:
-    """Return the `read` function of a gauge. It cannot wait, so it repeats its last value while an entry is half applied."""
-    last: float | None = None
-
-    def read() -> float | None:
-        nonlocal last
-        if (value := reader.try_read(measure)) is not None:
-            last = value
-        return last
-
-    return read
 
 
 def _count_token_days_left(store: StateStore) -> float:

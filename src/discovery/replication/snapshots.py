@@ -92,8 +92,8 @@ class Snapshots:
         self._metrics = metrics
         self._log = log
         self._progress_log = RateLimitedLog(log)
-        self._size = _measure(store)
-        self._last = LastSnapshot(replica.snapshot.size if replica.snapshot else 0, self._size, runtime.monotonic())
+        self._measure_state = replica.reader.poll(_measure, _measure(store))
+        self._last = LastSnapshot(replica.snapshot.size if replica.snapshot else 0, self._measure_state(), runtime.monotonic())
         self._is_compacted = True
         """False while the log still has old entries that were kept only because lagging followers need them."""
         self._retry_at = 0.0
@@ -212,11 +212,6 @@ class Snapshots:
             retry_at=self._retry_at,
             failed_share=self._failed_share,
         )
-
-    def _measure_state(self) -> StateSize:
-        """Return the size of the state, or the last known size while an entry is half applied."""
-        self._size = self._replica.reader.try_read(_measure) or self._size
-        return self._size
 
     async def take(self) -> None:
         """Take a snapshot and compact the log. If this fails, log the error and keep the log and the last snapshot."""
@@ -424,15 +419,14 @@ class Snapshots:
             # The old state is lost. The next start loads the newest intact snapshot.
             self._replica.fail(error)
             return
-        self._size = _measure(self._store)
-        self._last = LastSnapshot(meta.size, self._size, started)
-        self._record_peak()
+        self._last = LastSnapshot(meta.size, _measure(self._store), started)
         seconds = runtime.monotonic() - started
         self._metrics.raft_fsm_restore.observe(seconds)
         self._metrics.raft_last_restore_ms.set(seconds * 1000)
 
         def on_log_restarted() -> None:
             self._replica.snapshot_installed(meta)
+            self._record_peak()
             self._installed.set()
             self._log.info("snapshot installed", extra=fields(index=meta.index))
 

@@ -14,7 +14,9 @@ function.
 A read lock would let readers await, but one slow reader could then stop the log. Here, the log never waits for a reader.
 """
 
+import asyncio
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from functools import partial
 from types import CoroutineType, GeneratorType
 from typing import Final, Protocol, TypeVar, TypeVarTuple
@@ -50,7 +52,7 @@ class StoreReader:
         self.schema = store.schema
         self.watches = store.watches
         self.on_applied: list[Callable[[StateStore], None]] = []
-        """Functions to call after each log entry and each installed snapshot, before any other task runs. They must be fast."""
+        """Functions that `follow` has added. The applier calls them."""
 
     @property
     def drops(self) -> int:
@@ -73,10 +75,44 @@ class StoreReader:
         """
         return None if self._progress.is_applying else function(self._store, *arguments)
 
+    def poll(self, function: Callable[[StateStore], T], initial: T) -> Callable[[], T]:
+        """Return a function that reads without waiting, and repeats its last result during an entry. It suits gauges."""
+        last = initial
+
+        def read() -> T:
+            nonlocal last
+            if not self._progress.is_applying:
+                last = function(self._store)
+            return last
+
+        return read
+
+    def follow(self, function: Callable[[StateStore], None]) -> None:
+        """Call `function` now, unless an entry is half applied, and after each entry and snapshot. It must be fast.
+
+        No other task runs before these calls, so a value that `function` saves is never older than an acknowledged write.
+        Functions run in reverse order of addition, so that the core sees the values that features have saved.
+        """
+        self.on_applied.insert(0, function)
+        self.try_read(function)
+
+    async def wait_for_change(self, topics: Iterable[Topic], seconds: float | None = None) -> bool:
+        """Wait until one of the topics changes, and return False if `seconds` pass first."""
+        changed = asyncio.Event()
+        watch = self.watches.watch(topics)
+        watch.on_fire(changed.set)
+        try:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(seconds):
+                    await changed.wait()
+        finally:
+            watch.cancel()
+        return changed.is_set()
+
     def read_on_change(self, topics: Iterable[Topic], function: Callable[[StateStore], None]) -> Watch:
         """Call `function` once when one of the topics changes: after the entry's commands, and before any waiting read.
 
-        Unlike with `on_applied`, the replica pauses between such calls, so there can be thousands of them.
+        Unlike with `follow`, the replica pauses between such calls, so there can be thousands of them.
         """
         watch = self.watches.watch(topics)
         watch.on_fire(partial(function, self._store))

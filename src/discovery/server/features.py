@@ -39,7 +39,7 @@ class ServerFeatures:
     async def install(self, install: Callable[[Any], T]) -> T:
         """Call a feature's `rpc.install` once, and return its result."""
         if install not in self._installed:
-            # Install it between two log entries, so that `install` can get its first values from `try_read`.
+            # Install it between two log entries, so that `install` can get its first values from `follow`.
             await self._get_reader().read(lambda _store: None)
         if install not in self._installed:
             # The feature's tasks must not inherit the context, such as the caller, of the request that first needed the feature.

@@ -121,7 +121,7 @@ class Group(Generic[IdentitiesT]):
             is_frozen=lambda: replica.freshness.condition.is_frozen,
         )
         self.lock_delays = LockDelays()
-        replica.reader.on_applied.append(self.lock_delays.update)
+        replica.reader.follow(self.lock_delays.update)
         self.dispatcher = Dispatcher(
             datacenter=options.datacenter,
             replica=replica,

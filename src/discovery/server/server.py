@@ -200,7 +200,6 @@ class Server:
         self.confirm_consistency = dispatcher.confirm_consistency
         self.holds_lease: Callable[[], bool] = partial(dispatcher.may_read, "leader")
         self.context = self._create_context(agent_options)
-        self.replica.reader.on_applied.append(self._on_applied)
         self._add_endpoints()
         self.publisher = publisher = Publisher(self.context)
         metrics.rpc_subscriptions.read = lambda: float(publisher.count_subscriptions())
@@ -213,7 +212,7 @@ class Server:
         group.attach(self.context, self.duties, self._port_limits)
         self.direct_keys = group.keys
         self._announced_cluster_id = ""
-        self._announce_cluster_id()
+        self.replica.reader.follow(self._on_applied)
 
     # --- Components ---
 

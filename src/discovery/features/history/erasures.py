@@ -27,7 +27,7 @@ from discovery.syntax.go_text import go_quote
 from discovery.tasks import runtime
 
 from . import schema as s
-from .recording.source import require_recorder, require_tree, wait_for_change
+from .recording.source import require_recorder, require_tree
 from .state import ERASURES, State, compute_digest
 
 _MAX_REPORT_CHARACTERS: Final = 64 << 10
@@ -89,7 +89,7 @@ class _Endpoints:
             self._validate(request)
             await server.propose(s.ErasureChange(replaced, reported))
         if (await server.reader.read(_read_erasures, request)).digest == request.digest:
-            await wait_for_change(server, [ERASURES], server.blocking_queries.limit_wait(request.max_query_time / 1e9))
+            await server.reader.wait_for_change([ERASURES], server.blocking_queries.limit_wait(request.max_query_time / 1e9))
         return await server.reader.read(_read_erasures, request)
 
     async def _require_node(self, request: s.ErasuresRequest) -> None:

@@ -100,9 +100,7 @@ class _LateCertificate:
         self._is_needed = asyncio.Event()
         self._is_loaded = asyncio.Event()
         self._certificate: ServerCertificate | None = None
-        server.reader.on_applied.append(self._notice_peering)
-        # If an entry is half applied, the call after that entry makes up for this one.
-        server.reader.try_read(self._notice_peering)
+        server.reader.follow(self._notice_peering)
 
     def _notice_peering(self, store: StateStore) -> None:
         if PEERING.name in store.used_capabilities:

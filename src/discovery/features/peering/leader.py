@@ -23,9 +23,9 @@ from discovery.wire.protobuf import InvalidMessage
 
 from . import schema as s
 from . import wire
-from .state import State, is_same_secret
+from .state import PEERINGS, State, is_same_secret
 from .status import PeerStatus
-from .stream import HEARTBEAT_SECONDS, Session, wait_for_peerings
+from .stream import HEARTBEAT_SECONDS, Session
 from .transport import DialError, dial
 
 _log = logging.getLogger("discovery.peering")
@@ -94,7 +94,7 @@ class Streams:
         try:
             while True:
                 await self._reader.read(self._update_peers, tasks)
-                await wait_for_peerings(self._server)
+                await self._server.reader.wait_for_change([PEERINGS])
         finally:
             if self._tasks is tasks:
                 self._tasks = None

@@ -210,17 +210,12 @@ class Peerings:
 
 
 def _add_gauge(server: ServerContext, metric: Metric, compute: Callable[[StateStore, s.Peering], float]) -> None:
-    """Report one value for each peering. While an entry is half applied, repeat the last values, because a gap resets alerts."""
-    values: list[tuple[tuple[str, ...], float]] = []
+    """Report one value for each peering."""
 
-    def update(store: StateStore) -> None:
-        values[:] = [((each.name, each.id), compute(store, each)) for each in store.feature(State).list_peerings().value]
+    def read(store: StateStore) -> list[tuple[tuple[str, ...], float]]:
+        return [((each.name, each.id), compute(store, each)) for each in store.feature(State).list_peerings().value]
 
-    def read() -> list[tuple[tuple[str, ...], float]]:
-        server.reader.try_read(update)
-        return values.copy()
-
-    server.metrics.set_reader(metric, read)
+    server.metrics.set_reader(metric, server.reader.poll(read, []))
 
 
 def _require_valid(name: str, meta: Mapping[str, str] | None) -> None:

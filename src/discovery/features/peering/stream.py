@@ -132,7 +132,7 @@ class Session:
                 raise GrpcError(Status.UNAVAILABLE, "a backup was restored")
             if not exists:
                 return
-            await wait_for_peerings(self._server)
+            await self._server.reader.wait_for_change([PEERINGS])
 
     async def _terminate(self) -> None:
         """Tell the peer about the deletion, and give it time to read that before the stream ends."""
@@ -194,14 +194,3 @@ class Session:
             return wire.decode(data)
         except InvalidMessage as error:
             raise GrpcError(Status.INVALID_ARGUMENT, f"a message of the stream is not valid: {error}") from None
-
-
-async def wait_for_peerings(server: ServerContext) -> None:
-    """Wait until a peering or its secrets change."""
-    changed = asyncio.Event()
-    watch = server.reader.watches.watch((PEERINGS,))
-    watch.on_fire(changed.set)
-    try:
-        await changed.wait()
-    finally:
-        watch.cancel()

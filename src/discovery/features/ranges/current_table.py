@@ -16,8 +16,7 @@ class CurrentTable:
     def __init__(self, reader: StoreReader) -> None:
         self._table = RangeTable()
         self._changed = asyncio.Event()
-        reader.on_applied.append(self._update)
-        reader.try_read(self._update)
+        reader.follow(self._update)
 
     def get(self) -> RangeTable:
         return self._table

@@ -46,7 +46,7 @@ class MissingCopies:
         self._call_primary = call_primary
         self._originals: BoundedMap[str, Originals] = BoundedMap(_CAPACITY)
         self._version: object = None
-        reader.on_applied.append(self._drop_copied)
+        reader.follow(self._drop_copied)
 
     def get(self, secret: str) -> Originals:
         return self._originals.get(secret, NO_ORIGINALS)

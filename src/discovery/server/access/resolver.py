@@ -110,7 +110,7 @@ class ServerIdentityResolver:
         """Watches that were created during the current entry."""
         if self.enabled:
             self._forget_found()
-            reader.on_applied.append(self._start_watches)
+            reader.follow(self._start_watches)
 
     def _forget_found(self) -> None:
         self._found.clear()

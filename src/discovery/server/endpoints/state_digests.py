@@ -48,7 +48,7 @@ class StateDigests:
         self._reader = group.reader
         self._tasks = group.tasks
         self._current: _Computation | None = None
-        group.reader.on_applied.append(self._capture_if_due)
+        group.reader.follow(self._capture_if_due)
 
     def check(self, request: DigestRequest) -> None:
         """Raise `DiscoveryError` if this replica is still waiting for its log, or if the caller is not a server.

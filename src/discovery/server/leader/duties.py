@@ -175,13 +175,7 @@ class LeaderDuties(LeaderTasks):
         """Start the session timers, and update them whenever sessions change."""
         while True:
             await self._reader.read(self.sessions.update)
-            changed = asyncio.Event()
-            watch = self._reader.watches.watch((("sessions",),))
-            watch.on_fire(changed.set)
-            try:
-                await changed.wait()
-            finally:
-                watch.cancel()
+            await self._reader.wait_for_change([("sessions",)])
             await asyncio.sleep(SESSION_PAUSE)
 
     async def _destroy_session(self, session_id: str) -> None:

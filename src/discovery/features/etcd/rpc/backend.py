@@ -103,9 +103,7 @@ class ServerBackend:
         self.member_id = self._stored_id.value
         self.awaits_promotion = False
         self._has_passed_barrier = False
-        # It runs first, because other callbacks ask `EtcdProtection` whether the new state closes the server port.
-        server.reader.on_applied.insert(0, self._on_applied)
-        server.reader.try_read(self._on_applied)
+        server.reader.follow(self._on_applied)
         self.membership = Membership(server, self)
         self._takeover = Takeover(server, self)
         self.gossip_keys = GossipKeys(server)

@@ -7,9 +7,8 @@ The changes come from the store's change feed, which holds only the latest ones.
 the reply is a *loss*, and the recorder reads the whole state instead. `followers.py` has an example.
 """
 
-import asyncio
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import nullcontext, suppress
+from contextlib import nullcontext
 from datetime import datetime
 from functools import lru_cache
 from heapq import merge
@@ -20,7 +19,6 @@ from discovery.acl.permissions import INTENTION, KEY, MESH, NODE, OPERATOR, SERV
 from discovery.base.structs import replace
 from discovery.features.history import records as r
 from discovery.features.history.reading.access import sees_authors
-from discovery.model.query_results import Topic
 from discovery.model.records import DirEntry, HealthCheck, Node, NodeService, is_maintenance
 from discovery.model.rpc.methods import Request
 from discovery.model.rpc.requests import QueryOptions
@@ -117,22 +115,6 @@ def _check_prefixes(_store: StateStore, call: Call[r.KeyChangesRequest | r.KeyVa
         require_tree(call, READ, prefix)
 
 
-async def wait_for_change(group: GroupContext, topics: Sequence[Topic], seconds: float) -> None:
-    """Wait up to `seconds` for a change of `topics`.
-
-    Unlike a blocking query, this also waits if the caller's index is 0.
-    """
-    has_changed = asyncio.Event()
-    watch = group.reader.watches.watch(topics)
-    watch.on_fire(has_changed.set)
-    try:
-        with suppress(TimeoutError):
-            async with asyncio.timeout(seconds):
-                await has_changed.wait()
-    finally:
-        watch.cancel()
-
-
 class ChangeSource:
     """Reads of the changes in one server's store. They do not check permissions."""
 
@@ -147,14 +129,14 @@ class ChangeSource:
     async def read_catalog(self, request: r.CatalogChangesRequest) -> r.CatalogChanges:
         after = request.min_query_index
         if await self._reader.read(_is_catalog_unchanged, after):
-            await wait_for_change(self._server, _CATALOG_TOPICS, self._limit_wait(request.max_query_time))
+            await self._reader.wait_for_change(_CATALOG_TOPICS, self._limit_wait(request.max_query_time))
         async with self._long_reads.acquire() if await self._reader.read(_find_catalog_loss, after) else nullcontext():
             return await self._reader.read_in_steps(_read_catalog, request)
 
     async def read_objects(self, request: QueryOptions) -> r.ObjectChanges:
         after = request.min_query_index
         if await self._reader.read(lambda store: store.feed.list_objects_after(after) == [] and after <= store.index):
-            await wait_for_change(self._server, [OBJECTS], self._limit_wait(request.max_query_time))
+            await self._reader.wait_for_change([OBJECTS], self._limit_wait(request.max_query_time))
         return await self._reader.read_in_steps(_read_objects, after)
 
     async def read_keys(self, request: r.KeyChangesRequest) -> r.KeyChanges:
@@ -171,7 +153,7 @@ class ChangeSource:
             return replace(reply, excluded=excluded) if reply.rows or reply.loss or reply.has_more or is_due else None
 
         while (reply := await self._reader.read(poll)) is None:
-            await wait_for_change(self._server, [(PREFIX, prefix) for prefix in request.prefixes], _KEY_POLL_SECONDS)
+            await self._reader.wait_for_change([(PREFIX, prefix) for prefix in request.prefixes], _KEY_POLL_SECONDS)
             has_waited = True
         return reply
 

@@ -20,7 +20,7 @@ from discovery.tasks import keep_running
 def install(server: ServerContext) -> None:
     allocator = VirtualIpAllocator(server)
     if server.agent_options.connect.enabled:
-        server.reader.on_applied.append(allocator.notice_changes)
+        server.reader.follow(allocator.notice_changes)
         server.assign_virtual_ips = allocator.assign
         server.tasks.spawn(keep_running(allocator.run))
     server.add_read(

@@ -291,13 +291,7 @@ class CatalogSource:
         return await self._server.reader.read(lambda store: store.catalog.find_service(*self.key))
 
     async def wait_for_change(self) -> None:
-        fired = asyncio.Event()
-        watch = self._server.reader.watches.watch([instance_topic(self.key)])
-        watch.on_fire(fired.set)
-        try:
-            await fired.wait()
-        finally:
-            watch.cancel()
+        await self._server.reader.wait_for_change([instance_topic(self.key)])
 
     def find_checks(self, _service: NodeService) -> CheckPaths:
         return CheckPaths(problem="has no effect without an agent, use Expose.Paths")

@@ -42,7 +42,7 @@ class _View:
         self._chunks = self.snapshot.chunks()
 
     def read(self) -> bytes:
-        if self._replica.installing or self._replica.reader.try_read(lambda store: store.drops != self._drops):
+        if self._replica.reader.drops != self._drops:
             # The view would keep the whole old state in memory.
             raise RequestFailed("its replica has installed a snapshot since the backup began, try again")
         if (chunk := next(self._chunks, None)) is None:

@@ -3,7 +3,6 @@
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from contextlib import suppress
 from typing import Any, Final
 
 import msgspec
@@ -98,16 +97,7 @@ class LeaderLink:
         return found
 
     async def wait(self, topics: Sequence[Topic], seconds: float | None) -> bool:
-        changed = asyncio.Event()
-        watch = self._context.reader.watches.watch(topics)
-        watch.on_fire(changed.set)
-        try:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(seconds):
-                    await changed.wait()
-        finally:
-            watch.cancel()
-        return changed.is_set()
+        return await self._context.reader.wait_for_change(topics, seconds)
 
     async def _admit_write(self, entries: Iterable[DirEntry]) -> None:
         if self._throttle.is_active:

@@ -35,8 +35,7 @@ class Members:
         self._counted = runtime.monotonic(), 0.0
         self._write_rate = 0.0
         # A report must not wait, because a replica that installs a snapshot would delay the reports of its whole server.
-        group.reader.on_applied.append(self._measure_size)
-        group.reader.try_read(self._measure_size)
+        group.reader.follow(self._measure_size)
 
     def _measure_size(self, store: StateStore) -> None:
         self._key_count = len(store.kv.rows)

@@ -54,5 +54,4 @@ def _announce_prefixes(server: ServerContext) -> None:
             is_announced = not is_announced
             server.set_gossip_tag(s.CLIENT_TAG, "1" if is_announced else "")
 
-    server.reader.on_applied.append(update)
-    server.reader.try_read(update)
+    server.reader.follow(update)
