@@ -142,6 +142,7 @@ class Node:
             tls=self.cluster.tls,
             rng=random.Random(f"{self.cluster.seed}/{self.name}"),
             log=log,
+            restart_without_log=None,
             failed=self.failures.append,
         )
         await self.server.start()

@@ -280,7 +280,6 @@ class Agent:
         self.delegate = self.mode.delegate
         self.server = self.mode.server
         if self.server is not None and data_dir is not None:
-            self.server.restart_without_log = self._schedule_restart
             self._cleanup.push_async_callback(self._set_log_aside, self.server.options.directory)
         self.local = LocalState(
             settings.local_settings(options, self.certificates.checks(), self.tokens),
@@ -403,6 +402,7 @@ class Agent:
                 metrics=metrics,
                 rng=rng,
                 on_failure=self._on_server_failure,
+                restart_without_log=None if data_dir is None else self._schedule_restart,
                 on_consul_cluster=lambda: self.tasks.spawn(self._leave_consul_cluster()),
             )
         return ClientMode(

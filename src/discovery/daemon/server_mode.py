@@ -3,7 +3,7 @@
 import asyncio
 import logging
 import random
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from functools import cached_property, partial
 from pathlib import Path
 
@@ -57,6 +57,7 @@ class ServerMode:
         rng: random.Random,
         on_failure: Callable[[BaseException], None],
         on_consul_cluster: Callable[[], object],
+        restart_without_log: Callable[[float], Awaitable[None]] | None,
     ) -> None:
         self._options = options
         self._gossip = gossip
@@ -85,6 +86,7 @@ class ServerMode:
             rng=rng,
             log=logging.getLogger("discovery.server"),
             failed=on_failure,
+            restart_without_log=restart_without_log,
         )
         self.server = self._server.context
         self.delegate: Delegate = self._server
@@ -160,7 +162,7 @@ class ServerMode:
         self._server.set_snapshot_policy(settings.snapshot_policy(options))
         self._server.limits.reconfigure(options.limits.request_limits)
         self._server.set_connection_limit(options.limits.rpc_max_conns_per_client)
-        for callback in self.server.on_reload:
+        for callback in self.server.hooks.on_reload:
             callback(options)
 
     # --- Start and stop ----------------------------------------------------------------------------------------------
@@ -177,7 +179,7 @@ class ServerMode:
         await self._server.stop()
 
     async def prepare_leave(self) -> None:
-        for prepare in self.server.before_leave:
+        for prepare in self.server.hooks.before_leave:
             await prepare()
 
     async def hand_over_leadership(self) -> None:

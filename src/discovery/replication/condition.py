@@ -1,7 +1,8 @@
 """The condition of a replica: whether its state follows the log of the leader, and which reads it therefore allows.
 
 Messages from the leader do not prove that a state is current. A follower still receives them while its disk is full, or after
-it has failed to apply an entry. So `Freshness.condition` combines all causes into one value, and each path of reads decides by it.
+it has failed to apply an entry. So `Freshness.condition` combines all causes into one value, and each path of reads decides by
+it.
 
 To *replay* the log is to apply the stored entries again after a restart. The leader *rebuilds* a server that has lost its log by
 sending it again. A state is *frozen* if it cannot follow the log until an operator acts or the disk recovers.

@@ -2,29 +2,23 @@
 
 import logging
 import random
-from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, NamedTuple, ParamSpec, Protocol, TypeVar
+from typing import Any, ParamSpec, TypeVar
 
 from msgspec.structs import replace
 
 from discovery.acl.resolver import Identities
 from discovery.acl.settings import AccessOptions
 from discovery.base.errors import DiscoveryError
-from discovery.base.identifiers import Address, ServerId
 from discovery.base.structs import name_field
 from discovery.config.options import Options
-from discovery.model.authors import Author
 from discovery.model.commands import Command, R
 from discovery.model.query_results import QueryResult
-from discovery.model.records import DirEntry
 from discovery.model.rpc.delegate import ArchiveSink
 from discovery.model.rpc.methods import Method, Reply, Request
 from discovery.model.rpc.requests import QueryOptions
-from discovery.model.rpc.state_comparison import StateComparison
-from discovery.model.server_members import ALIVE, Member, ServerMember
 from discovery.replication.replica import Replica
 from discovery.replication.store_reader import StoreReader
 from discovery.state.store import StateStore
@@ -32,12 +26,12 @@ from discovery.tasks import BackgroundTasks, authors, runtime
 from discovery.telemetry import Metrics
 from discovery.telemetry.instruments import Sample
 from discovery.transport.dialer import Dialer
-from discovery.transport.listener import ChildProcesses
 from discovery.transport.tls import Tls
 
 from .access.call import ReplyT, Rule
-from .access.port import PENDING_ID, Restriction
+from .access.port import Protections
 from .access.resolver import ServerIdentityResolver
+from .comparisons import Comparisons
 from .execution.blocking_queries import BlockingQueries
 from .execution.datacenters import Datacenters
 from .execution.dispatch import Dispatcher, Endpoint, LeaderLink
@@ -45,65 +39,19 @@ from .execution.lock_delays import LockDelays
 from .execution.selection import Selection
 from .execution.sizes import RepeatedData
 from .execution.store_reads import LongRead, StoreRead
+from .hooks import FeatureHooks
 from .leader.access import AccessDuty
 from .leader.acl_replication import AclReplicator
 from .leader.autopilot import Autopilot
 from .leader.primary import Primary
+from .members import Members
 from .options import ServerOptions
 
 T = TypeVar("T")
 Fields = ParamSpec("Fields")
 
 
-class Protection(Protocol):
-    """Callbacks with which a feature keeps clients from reaching its data in ways that bypass the feature's own access checks.
-
-    These ways are the server port, snapshots, and joining the cluster as a server.
-    """
-
-    def find_restriction(self) -> Restriction | None:
-        """Return the rule for callers of the server port, or None if they need no cluster id."""
-
-    def check_snapshot(self, token: str) -> None:
-        """Check a snapshot request that arrived at the server port. Raises `DiscoveryError`."""
-
-    async def admit_snapshot(self, token: str, datacenter: str, *, via_socket_file: bool) -> str:
-        """Check a snapshot request from this agent's HTTP API, and return the token to execute it with.
-
-        Raises `DiscoveryError`.
-        """
-
-    def may_join(self, server: ServerMember) -> bool:
-        """Return whether the leader may add this server to the cluster, and log the reason if it may not.
-
-        The feature must set `starts_on_server`, so that it is installed before servers join.
-        """
-
-    def is_removed(self, server_id: ServerId) -> bool:
-        """Return whether the Raft connections of a former server are refused."""
-
-
-class OtherComparison(NamedTuple):
-    """Result of comparing the replicas of another Raft group, such as `range 7`.
-
-    Each `id` in the result is the ID of the server that holds the replica.
-    """
-
-    name: str
-    result: StateComparison
-    repair: Callable[[str], Awaitable[None]]
-    """Repairs the replica on the server with this ID if its state differs from the majority's. Raises `DiscoveryError`."""
-
-
-async def _compare_nothing() -> list[OtherComparison]:
-    return []
-
-
-async def _do_nothing() -> None:
-    """Do nothing. This is the default for a hook that a feature may replace."""
-
-
-@dataclass(kw_only=True)
+@dataclass(frozen=True, kw_only=True)
 class GroupContext:
     """Parts of one replica of a Raft group, and the functions that add RPC methods and tasks to it."""
 
@@ -120,10 +68,7 @@ class GroupContext:
     """Tasks that end when the replica stops."""
     add_leader_task: Callable[[Callable[[], Awaitable[None]]], None]
     """Adds a task that runs while this replica is the leader. If the task ends, it is started again."""
-    admit_write: Callable[[Iterable[DirEntry]], Awaitable[None]] | None = None
-    """Waits until the leader may propose writes of these entries. A feature sets it to slow writers down."""
-    assign_virtual_ips: Callable[[], Awaitable[None]] = _do_nothing
-    """Waits until the services registered so far have their virtual IPs, as far as possible. The mesh feature sets it."""
+    hooks: FeatureHooks = field(default_factory=FeatureHooks)
     repeated_data: RepeatedData = field(default_factory=RepeatedData)
 
     def add_read(
@@ -220,7 +165,7 @@ class GroupContext:
         )
 
 
-@dataclass(kw_only=True)
+@dataclass(frozen=True, kw_only=True)
 class ServerContext(GroupContext):
     """Parts of one server. Its group is the Raft group of the cluster."""
 
@@ -239,19 +184,6 @@ class ServerContext(GroupContext):
     tls: Tls | None
     dialer: Dialer
     rng: random.Random
-    members: Callable[[], Iterable[Member]]
-    """Returns the members of the LAN pool."""
-    list_servers: Callable[[], list[ServerMember]]
-    """Returns the gossip members that are confirmed as servers of this datacenter.
-
-    Tags alone prove nothing: anyone can copy them.
-    """
-    set_gossip_tag: Callable[[str, str], None]
-    """Sets a tag of this server in the LAN pool. An empty value removes it."""
-    address_of: Callable[[ServerId], Address]
-    """Returns the address at which Raft reaches a server, or an empty one."""
-    name_of: Callable[[ServerId], str]
-    """Returns the name of a server, or its address if gossip does not know it."""
     is_called_by_server: Callable[[], bool]
     """Returns whether the current request comes from a server of this datacenter."""
     save_backup: Callable[[ArchiveSink], Awaitable[None]]
@@ -263,57 +195,9 @@ class ServerContext(GroupContext):
     """
     load_feature: Callable[[Callable[["ServerContext"], T]], Awaitable[T]]
     """Takes a feature's `rpc.install`, calls it unless the feature is installed already, and returns its result."""
-    child_processes: ChildProcesses
-    """Registry of the child processes to which this server passes connections from its server port."""
-    acl_deletions: Counter[tuple[str, str]] = field(default_factory=Counter)
-    """Type and key of each ACL object whose deletion is proposed, but not applied yet."""
-    on_reload: list[Callable[[Options], None]] = field(default_factory=list)
-    """Functions to call with the agent's new configuration."""
-    on_member_changed: list[Callable[[Member], None]] = field(default_factory=list)
-    """Functions to call when a member of the LAN pool joins, fails, leaves or changes its tags."""
-    before_leave: list[Callable[[], Awaitable[None]]] = field(default_factory=list)
-    """Functions to await before this server leaves the cluster, while it is still fully working. Each needs its own timeout."""
-    get_comparison: Callable[[], StateComparison] = StateComparison
-    """Returns the last comparison of the servers' states. It is empty unless this server leads."""
-    compare_other_groups: Callable[[], Awaitable[list[OtherComparison]]] = _compare_nothing
-    """Compares the replicas of each Raft group that a feature runs."""
-    restart_without_log: Callable[[float], Awaitable[None]] | None = None
-    """Makes the agent stop after the given seconds, set its log and snapshots aside, and start again.
-
-    It raises `RequestFailed` if the agent would be unable to start again. It is None if the agent has no data directory.
-    """
-    command_authors: dict[str, Author | None] = field(default_factory=dict)
-    """Author of each command that is currently being sent to another node's agent.
-
-    The key is the value that the agent will send as `switched_by` when it syncs the resulting change to the catalog.
-    """
-    protections: list[Protection] = field(default_factory=list)
-    uncertified_endpoints: dict[Method[Any, Any], Callable[[Any], Awaitable[Any]]] = field(default_factory=dict)
-    """RPC handlers for agents that have no certificate yet. Each handler checks the token itself.
-
-    A feature that adds one must set `starts_on_server`.
-    """
-
-    def find_restriction(self) -> Restriction | None:
-        """Return the rule that callers of the server port must present the cluster id, or None if the port is open to all.
-
-        At most one feature sets such a rule.
-        """
-        for protection in self.protections:
-            if restriction := protection.find_restriction():
-                return restriction
-        return None
-
-    def get_presented_id(self) -> str:
-        """Return the cluster id that this server sends with its calls to other servers, or `PENDING_ID` until it knows the id.
-
-        Return an empty string if no feature can restrict the server port, so that no server requires the id.
-        """
-        return (self.replica.configuration.cluster_id or PENDING_ID) if self.protections else ""
-
-    def find_other_servers(self) -> list[ServerMember]:
-        """Return the other live servers of the datacenter."""
-        return [server for server in self.list_servers() if server.status == ALIVE and server.id != self.options.node_id]
+    members: Members
+    protections: Protections
+    comparisons: Comparisons
 
 
 def answer(get: Callable[[], T]) -> Callable[[Any], Awaitable[T]]:

@@ -3,7 +3,7 @@
 import asyncio
 import logging
 import random
-from collections.abc import AsyncIterable, Callable, Coroutine
+from collections.abc import AsyncIterable, Awaitable, Callable, Coroutine
 from functools import cached_property, partial
 from ipaddress import ip_address
 from typing import Any, Final
@@ -60,10 +60,11 @@ from discovery.transport.tls import Tls
 
 from .access.call import SERVERS_ONLY
 from .access.missing_copies import MissingCopies
-from .access.port import PortGate
+from .access.port import PortGate, Protections
 from .access.remote_tokens import RemoteTokens
 from .access.resolver import ServerIdentityResolver
 from .access.token_use import TokenUseLog
+from .comparisons import Comparisons
 from .context import ServerContext
 from .endpoints import (
     access_decisions,
@@ -95,6 +96,7 @@ from .leader.duties import LeaderDuties
 from .leader.primary import Primary
 from .leader.reconcile_members import Reconciler
 from .leader.restores import Restores
+from .members import Members
 from .network_watch import NetworkWatch
 from .options import Gossip, ServerOptions
 from .request_limits import PortLimits, RequestLimits
@@ -141,7 +143,9 @@ class Server:
         rng: random.Random,
         log: logging.Logger,
         failed: Callable[[BaseException], None],
+        restart_without_log: Callable[[float], Awaitable[None]] | None,
     ) -> None:
+        self._protections = Protections(lambda: self.replica.configuration.cluster_id)
         self._schema = schema
         self._options = options
         self._gossip = gossip
@@ -176,15 +180,22 @@ class Server:
         metrics.is_leader = lambda: self.replica.leader_ready
         self._proofs = AddressProofs(lambda: self.replica.configuration.cluster_id, are_required=options.requires_address_proofs)
         self._servers = self._create_known_servers()
+        self._members = Members(
+            own_id=options.node_id,
+            list_all=gossip.members,
+            list_servers=self._servers.list_all,
+            address_of=self.raft_node.addresses.find,
+            set_own_tag=gossip.set_tag,
+        )
         self._bootstrap = self._create_bootstrap()
-        self._catch_up = CatchUpMonitor(self.replica, self.raft_node.snapshot_sender.percent_sent, self._find_name, log)
-        self._stalls = StallMonitor(self.replica, self._find_name, metrics, log)
+        self._catch_up = CatchUpMonitor(self.replica, self.raft_node.snapshot_sender.percent_sent, self._members.name_of, log)
+        self._stalls = StallMonitor(self.replica, self._members.name_of, metrics, log)
         book = self.raft_node.addresses
         self._quorum = QuorumMonitor(
             self.replica,
             ping=self._ping,
             address_of=book.find,
-            name_of=self._find_name,
+            name_of=self._members.name_of,
             is_replaced=book.is_replaced,
             has_clients=lambda: self._listener.has_clients(),
             log=log,
@@ -201,10 +212,11 @@ class Server:
         self.holds_lease: Callable[[], bool] = partial(dispatcher.may_read, "leader")
         self.context = self._create_context(agent_options)
         self._add_endpoints()
+        StateComparer(self.context, restart_without_log).install()
         self.publisher = publisher = Publisher(self.context)
         metrics.rpc_subscriptions.read = lambda: float(publisher.count_subscriptions())
         self._grpc = AgentConnections(self._create_grpc_router())
-        self._gate = PortGate(self.context.find_restriction, lambda: self.replica.configuration.cluster_id, log)
+        self._gate = PortGate(self._protections.find_restriction, lambda: self.replica.configuration.cluster_id, log)
         self._listener = self._create_listener(tls)
         self.limits = RequestLimits(options.limits.request_limits, metrics.rpc_rate_limit_exceeded, log)
         self._port_limits = PortLimits(self.limits, options.limits.client_request_rate, book.is_trusted_host)
@@ -226,7 +238,7 @@ class Server:
         )
         hooks = Hooks(
             is_trusted=lambda member: self._servers.check(member) and self._proofs.is_trusted(member),
-            is_removed=lambda peer: any(each.is_removed(peer) for each in self.context.protections),
+            is_removed=self._protections.is_removed,
             require_capability=capabilities.require,
             may_lead=lambda: not options.is_read_replica,
             leadership_acquired=lambda: self.duties.start(),
@@ -344,7 +356,7 @@ class Server:
             has_contact=self.raft_node.has_contact,
             address_of=self.raft_node.addresses.find,
             servers=self._servers,
-            may_join=lambda server: all(each.may_join(server) for each in self.context.protections),
+            may_join=self._protections.may_join,
             is_trusted=self._proofs.is_trusted,
             keeps_server=self._keeps_server,
             is_needed=lambda server_id: bool(self.autopilot.other_groups.explain_need(server_id)),
@@ -369,7 +381,7 @@ class Server:
     def _keeps_server(self, status: int) -> bool:
         """Return whether a server stays in the Raft configuration although gossip reports it as left or has forgotten it."""
         # Gossip needs no cluster id, so it must not do what the port refuses.
-        is_port_open = self.context.find_restriction() is None
+        is_port_open = self._protections.find_restriction() is None
         return not is_port_open or (status == FAILED and self.autopilot.hooks.keeps_dead_servers())
 
     def _choose_cluster_id(self, address: str) -> str:
@@ -378,7 +390,7 @@ class Server:
         The id is secret. It is sent only to the leader and to the servers of the Raft configuration, which get it through Raft
         anyway.
         """
-        if not (presented := self.context.get_presented_id()):
+        if not (presented := self._protections.get_presented_id()):
             return ""
         replica = self.replica
         server = Address(split_child_address(address)[0])
@@ -411,7 +423,6 @@ class Server:
 
     def _create_context(self, agent_options: Options) -> ServerContext:
         options = self._options
-        members = self._gossip.members
         replicator = None
         if options.access.enabled and self._primary is not None:
             replicator = AclReplicator(replica=self.replica, options=options.access, primary=self._primary, log=self._log)
@@ -439,16 +450,13 @@ class Server:
             acl_replicator=replicator,
             tls=self._tls,
             dialer=self._dialer,
-            child_processes={},
             metrics=self._metrics,
             rng=self._rng,
             log=self._log,
             tasks=self._tasks,
-            members=members,
-            list_servers=self._servers.list_all,
-            set_gossip_tag=self._gossip.set_tag,
-            address_of=self.raft_node.addresses.find,
-            name_of=self._find_name,
+            members=self._members,
+            protections=self._protections,
+            comparisons=Comparisons(self.replica),
             is_called_by_server=self._is_called_by_server,
             save_backup=self._archive.save_own_state,
             replace_state=self._restores.replace_state,
@@ -467,7 +475,6 @@ class Server:
         session.install(context, self.duties.sessions)
         prepared_queries.install(context, self._guard)
         operator.install(context, self._describe_progress)
-        StateComparer(context).install()
         events.install(context, self._gossip)
         access_decisions.install(context)
         replication.install(context)
@@ -547,14 +554,14 @@ class Server:
             handshake_timeout=self._options.limits.rpc_handshake_timeout,
             max_per_client=self._options.limits.rpc_max_conns_per_client,
             is_server=self.raft_node.addresses.is_trusted_host,
-            child_processes=self.context.child_processes,
+            child_processes=self.context.hooks.child_processes,
             check_type=self._gate.check_connection,
         )
 
     @cached_property
     def _uncertified_rpc(self) -> RpcServer:
         """Server for clients without a certificate. It is created after the features have added their methods."""
-        handlers = self.context.uncertified_endpoints
+        handlers = self.context.hooks.uncertified_endpoints
         return RpcServer(lambda method, request: handlers[method](request), {method: method for method in handlers}, admit=None)
 
     def _on_applied(self, store: StateStore) -> None:
@@ -605,11 +612,6 @@ class Server:
         await self.identities.uses.save()
         await self.raft_node.close()
 
-    def _find_name(self, server_id: ServerId) -> str:
-        """Return the name of a server, or its address if gossip does not know it."""
-        servers = self._servers.list_all()
-        return next((server.name for server in servers if server.id == server_id), self.raft_node.addresses.find(server_id))
-
     def _describe_progress(self, server_id: ServerId) -> str:
         """Return how far a server is behind, or an empty text."""
         stall = self._stalls.reason if server_id == self._options.node_id else ""
@@ -617,7 +619,7 @@ class Server:
 
     async def transfer_leadership(self) -> None:
         """Transfer leadership to the live voter with the longest log, if this server leads and there is one."""
-        alive = {server.id for server in self.context.find_other_servers()}
+        alive = {server.id for server in self.context.members.find_other_servers()}
         candidates = [server for server in self.replica.configuration.servers if server.voter and server.id in alive]
         if not self.replica.is_leader or not candidates:
             return
@@ -701,9 +703,7 @@ class Server:
 
     async def _admit_snapshot(self, token: str, datacenter: str, via_socket_file: bool) -> str:
         await self._features.load_used()
-        for protection in self.context.protections:
-            token = await protection.admit_snapshot(token, datacenter, via_socket_file=via_socket_file)
-        return token
+        return await self._protections.admit_snapshot(token, datacenter, via_socket_file=via_socket_file)
 
     async def _admit_call(self, name: str, cluster_id: str) -> None:
         await self._features.load_used()
@@ -711,8 +711,7 @@ class Server:
 
     async def _check_snapshot(self, token: str) -> None:
         await self._admit_call("snapshot", token)
-        for protection in self.context.protections:
-            protection.check_snapshot(token)
+        self._protections.check_snapshot(token)
 
     async def _admit_subscription(self) -> None:
         """Count a subscription as one read. Raises `RequestLimitExceeded`."""
@@ -724,7 +723,7 @@ class Server:
     def member_changed(self, member: Member) -> None:
         """Report that a member of the LAN pool joined, failed, left or changed its tags."""
         self.duties.liveness.on_member_changed(member)
-        for notify in self.context.on_member_changed:
+        for notify in self.context.hooks.on_member_changed:
             notify(member)
         self.raft_node.addresses.update_from_gossip([member])
         server = parse_server(member) if self._servers.check(member) else None

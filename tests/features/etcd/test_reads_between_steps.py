@@ -60,7 +60,9 @@ async def test_loading_state_neither_hides_data_nor_opens_access(
             for _ in steps:
                 store = backend.store
                 keys = count_or_fail(store.read(o.Range(b"\0", o.NO_END)))
-                seen.add((keys, 1 in store.leases, store.auth.is_enabled, server.context.find_restriction() is not None))
+                seen.add(
+                    (keys, 1 in store.leases, store.auth.is_enabled, server.context.protections.find_restriction() is not None)
+                )
                 yield
 
         chunks = list(server.store.capture().chunks())

@@ -136,4 +136,4 @@ async def test_server_that_does_not_describe_itself_is_refused(tmp_path: Path, c
         ):
             old = await cluster.add_node().start()
             await wait_until(lambda: any("release is too old" in str(vars(each)) for each in caplog.records), "the warning")
-            assert old.id not in {each.id for each in leader.server.context.list_servers()}
+            assert old.id not in {each.id for each in leader.server.context.members.list_servers()}

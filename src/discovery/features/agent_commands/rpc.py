@@ -62,8 +62,8 @@ class _Commands:
     def __init__(self, server: ServerContext) -> None:
         self._replica = server.replica
         self._reader = server.reader
-        self._members = server.members
-        self._authors = server.command_authors
+        self._members = server.members.list_all
+        self._authors = server.hooks.command_authors
         self._build_reply = server.build_reply
         # Every agent waits for commands all the time, which must not count in the metric of blocking queries.
         self._blocking_queries = BlockingQueries(

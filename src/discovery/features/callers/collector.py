@@ -72,7 +72,7 @@ class Collector:
         """Servers for which reads no longer wait, because their records have been copied once, or that fails repeatedly."""
         self.recent_runs: deque[Member] = deque()
         """Agents that have just begun to count. They stay here for two searches, even if gossip forgets them earlier."""
-        server.on_member_changed.append(self._remember_run)
+        server.hooks.on_member_changed.append(self._remember_run)
 
     async def load(self) -> list[bytes]:
         """Return the encoded records of all nodes.
@@ -99,15 +99,15 @@ class Collector:
 
     def _find_others(self) -> list[_Source]:
         """Return the other live servers that have the feature on."""
-        others = {other.name: other.rpc_address for other in self._server.find_other_servers()}
-        members = (each for each in self._server.members() if each.name in others and r.TAG in each.tags)
+        others = {other.name: other.rpc_address for other in self._server.members.find_other_servers()}
+        members = (each for each in self._server.members.list_all() if each.name in others and r.TAG in each.tags)
         return [_Source(others[each.name], each.tags[r.TAG], self.store.id if self.store else "") for each in members]
 
     # --- Reports ---
 
     async def receive(self, report: Report) -> ReportReply:
         """Check the sender of a report, and accept it. Raises `DiscoveryError`."""
-        member = next((each for each in self._server.members() if each.name == report.node), None)
+        member = next((each for each in self._server.members.list_all() if each.name == report.node), None)
         # A server that has left no longer counts as one, but its final report has the same secret as the previous one.
         known = self.store.run_tags.get(fold(report.node), "") if self.store else ""
         digest = r.digest(report.secret).encode()
@@ -186,7 +186,7 @@ class Collector:
             with suppress(StoreUnavailable):
                 times = await store.read_times()
                 now = int(runtime.time())
-                members = [*{each.name: each for each in self.recent_runs}.values(), *self._server.members()]
+                members = [*{each.name: each for each in self.recent_runs}.values(), *self._server.members.list_all()]
                 lacking = {each.name: each for each in members if _is_lacking(each, times, store.run_tags, now)}
                 noted = {name: time for name, time in noted.items() if now - time < r.IDLE_SECONDS and name in lacking}
                 # An agent may join before it sets its tag, and before its first report.

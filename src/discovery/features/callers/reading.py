@@ -111,7 +111,7 @@ class Reader:
             return "" if token is None else token.description
 
         # Names can differ only in case, and the member that runs must win.
-        members = sorted(server.members(), key=lambda each: each.status == ALIVE)
+        members = sorted(server.members.list_all(), key=lambda each: each.status == ALIVE)
         return Cluster(
             datacenter=server.dispatcher.datacenter,
             now=runtime.time_ns() // 10**9,
@@ -128,7 +128,7 @@ class Reader:
     def _find_others(self) -> list[ServerMember]:
         server = self._server
         peers = server.replica.configuration.ids()
-        others = (each for each in server.list_servers() if each.id != server.options.node_id)
+        others = (each for each in server.members.list_servers() if each.id != server.options.node_id)
         return [each for each in others if each.status in (ALIVE, FAILED) and is_current(each, peers)]
 
     async def _forward(self, other: ServerMember, request: ReadRequest) -> ReadReply:

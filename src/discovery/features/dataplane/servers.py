@@ -81,7 +81,7 @@ class ServerWatch:
         """
         server = self._server
         configuration = self._server.replica.configuration
-        alive = {each.id: each for each in server.list_servers() if each.status == ALIVE}
+        alive = {each.id: each for each in server.members.list_servers() if each.status == ALIVE}
         sees_majority = 2 * len(alive.keys() & configuration.voters()) > len(configuration.voters())
         rows: dict[bool, list[m.Server]] = {False: [], True: []}
         for each in sorted(configuration.servers, key=lambda each: each.id):

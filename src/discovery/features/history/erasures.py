@@ -106,7 +106,7 @@ class _Endpoints:
         """Refuse a report that is too large or names an unknown node, so that reports cannot fill the state."""
         if sum(len(text) + 1 for text in (request.digest, *request.prefixes)) > _MAX_REPORT_CHARACTERS:
             raise InvalidRequest(f"history.kv_prefixes has more than {_MAX_REPORT_CHARACTERS} characters. Use fewer prefixes.")
-        if not any(member.name == request.node for member in self._server.members()):
+        if not any(member.name == request.node for member in self._server.members.list_all()):
             raise InvalidRequest(f"the leader does not know {go_quote(request.node)} as a member of the cluster yet")
 
 

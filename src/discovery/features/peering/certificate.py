@@ -49,7 +49,7 @@ class ServerCertificate:
         self._chain = self._key = ""
         self._is_issued = asyncio.Event()
         self._context: ssl.SSLContext | None = None
-        server.on_reload.append(lambda _options: self._drop_context())
+        server.hooks.on_reload.append(lambda _options: self._drop_context())
 
     def _drop_context(self) -> None:
         self._context = None

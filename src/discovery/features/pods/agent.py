@@ -86,7 +86,9 @@ async def _remove_absent_servers(agent: AgentContext, server: ServerContext) -> 
         peers = server.replica.configuration.ids()
         datacenter = server.options.datacenter
         absent = {
-            each.name for each in find_servers(server.members(), datacenter) if each.status == FAILED and each.id not in peers
+            each.name
+            for each in find_servers(server.members.list_all(), datacenter)
+            if each.status == FAILED and each.id not in peers
         }
         for name in sorted(absent & previous):
             if not await server.reader.read(has_ttl_session, name):

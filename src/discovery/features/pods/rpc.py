@@ -44,7 +44,7 @@ class ServerPod:
         has_zones = bool(server.autopilot.get_settings(store).redundancy_zone_tag)
         standbys = [peer.id for peer in peers if not peer.voter]
         if standbys and not has_zones:
-            replicas = {each.id for each in server.list_servers() if not each.voter}
+            replicas = {each.id for each in server.members.list_servers() if not each.voter}
             standbys = [each for each in standbys if each in replicas]
         return Quorum(
             voters=tuple(peer.id for peer in peers if peer.voter),
@@ -69,7 +69,7 @@ class ServerPod:
         server = self._server
         if server_id == self._id:
             return await self.get_status()
-        if server_id is None or not (address := server.address_of(server_id)):
+        if server_id is None or not (address := server.members.address_of(server_id)):
             return None
         try:
             async with asyncio.timeout(_REPLY_SECONDS + server.dialer.connect_seconds):

@@ -13,7 +13,8 @@ from discovery.model.rpc.methods import Method, Reply
 from discovery.model.rpc.requests import Request
 from discovery.model.rpc.state_comparison import DIFFERS, UNKNOWN, ComparedServer, DigestRequest, RepairRequest, StateComparison
 from discovery.server.access.call import SERVERS_ONLY
-from discovery.server.context import OtherComparison, ServerContext
+from discovery.server.comparisons import OtherComparison
+from discovery.server.context import ServerContext
 from discovery.server.endpoints.state_comparison import GroupComparer, select_for_repair
 
 from .current_table import CurrentTable
@@ -86,4 +87,4 @@ def install_server(server: ServerContext, table: CurrentTable, groups: GroupClie
     async def compare_all() -> list[OtherComparison]:
         return await asyncio.gather(*(compare(row) for row in table.get().ranges if row.span and not row.phase))
 
-    server.compare_other_groups = compare_all
+    server.comparisons.other_groups.append(compare_all)

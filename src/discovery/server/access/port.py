@@ -1,4 +1,4 @@
-"""Access to the server port while a feature protects its data without ACLs (`context.Protection`).
+"""Access to the server port while a feature protects its data without ACLs.
 
 The *server port* is the port on which agents call RPC methods. A feature can have its own users and passwords, as etcd's API
 does. Without ACLs, a client could avoid that login by calling the same data through the server port.
@@ -23,12 +23,14 @@ Raft connections need the cluster id even without a restriction (`replication/pe
 import hmac
 import logging
 from collections.abc import Callable
-from typing import Final
+from typing import Final, Protocol
 
 import msgspec
 
 from discovery.acl.identity import PermissionDenied
 from discovery.base.errors import NoLeader
+from discovery.base.identifiers import ServerId
+from discovery.model.server_members import ServerMember
 from discovery.tasks import client_address
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 from discovery.transport import connection_types
@@ -52,6 +54,77 @@ class Restriction(msgspec.Struct, frozen=True):
     open_methods: frozenset[str]
     reason: str
     is_provisional: bool = False
+
+
+class Protection(Protocol):
+    """Callbacks with which a feature keeps clients from reaching its data in ways that bypass the feature's own access checks.
+
+    These ways are the server port, snapshots, and joining the cluster as a server.
+    """
+
+    def find_restriction(self) -> Restriction | None:
+        """Return the rule for callers of the server port, or None if they need no cluster id."""
+
+    def check_snapshot(self, token: str) -> None:
+        """Check a snapshot request that arrived at the server port. Raises `DiscoveryError`."""
+
+    async def admit_snapshot(self, token: str, datacenter: str, *, via_socket_file: bool) -> str:
+        """Check a snapshot request from this agent's HTTP API, and return the token to execute it with.
+
+        Raises `DiscoveryError`.
+        """
+
+    def may_join(self, server: ServerMember) -> bool:
+        """Return whether the leader may add this server to the cluster, and log the reason if it may not.
+
+        The feature must set `starts_on_server`, so that it is installed before servers join.
+        """
+
+    def is_removed(self, server_id: ServerId) -> bool:
+        """Return whether the Raft connections of a former server are refused."""
+
+
+class Protections:
+    """Combination of the features' protections. A request must pass all of them."""
+
+    def __init__(self, get_cluster_id: Callable[[], str]) -> None:
+        self._get_cluster_id = get_cluster_id
+        self._all: list[Protection] = []
+
+    def add(self, protection: Protection) -> None:
+        self._all.append(protection)
+
+    def find_restriction(self) -> Restriction | None:
+        """Return the rule that callers of the server port must present the cluster id, or None if the port is open to all.
+
+        At most one feature sets such a rule.
+        """
+        for protection in self._all:
+            if restriction := protection.find_restriction():
+                return restriction
+        return None
+
+    def get_presented_id(self) -> str:
+        """Return the cluster id that this server sends with its calls to other servers, or `PENDING_ID` until it knows the id.
+
+        Return an empty string if no feature can restrict the server port, so that no server requires the id.
+        """
+        return (self._get_cluster_id() or PENDING_ID) if self._all else ""
+
+    def check_snapshot(self, token: str) -> None:
+        for protection in self._all:
+            protection.check_snapshot(token)
+
+    async def admit_snapshot(self, token: str, datacenter: str, *, via_socket_file: bool) -> str:
+        for protection in self._all:
+            token = await protection.admit_snapshot(token, datacenter, via_socket_file=via_socket_file)
+        return token
+
+    def may_join(self, server: ServerMember) -> bool:
+        return all(each.may_join(server) for each in self._all)
+
+    def is_removed(self, server_id: ServerId) -> bool:
+        return any(each.is_removed(server_id) for each in self._all)
 
 
 class PortGate:

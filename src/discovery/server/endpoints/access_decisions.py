@@ -61,7 +61,7 @@ async def _ask_others(
         except DiscoveryError:
             return missing(other.name)
 
-    return await asyncio.gather(*map(ask, server.find_other_servers()))
+    return await asyncio.gather(*map(ask, server.members.find_other_servers()))
 
 
 async def _merge_uses(replies: Iterable[TokenUse]) -> TokenUse:

@@ -157,7 +157,7 @@ class AclService:
                 command = AclSet(binding_rules=[row])
                 keys = [("binding rule", row.id)]
         for kind, key in keys:
-            if key and self.server.acl_deletions[kind, key]:
+            if key and self.server.access_duty.deletions[kind, key]:
                 raise DiscoveryError(f"Cannot write: another request is deleting the {kind} {key}", status=409)
         (stored,) = await self.server.propose(command)
         return with_indexes(row, stored.create_index, stored.modify_index)
@@ -171,11 +171,11 @@ class AclService:
             *(("auth method", fold(name)) for name in command.auth_methods),
             *(("binding rule", key) for key in command.binding_rules),
         ])  # fmt: skip
-        self.server.acl_deletions += keys
+        self.server.access_duty.deletions += keys
         try:
             await self.server.propose(command)
         finally:
-            self.server.acl_deletions -= keys
+            self.server.access_duty.deletions -= keys
 
     def find_caller(self, acl: AccessControl, request: Request) -> TokenRow:
         """Return the caller's token from this server's state. Raises `TokenUnknown`."""

@@ -321,7 +321,8 @@ def _list_replaced_sessions(store: StateStore, request: r.RegisterRequest) -> li
 async def wait_for_virtual_ips(server: GroupContext, services: Iterable[NodeService | None]) -> None:
     """Wait until newly registered instances have their virtual IPs, so that a read right after the registration shows them."""
     if any(service is not None and connect_name(service) for service in services):
-        await server.assign_virtual_ips()
+        for hook in server.hooks.after_mesh_write:
+            await hook()
 
 
 async def _deregister(server: ServerContext, request: r.DeregisterRequest) -> r.Empty:
@@ -339,7 +340,7 @@ async def _correct_author(server: ServerContext, request: r.RegisterRequest | r.
     if not request.received_by:
         authors.set_author(None)
     elif request.switched_by.startswith(COMMAND_PREFIX):
-        authors.set_author(server.command_authors.get(request.switched_by))
+        authors.set_author(server.hooks.command_authors.get(request.switched_by))
     elif request.switched_by:
         authors.set_token("", "")
         with suppress(DiscoveryError):

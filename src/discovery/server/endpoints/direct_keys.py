@@ -148,8 +148,8 @@ class ServerKeys:
 
     async def _apply(self, requests: Sequence[KVSRequest]) -> list[Any]:
         """Execute the writes as the leader. Return the reply or the error of each, or None if the dispatcher must execute it."""
-        if self._server.admit_write is not None:
-            await self._server.admit_write(each.dir_ent for each in requests)
+        for admit in self._server.hooks.before_key_write:
+            await admit(each.dir_ent for each in requests)
         try:
             checked = await self._reader.read(lambda store: [self._check(store, each) for each in requests])
         except NoLeader:

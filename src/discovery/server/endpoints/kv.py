@@ -129,8 +129,8 @@ def install(server: GroupContext, prepare: Prepare = _keep) -> None:
 
 async def _apply(server: GroupContext, prepare: Prepare, request: r.KVSRequest) -> bool:
     command: c.Command[bool] = validate_kv(request)
-    if server.admit_write is not None:
-        await server.admit_write([request.dir_ent])
+    for admit in server.hooks.before_key_write:
+        await admit([request.dir_ent])
     await server.reader.read(require_writable, request.op, request.dir_ent)
     if request.op == "lock":
         # The leader may refuse a lock without writing to the log, and must not do so on outdated data.
@@ -220,8 +220,8 @@ async def _apply_transaction(server: GroupContext, prepare: Prepare, request: r.
 
 
 async def _write_transaction(server: GroupContext, prepare: Prepare, request: r.TxnRequest) -> r.TxnResponse:
-    if server.admit_write is not None:
-        await server.admit_write(op.kv.dir_ent for op in request.ops if op.kv is not None)
+    for admit in server.hooks.before_key_write:
+        await admit(op.kv.dir_ent for op in request.ops if op.kv is not None)
     ops = [op if op.service is None else _without_server_fields(op, op.service) for op in request.ops]
     if any(op.kv is not None and op.kv.verb == "lock" for op in ops):
         await server.dispatcher.wait_until_readable()

@@ -81,7 +81,7 @@ def install(server: ServerContext, describe_progress: Callable[[ServerId], str])
 async def _get_raft_configuration(
     server: ServerContext, describe_progress: Callable[[ServerId], str], _request: r.DCSpecificRequest
 ) -> r.RaftConfigurationResponse:
-    names = {peer.id: peer.name for peer in server.list_servers()}
+    names = {peer.id: peer.name for peer in server.members.list_servers()}
     leader = server.replica.freshness.leader_id
     return r.RaftConfigurationResponse(
         servers=[

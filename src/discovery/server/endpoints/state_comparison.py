@@ -34,7 +34,8 @@ from discovery.model.rpc.state_comparison import (
 )
 from discovery.replication.timestamps import current_time
 from discovery.server.access.call import OPERATOR_READ, OPERATOR_WRITE, SERVERS_ONLY
-from discovery.server.context import GroupContext, OtherComparison, ServerContext, answer
+from discovery.server.comparisons import OtherComparison
+from discovery.server.context import GroupContext, ServerContext, answer
 from discovery.tasks import runtime
 from discovery.telemetry import fields
 
@@ -182,34 +183,30 @@ class GroupComparer:
 class StateComparer:
     """Operator endpoints and leader task that compare the states of the servers.
 
-    The result for a server includes its replicas of other Raft groups.
+    The result for a server includes its replicas of other Raft groups. `restart_without_log` makes the agent stop after the
+    given seconds, set its log and snapshots aside, and start again. It is None without a data directory.
     """
 
-    def __init__(self, server: ServerContext) -> None:
+    def __init__(self, server: ServerContext, restart_without_log: Callable[[float], Awaitable[None]] | None) -> None:
         self._server = server
         self._replica = server.replica
-        self._main = GroupComparer(server, send=self._send, name_of=server.name_of, restart=self._restart)
-        self._last = StateComparison()
+        self._main = GroupComparer(server, send=self._send, name_of=server.members.name_of, restart=self._restart)
+        self._restart_without_log = restart_without_log
+        self._results = server.comparisons
 
     def install(self) -> None:
         server = self._server
-        server.add_endpoint(methods.OPERATOR_STATE_COMPARISON, answer(self._get_last), rule=OPERATOR_READ)
+        server.add_endpoint(methods.OPERATOR_STATE_COMPARISON, answer(self._results.get_current), rule=OPERATOR_READ)
         server.add_endpoint(methods.OPERATOR_STATE_COMPARE, lambda _request: self._compare(), rule=OPERATOR_WRITE)
         server.add_endpoint(methods.OPERATOR_STATE_REPAIR, self._repair, rule=OPERATOR_WRITE)
-        server.get_comparison = self._get_last
         server.add_leader_task(self._compare_regularly)
-        server.metrics.state_differing_servers.read = lambda: sum(each.status == DIFFERS for each in self._get_last().servers)
-
-    def _get_last(self) -> StateComparison:
-        """Return the last result, without the servers that were removed since."""
-        if not self._replica.leader_ready:
-            return StateComparison()
-        peers = self._replica.configuration.ids()
-        return replace(self._last, servers=[each for each in self._last.servers if each.id in peers])
+        server.metrics.state_differing_servers.read = lambda: sum(
+            each.status == DIFFERS for each in self._results.get_current().servers
+        )
 
     async def _compare_regularly(self) -> None:
         # The result of an earlier term may name a server that another leader has repaired.
-        self._last = StateComparison()
+        self._results.last = StateComparison()
         await asyncio.sleep(FIRST_SECONDS)
         while True:
             started = runtime.monotonic()
@@ -221,23 +218,23 @@ class StateComparer:
     async def _compare(self) -> StateComparison:
         async with self._main.lock:
             await self._compare_groups()
-            return self._last
+            return self._results.last
 
     async def _compare_groups(self) -> tuple[StateComparison, list[OtherComparison]]:
         """Compare the main Raft group and all other groups, store the combined result, and return the parts.
 
         Raises `NoLeader`.
         """
-        others = await self._server.compare_other_groups()
+        others = [each for compare in self._results.other_groups for each in await compare()]
         main = await self._main.compare()
-        self._last = reduce(_include, others, main)
+        self._results.last = reduce(_include, others, main)
         return main, others
 
     async def _repair(self, request: RepairRequest) -> ComparedServer:
         """Compare the states, and rebuild those replicas on the requested server that differ from the majority of their group."""
         async with self._main.lock:
             main, others = await self._compare_groups()
-            target = select_for_repair(self._last, request.node)
+            target = select_for_repair(self._results.last, request.node)
             for other in others:
                 await other.repair(target.id)
             if any(each.id == target.id and each.status == DIFFERS for each in main.servers):
@@ -245,12 +242,12 @@ class StateComparer:
         return target
 
     async def _send(self, server_id: ServerId, method: Method[DigestRequest, Reply], request: DigestRequest) -> Reply:
-        return await self._server.leader_link.call(self._server.address_of(server_id), method, request)
+        return await self._server.leader_link.call(self._server.members.address_of(server_id), method, request)
 
     async def _restart(self) -> None:
-        if self._server.restart_without_log is None:
+        if self._restart_without_log is None:
             raise RequestFailed("the server cannot be repaired, because it has no data directory")
-        await self._server.restart_without_log(_RESTART_SECONDS)
+        await self._restart_without_log(_RESTART_SECONDS)
 
 
 def _include(comparison: StateComparison, other: OtherComparison) -> StateComparison:

@@ -35,7 +35,7 @@ def install(server: ServerContext, liveness: LivenessReports) -> None:
 
 async def _ping(server: ServerContext, liveness: LivenessReports, request: PingRequest) -> PingReply:
     # A restricted port lets any caller ping, but not write to the catalog.
-    if request.report is None or any(each.find_restriction() for each in server.protections):
+    if request.report is None or server.protections.find_restriction():
         return PingReply(padding=request.padding)
     return await liveness.record(server.identities, request.report)
 

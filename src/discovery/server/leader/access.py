@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+from collections import Counter
 from collections.abc import Callable, Iterable
 from typing import Final
 
@@ -55,6 +56,8 @@ class AccessDuty:
         self._servers = servers
         self._log = log
         self._ready = asyncio.Event()
+        self.deletions: Counter[tuple[str, str]] = Counter()
+        """Type and key of each ACL object whose deletion is proposed, but not applied yet."""
         self.revocations = Revocations(
             replica, secret=options.initial_management, datacenter=datacenter, is_primary=self._is_primary, log=log
         )

@@ -266,7 +266,7 @@ class Publisher:
         index = request.min_query_index
         await self._require_state(index)
         identity = await server.identities.resolve(request.token)
-        call = Call(identity, request, server.reader, server.access.requires_key_list, server.members)
+        call = Call(identity, request, server.reader, server.access.requires_key_list, server.members.list_all)
         key = (fold(request.service_name), request.connect, "", "", request.peer_name)
         subscription = self._add(key, request, call.for_imports() if request.peer_name else call, stack)
         topic = subscription._topic

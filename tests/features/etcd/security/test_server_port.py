@@ -201,7 +201,7 @@ async def test_gossip_takes_no_vote_from_a_member(tmp_path: Path) -> None:
         for victim in await cluster.followers():
             victim.tags["read_replica"] = "1"
             cluster.pool.put(victim.member())
-        servers = (await cluster.leader()).server.context.list_servers
+        servers = (await cluster.leader()).server.context.members.list_servers
         await wait_until(lambda: sum(not each.voter for each in servers()) == 2, "the tags to be confirmed")
         with mock.patch.object(autopilot, "decide", wraps=promotion.decide) as decide:
             await wait_until(lambda: decide.call_count > 2, "passes of autopilot")

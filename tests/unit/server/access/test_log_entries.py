@@ -103,7 +103,8 @@ async def list_requests(server: Server) -> list[tuple[Method[Any, Any], Any]]:
 async def wait_for_own_writes(context: ServerContext) -> None:
     """Wait for the entries that the leader adds by itself after its start."""
     await context.access_duty.wait_until_ready()
-    await context.assign_virtual_ips()
+    for hook in context.hooks.after_mesh_write:
+        await hook()
     await wait_until(lambda: context.replica.configuration.cluster_id, "the cluster id")
     await wait_until(lambda: context.store.coordinates.table.rows, "the coordinate")
     await wait_until(lambda: context.store.feature(MeshState).connect_ca.roots().value, "the root certificate")

@@ -94,7 +94,7 @@ async def test_servers_do_not_compare_while_one_lacks_the_capability(tmp_path: P
         leader, (old, _) = await cluster.leader(), await cluster.followers()
         old.tags = {CAPABILITIES_TAG: ""}
         cluster.pool.put(old.member())
-        servers = leader.server.context.list_servers
+        servers = leader.server.context.members.list_servers
         await wait_until(lambda: not all(each.capabilities for each in servers()), "the tags to be confirmed")
         with pytest.raises(CapabilityUnavailable, match=old.name):
             await compare(leader)

@@ -42,7 +42,7 @@ def install(server: ServerContext) -> ServerBackend:
     server.add_endpoint(schema.ETCD_LIST_KEYS, reader.list_keys, rule=like_snapshots, allow_stale=True)
     server.add_endpoint(schema.ETCD_READ_KEY, reader.read_key, rule=like_snapshots, allow_stale=True)
     server.add_endpoint(schema.ETCD_LIST_LEASES, reader.list_leases, rule=like_snapshots)
-    server.protections.append(protection)
+    server.protections.add(protection)
     server.add_leader_task(backend.leader.expire_leases)
     if (etcd := server.agent_options.etcd).enable_lease_checkpoint:
         server.add_leader_task(lambda: backend.leader.checkpoint_leases(etcd.lease_checkpoint_interval))
@@ -72,7 +72,7 @@ def create_hooks(server: ServerContext, backend: Backend) -> AutopilotHooks:
     return AutopilotHooks(
         keeps_dead_servers=is_api_offered,
         # Gossip needs no cluster id, so it must not do what the port refuses.
-        keeps_votes=lambda: server.find_restriction() is not None,
+        keeps_votes=lambda: server.protections.find_restriction() is not None,
         may_promote=may_promote,
         skips_stabilization=was_added,
     )

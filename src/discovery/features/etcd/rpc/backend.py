@@ -87,7 +87,7 @@ class ServerBackend:
         self._empty_store = EtcdStore()
         self._leader_link = server.leader_link
         self._confirm_consistency = server.dispatcher.confirm_consistency
-        self._name_of = server.name_of
+        self._name_of = server.members.name_of
         self._log = server.log
         self._subscribers: list[Callable[[], None]] = []
         # The random start keeps them apart from those of other servers, and of earlier runs.

@@ -59,7 +59,7 @@ class GossipKeys:
     def _list_missing(self) -> set[Address]:
         server = self._server
         peers = {peer.id: peer.address for peer in server.replica.configuration.servers}
-        known = peers | {other.id: other.rpc_address for other in server.find_other_servers()}
+        known = peers | {other.id: other.rpc_address for other in server.members.find_other_servers()}
         missing = {address for node_id, address in known.items() if node_id not in (*self._keys, server.options.node_id)}
         if not peers:
             # A member that restarts with a new key does not call a server that has not been added yet.

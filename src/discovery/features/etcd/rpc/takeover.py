@@ -66,7 +66,7 @@ class Takeover:
 
     def _find_restored_servers(self) -> list[ServerMember]:
         """Return the servers that have a restored folder, also those that have failed."""
-        members = (member for member in self._server.members() if RESTORED_FOLDER_TAG in member.tags)
+        members = (member for member in self._server.members.list_all() if RESTORED_FOLDER_TAG in member.tags)
         return find_servers(members, self._server.options.datacenter)
 
     async def _hand_over(self) -> None:

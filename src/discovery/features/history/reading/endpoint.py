@@ -58,7 +58,7 @@ class HistoryEndpoint:
 
     def _find_others(self) -> dict[str, ServerMember]:
         options = self._server.options
-        servers = self._server.list_servers()
+        servers = self._server.members.list_servers()
         peers = self._server.replica.configuration.ids()
         return {
             each.name: each

@@ -45,7 +45,7 @@ def install(server: ServerContext) -> CertificateAuthority | None:
     virtual_ips.install(server)
     bootstrap = EntryBootstrap(server, writer, _read_bootstrap_entries(server.agent_options), is_primary=primary is None)
     server.add_leader_task(bootstrap.run)
-    server.on_reload.append(lambda options: bootstrap.reconfigure(_read_bootstrap_entries(options)))
+    server.hooks.on_reload.append(lambda options: bootstrap.reconfigure(_read_bootstrap_entries(options)))
     return authority
 
 

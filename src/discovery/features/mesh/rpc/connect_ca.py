@@ -72,7 +72,7 @@ class ConnectCaEndpoints:
         add(schema.CONNECT_CA_CONFIGURATION_GET, self._read_configuration, OPERATOR_WRITE)
         add(schema.CONNECT_CA_CONFIGURATION_SET, self._configure, OPERATOR_WRITE)
         if server.tls is not None:
-            server.uncertified_endpoints[schema.AUTO_ENCRYPT_SIGN] = partial(self.issue_to_agent, tls=server.tls)
+            server.hooks.uncertified_endpoints[schema.AUTO_ENCRYPT_SIGN] = partial(self.issue_to_agent, tls=server.tls)
 
     async def read_roots(self, request: DCSpecificRequest) -> schema.CaRoots:
         """Return the roots. Right after the first election, wait until there is one."""

@@ -123,7 +123,8 @@ def install(server: ServerContext, writer: EntryWriter, primary: PrimaryDatacent
 
 async def _write_entry(server: ServerContext, writer: EntryWriter, request: r.ConfigEntryRequest) -> bool:
     result = await writer.write(await _prepare_entry_change(server, request))
-    await server.assign_virtual_ips()
+    for hook in server.hooks.after_mesh_write:
+        await hook()
     return result
 
 
@@ -142,7 +143,8 @@ async def _write_intention(server: ServerContext, writer: EntryWriter, request: 
         await server.dispatcher.wait_until_readable()
         await server.reader.read(lambda store: store.feature(MeshState).intentions.require_existing(intention.id, "delete"))
     result = await writer.write(await asyncio.to_thread(_validate_intention, normalize, request))
-    await server.assign_virtual_ips()
+    for hook in server.hooks.after_mesh_write:
+        await hook()
     return result
 
 

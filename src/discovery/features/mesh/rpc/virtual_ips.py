@@ -21,7 +21,7 @@ def install(server: ServerContext) -> None:
     allocator = VirtualIpAllocator(server)
     if server.agent_options.connect.enabled:
         server.reader.follow(allocator.notice_changes)
-        server.assign_virtual_ips = allocator.assign
+        server.hooks.after_mesh_write.append(allocator.assign)
         server.tasks.spawn(keep_running(allocator.run))
     server.add_read(
         schema.INTERNAL_VIRTUAL_IPS,

@@ -33,8 +33,8 @@ class Reporter:
         self._processes = processes
         self._is_leaving = False
         self._read_zone(server.agent_options)
-        server.on_reload.append(self._read_zone)
-        server.before_leave.append(self._hand_over_replicas)
+        server.hooks.on_reload.append(self._read_zone)
+        server.hooks.before_leave.append(self._hand_over_replicas)
         server.add_endpoint(RANGE_REPORT, self._report, rule=SERVERS_ONLY, any_server=True)
 
     def _read_zone(self, options: Options) -> None:
@@ -63,5 +63,5 @@ class Reporter:
     def _list_shared_ranges(self) -> list[int]:
         """Return the ids of the ranges with a replica on this server. None has another place if it is the last server."""
         own_id = self._server.options.node_id
-        rows = self._table.get().ranges if self._server.find_other_servers() else ()
+        rows = self._table.get().ranges if self._server.members.find_other_servers() else ()
         return [row.id for row in rows if any(each.server == own_id for each in row.replicas)]

@@ -64,7 +64,7 @@ class Reports:
         request = Request(datacenter=server.options.datacenter)
         try:
             async with asyncio.timeout(max(_MIN_TIMEOUT_SECONDS, server.replica.timings.election_timeout)):
-                return await server.leader_link.call(server.address_of(peer.id), RANGE_REPORT, request)
+                return await server.leader_link.call(server.members.address_of(peer.id), RANGE_REPORT, request)
         except (DiscoveryError, TimeoutError):
             return None
 
@@ -72,7 +72,7 @@ class Reports:
         """Keep the name and the zone of a server that is down, while gossip or the table knows it."""
         server = self._server
         previous = self.get_survey()
-        names: dict[str, str] = {each.id: each.name for each in server.list_servers()}
+        names: dict[str, str] = {each.id: each.name for each in server.members.list_servers()}
         holders = {each.server: each.server_name for row in previous.table.ranges for each in row.replicas}
         running_names = {fold(names[server_id]) for server_id, reply in replies.items() if reply and server_id in names}
         self._servers = {}

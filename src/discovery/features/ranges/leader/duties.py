@@ -86,8 +86,8 @@ def install(group: RangeGroup) -> None:
     link.add_duty("size limit", partial(_follow_max_size, group))
     link.add_duty("split point", split_point.update)
     group.add_endpoint(HAND_OVER, members.hand_over, rule=SERVERS_ONLY)
-    group.report = lambda: replace(members.report(), split_key=split_point.key)
-    group.prepare = partial(_prepare, group, link)
+    group.duties.report = lambda: replace(members.report(), split_key=split_point.key)
+    group.duties.prepare = partial(_prepare, group, link)
 
 
 async def _prepare(group: RangeGroup, link: LeaderLink, command: c.KV | c.Txn) -> Any:
@@ -105,7 +105,7 @@ async def _reconcile(group: RangeGroup, link: LeaderLink) -> None:
             "recovered range lacks keys that moved into it after its replica had failed; restore a backup to get them back",
             extra=fields(start=span.start, end=span.end, caution="a restore loses the writes since the backup"),
         )
-    group.is_reconciled = True
+    group.duties.is_reconciled = True
 
 
 async def _follow_sessions(group: RangeGroup, link: LeaderLink) -> None:

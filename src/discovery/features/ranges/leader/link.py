@@ -60,7 +60,7 @@ class LeaderLink:
         self._call = call
         self._limited_log = RateLimitedLog(context.log)
         self._throttle = Throttle(self)
-        context.admit_write = self._admit_write
+        context.hooks.before_key_write.append(self._admit_write)
         self.add_duty("write limit", self._throttle.run)
         context.add_endpoint(MOVE_STEP, self._serve_step, rule=SERVERS_ONLY, is_write=True)
         context.add_endpoint(MOVE_CHUNK, self._serve_chunk, rule=SERVERS_ONLY)

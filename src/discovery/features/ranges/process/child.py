@@ -91,7 +91,7 @@ class RangeProcess:
             async for message in channel.receive(ToServer):
                 match message:
                     case Ready():
-                        self._server.child_processes[self._number] = self._pass_connection
+                        self._server.hooks.child_processes[self._number] = self._pass_connection
                     case Reports() if self._reports is not None:
                         self._reports.set_result(message)
                         self._reports = None
@@ -102,7 +102,7 @@ class RangeProcess:
                     case Cancel():
                         cancel_task(self._calls.pop(message.number, None))
         finally:
-            self._server.child_processes.pop(self._number, None)
+            self._server.hooks.child_processes.pop(self._number, None)
             self._channel = self._reports = None
             self._calls.clear()
             self._sender.close()

@@ -63,23 +63,29 @@ class Host(Protocol):
     def is_called_by_server(self) -> bool: ...
 
 
-@dataclass(kw_only=True)
+class DutyState:
+    """What the leader's duties provide to their replica."""
+
+    prepare: kv.Prepare
+    """Adds the copies of sessions to the locks and transactions of clients."""
+    report: Callable[[], ReplicaReport]
+    """Returns the state of this replica for the controller."""
+    is_reconciled = False
+
+
+@dataclass(frozen=True, kw_only=True)
 class RangeGroup(GroupContext):
     """What a replica offers to the endpoints and the leader tasks of its range."""
 
     range_id: int
     replica_id: int
     host: Host
-    prepare: kv.Prepare = field(init=False)
-    """Adds the copies of sessions to the locks and transactions of clients. The leader's duties set it."""
-    report: Callable[[], ReplicaReport] = field(init=False)
-    """Returns the state of this replica for the controller. The leader's duties set it."""
-    is_reconciled: bool = False
+    duties: DutyState = field(default_factory=DutyState)
 
     @property
     def is_recovering(self) -> bool:
         """Whether this is the survivor of a recovery, and may still own keys that another group serves."""
-        row = None if self.is_reconciled else self.host.table.find_range(self.range_id)
+        row = None if self.duties.is_reconciled else self.host.table.find_range(self.range_id)
         return row is not None and row.recovery == self.replica_id and not row.phase
 
     @property
@@ -213,7 +219,7 @@ class RunningReplica:
             host=host,
             lock_delays=parts.lock_delays,
         )
-        kv.install(group, lambda command: group.prepare(command))
+        kv.install(group, lambda command: group.duties.prepare(command))
         events.install_changes(group)
         for feature in store.schema.features:
             if feature.key_reads:

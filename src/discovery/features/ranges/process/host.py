@@ -155,7 +155,7 @@ class ReplicaHost:
             case Outcome():
                 self._link.receive(message)
             case ReportsWanted():
-                reports = [each.group.report() for each in self._replicas.values()]
+                reports = [each.group.duties.report() for each in self._replicas.values()]
                 reports += [ReplicaReport(id=each, lost=True) for each in self._damaged & self._assigned]
                 self._channel.send(Reports(reports, frozenset(self._runs), self._views.are_open))
             case Settings():

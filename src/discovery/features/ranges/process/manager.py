@@ -65,7 +65,7 @@ class ProcessManager:
         self._lost: set[Key] = set()
         self._limited_log = RateLimitedLog(_log)
         self.groups = GroupClient(server.dialer, self._find_addresses, hold_time=options.rpc_hold_time)
-        server.on_reload.append(self._on_reload)
+        server.hooks.on_reload.append(self._on_reload)
         server.tasks.spawn(self._run())
 
     async def collect_reports(self) -> list[ReplicaReport]:
@@ -86,7 +86,7 @@ class ProcessManager:
 
     def _find_addresses(self, range_id: int) -> list[Address]:
         row = self._table.get().find_range(range_id)
-        servers = {each.server: self._server.address_of(ServerId(each.server)) for each in (row.replicas if row else ())}
+        servers = {each.server: self._server.members.address_of(ServerId(each.server)) for each in (row.replicas if row else ())}
         return list_addresses(row, servers)
 
     async def _run(self) -> None:
@@ -197,9 +197,9 @@ class ProcessManager:
 
     def _map_servers(self, table: RangeTable) -> dict[str, Address]:
         server = self._server
-        ids = {each.id for each in server.list_servers()} | server.replica.configuration.ids()
+        ids = {each.id for each in server.members.list_servers()} | server.replica.configuration.ids()
         ids |= {ServerId(each.server) for row in table.ranges for each in row.replicas}
-        return {each: address for each in ids if (address := server.address_of(each))}
+        return {each: address for each in ids if (address := server.members.address_of(each))}
 
     def _build_settings(self) -> Settings:
         options = self._server.options
@@ -218,8 +218,8 @@ class ProcessManager:
             access=replace(options.access, initial_management="", initial_tokens={}, tokens=TokenSlots()),
             certificates=Certificates(tls.portable, tls.trusted) if tls else Certificates(PortableTls(TlsOptions()), ""),
             key_readers=tuple(feature.package for feature in self._server.reader.schema.features if feature.key_reads),
-            restriction=self._server.find_restriction(),
-            cluster_id=self._server.get_presented_id(),
+            restriction=self._server.protections.find_restriction(),
+            cluster_id=self._server.protections.get_presented_id(),
         )
 
 

@@ -34,7 +34,7 @@ class Settings(GroupOptions, frozen=True, kw_only=True, tag=True):
     """Packages of the features that have `key_reads`."""
     restriction: Restriction | None
     cluster_id: str
-    """Result of `ServerContext.get_presented_id`."""
+    """Result of `Protections.get_presented_id`."""
 
 
 class Assignment(msgspec.Struct, frozen=True, tag=True):

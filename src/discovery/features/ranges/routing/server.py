@@ -23,7 +23,7 @@ def install(server: ServerContext, table: CurrentTable) -> None:
     async def call_main(method: Method[Any, Any], request: Any) -> Any:
         return (await dispatcher.execute_in_group(method, request)).reply
 
-    groups = AgentGroups(table.get, call_main, server.dialer, server.members, options.datacenter)
+    groups = AgentGroups(table.get, call_main, server.dialer, server.members.list_all, options.datacenter)
     dispatcher.key_router = RangeRouter(groups, options.rpc_hold_time, dispatcher.check_access, server.reader.schema.key_reads)
     server.tasks.spawn(_close_at_stop(groups))
     parts.install(server)
@@ -52,6 +52,6 @@ def _announce_prefixes(server: ServerContext) -> None:
         nonlocal is_announced
         if is_announced != bool(store.feature(State).table.prefixes):
             is_announced = not is_announced
-            server.set_gossip_tag(s.CLIENT_TAG, "1" if is_announced else "")
+            server.members.set_own_tag(s.CLIENT_TAG, "1" if is_announced else "")
 
     server.reader.follow(update)

@@ -64,7 +64,7 @@ class Recorder:
     def _measure_lag(self) -> dict[str, int]:
         replica = self._server.replica
         followers = (peer.id for peer in replica.configuration.servers if peer.id != replica.server_id)
-        return {self._server.name_of(each): replica.followers.count_trailing_entries(each) for each in followers}
+        return {self._server.members.name_of(each): replica.followers.count_trailing_entries(each) for each in followers}
 
 
 def _calculate_rate(counters: Iterable[Counter]) -> float:

@@ -48,7 +48,7 @@ class Reporter:
         # Thousands of client agents may serve the interface.
         if not request.forwarded and runtime.monotonic() - self._forwarded_at >= _FORWARD_PAUSE_SECONDS:
             self._forwarded_at = runtime.monotonic()
-            await asyncio.gather(*(self._forward_start(other.id) for other in self._server.find_other_servers()))
+            await asyncio.gather(*(self._forward_start(other.id) for other in self._server.members.find_other_servers()))
         return Empty()
 
     async def _forward_start(self, server_id: ServerId) -> None:
@@ -56,7 +56,9 @@ class Reporter:
 
     async def _call(self, server_id: ServerId, method: Method[Request, Reply], request: Request) -> Reply | None:
         """Return the reply of another server, or None if it has failed, is too slow or refuses the request."""
-        if address := next((each.rpc_address for each in self._server.find_other_servers() if each.id == server_id), None):
+        if address := next(
+            (each.rpc_address for each in self._server.members.find_other_servers() if each.id == server_id), None
+        ):
             with suppress(DiscoveryError, TimeoutError):
                 async with asyncio.timeout(_TIMEOUT_SECONDS):
                     return await self._server.leader_link.call(address, method, request)
@@ -67,7 +69,7 @@ class Reporter:
             report = self._build_own_report(request)
         else:
             reply = await self._call(server_id, schema.INTERNAL_SERVER_REPORTS, replace(request, forwarded=True))
-            report = reply.servers[0] if reply else ServerReport(name=self._server.name_of(server_id))
+            report = reply.servers[0] if reply else ServerReport(name=self._server.members.name_of(server_id))
         # The forwarding server adds the zone, so that this one can reply while it installs a snapshot.
         zone = "" if request.forwarded else await self._server.reader.read(self._find_zone, server_id)
         return replace(report, id=server_id, zone=zone)
@@ -78,7 +80,7 @@ class Reporter:
         return find_server_meta(store, server_id).get(tag, "")
 
     def _build_own_report(self, request: ServerReportsRequest) -> ServerReport:
-        comparison = self._server.get_comparison()
+        comparison = self._server.comparisons.get_current()
         primary = self._server.primary
         return ServerReport(
             name=self._server.agent_options.node_name,
