@@ -58,7 +58,7 @@ def list_wrong_handlers(store: StateStore) -> list[c.Handler]:
     ]
 
 
-def misuse_features(server: ServerContext) -> None:
+async def misuse_features(server: ServerContext) -> None:
     await server.load_feature("pods")  # type: ignore[arg-type]
     (await server.load_feature(pods.install)).explain_unredy()  # type: ignore[attr-defined]
     print((await server.load_feature(mesh.install)).sign)  # type: ignore[union-attr]

@@ -92,9 +92,9 @@ class Scene:
         self._replicas: dict[object, Replica] = {}
         start = Replica.start
 
-        def record_and_start(replica: Replica, send: Any) -> None:
+        def record_and_start(replica: Replica) -> None:
             self._replicas[asyncio.get_running_loop()] = replica
-            start(replica, send)
+            start(replica)
 
         stack.enter_context(mock.patch.object(Replica, "start", record_and_start))
         cluster = Cluster(folder, 3, clients=1, flags=[f"-hcl={SETTINGS}"])
@@ -142,7 +142,7 @@ class Scene:
                 shutil.rmtree(server.data_dir / "raft")
                 disk.slow(1)
                 server.start()
-                until(self._find_replica(self.leader).find_rebuilding_servers, "the start of the rebuild")
+                until(self._find_replica(self.leader).followers.find_rebuilding_servers, "the start of the rebuild")
                 disk.fill() if name == "STALLED" else disk.hang()
             case "STARTING" | "NEW":
                 server.kill()

@@ -84,7 +84,9 @@ def test_capability_names_fit_into_gossip_tags() -> None:
 
 def test_unseen_peer_prevents_only_first_use_of_capability() -> None:
     store, capability = StateStore(SCHEMA), capabilities.Capability("trial")
-    gate = CapabilityGate(store, peers=lambda: [ServerId("unseen")], servers=list, is_leader=lambda: True)
+    gate = CapabilityGate(
+        lambda: store.used_capabilities, peers=lambda: [ServerId("unseen")], servers=list, is_leader=lambda: True
+    )
     with pytest.raises(capabilities.CapabilityUnavailable, match="unseen"):
         gate.require(capability)
     store.used_capabilities.add(capability.name)

@@ -55,7 +55,7 @@ def test_questions_use_the_catalog_and_the_members(tmp_path: Path) -> None:
 
 
 async def test_answers_never_list_services_of_a_failed_bulk_registration(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("discovery.replication.replica.APPLY_BUDGET", 0.0)
+    monkeypatch.setattr("discovery.replication.applier.APPLY_BUDGET", 0.0)
     node = RegisterRequest(node="external", address="10.0.0.1")
     valid = [replace(node, service=NodeService(service=f"web{number}")) for number in range(200)]
     invalid = replace(node, checks=[HealthCheck(check_id="lost", service_id="missing")])

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from discovery.replication.replica import Replica
+from discovery.replication.followers import Followers
 from tests.framework.agents import Agent, current_back_end
 from tests.framework.virtual.agents import current_links, run_virtual_agents
 from tests.framework.waiting import until
@@ -70,7 +70,7 @@ def test_needed_follower_delays_its_stop_although_it_lags(servers: StatefulSet, 
     servers.delete(followers[0], force=True)
     servers.starts_at[followers[0]] = servers.now() + 15
     with monkeypatch.context() as patch:
-        patch.setattr(Replica, "count_trailing_entries", lambda *_: 1000)
+        patch.setattr(Followers, "count_trailing_entries", lambda *_: 1000)
         servers.delete(followers[1])
         servers.run_until(lambda: servers.now() >= servers.starts_at[followers[0]] - 5, 15)
     servers.check()

@@ -105,7 +105,7 @@ def write(key: str, datacenter: str = "dc1") -> r.KVSRequest:
 
 
 async def test_new_restriction_ends_blocking_queries_without_the_cluster_id(process: Process) -> None:
-    query = r.KeyRequest(key="v/a", min_query_index=process.group.store.index)
+    query = r.KeyRequest(key="v/a", min_query_index=await process.group.reader.read(lambda store: store.index))
     refused, allowed = (
         asyncio.create_task(process.call(pool, methods.KVS_GET, query)) for pool in (process.client, process.server)
     )
@@ -128,7 +128,7 @@ async def test_batch_executes_no_request_for_another_datacenter(process: Process
         own, other, unnamed = await process.list_errors(method, *requests)
         assert (own, unnamed) == ("", "")
         assert "does not forward" in other
-    assert set(process.group.store.kv.keys("v/in-", "").value) == {"v/in-dc1", "v/in-"}
+    assert set(await process.group.reader.read(lambda store: store.kv.keys("v/in-", "").value)) == {"v/in-dc1", "v/in-"}
 
 
 async def test_methods_for_servers_refuse_clients_without_acls(process: Process) -> None:

@@ -4,6 +4,7 @@ import asyncio
 import logging
 import tracemalloc
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -136,7 +137,9 @@ async def test_snapshot_that_does_not_fit_leaves_space_for_the_log(tmp_path: Pat
 
 
 async def test_deferred_job_runs_between_continuous_writes() -> None:
-    writer, deferred = LogWriter(asyncio.get_running_loop()), asyncio.Event()
+    unused = Mock()
+    writer = LogWriter(on_idle=unused, on_failure=unused, on_full=unused, on_writable=unused, on_hang=unused)
+    deferred = asyncio.Event()
 
     def write() -> None:
         writer.submit(lambda: None, write)

@@ -10,7 +10,7 @@ from discovery.base.errors import NoLeader
 from discovery.model.records import HealthCheck, NodeService
 from discovery.model.rpc import methods
 from discovery.model.rpc import requests as r
-from discovery.replication import replica
+from discovery.replication import applier, replica
 from discovery.replication.condition import Condition
 from tests.framework.server_rig import Cluster, Node, start_cluster
 from tests.framework.waiting import wait_until
@@ -20,7 +20,7 @@ INSTANCES = 200
 
 @pytest.fixture(autouse=True)
 def one_step_for_each_pass(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(replica, "APPLY_BUDGET", 0.0)
+    monkeypatch.setattr(applier, "APPLY_BUDGET", 0.0)
 
 
 def registration(number: int) -> r.RegisterRequest:

@@ -31,9 +31,11 @@ class Server:
 
     def __init__(self, core: Raft, members: Iterable[str] = ("s1", "s2", "s3")) -> None:
         self.name = core.server_id
-        addresses = ServerAddresses(self.name, Address(f"{HOSTS[self.name]}:8300"), "dc1", has_contact=lambda server_id: False)
+        addresses = ServerAddresses(
+            self.name, Address(f"{HOSTS[self.name]}:8300"), "dc1", has_contact=lambda server_id: False, is_trusted=lambda _: True
+        )
         addresses.update_from_gossip([client_member("client", node_id="client"), *map(server_member, members)])
-        self.access = PeerAccess(core, addresses, create_token=lambda: f"token of {self.name}")
+        self.access = PeerAccess(core, addresses, create_token=lambda: f"token of {self.name}", is_removed=lambda _: False)
         self.greeted: list[str] = []
         self.access.send_hello = self.greeted.append
 
@@ -228,7 +230,7 @@ def test_proof_of_an_address_is_valid_once() -> None:
 )
 def test_host_of_a_removed_server_loses_the_rights_of_a_server(report: FakeMember) -> None:
     first, second = (RaftServer(ServerId(name), Address(f"{HOSTS[name]}:8300")) for name in ("s1", "s2"))
-    addresses = ServerAddresses(first.id, first.address, "dc1", has_contact=lambda server_id: False)
+    addresses = ServerAddresses(first.id, first.address, "dc1", has_contact=lambda server_id: False, is_trusted=lambda _: True)
     addresses.update_from_configuration(Configuration((first, second)))
     addresses.update_from_gossip([server_member("s2")])
     addresses.update_from_gossip([report])

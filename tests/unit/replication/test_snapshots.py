@@ -19,7 +19,7 @@ from discovery.model import commands as c
 from discovery.model.rpc import methods
 from discovery.model.rpc.requests import KeyRequest
 from discovery.raft.messages import InstallSnapshot
-from discovery.replication import compaction, log_retention, replica, snapshots
+from discovery.replication import applier, compaction, log_retention, replica, snapshots
 from discovery.replication.snapshots import SnapshotPolicy
 from discovery.state.snapshot import InvalidSnapshot, Snapshot
 from discovery.state.store import LONG_LIST, StateLost
@@ -541,7 +541,7 @@ async def test_dropped_state_is_not_read_after_a_failed_load(tmp_path: Path, mon
 
 async def test_long_list_is_read_in_chunks_after_a_restore(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A read that arrives while the state is dropped must not take the list for short, and then block the event loop."""
-    monkeypatch.setattr(replica, "APPLY_BUDGET", 0.0)
+    monkeypatch.setattr(applier, "APPLY_BUDGET", 0.0)
     async with start_cluster(tmp_path, 1) as cluster:
         (only,) = cluster.nodes
         await only.server.replica.propose_keys([c.KV("set", f"k/{number}", b"") for number in range(2 * LONG_LIST)])
@@ -585,7 +585,9 @@ async def test_restore_does_not_poll_while_the_disk_hangs(tmp_path: Path, monkey
         monkeypatch.setattr(only.server.store, "keep_chunk", lambda chunk: lambda: read_again(chunk))
         restoring = asyncio.create_task(restore(only, await save(only)))
         await wait_until(is_reading.is_set, "the read to hang")
-        with mock.patch.object(only.server.replica, "_apply_entries", wraps=only.server.replica._apply_entries) as apply:
+        with mock.patch.object(
+            only.server.replica.applier, "_apply_entries", wraps=only.server.replica.applier._apply_entries
+        ) as apply:
             for _ in range(20):
                 await asyncio.sleep(0)
         is_healed.set()

@@ -4,7 +4,7 @@ from unittest import mock
 
 import pytest
 
-from discovery.replication.replica import Replica
+from discovery.replication.applier import Applier
 
 from .federation.peers import Peers
 from .history import (
@@ -111,8 +111,8 @@ def test_server_that_cannot_apply_an_entry_returns_no_old_data_in_a_fleet() -> N
 @pytest.mark.long
 @pytest.mark.timeout(600)
 def test_planted_read_of_a_half_applied_state_is_found() -> None:
-    # Without `is_applying`, `finish_entry` no longer waits.
-    with mock.patch.object(Replica, "is_applying", False):
+    # Without `is_applying`, readers no longer wait.
+    with mock.patch.object(Applier, "is_applying", False):
         result = simulate(FIRST_HALF_APPLIED_SEED + 1, [Step("write_versions", 0)])
     assert "a half-applied state was read" in result.failure, result.describe()
 

@@ -112,9 +112,13 @@ class Node:
         self.process_ready()
 
     def _create_access(self) -> PeerAccess:
-        addresses = ServerAddresses(self.name, address_of(self.name), "dc1", has_contact=lambda _: False)
+        addresses = ServerAddresses(
+            self.name, address_of(self.name), "dc1", has_contact=lambda _: False, is_trusted=lambda _: True
+        )
         addresses.update_from_configuration(Configuration(tuple(Server(name, address_of(name)) for name in self.cluster.names)))
-        return PeerAccess(self.raft, addresses, create_token=lambda: str(self.cluster.next_sequence()))
+        return PeerAccess(
+            self.raft, addresses, create_token=lambda: str(self.cluster.next_sequence()), is_removed=lambda _: False
+        )
 
     def bootstrap(self, configuration: Configuration) -> None:
         self.raft.bootstrap(configuration)

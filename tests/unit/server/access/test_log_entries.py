@@ -106,8 +106,11 @@ async def wait_for_own_writes(context: ServerContext) -> None:
     for hook in context.hooks.after_mesh_write:
         await hook()
     await wait_until(lambda: context.replica.configuration.cluster_id, "the cluster id")
-    await wait_until(lambda: context.store.coordinates.table.rows, "the coordinate")
-    await wait_until(lambda: context.store.feature(MeshState).connect_ca.roots().value, "the root certificate")
+    await wait_until(lambda: context.reader.try_read(lambda store: bool(store.coordinates.table.rows)), "the coordinate")
+    await wait_until(
+        lambda: context.reader.try_read(lambda store: bool(store.feature(MeshState).connect_ca.roots().value)),
+        "the root certificate",
+    )
 
 
 async def find_writes(server: Server, requests: list[tuple[Method[Any, Any], Any]], token: str) -> list[str]:

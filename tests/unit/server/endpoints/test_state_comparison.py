@@ -47,7 +47,7 @@ async def test_state_is_captured_between_two_entries_of_one_pass(tmp_path: Path)
         captures = asyncio.gather(*(node.call(methods.STATUS_CAPTURE, request) for node in (late, other)))
         handlers: list[Any] = [node.server.dispatcher.endpoints[methods.STATUS_CAPTURE].handler for node in (late, other)]
         await wait_until(lambda: all(each.__self__._current for each in handlers), "the requests")
-        with mock.patch.object(late.server.replica, "_failure", mock.Mock(current_at=0.0)):
+        with mock.patch.object(late.server.replica.applier, "has_failed", True):
             for number in range(5):
                 await leader.put(f"key{number}")
             await wait_until(lambda: late.server.replica.commit_index == replica.last_index, "all entries")

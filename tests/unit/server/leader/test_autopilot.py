@@ -341,7 +341,7 @@ async def test_removed_leader_returns_results_of_committed_writes(tmp_path: Path
     """The leader steps down before it has applied the writes, because here each pass of apply processes only one entry."""
     async with start_cluster(tmp_path, 3) as cluster:
         old = await cluster.wait_for_reconciliation()
-        monkeypatch.setattr("discovery.replication.replica.APPLY_BUDGET", 0.0)
+        monkeypatch.setattr("discovery.replication.applier.APPLY_BUDGET", 0.0)
         cluster.pool.members.pop(old.name)
         cluster.pool.listeners.remove(old.server)
         with contextlib.ExitStack() as isolation:

@@ -60,7 +60,7 @@ def _read_bootstrap_entries(options: Options) -> tuple[ConfigEntryRequest, ...]:
 
 def _report_expiry(metrics: Metrics, reader: StoreReader) -> None:
     """Connect the gauges. They read the store, so they also work if renewal has stopped."""
-    list_roots = reader.poll(lambda store: read_roots(store).value, [])
+    list_roots = reader.poll(lambda store: read_roots(store).value, list[CaRoot]())
     metrics.gauge(ROOT_EXPIRY).read = lambda: _seconds_left(find_signer(to_public(list_roots())))
     metrics.gauge(SIGNER_EXPIRY).read = lambda: _seconds_left(find_signer(list_roots()))
     metrics.gauge(INTERMEDIATE_OVERDUE).read = lambda: _seconds_overdue(find_signer(list_roots()))

@@ -85,7 +85,9 @@ class LeaderLink:
     async def propose(self, group: int, command: Command[R]) -> R:
         if group == self.group:
             return await self._context.propose(command)
-        return _decode(await self._call(group, MOVE_STEP, StepRequest(command=_encode(command))), s.MoveStatus | int | None)
+        reply = await self._call(group, MOVE_STEP, StepRequest(command=_encode(command)))
+        result: R = _decode(reply, s.MoveStatus | int | None)
+        return result
 
     async def read_chunk(self, move: s.Move, attempt: int, start: s.Cursor) -> s.Chunk | None:
         request = ChunkRequest(move_id=move.id, attempt=attempt, cursor=_encode(start))

@@ -17,7 +17,7 @@ from types import FrameType
 from typing import Any, ClassVar, Final
 from unittest import mock
 
-from discovery.replication import replica
+from discovery.replication import applier
 from discovery.state.store import StateStore
 from tests.robustness.simulation.fleet.fleet import Fleet, Machine, Part
 from tests.robustness.simulation.fleet.steps import operation
@@ -86,7 +86,7 @@ class HalfApplied(Part):
 
     def prepare(self) -> None:
         _PausedStore.readers.clear()
-        self._patches.enter_context(mock.patch.object(replica, "APPLY_BUDGET", 0.0))
+        self._patches.enter_context(mock.patch.object(applier, "APPLY_BUDGET", 0.0))
         for name in ("apply_in_steps", "install_snapshot"):
             self._patches.enter_context(mock.patch.object(StateStore, name, _watch_pauses(getattr(StateStore, name))))
 
