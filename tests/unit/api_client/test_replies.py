@@ -14,7 +14,7 @@ from discovery.model.records import CheckServiceNode, HealthCheck, Node, NodeSer
 from discovery.model.rpc.requests import NodeServices
 from tests.framework.paths import ROOT
 
-PLACEHOLDERS = {r'"<(idx:\w+|n)>"': "1", '"<time>"': '"2024-01-02T03:04:05.123456789+01:00"', '"<hash>"': '"YQ=="'}
+PLACEHOLDERS = {r'(?<=Index": )"<.*?>"': "1", '"<time>"': '"2024-01-02T03:04:05.123456789+01:00"', '"<hash>"': '"YQ=="'}
 
 
 def respond(body: str) -> Response:
