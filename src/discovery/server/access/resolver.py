@@ -105,7 +105,7 @@ class ServerIdentityResolver:
         self._authorizers = AuthorizerCache(allow_by_default=options.allow_by_default)
         self._resolved: dict[str, _Resolved] = {}
         self._found: dict[str, _Resolved] = {}
-        """Results of `find` since the last ACL change. With them, cached responses are served even during a long entry."""
+        """Stored tokens that were used since the last ACL change, so that cached responses are served during a long entry."""
         self._unstarted: OrderedSet[_PermissionsWatch] = OrderedSet()
         """Watches that were created during the current entry."""
         if self.enabled:
@@ -129,6 +129,9 @@ class ServerIdentityResolver:
             if self._find_source() in _AT_LEADER:
                 with suppress(NoLeader):
                     return self._identify_reply(await self._ask_leader(secret))
+            if self._primary is None:
+                await self._require_state()
+                return await self._reader.read(self._find_stored, secret)
             return await self._reader.read(self._identify_valid, secret, await self.resolve_token(secret))
         finally:
             self._duration.observe(runtime.monotonic() - started)
