@@ -34,6 +34,7 @@ _MAX_REPORT_CHARACTERS: Final = 64 << 10
 
 def install(server: ServerContext) -> None:
     endpoints = _Endpoints(server)
+    rule: Rule[s.ErasuresRequest, s.Erasures]
     rule = ANY_TOKEN if server.access.report_only else Rule(check=_check_report, prepare=_keep_unreadable)
     server.add_endpoint(s.HISTORY_ERASE, endpoints.erase, rule=Rule(check=_check_erase))
     server.add_endpoint(s.HISTORY_ERASURES, partial(endpoints.report, is_from_server=False), rule=rule)

@@ -4,7 +4,7 @@ import asyncio
 import re
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import suppress
-from typing import Any, Final
+from typing import Final
 
 from discovery.acl.permissions import MESH, PEERING, SERVICE
 from discovery.base.error_kinds import ErrorKind
@@ -15,7 +15,7 @@ from discovery.features.mesh.leader.connect_ca import CertificateAuthority, load
 from discovery.features.mesh.schema import CONNECT_CA_ROOTS, CaRoots, CaSignRequest, IssuedCertificate
 from discovery.model.rpc.methods import Method, Reply, Request
 from discovery.model.rpc.requests import DCSpecificRequest, Empty
-from discovery.server.access.call import READ, SERVERS_ONLY, WRITE, Call, Rule, requires, select
+from discovery.server.access.call import READ, SERVERS_ONLY, WRITE, Call, CommonRule, Rule, requires, select
 from discovery.server.access.catalog_reads import sees_service
 from discovery.server.context import ServerContext
 from discovery.tasks import runtime
@@ -57,7 +57,7 @@ def install(server: ServerContext) -> Streams:
         is_enabled = server.agent_options.peering.enabled
         server.add_endpoint(method, handler if is_enabled else refuse, rule=rule, allow_stale=not method.write)
 
-    may_write: Rule[Any, Any] = Rule(check=requires(PEERING, WRITE))
+    may_write: CommonRule = Rule(check=requires(PEERING, WRITE))
     add(s.PEERING_GENERATE_TOKEN, peerings.generate_token, may_write)
     add(s.PEERING_ESTABLISH, peerings.establish, may_write)
     add(s.PEERING_DELETE, peerings.delete, may_write)

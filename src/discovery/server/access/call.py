@@ -2,7 +2,7 @@
 
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any, Final, Generic, NoReturn, TypeVar
+from typing import Any, Final, Generic, Never, NoReturn, TypeVar
 
 import msgspec
 from msgspec.structs import replace
@@ -12,7 +12,6 @@ from discovery.acl.instances import authorize_imports
 from discovery.acl.permissions import OPERATOR, Access, Permission
 from discovery.base.errors import NoLeader, OutcomeUnknown
 from discovery.base.structs import name_field
-from discovery.model.rpc.methods import Reply, Request
 from discovery.model.rpc.requests import QueryMeta, QueryOptions, QuerySource
 from discovery.model.server_members import Member
 from discovery.replication.store_reader import StoreReader
@@ -26,6 +25,7 @@ WRITE: Final = Access.WRITE
 
 T = TypeVar("T")
 Request_co = TypeVar("Request_co", covariant=True)
+Reply_co = TypeVar("Reply_co", covariant=True)
 Request_contra = TypeVar("Request_contra", contravariant=True)
 ReplyT = TypeVar("ReplyT", bound=QueryMeta)
 
@@ -100,7 +100,7 @@ def _allow(_store: StateStore, _call: Call[object]) -> None:
     """Accept every request with a valid token."""
 
 
-class Rule(msgspec.Struct, Generic[Request_contra, Reply], frozen=True, kw_only=True):
+class Rule(msgspec.Struct, Generic[Request_contra, Reply_co], frozen=True, kw_only=True):
     """Access rule for one RPC method.
 
     - `check` raises `PermissionDenied` if the token may not make the request.
@@ -123,8 +123,8 @@ class Rule(msgspec.Struct, Generic[Request_contra, Reply], frozen=True, kw_only=
     """
 
     check: Callable[[StateStore, Call[Request_contra]], None] = _allow
-    find_refusals: Callable[[StateStore, Call[Request_contra]], Steps[Reply | None]] | None = None
-    filter: Callable[[Call[Request_contra], Reply], Awaitable[Reply]] | None = None
+    find_refusals: Callable[[StateStore, Call[Request_contra]], Steps[Reply_co | None]] | None = None
+    filter: Callable[[Call[Request_contra], Reply_co], Awaitable[Reply_co]] | None = None
     prepare: Callable[[StateStore, Call[Request_contra]], Request_contra] | None = None
     may_hide: Callable[[StateStore, Call[Request_contra]], bool | None] | None = None
     redact: Callable[[Call[Request_contra], str], str] | None = None
@@ -141,27 +141,30 @@ class Rule(msgspec.Struct, Generic[Request_contra, Reply], frozen=True, kw_only=
 
 
 def requires(
-    resource: str, access: Access, name_of: Callable[[Request], str] = lambda request: ""
-) -> Callable[[StateStore, Call[Request]], None]:
+    resource: str, access: Access, name_of: Callable[[Request_contra], str] = lambda request: ""
+) -> Callable[[StateStore, Call[Request_contra]], None]:
     """Return a function for `Rule.check` that requires one permission. `name_of` gets the object's name from the request."""
 
-    def check(_store: StateStore, call: Call[Request]) -> None:
+    def check(_store: StateStore, call: Call[Request_contra]) -> None:
         call.require(resource, access, name_of(call.request))
 
     return check
 
 
-ANY_TOKEN: Final[Rule[Any, Any]] = Rule(any_token=True)
-OPEN: Final[Rule[Any, Any]] = Rule(is_open=True)
-SERVERS_ONLY: Final[Rule[Any, Any]] = Rule(servers_only=True)
-SELF_CHECKED: Final[Rule[Any, Any]] = Rule(checks_itself=True)
-OPERATOR_READ: Final[Rule[Any, Any]] = Rule(check=requires(OPERATOR, READ))
-OPERATOR_WRITE: Final[Rule[Any, Any]] = Rule(check=requires(OPERATOR, WRITE))
+CommonRule = Rule[object, Never]
+"""Rule that fits every method. `Rule[Any, Any]` would keep mypy from checking the method's handler."""
+
+ANY_TOKEN: Final[CommonRule] = Rule(any_token=True)
+OPEN: Final[CommonRule] = Rule(is_open=True)
+SERVERS_ONLY: Final[CommonRule] = Rule(servers_only=True)
+SELF_CHECKED: Final[CommonRule] = Rule(checks_itself=True)
+OPERATOR_READ: Final[CommonRule] = Rule(check=requires(OPERATOR, READ))
+OPERATOR_WRITE: Final[CommonRule] = Rule(check=requires(OPERATOR, WRITE))
 
 
 def when_selecting(
-    has_selector: Callable[[Request], object], *resources: str
-) -> Callable[[StateStore, Call[Request]], bool | None]:
+    has_selector: Callable[[Request_contra], object], *resources: str
+) -> Callable[[StateStore, Call[Request_contra]], bool | None]:
     """Return a function for `Rule.may_hide`, for a method that lists objects of the types `resources`.
 
     `has_selector` returns whether a request asks for only a part of the list, for example by node metadata. For such a request,

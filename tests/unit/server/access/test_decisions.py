@@ -529,6 +529,7 @@ async def test_guard_applies_each_part_of_a_rule() -> None:
     def fail(_request: object) -> None:
         raise InvalidRequest("secret", status=404)
 
+    rule: Rule
     gate, request = Gate(), r.KeyRequest(key="a", token="a")
     assert (await gate.execute(Rule(find_refusals=refuse), request, fail)).reply == "refusals"
     assert (await gate.execute(Rule(any_token=True, prepare=lambda _store, call: "prepared"), request)).reply == "prepared"

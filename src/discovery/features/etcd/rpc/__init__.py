@@ -5,14 +5,12 @@ when history ends. `membership.py` changes the members.
 `takeover.py` restores the database in a folder of `etcdutl snapshot restore`. `reader.py` serves the web interface.
 """
 
-from typing import Any
-
 from discovery.acl.identity import PermissionDenied
 from discovery.acl.permissions import ACL
 from discovery.base.identifiers import ServerId
 from discovery.features.etcd import schema
 from discovery.features.etcd.state.backend import Backend
-from discovery.server.access.call import SELF_CHECKED, SERVERS_ONLY, WRITE, Rule, requires
+from discovery.server.access.call import SELF_CHECKED, SERVERS_ONLY, WRITE, CommonRule, Rule, requires
 from discovery.server.context import ServerContext
 from discovery.server.leader.autopilot import AutopilotHooks
 
@@ -38,7 +36,7 @@ def install(server: ServerContext) -> ServerBackend:
     server.add_endpoint(schema.ETCD_MEMBER, handle, rule=SERVERS_ONLY, any_server=True)
     server.add_endpoint(schema.ETCD_GOSSIP_KEY, backend.gossip_keys.handle, rule=SELF_CHECKED, any_server=True)
     reader = EtcdReader(server, backend, protection)
-    like_snapshots: Rule[Any, Any] = Rule(check=requires(ACL, WRITE))
+    like_snapshots: CommonRule = Rule(check=requires(ACL, WRITE))
     server.add_endpoint(schema.ETCD_LIST_KEYS, reader.list_keys, rule=like_snapshots, allow_stale=True)
     server.add_endpoint(schema.ETCD_READ_KEY, reader.read_key, rule=like_snapshots, allow_stale=True)
     server.add_endpoint(schema.ETCD_LIST_LEASES, reader.list_leases, rule=like_snapshots)

@@ -22,7 +22,7 @@ from discovery.features.history import records as r
 from discovery.features.history.reading.access import sees_authors
 from discovery.model.query_results import Topic
 from discovery.model.records import DirEntry, HealthCheck, Node, NodeService, is_maintenance
-from discovery.model.rpc.methods import Request
+from discovery.model.rpc.methods import Reply, Request
 from discovery.model.rpc.requests import QueryOptions
 from discovery.server.access.call import READ, SERVERS_ONLY, Call, Rule
 from discovery.server.context import GroupContext
@@ -60,16 +60,16 @@ def install_key_reads(group: GroupContext) -> None:
     group.add_endpoint(r.SERVER_KEY_VALUES, source.list_keys, rule=SERVERS_ONLY)
 
 
-def _require(group: GroupContext, check: Callable[[StateStore, Call[Request]], None]) -> Rule[Request, Any]:
+def _require(group: GroupContext, check: Callable[[StateStore, Call[Request]], None]) -> Rule[Request, Reply]:
     """Return the access rule for recorders on client agents.
 
     The rule refuses a token that fails `check`. It does not filter rows, because the history would be incomplete without a gap.
     """
-    rule: Rule[Request, Any] = Rule(filter=_hide_authors, keeps_index=True)
+    rule: Rule[Request, Reply] = Rule(filter=_hide_authors, keeps_index=True)
     return rule if group.access.report_only else replace(rule, check=check)
 
 
-async def _hide_authors(call: Call[object], reply: object) -> object:
+async def _hide_authors(call: Call[object], reply: Reply) -> Reply:
     async def hide(rows: Sequence[r.AuthoredRow]) -> list[Any]:
         return [row.with_author(None) async for batch in in_batches(rows) for row in batch]
 

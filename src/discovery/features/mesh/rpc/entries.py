@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any
+from typing import Any, Never
 
 import msgspec
 from msgspec.structs import replace
@@ -69,7 +69,7 @@ def install(server: ServerContext, writer: EntryWriter, primary: PrimaryDatacent
 
         server.add_endpoint(method, handle, rule=rule, is_write=method.write)
 
-    entry_change: Rule[r.ConfigEntryRequest, Any] = Rule(check=access.check_entry_change, redact=access.redact_entry_error)
+    entry_change: Rule[r.ConfigEntryRequest, Never] = Rule(check=access.check_entry_change, redact=access.redact_entry_error)
     add_write(schema.CONFIG_ENTRY_APPLY, _write_entry, rule=entry_change)
     # A method of its own, because an older server would ignore a new field of the request and execute the write.
     add_write(schema.CONFIG_ENTRY_VALIDATE, _try_entry, rule=entry_change)
