@@ -34,10 +34,13 @@ _FROZEN_SECONDS: Final = 2.0
 """Maximum wait of a blocking query on a server whose state cannot follow the log. The client's next query may reach a leader."""
 
 
-def _get_indexes(store: StateStore) -> tuple[int, int]:
-    """Return the store's index, and the index at which its data was last replaced."""
+def _is_replaced(store: StateStore, index: int) -> bool:
     # A restore of ranged keys is a transfer, which keeps the indexes of the entries.
-    return store.index, max(store.feed.started_at, store.kv.transferred_at)
+    return index <= max(store.feed.started_at, store.kv.transferred_at)
+
+
+def _is_ahead(store: StateStore, index: int) -> bool:
+    return index > store.index
 
 
 class BlockingQueries:
@@ -99,8 +102,8 @@ class BlockingQueries:
             return result
         loop = asyncio.get_running_loop()
         deadline = self.deadline(loop.time(), wait)
-        store_index, replaced_at = await self._reader.read(_get_indexes)
-        if result.index < min_index <= replaced_at:
+        is_ahead = result.index < min_index and await self._reader.read(_is_ahead, min_index)
+        if result.index < min_index and await self._reader.read(_is_replaced, min_index):
             deadline = min(deadline, loop.time() + _REPLACED_INDEX_SECONDS)
         if self._is_frozen():
             deadline = min(deadline, loop.time() + _FROZEN_SECONDS)
@@ -115,12 +118,12 @@ class BlockingQueries:
                 watch = watches.watch(result.topics)
                 del result
                 response_share.get().release()
-                if min_index > store_index and await self._is_from_other_cluster(min_index, deadline):
+                if is_ahead and await self._is_from_other_cluster(min_index, deadline):
                     min_index = first_index
                 if index <= min_index:
                     await self._wait_for_change(watch, loop, deadline)
                 # A long entry wakes queries before its end. If they passed the scheduler now, they would all run at that end.
-                store_index = await self._reader.read(lambda store: store.index)
+                is_ahead = await self._reader.read(_is_ahead, min_index)
                 scheduler = get_scheduler()
                 if not scheduler.has_time():
                     # One write may wake thousands of queries.
@@ -140,7 +143,7 @@ class BlockingQueries:
         """
         with suppress(TimeoutError):
             async with asyncio.timeout_at(deadline):
-                return await self._catch_up() and await self._reader.read(lambda store: index > store.index)
+                return await self._catch_up() and await self._reader.read(_is_ahead, index)
         return False
 
     def limit_wait(self, wait: float) -> float:
