@@ -131,8 +131,8 @@ class GroupContext:
     def add_read(
         self,
         method: Method[Request, Reply],
-        get_field: Callable[[Reply], T],
-        query: Callable[[StateStore, Request], QueryResult[T]] | LongRead[Request],
+        get_field: Callable[[Reply], object],
+        query: Callable[[StateStore, Request], QueryResult[Any]] | LongRead[Request],
         *,
         rule: Rule[Request, Reply],
         long: LongRead[Request] | None = None,
