@@ -65,6 +65,8 @@ class Applier:
         self.reader = StoreReader(store, self)
         self.received_blocks = ReceivedBlocks(store.schema)
         self.queue: deque[Entry] = deque()
+        self.is_applying = False
+        """Whether an entry or a snapshot is half applied."""
         self.has_failed = False
         """Whether an entry has raised an exception. No entry may be queued until a snapshot has replaced the state."""
         self._steps: Iterator[None] | None = None
@@ -81,11 +83,6 @@ class Applier:
         """Whether a committed entry is on this server's disk, and can be applied."""
         raft = self._raft
         return raft.applied_index < raft.commit_index and raft.applied_index < raft.persisted_index and not self.has_failed
-
-    @property
-    def is_applying(self) -> bool:
-        """Whether an entry or a snapshot is half applied."""
-        return self._steps is not None or self._raft.installing is not None
 
     async def finish_entry(self) -> None:
         """Wait until nothing is half applied. Raises `DiscoveryError` if the replica stops first."""
@@ -105,8 +102,10 @@ class Applier:
         assert self._steps is None, "a snapshot is only received between two entries"
         self.queue.clear()
         self.received_blocks.clear()
+        self.is_applying = True
 
     def finish_snapshot(self) -> None:
+        self.is_applying = False
         self.has_failed = False
         self._notify_readers()
 
@@ -136,6 +135,7 @@ class Applier:
                 raise
             except Exception as error:
                 self._steps = None
+                self.is_applying = False
                 self._results = []
                 self.queue.clear()
                 self.has_failed = True
@@ -143,6 +143,7 @@ class Applier:
                 self._notify_readers()
                 break
             self._steps = None
+            self.is_applying = False
             self.queue.popleft()
             self._raft.applied(entry.index)
             self._on_applied(entry, self._results)
@@ -162,6 +163,7 @@ class Applier:
                 self._steps = self._store.recover(decode_configuration(entry.data).ids())
             else:
                 return True
+        self.is_applying = True
         self._store.feed.time = "" if self._may_be_old(entry.index) else current_time()
         for _ in self._steps:
             if (reading := self._restore_reader.pending) is not None:

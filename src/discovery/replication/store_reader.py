@@ -35,9 +35,8 @@ _LIVE_RESULTS: Final = frozenset({CoroutineType, GeneratorType, StateStore})
 
 
 class ApplyProgress(Protocol):
-    @property
-    def is_applying(self) -> bool:
-        """Whether an entry or a snapshot is half applied."""
+    is_applying: bool
+    """Whether an entry or a snapshot is half applied."""
 
     async def finish_entry(self) -> None:
         """Wait until `is_applying` is false."""
@@ -127,12 +126,12 @@ class StoreReader:
         store = self._store
         pauses = Pauses()
         steps = None
-        restored_at = 0
+        restores = 0
         while True:
             await self._progress.finish_entry()
-            if steps is None or restored_at != store.feed.started_at:
+            if steps is None or restores != self.watches.restores:
                 steps = function(store, *arguments)
-                restored_at = store.feed.started_at
+                restores = self.watches.restores
             deadline = runtime.monotonic() + STEP_SECONDS
             try:
                 next(steps)

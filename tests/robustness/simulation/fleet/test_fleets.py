@@ -111,8 +111,7 @@ def test_server_that_cannot_apply_an_entry_returns_no_old_data_in_a_fleet() -> N
 @pytest.mark.long
 @pytest.mark.timeout(600)
 def test_planted_read_of_a_half_applied_state_is_found() -> None:
-    # Without `is_applying`, readers no longer wait.
-    with mock.patch.object(Applier, "is_applying", False):
+    with mock.patch.object(Applier, "finish_entry", mock.AsyncMock()):
         result = simulate(FIRST_HALF_APPLIED_SEED + 1, [Step("write_versions", 0)])
     assert "a half-applied state was read" in result.failure, result.describe()
 
