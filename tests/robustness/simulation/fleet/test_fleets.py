@@ -25,6 +25,7 @@ from .history import (
     rank_seeds,
     simulate,
 )
+from .invariants.half_applied import pause_after_each_step, require_no_read_in_pauses
 from .planted_bugs import ALL_BUGS, DISK_BUGS, FEDERATION_BUGS, LATE_BUGS, NEEDS, OUTAGE_BUGS, PEERING_BUGS, plant
 
 
@@ -69,7 +70,9 @@ def test_datacenters_agree_through_a_short_history() -> None:
     names = ["write_policy", "write_role", "write_token", "log_in", "write_entry", "change_intention", "watch_copies"]
     names += ["watch_with_token", "read_with_tokens", "separate_datacenters", "write_entry", "read_with_tokens"]
     names += ["end_faults_of_datacenter", "revoke_rights", "rotate_root", "delete_entry", "try_bootstrap", "read_with_tokens"]
-    result = simulate(FIRST_FEDERATION_SEED + 5, [Step(name, number) for number, name in enumerate(names)])
+    with pause_after_each_step():
+        result = simulate(FIRST_FEDERATION_SEED + 5, [Step(name, number) for number, name in enumerate(names)])
+    require_no_read_in_pauses()
     assert not result.failure, result.describe()
     assert result.counts.keys() >= set(names)
 
@@ -78,7 +81,9 @@ def test_datacenters_agree_through_a_short_history() -> None:
 def test_peered_clusters_agree_through_a_short_history() -> None:
     names = ["change_shared_instance", "change_exports", "attack_as_peer", "flood_as_peer", "restore_peered_cluster", "settle"]
     names += ["rotate_root_of_peer", "lose_leader_of_peer", "delete_peering"]
-    result = simulate(FIRST_PEERING_SEED + 1, [Step(name, number) for number, name in enumerate(names)])
+    with pause_after_each_step():
+        result = simulate(FIRST_PEERING_SEED + 1, [Step(name, number) for number, name in enumerate(names)])
+    require_no_read_in_pauses()
     assert not result.failure, result.describe()
     assert [situation for situation in Peers.situations if not result.checked[situation]] == []
 

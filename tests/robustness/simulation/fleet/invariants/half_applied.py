@@ -1,11 +1,11 @@
 """Search for code that reads the store while a log entry or a snapshot is half applied.
 
 The store applies an entry in steps, and other tasks run between them. A task that reads the store then may see a write that a
-failing transaction is about to undo, or a node without its services. So it must await `Applier.finish_entry` first.
+failing transaction is about to undo, or a node without its services. So it must read through a `StoreReader`.
 
 With this part, each replica pauses after every step. During a pause, the store has the class `_PausedStore`, which records each
-function that uses one of its attributes. The history fails unless that function is in `HARMLESS_READERS`. Code that has taken a
-table from the store before the pause is not found.
+function that uses one of its attributes. Any use fails the history. Watch callbacks run within a step, after the commands, so
+they may read. Code that has taken a table from the store before the pause is not found: `tests/test_architecture.py` checks that.
 """
 
 import asyncio
@@ -23,26 +23,7 @@ from tests.robustness.simulation.fleet.fleet import Fleet, Machine, Part
 from tests.robustness.simulation.fleet.steps import operation
 
 _NOT_STATE: Final = frozenset({"schema", "watches", "drops", "tracked_results", "feed"})
-"""Attributes of the store that are not replicated data. Code often takes them before it awaits `finish_entry`."""
-_RANGE_TABLE: Final = "One step replaces the whole table of ranges."
-HARMLESS_READERS: Final = {
-    "CapabilityGate.require": "All servers must know a capability that a committed entry uses.",
-    "Snapshots._measure_state": "The sizes only decide when a snapshot is due.",
-    "Snapshots._is_outdated": "It reads only whether a restore is in progress. `Snapshots.take` asks again after the entry.",
-    "Members.report": "The sizes of a range are estimates, and are reported again soon.",
-    "ServerBackend.store": "etcd's store may be read between steps: a revision becomes visible when its write is complete.",
-    "EtcdProtection._is_protected": "It reads one flag of etcd's store, which one step sets.",
-    "Takeover._is_store_in_use": "Its result only changes from false to true, by a committed entry.",
-    "AgentGroups.table": _RANGE_TABLE,
-    "AgentGroups._find_addresses": _RANGE_TABLE,
-    "ProcessManager._get_table": _RANGE_TABLE,
-    "Reports.get_survey": _RANGE_TABLE,
-    "VirtualIpAllocator._has_work": "It only decides whether to compare the tables, and the comparison waits for the entry.",
-}
-"""Functions that may use a half-applied store, each with the reason why no wrong result follows.
-
-The functions that they call may do so too.
-"""
+"""Attributes of the store that are not replicated data."""
 
 
 def _list_callers(frame: FrameType | None) -> Iterator[str]:
@@ -55,13 +36,13 @@ def _list_callers(frame: FrameType | None) -> Iterator[str]:
 
 class _PausedStore(StateStore):
     readers: ClassVar[dict[str, str]] = {}
-    """Description of the first read by each function that is not harmless."""
+    """Description of the first read by each function."""
 
     def __getattribute__(self, name: str) -> Any:
         # Only methods of the store use its private attributes, and the access to such a method has been checked.
         if name not in _NOT_STATE and not name.startswith("_"):
             callers = list(_list_callers(sys._getframe(1)))
-            if callers and HARMLESS_READERS.keys().isdisjoint(callers):
+            if callers:
                 _PausedStore.readers.setdefault(" < ".join(callers[:6]), f"store.{name} in {' < '.join(callers[:6])}")
         return super().__getattribute__(name)
 
@@ -76,6 +57,24 @@ def _watch_pauses(method: Callable[..., Iterator[None]]) -> Callable[..., Iterat
     return run
 
 
+@contextlib.contextmanager
+def pause_after_each_step() -> Iterator[None]:
+    """Make all replicas pause after each step, and record reads for `require_no_read_in_pauses`."""
+    _PausedStore.readers.clear()
+    with contextlib.ExitStack() as patches:
+        patches.enter_context(mock.patch.object(applier, "APPLY_BUDGET", 0.0))
+        for name in ("apply_in_steps", "install_snapshot", "recover"):
+            patches.enter_context(mock.patch.object(StateStore, name, _watch_pauses(getattr(StateStore, name))))
+        yield
+
+
+def require_no_read_in_pauses() -> None:
+    assert not _PausedStore.readers, (
+        f"a half-applied state was read: {'; '.join(_PausedStore.readers.values())}. "
+        "Use the store only inside a function that you pass to StoreReader."
+    )
+
+
 class HalfApplied(Part):
     def __init__(self, fleet: Fleet) -> None:
         super().__init__(fleet)
@@ -85,10 +84,7 @@ class HalfApplied(Part):
         machine.config["callers"] = {"enabled": True}
 
     def prepare(self) -> None:
-        _PausedStore.readers.clear()
-        self._patches.enter_context(mock.patch.object(applier, "APPLY_BUDGET", 0.0))
-        for name in ("apply_in_steps", "install_snapshot"):
-            self._patches.enter_context(mock.patch.object(StateStore, name, _watch_pauses(getattr(StateStore, name))))
+        self._patches.enter_context(pause_after_each_step())
 
     @operation(3)
     def read_callers_during_failing_write(self, rng: random.Random) -> None:
@@ -115,7 +111,4 @@ class HalfApplied(Part):
         self.check_history()
 
     def check_history(self) -> None:
-        assert not _PausedStore.readers, (
-            f"a half-applied state was read: {'; '.join(_PausedStore.readers.values())}. "
-            "Await finish_entry before the read, or add the function to HARMLESS_READERS with a reason."
-        )
+        require_no_read_in_pauses()
