@@ -4,7 +4,7 @@ import ast
 import io
 import re
 import tokenize
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import cache
 from graphlib import TopologicalSorter
 
@@ -409,3 +409,109 @@ def test_proxy_configuration_reads_no_entry_by_string_key() -> None:
 @pytest.mark.parametrize("source", ['entry["Name"]', 'entry.get("TLS")', '"JWT" in entry', 'get_setting(entry, f"Path{kind}")'])
 def test_read_by_capitalized_key_is_found(source: str) -> None:
     assert list(list_reads_by_capitalized_key(ast.parse(source)))
+
+
+APPLY_AWARE = ("replication", "server.execution.dispatch", "http.fastpath")
+"""Modules that check for a half-applied entry themselves. All others use `StoreReader`."""
+STORE_READERS = [module for module in MODULES if not is_below(module, [*APPLY_AWARE, "state"])]
+STORE_TYPE = re.compile(r"'?(\w+\.)*StateStore( \| None)?'?")
+LIVE_STATE = re.compile(
+    r"store(\.(kv|sessions|acl|origin|catalog|catalog_reads|coordinates|queries|config_entries|autopilot|feed|used_capabilities)"
+    r"|\.(feature|reads_of)\([\w.]+\)"
+    r"|\.(catalog\.(nodes|services|checks)|acl\.(tokens|policies|roles)|\w+\.table)"
+    r"|\..*\.(rows|by_\w+)(\.(keys|values|items)\(\))?)?"
+)
+"""Expressions whose value changes when the store does: the store, its tables, and views of their rows."""
+SINGLE_READ_CLASSES = {"server.access.catalog_writes": {"_Catalog"}, "features.mesh.rpc.topology": {"_TopologyReader"}}
+"""Classes that may keep the store, because their objects do not outlive the read that creates them."""
+
+
+def is_store_type(annotation: ast.expr | None) -> bool:
+    return annotation is not None and STORE_TYPE.fullmatch(ast.unparse(annotation)) is not None
+
+
+def list_store_parameters(function: Function) -> list[str]:
+    parameters = [*function.args.posonlyargs, *function.args.args, *function.args.kwonlyargs]
+    return [each.arg for each in parameters if is_store_type(each.annotation)]
+
+
+def is_live_state(value: ast.expr, store_name: str) -> bool:
+    if isinstance(value, ast.Tuple | ast.List):
+        return any(is_live_state(each, store_name) for each in value.elts)
+    owner, dot, path = ast.unparse(value).partition(".")
+    return owner == store_name and LIVE_STATE.fullmatch(f"store{dot}{path}") is not None
+
+
+def list_apply_checks(tree: ast.AST) -> Iterator[str]:
+    for node in list_nodes(tree):
+        if isinstance(node, ast.Attribute) and node.attr in ("finish_entry", "is_applying"):
+            yield ast.unparse(node)
+
+
+def list_coroutines_with_store(tree: ast.AST) -> Iterator[str]:
+    return (node.name for node in list_nodes(tree) if isinstance(node, ast.AsyncFunctionDef) and list_store_parameters(node))
+
+
+def is_keeping_store(member: ast.stmt) -> bool:
+    """Return whether a member of a class is a field for the store, or a method that saves the store or a table."""
+    if not isinstance(member, Function):
+        return isinstance(member, ast.AnnAssign) and is_store_type(member.annotation)
+    for name in list_store_parameters(member):
+        for node in list_nodes(member):
+            match node:
+                case ast.Assign([ast.Attribute(), *_], value) | ast.AnnAssign(ast.Attribute(), _, ast.expr() as value):
+                    if is_live_state(value, name):
+                        return True
+    return False
+
+
+def list_classes_with_store(tree: ast.AST) -> Iterator[str]:
+    return (node.name for node in list_nodes(tree) if isinstance(node, ast.ClassDef) and any(map(is_keeping_store, node.body)))
+
+
+def list_reads_of_live_state(tree: ast.AST) -> Iterator[str]:
+    for node in list_nodes(tree):
+        match node:
+            case ast.Call(ast.Attribute(attr="read" | "try_read" | "poll"), [ast.Lambda(parameters, result), *_]):
+                if parameters.args and is_live_state(result, parameters.args[0].arg):
+                    yield ast.unparse(node)
+
+
+def search_store_readers(search: Callable[[ast.AST], Iterator[str]]) -> dict[str, set[str]]:
+    return {module: found for module in STORE_READERS if (found := set(search(parse(module))))}
+
+
+def test_store_readers_do_not_check_for_half_applied_entries() -> None:
+    assert search_store_readers(list_apply_checks) == {}
+
+
+def test_no_coroutine_gets_the_store() -> None:
+    assert search_store_readers(list_coroutines_with_store) == {}
+
+
+def test_no_object_keeps_the_store_after_a_read() -> None:
+    assert search_store_readers(list_classes_with_store) == SINGLE_READ_CLASSES
+
+
+def test_no_read_returns_the_store_or_a_table() -> None:
+    assert search_store_readers(list_reads_of_live_state) == {}
+
+
+@pytest.mark.parametrize(
+    ("search", "source"),
+    [
+        (list_apply_checks, "await replica.applier.finish_entry()"),
+        (list_apply_checks, "if applier.is_applying: pass"),
+        (list_coroutines_with_store, "async def f(store: StateStore): pass"),
+        (list_coroutines_with_store, "async def f(*, state: 'StateStore | None'): pass"),
+        (list_classes_with_store, "class A:\n store: StateStore"),
+        (list_classes_with_store, "class A:\n def __init__(self, state: StateStore): self._state = state"),
+        (list_classes_with_store, "class A:\n def update(self, store: StateStore): self._kv: Final = store.kv"),
+        (list_reads_of_live_state, "reader.read(lambda state: state)"),
+        (list_reads_of_live_state, "reader.try_read(lambda store: (store.index, store.kv))"),
+        (list_reads_of_live_state, "reader.read(lambda store: store.feature(State))"),
+        (list_reads_of_live_state, "reader.poll(lambda store: store.catalog.nodes.rows.values(), ())"),
+    ],
+)
+def test_unsafe_use_of_the_store_is_found(search: Callable[[ast.AST], Iterator[str]], source: str) -> None:
+    assert list(search(ast.parse(source)))
