@@ -136,7 +136,7 @@ class Feature(NamedTuple):
     It never affects the replicated state.
     """
     client_tag: str = ""
-    """Gossip tag that servers set (`ServerContext.set_gossip_tag`) to make client agents run the feature's `client.py`."""
+    """Gossip tag that servers set (`Members.set_own_tag`) to make client agents run the feature's `client.py`."""
     starts_on_reload: bool = False
     """Whether a configuration reload can enable the feature. If so, its configuration keys must be reloadable."""
     keys: tuple[str, ...] = ()

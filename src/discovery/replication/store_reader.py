@@ -111,7 +111,8 @@ class StoreReader:
     def read_on_change(self, topics: Iterable[Topic], function: Callable[[StateStore], None]) -> Watch:
         """Call `function` once when one of the topics changes: after the entry's commands, and before any waiting read.
 
-        Unlike with `follow`, the replica pauses between such calls, so there can be thousands of them.
+        Unlike with `follow`, the replica pauses between such calls, so there can be thousands of them. All watches also fire when
+        the replica freezes, even during an entry, so use this only to invalidate results.
         """
         watch = self.watches.watch(topics)
         watch.on_fire(partial(function, self._store))

@@ -20,7 +20,7 @@ LOWEST_LEASE_ID: Final = -(2**63)
 
 
 class EtcdWriteRequest(Request, frozen=True, kw_only=True):
-    """Writes that a follower forwards. Each is an encoded `etcd_store.operations.Request`."""
+    """Writes that a follower forwards. Each is an encoded `state.operations.Request`."""
 
     requests: list[bytes] = always(new_list)
     tracker_id: int = 0
@@ -136,7 +136,7 @@ class LeaseList(Record, frozen=True, kw_only=True):
 
 
 class Etcd(Command["Result"], tag=19, frozen=True, gc=False, omit_defaults=True):
-    """Operation of the etcd API: an encoded `etcd_store.operations.Request`."""
+    """Operation of the etcd API: an encoded `state.operations.Request`."""
 
     request: bytes
     tracker_id: int = 0

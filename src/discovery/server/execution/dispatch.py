@@ -82,7 +82,7 @@ Consistency = Literal["stale", "leader", "consistent"]
 
 
 class Endpoint(msgspec.Struct, frozen=True):
-    """RPC method of this server, with a `handler` or a `read`. `ServerContext.add_endpoint` describes the flags."""
+    """RPC method of this server, with a `handler` or a `read`. `GroupContext.add_endpoint` describes the flags."""
 
     rule: Rule[Any, Any]
     handler: Callable[[Any], Awaitable[Any]] | None = None

@@ -1,4 +1,4 @@
-"""Implementation of `etcd_store.backend.Backend`, and of the RPC methods with which it calls the leader."""
+"""Implementation of `state.backend.Backend`, and of the RPC methods with which it calls the leader."""
 
 import asyncio
 import itertools
