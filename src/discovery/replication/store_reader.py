@@ -35,8 +35,9 @@ _LIVE_RESULTS: Final = frozenset({CoroutineType, GeneratorType, StateStore})
 
 
 class ApplyProgress(Protocol):
-    is_applying: bool
-    """Whether an entry or a snapshot is half applied."""
+    @property
+    def is_applying(self) -> bool:
+        """Whether an entry or a snapshot is half applied."""
 
     async def finish_entry(self) -> None:
         """Wait until `is_applying` is false."""
