@@ -44,7 +44,9 @@ class _LastInstances:
 
     def list_warnings(self, node: str, names: Collection[str]) -> Iterator[str]:
         names = names or self._read_names(node)
-        node = node or self._read_own_node()
+        if not node:
+            nodes = [check["Node"] for check in self._get("/v1/agent/checks").json().values()]
+            node = str(nodes[0] if nodes else self._get("/v1/agent/self").json()["Config"]["NodeName"])
         for name in sorted({fold(name): name for name in names}.values()):
             response = self._get(f"/v1/health/service/{name}")
             taken, left = self._list_healthy_tags(node, response.json())
@@ -72,11 +74,6 @@ class _LastInstances:
         else:
             services = self._get("/v1/agent/services").json().values()
         return [service["Service"] for service in services if self._is_changed(service)]
-
-    def _read_own_node(self) -> str:
-        # The check of the maintenance mode names the node, even to a token without agent:read.
-        nodes = [check["Node"] for check in self._get("/v1/agent/checks").json().values()]
-        return str(nodes[0] if nodes else self._get("/v1/agent/self").json()["Config"]["NodeName"])
 
     def _is_changed(self, service: Json) -> bool:
         return not self._ids or fold(service["ID"]) in self._ids

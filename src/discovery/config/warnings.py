@@ -58,7 +58,8 @@ def find_warnings(features: Sequence[Feature], options: Options, settings: Setti
     yield from _check_prefix_filter(options.telemetry.prefix_filter)
     yield from _find_options_without_effect(options, settings)
     for number, definition in enumerate(options.services):
-        names = _check_service_name(definition)
+        service = _convert_if_valid(definition, ServiceSpec)
+        names = find_service_dns_warnings(service) if service else ()
         for text in (
             *names,
             *find_definition_gaps(definition),
@@ -69,11 +70,6 @@ def find_warnings(features: Sequence[Feature], options: Options, settings: Setti
         if check := _convert_if_valid(definition, CheckSpec):
             for text in find_check_warnings(check, options.check_output_max_size):
                 yield f"{text} ({settings['checks'].items[number]})"
-
-
-def _check_service_name(definition: object) -> Iterator[str]:
-    if service := _convert_if_valid(definition, ServiceSpec):
-        yield from find_service_dns_warnings(service)
 
 
 def _check_checks_of_service(definition: object, output_limit: int) -> Iterator[str]:

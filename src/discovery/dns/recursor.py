@@ -161,7 +161,7 @@ class Recursors:
         return TooManyQueries()
 
     async def _forward_to_each(self, query: bytes, first: _Attempt | None, *, tcp: bool) -> _Answer | None:
-        servers = self._server_order()
+        servers = self._rng.sample(self._servers, len(self._servers)) if self._shuffled else list(self._servers)
         if first is not None:
             answer = await asyncio.shield(first)
             servers = [answer.server] if answer is not None else []
@@ -169,14 +169,11 @@ class Recursors:
             try:
                 response = await self._exchange(server, query, tcp=tcp)
             except (OSError, TimeoutError, EOFError) as error:
-                _log_failure(server, error)
+                _limited_log.warning("recursor did not respond", recursor=_format(server), error=error)
                 continue
             if response[3] & RCODE in (NOERROR, NXDOMAIN):
                 return _Answer(server, response)
         return None
-
-    def _server_order(self) -> list[Address]:
-        return self._rng.sample(self._servers, len(self._servers)) if self._shuffled else list(self._servers)
 
     async def _exchange(self, server: Address, query: bytes, *, tcp: bool) -> bytes:
         query = runtime.create_secret(2) + query
@@ -187,10 +184,6 @@ class Recursors:
 def _format(address: Address) -> str:
     host, port = address
     return f"{host}:{port}"
-
-
-def _log_failure(server: Address, error: Exception) -> None:
-    _limited_log.warning("recursor did not respond", recursor=_format(server), error=error)
 
 
 async def _exchange_udp(server: Address, query: bytes) -> bytes:

@@ -130,7 +130,7 @@ class Queries:
             return
         if not query.flags & _NO_BROADCAST:
             self._context.broadcast_query(message, now)
-        if not self._matches_filters(query):
+        if not all(self._matches_filter(query_filter) for query_filter in query.filters or []):
             return
         if query.flags & FLAG_ACK:
             self._respond(query, None, FLAG_ACK)
@@ -138,9 +138,6 @@ class Queries:
             self._apply_key_operation(query)
         elif query.name == "_serf_conflict":
             self._respond_to_conflict_query(query)
-
-    def _matches_filters(self, query: Query) -> bool:
-        return all(self._matches_filter(query_filter) for query_filter in query.filters or [])
 
     def _matches_filter(self, query_filter: bytes) -> bool:
         local_member = self._context.local_member()

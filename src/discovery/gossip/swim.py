@@ -1067,14 +1067,11 @@ class Swim:
         if isinstance(message, Ping) and message.node in ("", self.local_node.name):
             return self._protection.encode_stream(encode(Ack(message.seq_no)))
         if isinstance(message, UserMessage):
-            self._receive_user_stream(message.data, source, now)
+            try:
+                self._delegate.receive_message(message.data, source, now)
+            except MalformedMessage as error:
+                self._reject("stream", source, str(error), now)
         return b""
-
-    def _receive_user_stream(self, data: bytes, source: Address, now: float) -> None:
-        try:
-            self._delegate.receive_message(data, source, now)
-        except MalformedMessage as error:
-            self._reject("stream", source, str(error), now)
 
     def _merge_response(self, join: bool, skip_events: bool, response: StreamMessage, now: float) -> None:
         if isinstance(response, ErrorResponse):

@@ -890,11 +890,7 @@ def _check_entries(message: AppendEntries) -> None:
             )
         term = entry.term
         if entry.kind is EntryKind.CONFIGURATION:
-            _check_configuration_entry(entry)
-
-
-def _check_configuration_entry(entry: Entry) -> None:
-    try:
-        check_configuration(decode_configuration(entry.data))
-    except (msgspec.DecodeError, ConfigurationRefused) as error:
-        raise MalformedMessage(f"invalid configuration at index {entry.index}: {error}") from error
+            try:
+                check_configuration(decode_configuration(entry.data))
+            except (msgspec.DecodeError, ConfigurationRefused) as error:
+                raise MalformedMessage(f"invalid configuration at index {entry.index}: {error}") from error

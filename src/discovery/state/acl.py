@@ -134,9 +134,13 @@ class AccessControl:
         """Create or replace objects, and return them as they are stored. Raises `InvalidRequest`."""
         stored: list[AclRow] = []
         for policy in command.policies:
-            stored.append(self._set_policy(policy))
+            if self._policy_ids.get(fold(policy.name), policy.id) != policy.id:
+                raise NameTaken(f'Invalid Policy: A Policy with Name "{policy.name}" already exists')
+            stored.append(self._put(self.policies, policy.id, policy, POLICIES))
         for role in command.roles:
-            stored.append(self._set_role(role))
+            if self._role_ids.get(fold(role.name), role.id) != role.id:
+                raise NameTaken(f'Invalid Role: A Role with Name "{role.name}" already exists')
+            stored.append(self._put(self.roles, role.id, role, ROLES))
         for method in command.auth_methods:
             stored.append(self._put(self.auth_methods, fold(method.name), method, AUTH_METHODS))
         for rule in command.binding_rules:
@@ -158,16 +162,6 @@ class AccessControl:
         table.put(key, stored)
         self._topics.touch(topic)
         return stored
-
-    def _set_policy(self, policy: AclPolicy) -> AclPolicy:
-        if self._policy_ids.get(fold(policy.name), policy.id) != policy.id:
-            raise NameTaken(f'Invalid Policy: A Policy with Name "{policy.name}" already exists')
-        return self._put(self.policies, policy.id, policy, POLICIES)
-
-    def _set_role(self, role: AclRole) -> AclRole:
-        if self._role_ids.get(fold(role.name), role.id) != role.id:
-            raise NameTaken(f'Invalid Role: A Role with Name "{role.name}" already exists')
-        return self._put(self.roles, role.id, role, ROLES)
 
     def _set_token(self, token: TokenRow) -> TokenRow:
         if self._accessors.get(token.secret, token.accessor) != token.accessor:

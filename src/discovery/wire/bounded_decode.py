@@ -227,15 +227,12 @@ class _Scanner:
         self._values += values
         self._containers += containers
         if self._values > self._limits.values or self._containers > self._limits.containers:
-            self._refuse_request()
+            _refuse(f"it has more than {self._limits.values} values, or more than {self._limits.containers} lists and maps")
         return position
 
     def _check_part(self, values: int, containers: int) -> None:
         if values > _PART.values or containers > _PART.containers:
             _refuse(f"one of its elements has more than {_PART.values} values, or more than {_PART.containers} lists and maps")
-
-    def _refuse_request(self) -> NoReturn:
-        _refuse(f"it has more than {self._limits.values} values, or more than {self._limits.containers} lists and maps")
 
 
 def _is_map(first: int) -> bool:

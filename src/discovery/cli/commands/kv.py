@@ -161,19 +161,17 @@ def _parse_key_and_data(args: Arguments) -> tuple[str, bytes]:
     key = args.positional[0]
     _validate_key(key)
     data = read_value(args.positional[1]) if len(args.positional) == 2 else b""
-    return key, _decode_base64(data) if args.flag("base64") else data
+    if not args.flag("base64"):
+        return key, data
+    try:
+        return key, base64_text.decode(data.decode("latin-1").strip())
+    except base64_text.InvalidBase64 as error:
+        raise CommandError(f"Error! Cannot base 64 decode data: {error}") from None
 
 
 def _validate_key(key: str) -> None:
     if key.startswith("/"):
         raise CommandError(f"Error! Failed writing data: Invalid key. Key must not begin with a '/': {key}")
-
-
-def _decode_base64(data: bytes) -> bytes:
-    try:
-        return base64_text.decode(data.decode("latin-1").strip())
-    except base64_text.InvalidBase64 as error:
-        raise CommandError(f"Error! Cannot base 64 decode data: {error}") from None
 
 
 def _build_cas_params(args: Arguments) -> dict[str, str | bool | int]:

@@ -83,7 +83,10 @@ def _run_with_lock(args: Arguments, client: Client, prefix: str, name: str) -> t
         stop = _Stop()
         with subprocesses.call_on_interrupt(lambda: stop.request(_INTERRUPTED)):
             code = _run_program(args, lock, session, stop)
-            _release(lock)
+            try:
+                lock.release()
+            except (RequestError, LockError) as error:
+                raise CommandError(f"Lock release failed: {error}") from None
     return lock, code
 
 
@@ -138,13 +141,6 @@ def _is_temporary(error: Exception) -> bool:
     if isinstance(error, StatusError):
         return error.status >= _SERVER_ERROR or error.status == _TOO_MANY_REQUESTS or error.kind is ErrorKind.TOKEN_UNCHECKED
     return isinstance(error, RequestError)
-
-
-def _release(lock: DistributedLock) -> None:
-    try:
-        lock.release()
-    except (RequestError, LockError) as error:
-        raise CommandError(f"Lock release failed: {error}") from None
 
 
 def _close_session(session: Session) -> None:

@@ -31,18 +31,14 @@ def _build_query(args: Arguments) -> WatchQuery:
     if args.texts("tag"):
         values["tag"] = args.texts("tag")
     if args.text("passingonly"):
-        values["passingonly"] = _parse_passing_only(args.text("passingonly"))
+        try:
+            values["passingonly"] = parse_bool(args.text("passingonly"))
+        except ValueError as error:
+            raise CommandError(f"Failed to parse passingonly flag: {error}") from None
     try:
         return build_query(args.text("type"), values)
     except ValueError as error:
         raise (CommandError if args.text("type") else UsageError)(str(error)) from None
-
-
-def _parse_passing_only(text: str) -> bool:
-    try:
-        return parse_bool(text)
-    except ValueError as error:
-        raise CommandError(f"Failed to parse passingonly flag: {error}") from None
 
 
 def _watch(args: Arguments) -> None:

@@ -58,7 +58,8 @@ class Supervisor:
         while True:
             started = runtime.monotonic()
             try:
-                reason = _describe_status(await self._run_once())
+                status = await self._run_once()
+                reason = f"exit status {status}" if status >= 0 else f"signal {-status} ({signal.strsignal(-status)})"
             except OSError as error:
                 reason = f"it cannot be started: {error}"
             if runtime.monotonic() - started > _STABLE_SECONDS:
@@ -108,7 +109,3 @@ async def _wait_or_kill(process: runtime.Child) -> int:
         if process.returncode is None:
             process.kill()
     return await process.wait()
-
-
-def _describe_status(status: int) -> str:
-    return f"exit status {status}" if status >= 0 else f"signal {-status} ({signal.strsignal(-status)})"

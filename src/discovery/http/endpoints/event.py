@@ -30,7 +30,10 @@ async def fire(context: RequestContext) -> Reply:
     if filters["tag"] and not filters["service"]:
         raise InvalidRequest("Cannot provide tag filter without service filter")
     for kind, pattern in filters.items():
-        _check_pattern(kind, pattern)
+        try:
+            compile_pattern(pattern)
+        except InvalidPattern as error:
+            raise InvalidRequest(f"Invalid {kind} filter: {error}") from None
     event = UserEvent(
         name=name,
         payload=await context.read_body(_MAX_PAYLOAD) or None,
@@ -40,13 +43,6 @@ async def fire(context: RequestContext) -> Reply:
         version=1,
     )
     return context.json_reply(await context.api.agent.fire_event(event, datacenter=context.datacenter, token=context.token))
-
-
-def _check_pattern(kind: str, pattern: str) -> None:
-    try:
-        compile_pattern(pattern)
-    except InvalidPattern as error:
-        raise InvalidRequest(f"Invalid {kind} filter: {error}") from None
 
 
 @documented("Lists the latest events that the agent received.", params=("pretty", *BLOCKING, "name"), reply=list[UserEvent])

@@ -189,15 +189,11 @@ def complete_policy(acl: AccessControl, policy: AclPolicy) -> AclPolicy:
         article = "A Policy with Name" if existing is None else "A policy with name"
         raise NameTaken(f"Invalid Policy: {article} {quote(policy.name)} already exists")
     if policy.id.startswith(_RESERVED) and existing is not None:
-        _check_builtin(policy, existing)
+        if policy.datacenters:
+            raise InvalidRequest(f"Changing the Datacenters of the builtin {_builtin_name(existing)} policy is not permitted")
+        if policy.rules != existing.rules:
+            raise InvalidRequest(f"Changing the Rules for the builtin {_builtin_name(existing)} policy is not permitted")
     return replace(policy, id=policy.id or runtime.create_uuid(), datacenters=policy.datacenters or None)
-
-
-def _check_builtin(policy: AclPolicy, existing: AclPolicy) -> None:
-    if policy.datacenters:
-        raise InvalidRequest(f"Changing the Datacenters of the builtin {_builtin_name(existing)} policy is not permitted")
-    if policy.rules != existing.rules:
-        raise InvalidRequest(f"Changing the Rules for the builtin {_builtin_name(existing)} policy is not permitted")
 
 
 def _builtin_name(policy: AclPolicy) -> str:

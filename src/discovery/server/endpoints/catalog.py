@@ -326,7 +326,9 @@ async def wait_for_virtual_ips(server: GroupContext, services: Iterable[NodeServ
 
 
 async def _deregister(server: ServerContext, request: r.DeregisterRequest) -> r.Empty:
-    command = _validate_deregister(request)
+    if not request.node:
+        raise InvalidRequest("Must provide node")
+    command = c.Deregister(replace(request, token="", switched_by="", received_by=""))
     await _correct_author(server, request)
     await server.propose(command, server.metrics.catalog_deregister)
     return r.Empty()
@@ -366,12 +368,6 @@ def _validate_register(store: StateStore, request: r.RegisterRequest) -> c.Regis
     checks = [_normalize_check(check, request.node) for check in all_checks]
     stored = replace(request, token="", switched_by="", received_by="", service=service, check=None, checks=checks or None)
     return c.Register(stored, current_time(), is_admitted=True)
-
-
-def _validate_deregister(request: r.DeregisterRequest) -> c.Deregister:
-    if not request.node:
-        raise InvalidRequest("Must provide node")
-    return c.Deregister(replace(request, token="", switched_by="", received_by=""))
 
 
 def _normalize_check(check: HealthCheck, node: str) -> HealthCheck:

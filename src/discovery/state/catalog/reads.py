@@ -120,16 +120,12 @@ class CatalogReads:
     def _list_node_services(self, node: Node) -> list[NodeService]:
         return [self._show(self._services.rows[key]) for key in self._services.by_node[fold(node.node)]]
 
-    def _list_node_checks(self, node: Node) -> list[HealthCheck]:
-        return self._list_checks(self._checks.by_node[fold(node.node)])
-
     def node_info(self, name: str) -> QueryResult[list[NodeInfo]]:
         node = self._nodes.rows.get(fold(name))
         found = []
         if node is not None:
-            found.append(
-                _build_node_info(NodeRows(node, tuple(self._list_node_services(node)), tuple(self._list_node_checks(node)), ()))
-            )
+            checks = tuple(self._list_checks(self._checks.by_node[fold(node.node)]))
+            found.append(_build_node_info(NodeRows(node, tuple(self._list_node_services(node)), checks, ())))
         return self._topics.read(found, node_topic(fold(name)), node_checks_topic(fold(name)))
 
     def node_dump(self) -> QueryResult[Chunks[NodeInfo]]:

@@ -149,7 +149,8 @@ class Catalog:
         if service is not None:
             with error_context("failed inserting service: "):
                 self.put_service(request.node, service)
-        for position, check in enumerate(_list_checks(request), 1):
+        checks = [*(request.checks or ()), *([request.check] if request.check is not None else [])]
+        for position, check in enumerate(checks, 1):
             self._register_check(request.node, check)
             if position % _CHECKS_PER_STEP == 0:
                 yield
@@ -517,10 +518,6 @@ def _build_node(request: RegisterRequest, existing: Node | None) -> Node:
         meta=request.node_meta,
         locality=request.locality,
     )
-
-
-def _list_checks(request: RegisterRequest) -> list[HealthCheck]:
-    return [*(request.checks or ()), *([request.check] if request.check is not None else [])]
 
 
 def _valid_weights(weights: Weights | None) -> Weights:
