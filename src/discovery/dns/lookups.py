@@ -37,6 +37,7 @@ import asyncio
 import logging
 import random
 from collections.abc import Container, Iterable, Sequence
+from dataclasses import KW_ONLY, dataclass
 from itertools import islice
 from typing import Any, Final, TypeVar
 
@@ -187,29 +188,19 @@ class _Search(msgspec.Struct, frozen=True):
     """Host names, in lower case, whose addresses are being collected for one answer. Each is needed only once."""
 
 
+@dataclass(eq=False)
 class Resolver:
     """Resolver of names within the agent's zones, and of reverse lookups of IP addresses. `rng` shuffles the records."""
 
-    def __init__(
-        self,
-        catalog: Catalog,
-        options: DnsOptions,
-        zones: Zones,
-        recursors: Recursors,
-        *,
-        node_name: str,
-        datacenter: str,
-        metrics: Metrics,
-        rng: random.Random,
-    ) -> None:
-        self._catalog = catalog
-        self._options = options
-        self._zones = zones
-        self._recursors = recursors
-        self._node_name = node_name
-        self._datacenter = datacenter
-        self._metrics = metrics
-        self._rng = rng
+    catalog: Catalog
+    options: DnsOptions
+    zones: Zones
+    recursors: Recursors
+    _: KW_ONLY
+    node_name: str
+    datacenter: str
+    metrics: Metrics
+    rng: random.Random
 
     async def resolve(self, query: Query, lookup: Lookup, budget: Budget) -> LookupResult:
         """Return the records for `query`, whose name means `lookup`.
@@ -228,7 +219,7 @@ class Resolver:
                     return await self._resolve_alias(query, result, search)
                 return result
         except DiscoveryError as error:
-            advice = {"advice": f"check {self._options.token_source}"} if is_lasting_refusal(error) else {}
+            advice = {"advice": f"check {self.options.token_source}"} if is_lasting_refusal(error) else {}
             _limited_log.warning("DNS lookup failed", name=format_name(query.name), error=error, **advice)
             return LookupResult(LOOKUP_FAILED, error=error)
 
@@ -244,7 +235,7 @@ class Resolver:
             result = LookupResult(NOT_FOUND)
         if result.record_set.groups or result.record_set.rcode == SERVFAIL:
             return result
-        rcode = NOERROR if self._zones.has_zone_below(query.name) else result.record_set.rcode
+        rcode = NOERROR if self.zones.has_zone_below(query.name) else result.record_set.rcode
         return replace(result, record_set=replace(result.record_set, rcode=rcode, authority=(self._soa_record(query, lookup),)))
 
     async def _find_records(self, query: Query, lookup: Lookup, search: _Search) -> LookupResult:
@@ -260,11 +251,11 @@ class Resolver:
             case ReverseLookup():
                 return await self._resolve_reverse_name(query, lookup)
             case AddressLookup(address) if len(address) in returned_families(query.type):
-                record = address_record(lowercase(query.name), address, to_ttl(self._options.node_ttl))
+                record = address_record(lowercase(query.name), address, to_ttl(self.options.node_ttl))
                 return LookupResult(RecordSet(groups=[RecordGroup((record,))]))
             case ZoneApex() if query.type in (SOA, NS, ANY):
                 return await self._resolve_name_servers(query, lookup, search)
-            case NoData(datacenter) if datacenter not in ("", self._datacenter):
+            case NoData(datacenter) if datacenter not in ("", self.datacenter):
                 return await self._resolve_datacenter(datacenter, search)
             case NoData() | ZoneApex() | AddressLookup():
                 return LookupResult(NO_DATA)
@@ -273,35 +264,35 @@ class Resolver:
 
     def _soa_record(self, query: Query, lookup: Lookup) -> Record:
         zone = self._find_zone(query)
-        return soa_record(lookup.network if isinstance(lookup, ReverseLookup) else zone, zone, self._options, int(runtime.time()))
+        return soa_record(lookup.network if isinstance(lookup, ReverseLookup) else zone, zone, self.options, int(runtime.time()))
 
     def _find_zone(self, query: Query) -> Name:
         """Return the zone to use for names in the response: the zone that contains the queried name, or else the primary zone."""
-        return self._zones.find(query.name) or self._zones.primary
+        return self.zones.find(query.name) or self.zones.primary
 
     # --- Catalog reads -----------------------------------------------------------------------------------------------
 
     async def _read(self, method: Method[QueryT, MetaT], request: QueryT) -> tuple[MetaT, Watch | None, float]:
         """Call `method`. Return the reply, its watch, and the number of seconds for which `max_stale` allows its use."""
-        result = await self._catalog.call_watched(method, request)
+        result = await self.catalog.call_watched(method, request)
         last_contact = result.reply.last_contact
-        if self._options.allows_stale_reads and last_contact / 1e9 > self._options.max_stale:
-            result = await self._catalog.call_watched(method, replace(request, allow_stale=False))
+        if self.options.allows_stale_reads and last_contact / 1e9 > self.options.max_stale:
+            result = await self.catalog.call_watched(method, replace(request, allow_stale=False))
             last_contact = 0
         elif last_contact > STALE_AFTER_NS or isinstance(result, StaleReply):
-            self._metrics.dns_stale_queries.inc()
-        return result.reply, result.watch, max(0, self._options.max_stale - last_contact / 1e9)
+            self.metrics.dns_stale_queries.inc()
+        return result.reply, result.watch, max(0, self.options.max_stale - last_contact / 1e9)
 
     def _query_options(self, datacenter: str) -> dict[str, Any]:
-        options = self._options
-        return {"datacenter": datacenter or self._datacenter, "token": options.token, "allow_stale": options.allows_stale_reads}
+        options = self.options
+        return {"datacenter": datacenter or self.datacenter, "token": options.token, "allow_stale": options.allows_stale_reads}
 
     def _view(self, query: Query, datacenter: str, peer: str = "") -> DatacenterView:
-        datacenter = datacenter or self._datacenter
+        datacenter = datacenter or self.datacenter
         if peer:
-            own_peer = peer if datacenter == self._datacenter else ""
-            return DatacenterView(self._find_zone(query), "", self._options.translate_wan_addrs, own_peer)
-        use_wan = self._options.translate_wan_addrs and datacenter != self._datacenter
+            own_peer = peer if datacenter == self.datacenter else ""
+            return DatacenterView(self._find_zone(query), "", self.options.translate_wan_addrs, own_peer)
+        use_wan = self.options.translate_wan_addrs and datacenter != self.datacenter
         return DatacenterView(self._find_zone(query), datacenter, use_wan)
 
     # --- Nodes, services and prepared queries ------------------------------------------------------------------------
@@ -317,13 +308,13 @@ class Resolver:
             below, other_watch, _ = await self._read(methods.CATALOG_LIST_NODES, DCSpecificRequest(node_suffix=suffix, **options))
             exists = any(fold(each.node).endswith(suffix) for each in below.nodes or ())
             return LookupResult(NO_DATA if exists else NOT_FOUND, _join_watches(watch, other_watch), valid_seconds)
-        record_set = build_node_records(query, node, self._view(query, lookup.datacenter, lookup.peer), self._options)
+        record_set = build_node_records(query, node, self._view(query, lookup.datacenter, lookup.peer), self.options)
         return LookupResult(record_set, watch, valid_seconds)
 
     async def _resolve_virtual_ip(self, query: Query, lookup: VirtualLookup, search: _Search) -> LookupResult:
         """Return the virtual IP of a service. As in Consul, an unknown service gets an empty response instead of NXDOMAIN."""
         # The addresses of another datacenter belong to other services here. So its name can only be that of a cluster peer.
-        other = "" if lookup.datacenter == self._datacenter else lookup.datacenter
+        other = "" if lookup.datacenter == self.datacenter else lookup.datacenter
         if other and lookup.peer:
             return LookupResult(NOT_FOUND)
         peer = lookup.peer or other
@@ -339,7 +330,7 @@ class Resolver:
         if reply.services and search.budget.uses is not None:
             search.budget.uses.add_instances(lookup)
         addresses = [pack_address(each.address) for each in reply.services] if query.type in (A, ANY) else []
-        records = [address_record(query.name, address, to_ttl(self._options.node_ttl)) for address in addresses]
+        records = [address_record(query.name, address, to_ttl(self.options.node_ttl)) for address in addresses]
         return LookupResult(RecordSet(groups=[RecordGroup((record,)) for record in records]), watch, valid_seconds)
 
     async def _resolve_service(self, query: Query, lookup: ServiceLookup, search: _Search) -> LookupResult:
@@ -363,7 +354,7 @@ class Resolver:
                 if matching and search.budget.uses is not None:
                     search.budget.uses.add_instances(lookup)
             return LookupResult(NO_DATA if exists else NOT_FOUND, watch, valid_seconds)
-        ttl = self._options.service_ttl_seconds(lookup.service)
+        ttl = self.options.service_ttl_seconds(lookup.service)
         view = self._view(query, lookup.datacenter, lookup.peer)
         result, has_resolved = await self._resolve_instances(query, instances, view, ttl, search, shuffled=True)
         return replace(result, watch=None if has_resolved else watch, valid_seconds=valid_seconds)
@@ -378,9 +369,9 @@ class Resolver:
 
     def _select_healthy(self, matching: Sequence[CheckServiceNode], valid_seconds: float) -> tuple[list[CheckServiceNode], float]:
         """Return the instances for a response, and the seconds for which it may be cached."""
-        instances, is_panic = apply_panic_threshold(matching, filter_healthy(matching, only_passing=self._options.only_passing))
+        instances, is_panic = apply_panic_threshold(matching, filter_healthy(matching, only_passing=self.options.only_passing))
         if is_panic:
-            self._metrics.health_service_panic.of(instances[0].service.service).inc()
+            self.metrics.health_service_panic.of(instances[0].service.service).inc()
             valid_seconds = min(valid_seconds, _PANIC_CACHE_SECONDS)
         return instances, valid_seconds
 
@@ -389,8 +380,8 @@ class Resolver:
         source = format_address(subnet) if subnet else search.budget.client
         request = PreparedQueryExecuteRequest(
             query_id_or_name=lookup.query,
-            source=QuerySource(datacenter=self._datacenter, ip=source),
-            agent=QuerySource(datacenter=self._datacenter, node=self._node_name),
+            source=QuerySource(datacenter=self.datacenter, ip=source),
+            agent=QuerySource(datacenter=self.datacenter, node=self.node_name),
             **self._query_options(lookup.datacenter),
         )
         try:
@@ -403,7 +394,7 @@ class Resolver:
             return LookupResult(NO_DATA if await self._has_query_below(lookup) else NOT_FOUND)
         search.budget.count_instances(len(reply.nodes))
         if reply.is_panic:
-            self._metrics.health_service_panic.of(reply.service).inc()
+            self.metrics.health_service_panic.of(reply.service).inc()
         view = self._view(query, reply.datacenter or lookup.datacenter, reply.peer_name)
         ttl = self._prepared_query_ttl(reply)
         result, _ = await self._resolve_instances(query, reply.nodes, view, ttl, search, shuffled=False)
@@ -433,7 +424,7 @@ class Resolver:
                 return parse_ttl(reply.dns.ttl)
             except InvalidDuration as error:
                 _limited_log.warning("prepared query has an invalid TTL", service=reply.service, error=error)
-        return self._options.service_ttl_seconds(reply.service)
+        return self.options.service_ttl_seconds(reply.service)
 
     async def _resolve_instances(
         self,
@@ -459,7 +450,7 @@ class Resolver:
             found = await self._merge_addresses(query, hosts, search)
             records = {record.data: replace(record, name=query.name, ttl=min(ttl, record.ttl)) for record in found}
             addresses = [RecordGroup((record,)) for record in records.values()]
-            record_set = build_service_records(query, (), addresses, self._options, shuffled=shuffled)
+            record_set = build_service_records(query, (), addresses, self.options, shuffled=shuffled)
             return LookupResult(record_set, endpoints=candidates, datacenter=view.datacenter), bool(hosts)
         resolved_hosts: ResolvedHosts = {}
         if query.type == SRV and (hosts := self._select_hosts(endpoints)):
@@ -467,8 +458,8 @@ class Resolver:
             resolved_hosts = {host: self._limit_own_ttl(found, ttl) for host, found in zip(hosts, results, strict=True)}
         groups: list[RecordGroup] = []
         async for selected in in_batches(endpoints):
-            groups += build_service_groups(query, selected, view, self._options, ttl=ttl, resolved_hosts=resolved_hosts)
-        record_set = build_service_records(query, endpoints, groups, self._options, shuffled=shuffled)
+            groups += build_service_groups(query, selected, view, self.options, ttl=ttl, resolved_hosts=resolved_hosts)
+        record_set = build_service_records(query, endpoints, groups, self.options, shuffled=shuffled)
         return LookupResult(record_set, endpoints=candidates, datacenter=view.datacenter), bool(resolved_hosts)
 
     # --- Zones and datacenters ---------------------------------------------------------------------------------------
@@ -476,10 +467,10 @@ class Resolver:
     async def _resolve_name_servers(self, query: Query, lookup: ZoneApex, search: _Search) -> LookupResult:
         matching, watch, valid_seconds = await self._read_instances(ServiceLookup(CONSUL_SERVICE), search)
         servers, valid_seconds = self._select_healthy(matching, valid_seconds)
-        groups = build_name_server_groups(servers, self._view(query, ""), self._options)
+        groups = build_name_server_groups(servers, self._view(query, ""), self.options)
         if query.type == NS:
             return LookupResult(RecordSet(groups=groups, shuffled=True, max_groups=MAX_NAME_SERVERS), watch, valid_seconds)
-        groups = self._rng.sample(groups, min(len(groups), MAX_NAME_SERVERS))
+        groups = self.rng.sample(groups, min(len(groups), MAX_NAME_SERVERS))
         record_set = RecordSet(
             groups=[RecordGroup((self._soa_record(query, lookup),))],
             authority=tuple(record for group in groups for record in group.records),
@@ -519,7 +510,7 @@ class Resolver:
         for node in reply.nodes or ():
             if pack_address(node.address) == address:
                 name = view.node_name(node.node)
-                return [name] if name is not None else [], to_ttl(self._options.node_ttl)
+                return [name] if name is not None else [], to_ttl(self.options.node_ttl)
         request = ServiceSpecificRequest(service_address=format_address(address), **self._query_options(""))
         services, _, _ = await self._read(methods.CATALOG_SERVICE_NODES, request)
         names = {service.service_name: view.service_name(service.service_name) for service in services.service_nodes or ()}
@@ -528,7 +519,7 @@ class Resolver:
     # --- Aliases -----------------------------------------------------------------------------------------------------
 
     def _can_resolve(self, host: Name) -> bool:
-        return bool(self._recursors or self._zones.find(host))
+        return bool(self.recursors or self.zones.find(host))
 
     async def _resolve_alias(self, query: Query, result: LookupResult, search: _Search) -> LookupResult:
         """Resolve the CNAME record with which `result` begins, and add its target's records.
@@ -542,7 +533,7 @@ class Resolver:
         if not any(self._can_resolve(get_target(alias)) for alias in aliases):
             return result
         if record_set.shuffled:
-            self._rng.shuffle(aliases)
+            self.rng.shuffle(aliases)
         for alias in aliases:
             if query.type == ANY:
                 response = _create_response([alias, *await self._resolve_host(get_target(alias), search)])
@@ -557,7 +548,7 @@ class Resolver:
 
     def _limit_own_ttl(self, records: Sequence[Record], ttl: int) -> list[Record]:
         """Limit the TTL of the records in the agent's zones. Those from recursors do not depend on the health of a service."""
-        return [replace(record, ttl=min(ttl, record.ttl)) if self._zones.find(record.name) else record for record in records]
+        return [replace(record, ttl=min(ttl, record.ttl)) if self.zones.find(record.name) else record for record in records]
 
     def _select_hosts(self, endpoints: Sequence[Endpoint], known: Container[Name] = ()) -> list[Name]:
         """Return the host names to resolve for one response, except those whose lower case is in `known`."""
@@ -617,7 +608,7 @@ class Resolver:
             aliases[name] = alias
             name = lowercase(get_target(alias))
             is_final = response.rcode != NOERROR or response.authority
-            if self._zones.find(name) or not (is_final or any(lowercase(record.name) == name for record in response.answer)):
+            if self.zones.find(name) or not (is_final or any(lowercase(record.name) == name for record in response.answer)):
                 response = await self._ask(replace(query, name=get_target(alias)), search)
         if records := _select_records(response, name, query.type):
             return _create_response([*aliases.values(), *records])
@@ -629,17 +620,17 @@ class Resolver:
         If no recursor can be used, return an empty response, so that the client resolves the name itself.
         Raise `DiscoveryError` if the catalog cannot be read, or the budget does not allow it.
         """
-        if self._zones.find(query.name):
+        if self.zones.find(query.name):
             async with search.budget.spend_lookup():
-                record_set = (await self._look_up(query, classify(query.name, self._zones), search)).record_set
-            groups = self._rng.sample(record_set.groups, len(record_set.groups)) if record_set.shuffled else record_set.groups
+                record_set = (await self._look_up(query, classify(query.name, self.zones), search)).record_set
+            groups = self.rng.sample(record_set.groups, len(record_set.groups)) if record_set.shuffled else record_set.groups
             records = [record for group in groups[: record_set.max_groups or None] for record in group.records]
             return _create_response(records, record_set.rcode, () if records else record_set.authority)
-        if not self._recursors or query.type not in (A, AAAA):
+        if not self.recursors or query.type not in (A, AAAA):
             return _create_response(())
         try:
             async with search.budget.spend_lookup():
-                return await self._recursors.look_up(query.name, query.type)
+                return await self.recursors.look_up(query.name, query.type)
         except BudgetExhausted as error:
             _limited_log.warning("target of a DNS alias could not be resolved", name=format_name(query.name), error=error)
         except NoResponse:

@@ -18,6 +18,7 @@ clients die or an attacker forges suspicions.
 import asyncio
 from collections import deque
 from collections.abc import Callable
+from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
@@ -43,28 +44,21 @@ _PADDING_BYTES: Final = 10_000
 """Size of the test call and of its reply. It exceeds a jumbo frame, so that each needs a packet of the maximum size."""
 
 
+@dataclass(eq=False)
 class NetworkWatch:
     """Tests of this server's gossip and of its calls to the leader. The results are stored in `replica.handover`."""
 
-    def __init__(
-        self,
-        replica: Replica,
-        gossip: Gossip,
-        leader_link: LeaderForwarder,
-        dialer: Dialer,
-        address_of: Callable[[ServerId], Address],
-    ) -> None:
-        self._replica = replica
-        self._gossip = gossip
-        self._leader_link = leader_link
-        self._dialer = dialer
-        self._address_of = address_of
+    replica: Replica
+    gossip: Gossip
+    leader_link: LeaderForwarder
+    dialer: Dialer
+    address_of: Callable[[ServerId], Address]
 
     def _list_other_voters(self) -> list[ServerId]:
-        return sorted(self._replica.configuration.voters() - {self._replica.server_id})
+        return sorted(self.replica.configuration.voters() - {self.replica.server_id})
 
     def _is_majority_with(self, others: int) -> bool:
-        return 1 + others >= majority(len(self._replica.configuration.voters()))
+        return 1 + others >= majority(len(self.replica.configuration.voters()))
 
     # --- Gossip ---
 
@@ -73,27 +67,27 @@ class NetworkWatch:
         results: deque[bool] = deque(maxlen=_GOSSIP_CHECKS)
         replied: set[ServerId] = set()
         while True:
-            is_healthy = self._gossip.is_healthy()
+            is_healthy = self.gossip.is_healthy()
             if not is_healthy:
                 self._ping_voters(replied.add)
             await asyncio.sleep(_CHECK_SECONDS)
             results.append(is_healthy or self._is_majority_with(len(replied)))
             replied.clear()
-            self._replica.handover.has_gossip = results[0] if results.count(results[0]) == _GOSSIP_CHECKS else None
+            self.replica.handover.has_gossip = results[0] if results.count(results[0]) == _GOSSIP_CHECKS else None
 
     def _ping_voters(self, on_ack: Callable[[ServerId], None]) -> None:
         for voter in self._list_other_voters():
             # The host comes from Raft, because gossip may have forgotten the voter or list an impostor.
-            host = self._address_of(voter).rpartition(":")[0].strip("[]")
-            member = next((each for each in self._gossip.members() if each.address == host and id_of(each) == voter), None)
+            host = self.address_of(voter).rpartition(":")[0].strip("[]")
+            member = next((each for each in self.gossip.members() if each.address == host and id_of(each) == voter), None)
             for _ in range(_GOSSIP_PINGS):
-                self._gossip.ping(host, member.port if member else None, partial(on_ack, voter))
+                self.gossip.ping(host, member.port if member else None, partial(on_ack, voter))
 
     # --- Calls to the leader ---
 
     async def watch_calls(self) -> None:
         """Keep `better_leaders` up to date until the task is cancelled."""
-        link = self._leader_link
+        link = self.leader_link
         tested_call = 0
         while True:
             answered_call = link.answered_call
@@ -105,7 +99,7 @@ class NetworkWatch:
 
     async def _test_leader(self) -> None:
         """Call the voters repeatedly, until the leader replies or changes."""
-        replica = self._replica
+        replica = self.replica
         leader = replica.freshness.leader_id
         if leader is None or replica.is_leader or await self._can_call(leader):
             return
@@ -123,10 +117,10 @@ class NetworkWatch:
 
     async def _can_call(self, server_id: ServerId) -> bool:
         # On the shared connection, the ping would wait behind other requests, and its loss would stall them.
-        pool = RpcPool(self._dialer)
+        pool = RpcPool(self.dialer)
         timeout = _CALL_SECONDS + 4 * pool.connect_seconds
         try:
-            await pool.call(self._address_of(server_id), STATUS_PING, PingRequest(padding=bytes(_PADDING_BYTES)), timeout)
+            await pool.call(self.address_of(server_id), STATUS_PING, PingRequest(padding=bytes(_PADDING_BYTES)), timeout)
         except (RpcError, NoReply) as error:
             # An error such as a rate limit is a reply too.
             return isinstance(error, RpcError)

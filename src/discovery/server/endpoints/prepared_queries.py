@@ -8,6 +8,7 @@ Source: Consul documentation (prepared queries: `Failover`, `Near`, `Tags`), and
 import logging
 import random
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
@@ -49,6 +50,7 @@ If one is found, it is moved to the front.
 """
 
 
+@dataclass(eq=False, kw_only=True)
 class PreparedQueryExecutor:
     """Finds the instances for a prepared query.
 
@@ -56,22 +58,12 @@ class PreparedQueryExecutor:
     nearest first. `guard` removes the instances that the token may not see. It is None if ACLs are disabled.
     """
 
-    def __init__(
-        self,
-        *,
-        reader: StoreReader,
-        datacenter: str,
-        rng: random.Random,
-        forward_to_datacenter: ForwardToDatacenter,
-        reachable_datacenters: Callable[[], Sequence[str]],
-        guard: Guard | None,
-    ) -> None:
-        self._reader = reader
-        self._datacenter = datacenter
-        self._rng = rng
-        self._forward_to_datacenter = forward_to_datacenter
-        self._reachable_datacenters = reachable_datacenters
-        self._guard = guard
+    reader: StoreReader
+    datacenter: str
+    rng: random.Random
+    forward_to_datacenter: ForwardToDatacenter
+    reachable_datacenters: Callable[[], Sequence[str]]
+    guard: Guard | None
 
     async def execute(self, query: PreparedQuery, request: r.PreparedQueryExecuteRequest) -> r.PreparedQueryExecuteResponse:
         """Return the healthy instances in this datacenter, or else in a failover datacenter.
@@ -83,7 +75,7 @@ class PreparedQueryExecutor:
         nodes, is_panic = apply_panic_threshold(matching, healthy)
         # The nodes of a peer have no coordinates.
         if not query.service.peer:
-            nodes = await self._reader.read(self._sort, nodes, query.service.near, request)
+            nodes = await self.reader.read(self._sort, nodes, query.service.near, request)
         local = await self._response(query, Selection(nodes, is_panic), request.limit, is_filtered=is_filtered)
         return local if healthy else await self._fail_over(query, request, local)
 
@@ -105,9 +97,9 @@ class PreparedQueryExecutor:
             service=query.service.service,
             nodes=selection.instances[:limit] if limit > 0 else selection.instances,
             dns=query.dns,
-            datacenter="" if peer else self._datacenter,
+            datacenter="" if peer else self.datacenter,
             peer_name=peer,
-            peer_last_contact=await self._reader.read(StateStore.find_last_contact, peer) if peer else "",
+            peer_last_contact=await self.reader.read(StateStore.find_last_contact, peer) if peer else "",
             is_panic=selection.is_panic,
             results_filtered_by_acls=is_filtered,
         )
@@ -126,9 +118,9 @@ class PreparedQueryExecutor:
             # The template of the query has produced an empty name.
             return [], False
         connect = wanted.connect or request.connect
-        matching = await self._reader.read(_find_matching, wanted, connect)
+        matching = await self.reader.read(_find_matching, wanted, connect)
         is_filtered = False
-        if self._guard is not None:
+        if self.guard is not None:
             # Templates and remote queries let the caller choose these, so they are guesses like those of a direct query.
             selector = r.ServiceSpecificRequest(
                 token=query.token or request.token,
@@ -137,10 +129,10 @@ class PreparedQueryExecutor:
                 peer_name=wanted.peer,
                 tag_filter=bool(wanted.tags or wanted.service_meta or wanted.node_meta),
             )
-            visible = await self._guard.filter_instances(matching, selector)
+            visible = await self.guard.filter_instances(matching, selector)
             matching = visible.nodes
             is_filtered = visible.results_filtered_by_acls
-        self._rng.shuffle(matching)
+        self.rng.shuffle(matching)
         return matching, is_filtered
 
     def _sort(
@@ -151,7 +143,7 @@ class PreparedQueryExecutor:
         An instance on that node itself comes first.
         """
         source = request.source
-        if source.datacenter not in ("", self._datacenter):
+        if source.datacenter not in ("", self.datacenter):
             return nodes
         origin = self._find_origin(store, source.node or near, request)
         if not origin or not nodes:
@@ -193,7 +185,7 @@ class PreparedQueryExecutor:
                 _log.warning(
                     "prepared query failed in datacenter, trying the next one",
                     service=query.service.service,
-                    datacenter=target.datacenter or self._datacenter,
+                    datacenter=target.datacenter or self.datacenter,
                     error=error,
                 )
                 continue
@@ -208,7 +200,7 @@ class PreparedQueryExecutor:
         self, target: FailoverTarget, request: r.PreparedQueryExecuteRemoteRequest
     ) -> r.PreparedQueryExecuteResponse:
         if not target.peer:
-            return await self._forward_to_datacenter(target.datacenter, methods.PREPARED_QUERY_EXECUTE_REMOTE, request)
+            return await self.forward_to_datacenter(target.datacenter, methods.PREPARED_QUERY_EXECUTE_REMOTE, request)
         return await self.execute_remote(request)
 
     def _list_targets(self, wanted: QueryService) -> list[FailoverTarget]:
@@ -217,7 +209,7 @@ class PreparedQueryExecutor:
         named = [FailoverTarget(datacenter=name) for name in failover.datacenters or ()] or failover.targets or []
         if not failover.nearest_n and not named:
             return []
-        reachable = self._reachable_datacenters()
+        reachable = self.reachable_datacenters()
         nearest = [FailoverTarget(datacenter=name) for name in reachable[: max(failover.nearest_n, 0)]]
         known = (FailoverTarget(each.peer) if each.peer else each for each in named if each.peer or each.datacenter in reachable)
         return list(dict.fromkeys((*nearest, *known)))
