@@ -7,7 +7,8 @@ from discovery.base.errors import DiscoveryError, InvalidRequest
 from discovery.base.identifiers import fold
 from discovery.base.release import COMPATIBLE_VERSION
 from discovery.dns.server import DnsServer
-from discovery.membership.pool import MemberStatus, UnknownMember
+from discovery.gossip.events import MemberStatus
+from discovery.gossip.serf import UnknownMember
 from discovery.model.agent import MemberInfo, UserEvent
 from discovery.model.records import CONSUL_SERVICE, CRITICAL, SERF_CHECK_ID, Coordinate
 from discovery.model.rpc import methods

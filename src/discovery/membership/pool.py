@@ -20,34 +20,20 @@ import msgspec
 from discovery.base.errors import RequestFailed
 from discovery.base.limits import ClientQuota
 from discovery.gossip.events import (
-    ClaimRefuted,
     Event,
-    KeyringChanged,
     Member,
-    MemberFailed,
-    MemberJoined,
-    MemberLeft,
-    MemberMoved,
-    MemberReaped,
     MemberStatus,
-    MemberUpdated,
-    NameConflict,
-    UserEvent,
 )
 from discovery.gossip.keys import INSTALL, LIST, REMOVE, USE, KeyResult
 from discovery.gossip.members import MAX_INCARNATION, Address
-from discovery.gossip.security import KeyRefused, Keyring, Protection
+from discovery.gossip.security import Keyring, Protection
 from discovery.gossip.serf import (
     MEMBER_OF_TAG,
-    RefusedMerge,
     Serf,
     SerfOptions,
-    UnknownMember,
-    UserEventTooLarge,
 )
-from discovery.gossip.serf_messages import TagsTooLarge
 from discovery.gossip.swim import GossipWarning, OutboundStream
-from discovery.gossip.timing import LAN, LOCAL, WAN, Timing
+from discovery.gossip.timing import LAN, Timing
 from discovery.gossip.vivaldi import Coordinate as GossipCoordinate
 from discovery.model.records import Coordinate
 from discovery.model.server_members import CLUSTER_TAG
@@ -59,35 +45,6 @@ from .allowed_networks import AllowedNetworks
 from .snapshot_file import SnapshotFile
 from .sockets import InboundConnection, UdpSocket, bind_sockets, run_stream
 from .stream_worker import StreamWorker
-
-__all__ = [
-    "LAN",
-    "LOCAL",
-    "WAN",
-    "ClaimRefuted",
-    "Event",
-    "GossipPool",
-    "JoinFailed",
-    "KeyRefused",
-    "KeyResult",
-    "KeyringChanged",
-    "Member",
-    "MemberFailed",
-    "MemberJoined",
-    "MemberLeft",
-    "MemberMoved",
-    "MemberReaped",
-    "MemberStatus",
-    "MemberUpdated",
-    "NameConflict",
-    "PoolOptions",
-    "RefusedMerge",
-    "TagsTooLarge",
-    "Timing",
-    "UnknownMember",
-    "UserEvent",
-    "UserEventTooLarge",
-]
 
 _RECEIVE_SECONDS: Final = 0.01
 """Maximum time for processing packets in one event loop iteration, so that a flood does not delay other tasks."""

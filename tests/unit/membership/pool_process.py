@@ -13,17 +13,9 @@ import sys
 from contextlib import suppress
 from typing import Any
 
-from discovery.membership.pool import (
-    LAN,
-    LOCAL,
-    ClaimRefuted,
-    Event,
-    GossipPool,
-    JoinFailed,
-    KeyringChanged,
-    PoolOptions,
-    UserEvent,
-)
+from discovery.gossip.events import ClaimRefuted, Event, KeyringChanged, UserEvent
+from discovery.gossip.timing import LAN, LOCAL
+from discovery.membership.pool import GossipPool, JoinFailed, PoolOptions
 from discovery.telemetry import Metrics
 
 

@@ -12,18 +12,9 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from discovery.membership.pool import (
-    LOCAL,
-    ClaimRefuted,
-    Event,
-    GossipPool,
-    KeyringChanged,
-    Member,
-    MemberJoined,
-    MemberStatus,
-    PoolOptions,
-    UserEvent,
-)
+from discovery.gossip.events import ClaimRefuted, Event, KeyringChanged, Member, MemberJoined, MemberStatus, UserEvent
+from discovery.gossip.timing import LOCAL
+from discovery.membership.pool import GossipPool, PoolOptions
 from discovery.telemetry import Metrics
 
 TIMEOUT_SECONDS = 60.0

@@ -7,8 +7,9 @@ from contextlib import suppress
 import msgspec
 import pytest
 
+from discovery.gossip.events import MemberJoined, MemberStatus
 from discovery.membership.allowed_networks import AllowedNetworks
-from discovery.membership.pool import JoinFailed, MemberJoined, MemberStatus
+from discovery.membership.pool import JoinFailed
 from tests.framework.waiting import wait_until
 
 from .pools import TIMEOUT_SECONDS, PoolFactory

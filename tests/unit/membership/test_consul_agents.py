@@ -15,7 +15,9 @@ import aiohttp
 import msgpack
 import pytest
 
-from discovery.membership.pool import LOCAL, JoinFailed, KeyringChanged, MemberFailed, MemberJoined, MemberLeft, UserEvent
+from discovery.gossip.events import KeyringChanged, MemberFailed, MemberJoined, MemberLeft, UserEvent
+from discovery.gossip.timing import LOCAL
+from discovery.membership.pool import JoinFailed
 from tests.framework.installed_programs import find, needs
 from tests.framework.ports import free_port
 from tests.framework.waiting import wait_until

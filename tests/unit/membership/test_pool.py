@@ -15,12 +15,7 @@ import uvloop
 from msgspec.structs import replace
 
 from discovery.gossip.codec import encode
-from discovery.gossip.messages import Compressed, NodeRecord, Ping
-from discovery.gossip.serf import SerfOptions
-from discovery.gossip.streams import PushPull, encode_push_pull
-from discovery.membership.pool import (
-    LOCAL,
-    JoinFailed,
+from discovery.gossip.events import (
     Member,
     MemberFailed,
     MemberJoined,
@@ -29,12 +24,13 @@ from discovery.membership.pool import (
     MemberStatus,
     MemberUpdated,
     NameConflict,
-    PoolOptions,
-    RefusedMerge,
-    UnknownMember,
     UserEvent,
-    UserEventTooLarge,
 )
+from discovery.gossip.messages import Compressed, NodeRecord, Ping
+from discovery.gossip.serf import RefusedMerge, SerfOptions, UnknownMember, UserEventTooLarge
+from discovery.gossip.streams import PushPull, encode_push_pull
+from discovery.gossip.timing import LOCAL
+from discovery.membership.pool import JoinFailed, PoolOptions
 from discovery.telemetry import Metrics
 from tests.framework.ports import free_port
 from tests.framework.waiting import wait_until

@@ -16,21 +16,14 @@ import pytest
 from msgspec.structs import replace
 
 from discovery.gossip.codec import encode
+from discovery.gossip.events import KeyringChanged, MemberFailed, MemberJoined, MemberLeft, MemberUpdated, UserEvent
+from discovery.gossip.keys import KeyResult
 from discovery.gossip.messages import Alive
 from discovery.gossip.packets import PacketCodec
 from discovery.gossip.security import Protection
 from discovery.gossip.serf_messages import encode_tags
-from discovery.membership.pool import (
-    LOCAL,
-    JoinFailed,
-    KeyResult,
-    KeyringChanged,
-    MemberFailed,
-    MemberJoined,
-    MemberLeft,
-    MemberUpdated,
-    UserEvent,
-)
+from discovery.gossip.timing import LOCAL
+from discovery.membership.pool import JoinFailed
 from tests.framework.installed_programs import find, needs
 from tests.framework.ports import free_port
 from tests.framework.waiting import wait_until

@@ -20,10 +20,9 @@ from discovery.base.release import RELEASE_TAG, UPGRADE_ADVICE
 from discovery.config.options import Options
 from discovery.daemon.errors import opening
 from discovery.daemon.mode import AgentMode
-from discovery.membership.pool import (
+from discovery.gossip.events import (
     ClaimRefuted,
     Event,
-    GossipPool,
     KeyringChanged,
     Member,
     MemberFailed,
@@ -34,8 +33,9 @@ from discovery.membership.pool import (
     MemberUpdated,
     NameConflict,
     UserEvent,
-    UserEventTooLarge,
 )
+from discovery.gossip.serf import UserEventTooLarge
+from discovery.membership.pool import GossipPool
 from discovery.model.feature import Schema
 from discovery.model.records import Coordinate
 from discovery.model.rpc.requests import KeyringRequest, KeyringResponse

@@ -18,7 +18,9 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from discovery.base.errors import NotStored
-from discovery.membership.pool import GossipPool, KeyRefused, KeyResult
+from discovery.gossip.keys import KeyResult
+from discovery.gossip.security import KeyRefused
+from discovery.membership.pool import GossipPool
 from discovery.model.rpc.requests import KeyringRequest, KeyringResponse
 from discovery.storage.files import atomic_write, make_directory, read_surviving_text
 from discovery.storage.pending_files import PendingFiles

@@ -12,7 +12,9 @@ from discovery.base.identifiers import fold, join_host_port
 from discovery.config.options import Options
 from discovery.config.warnings import LAN_KEYRING
 from discovery.daemon.settings import gossip_tags, lan_timing, wan_timing
-from discovery.membership.pool import Event, GossipPool, Member, MemberStatus, PoolOptions, RefusedMerge
+from discovery.gossip.events import Event, Member, MemberStatus
+from discovery.gossip.serf import RefusedMerge
+from discovery.membership.pool import GossipPool, PoolOptions
 from discovery.model.agent import MemberInfo
 from discovery.model.feature import Schema
 from discovery.model.server_members import CLUSTER_NAME_TAG

@@ -8,7 +8,8 @@ from msgspec.structs import replace
 
 from discovery.daemon.gossip import pools
 from discovery.daemon.gossip.pools import MergeRules, member_to_api, validate_wan
-from discovery.membership.pool import Member, MemberStatus, RefusedMerge
+from discovery.gossip.events import Member, MemberStatus
+from discovery.gossip.serf import RefusedMerge
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 
 OUR_ID = "11111111-1111-1111-1111-111111111111"

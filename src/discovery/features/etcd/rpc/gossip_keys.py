@@ -15,7 +15,8 @@ from discovery.base.identifiers import Address, join_host_port
 from discovery.config.cloud_join import is_cloud_join
 from discovery.features.etcd.schema import ETCD_GOSSIP_KEY, GossipKey
 from discovery.features.etcd.settings.peers import find_peer_port
-from discovery.membership.pool import GossipPool, KeyRefused, split_address
+from discovery.gossip.security import KeyRefused
+from discovery.membership.pool import GossipPool, split_address
 from discovery.server.context import ServerContext
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 
