@@ -12,8 +12,6 @@ Address = NewType("Address", str)
 """`host:port` of a server; an IPv6 host is in brackets."""
 RaftIndex = NewType("RaftIndex", int)
 """Position of an entry in the Raft log. One entry contains many commands."""
-StateIndex = NewType("StateIndex", int)
-"""Number of a command that changed the state, as clients see it (`X-Consul-Index`, `ModifyIndex`)."""
 
 T = TypeVar("T")
 V = TypeVar("V")
