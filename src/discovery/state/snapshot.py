@@ -376,10 +376,7 @@ class SnapshotReader:
             if section == _HEADER:
                 self._read_header(_header.decode(body))
             elif section == _FOOTER:
-                footer = _footer.decode(body)
-                if self._count != footer.rows:
-                    raise InvalidSnapshot(f"it has {self._count} rows, expected {footer.rows}")
-                self._complete = True
+                self._read_footer(_footer.decode(body))
             elif section not in self._schema.sections:
                 if section < FIRST_DISPOSABLE:
                     raise NewerSnapshot(f"section {section} is unknown")
@@ -404,3 +401,8 @@ class SnapshotReader:
         self._index = header.index
         self.capabilities = header.capabilities
         self.is_restored = header.is_restored
+
+    def _read_footer(self, footer: Footer) -> None:
+        if self._count != footer.rows:
+            raise InvalidSnapshot(f"it has {self._count} rows, expected {footer.rows}")
+        self._complete = True

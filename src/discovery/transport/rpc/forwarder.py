@@ -287,8 +287,7 @@ class Forwarder(_Sender):
                     if loop.time() >= deadline:
                         raise retry.error from None
                     if is_blocking(request):
-                        wait_ns = min(request.max_query_time or RECOVERY_WAIT_NS, RECOVERY_WAIT_NS)
-                        request = msgspec.structs.replace(request, max_query_time=wait_ns)
+                        request = _limit_wait(request)
                     await asyncio.sleep(self._hold_time / 16 * self._rng.uniform(0.05, 1))
 
     async def subscribe(self, request: ServiceSpecificRequest, cursor: str = "") -> AsyncGenerator[ServiceUpdate, None]:
@@ -373,6 +372,10 @@ class Forwarder(_Sender):
         except _CALL_ERRORS as error:
             raise _convert_failure(error, method) from None
         raise _Retry(RequestFailed(f"the server at {address} is silent or has no leader"), pause=False)
+
+
+def _limit_wait(request: Any) -> Any:
+    return msgspec.structs.replace(request, max_query_time=min(request.max_query_time or RECOVERY_WAIT_NS, RECOVERY_WAIT_NS))
 
 
 def _convert_failure(error: RpcError | NoReply, method: Method[Any, Any]) -> "DiscoveryError | _Retry":
