@@ -13,7 +13,6 @@ Two proxies share a query if they watch the same function with the same argument
 """
 
 import asyncio
-import logging
 from collections.abc import Awaitable, Callable, Hashable
 from functools import partial
 from typing import Any, Concatenate, Final, Generic, ParamSpec, TypeAlias, TypeVar
@@ -24,8 +23,6 @@ from discovery.tasks import OrderedSet, Pacing, cancel_task, follow, keep_runnin
 from discovery.telemetry.logs import describe_error
 
 from .turns import charge_to_xds, wait_for_turn
-
-_log = logging.getLogger("discovery.xds")
 
 T = TypeVar("T")
 P = ParamSpec("P")
