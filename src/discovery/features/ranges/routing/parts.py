@@ -35,8 +35,7 @@ def install(group: GroupContext) -> None:
 
 
 async def _delete_part(group: GroupContext, request: s.DeletePartRequest) -> bool:
-    is_deleted: bool = await group.propose(await group.reader.read(_validate_deletion, request))
-    return is_deleted
+    return await group.propose(await group.reader.read(_validate_deletion, request))
 
 
 def _validate_deletion(store: StateStore, request: s.DeletePartRequest) -> DeletePart:

@@ -38,8 +38,7 @@ def queue_range(name: bytes) -> tuple[bytes, bytes]:
 def _read_own_pair(joined: o.TxnResult) -> m.KeyValue:
     read = joined.responses[1]
     assert isinstance(read, o.RangeResult)
-    own: m.KeyValue = m.KeyValue.FromString(read.kvs[0])
-    return own
+    return m.KeyValue.FromString(read.kvs[0])
 
 
 class Queues:
