@@ -56,9 +56,8 @@ class Reporter:
 
     async def _call(self, server_id: ServerId, method: Method[Request, Reply], request: Request) -> Reply | None:
         """Return the reply of another server, or None if it has failed, is too slow or refuses the request."""
-        if address := next(
-            (each.rpc_address for each in self._server.members.find_other_servers() if each.id == server_id), None
-        ):
+        others = self._server.members.find_other_servers()
+        if address := next((each.rpc_address for each in others if each.id == server_id), None):
             with suppress(DiscoveryError, TimeoutError):
                 async with asyncio.timeout(_TIMEOUT_SECONDS):
                     return await self._server.leader_link.call(address, method, request)
