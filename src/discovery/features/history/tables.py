@@ -99,7 +99,8 @@ def build_script() -> str:
     parts = [_OTHER_TABLES]
     for name, columns in _COLUMNS.items():
         all_columns = columns if name == CATALOG else ", ".join([*(f"{each} TEXT" for each in _AUTHOR), columns])
-        parts.append(_TABLE.format(name=name, columns=all_columns, item=_get_item_column(name), forever=FOREVER))
+        item_column = "key" if name == KV else "item"
+        parts.append(_TABLE.format(name=name, columns=all_columns, item=item_column, forever=FOREVER))
         indexes = ("time", "ended", *_INDEXES[name])
         parts += [f"CREATE INDEX {name}_{number} ON {name} ({index});" for number, index in enumerate(indexes)]
     parts.append(_KEY_TOTALS)
@@ -140,10 +141,6 @@ def find_damaged_versions(connection: sqlite3.Connection, ids: Sequence[int], ke
         if checksum not in (b"", b"%d" % _compute_checksum(content)) or (key and key.encode() != content[0]):
             damaged[row_id] = key or content[0].decode(errors="replace")
     return damaged
-
-
-def _get_item_column(table: str) -> str:
-    return "key" if table == KV else "item"
 
 
 def estimate_bytes(row: Row) -> int:

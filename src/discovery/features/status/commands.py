@@ -283,18 +283,14 @@ def _format_report(report: _Json) -> str:
     ]
     parts = ["\n".join([headline, *map(escape_unprintable, remarks)])]
     if services:
-        parts.append(_format_rows(("Service", "Status", "Healthy", "Since", "Reason"), *services))
+        parts.append(format_table([("Service", "Status", "Healthy", "Since", "Reason"), *services]))
     if nodes:
-        parts.append(_format_rows(("Node", "Since", "Affects", "Reason"), *nodes))
+        parts.append(format_table([("Node", "Since", "Affects", "Reason"), *nodes]))
     if proxies := [(each["Name"], str(each["Instances"]), each["Reason"]) for each in report["ClosedProxies"]]:
-        parts.append(_format_rows(("Closed proxy", "Instances", "Reason"), *proxies))
+        parts.append(format_table([("Closed proxy", "Instances", "Reason"), *proxies]))
     if peers := [(each["Name"], each["State"], _format_since(each), each["Reason"] or "-") for each in report["FailingPeers"]]:
-        parts.append(_format_rows(("Peer", "State", "Last contact", "Reason"), *peers))
+        parts.append(format_table([("Peer", "State", "Last contact", "Reason"), *peers]))
     return "\n\n".join(parts)
-
-
-def _format_rows(*rows: tuple[str, ...]) -> str:
-    return format_table(rows)
 
 
 def _list_sentences(report: _Json) -> Iterator[str]:

@@ -198,10 +198,6 @@ def _parse(text: str) -> Name:
         return ()
 
 
-def _get_datacenter(lookup: Lookup) -> str:
-    return getattr(lookup, "datacenter", "")
-
-
 class _Examination:
     """Examination of `name`, which means `lookup`. The name is empty for a service that DNS cannot express."""
 
@@ -212,7 +208,7 @@ class _Examination:
         self._dns = _get_dns(context)
         self._name = name
         self._lookup = lookup
-        self._datacenter = _get_datacenter(lookup) or context.api.agent.datacenter
+        self._datacenter = getattr(lookup, "datacenter", "") or context.api.agent.datacenter
         """Datacenter whose instances are examined. The failover of a prepared query changes it."""
         self._peer: str = getattr(lookup, "peer", "")
         self._has_leader = True

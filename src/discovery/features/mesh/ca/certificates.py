@@ -131,7 +131,7 @@ def describe_root(root_cert: str, private_key: str, cluster_id: str) -> CaRoot:
     except (ValueError, x509.ExtensionNotFound):
         raise InvalidSettings("RootCert is not the certificate of an authority in PEM") from None
     key = _load_key(private_key)
-    if not is_authority or _key_id(_get_public_key(certificate)) != _key_id(key.public_key()):
+    if not is_authority or _key_id(certificate.public_key()) != _key_id(key.public_key()):
         raise InvalidSettings("RootCert is not the certificate of an authority with this PrivateKey")
     return describe_authority(root_cert, cluster_id)
 
@@ -169,7 +169,7 @@ def cross_sign(new_root: str, old_root: str, old_key: str, serial: int, now: int
         x509.CertificateBuilder()
         .subject_name(new.subject)
         .issuer_name(old.subject)
-        .public_key(_get_public_key(new))
+        .public_key(new.public_key())
         .serial_number(serial)
         .not_valid_before(start)
         .not_valid_after(start + _CROSS_SIGNED_LIFETIME)
@@ -430,10 +430,6 @@ def _create_key_usage(*, is_authority: bool) -> x509.KeyUsage:
         encipher_only=False,
         decipher_only=False,
     )
-
-
-def _get_public_key(certificate: x509.Certificate) -> CertificatePublicKeyTypes:
-    return certificate.public_key()
 
 
 def _get_key_id(certificate: x509.Certificate) -> bytes:

@@ -82,10 +82,6 @@ def related_services(entry: ConfigEntry) -> set[str]:
     return {target["Service"] for target in targets if target.get("Service")} - {entry["Name"]}
 
 
-def _join(*labels: str) -> str:
-    return ".".join(filter(None, labels))
-
-
 class Target(msgspec.Struct, frozen=True):
     """Instances to which a resolver sends requests."""
 
@@ -99,7 +95,8 @@ class Target(msgspec.Struct, frozen=True):
     @property
     def id(self) -> str:
         location = f"external.{self.peer}" if self.peer else self.datacenter
-        return f"{_join(self.subset, self.service)}.{self.scope}.{location}"
+        name = ".".join(filter(None, (self.subset, self.service)))
+        return f"{name}.{self.scope}.{location}"
 
     def with_changes(self, changes: ConfigEntry) -> "Target":
         """Return the target that results when the redirect or failover `changes` is applied to this target.

@@ -91,17 +91,13 @@ def _validate(intention: Intention) -> Iterator[str]:
                 yield f"{side}{part}: wildcard character '*' cannot be used with partial values"
         if namespace == WILDCARD and name != WILDCARD:
             yield f"{side}Name: exact value cannot follow wildcard namespace"
-    yield from _validate_lengths(intention)
+    if _byte_length(intention.description) > _MAX_DESCRIPTION:
+        yield f"Description exceeds maximum length {_MAX_DESCRIPTION}"
+    yield from validate_meta(intention.meta or {})
     if intention.action not in ("allow", "deny") and not intention.permissions:
         yield "Action must be set to 'allow' or 'deny'"
     if intention.source_type != SOURCE_TYPE:
         yield "SourceType must be set to 'consul'"
-
-
-def _validate_lengths(intention: Intention) -> Iterator[str]:
-    if _byte_length(intention.description) > _MAX_DESCRIPTION:
-        yield f"Description exceeds maximum length {_MAX_DESCRIPTION}"
-    yield from validate_meta(intention.meta or {})
 
 
 def validate_meta(meta: Mapping[str, str]) -> Iterator[str]:

@@ -101,7 +101,10 @@ def build_inbound(
     if not is_http:
         callers = [match_tcp_callers(matches, domain, source, allows_by_default=by_default)]
         rules = build_rules(matches, [identify_by_handshake(source)], allows_by_default=by_default, is_http=False)
-        filters = _build_inbound_tcp(rules, config, name, cluster)
+        filters = [
+            build_network_filter("rbac", "RBAC", stat_prefix="connect_authz", rules=rules),
+            build_tcp_proxy(name, cluster, idle_timeout=get_timeout(config, "local_idle_timeout_ms")),
+        ]
     elif peer:
         callers = [match_services(domain)]
         filters = [_build_inbound_http(common.mesh, config, name, "SANITIZE_SET")]
@@ -175,13 +178,6 @@ def _build_local_cluster(inputs: Inputs, name: str, port: int, protocol: str) ->
     if proxy.local_service_socket_path:
         address = {"pipe": {"path": proxy.local_service_socket_path}}
     return build_static_cluster(name, address, protocol, get_number(proxy.config, "local_connect_timeout_ms"))
-
-
-def _build_inbound_tcp(rules: Json, config: Json | None, name: str, cluster: str) -> list[Json]:
-    return [
-        build_network_filter("rbac", "RBAC", stat_prefix="connect_authz", rules=rules),
-        build_tcp_proxy(name, cluster, idle_timeout=get_timeout(config, "local_idle_timeout_ms")),
-    ]
 
 
 def _build_inbound_http(mesh: Mesh, config: Json | None, name: str, forwarding: str) -> Json:

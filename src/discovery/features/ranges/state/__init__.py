@@ -22,7 +22,6 @@ from discovery.model.feature import Schema
 from discovery.model.query_results import QueryResult
 from discovery.model.records import Session
 from discovery.state.containers.tables import Steps
-from discovery.state.database import Database
 from discovery.state.features import CoreTables, FeatureState, Section, table_section
 from discovery.state.snapshot import Releasable, Rows
 from discovery.state.store import StateStore
@@ -298,11 +297,7 @@ def get_move_status(store: StateStore) -> s.MoveStatus:
 
 def create_range_store(schema: Schema) -> StateStore:
     """Return the store for a replica of a range. It serves no key until a move gives it a span."""
-    return StateStore(schema, _prepare_range)
-
-
-def _prepare_range(database: Database) -> None:
-    database.feature(State).become_range()
+    return StateStore(schema, lambda database: database.feature(State).become_range())
 
 
 def merge_tables(saved: RangeTable, replaced: RangeTable) -> RangeTable:

@@ -4,7 +4,7 @@ Private tables hold the records with their folded names as keys. The engine deri
 second copy is needed in Python.
 """
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from typing import Final
 
 from discovery.base.identifiers import fold
@@ -87,7 +87,8 @@ class CatalogTables:
         with connection.transaction():
             self.clear()
             connection.load("_nodes", map(_to_node_row, nodes))
-            connection.load("_services", _list_service_rows(contents))
+            services = (_to_service_row(content.node, service) for content in contents for service in content.services or ())
+            connection.load("_services", services)
             connection.load("_checks", (_to_check_row(check) for content in contents for check in content.checks or ()))
             connection.execute(_DERIVE_INSTANCES.format(condition="true"))
 
@@ -115,24 +116,17 @@ class CatalogTables:
             self._remove("_instances", _ON_CHANGED_NODE)
             connection.execute(_DERIVE_INSTANCES.format(condition=_ON_CHANGED_NODE))
             if self._removed_rows > _MIN_REMOVED_ROWS:
-                self._rewrite()
+                for name in _PRIVATE_TABLES:
+                    connection.execute(f"CREATE OR REPLACE TABLE {name} AS SELECT * FROM {name}")
+                self._removed_rows = 0
 
     def _remove(self, table: str, condition: str) -> None:
         self._removed_rows += self._connection.execute(f"DELETE FROM {table} WHERE {condition}")[0][0]
-
-    def _rewrite(self) -> None:
-        for name in _PRIVATE_TABLES:
-            self._connection.execute(f"CREATE OR REPLACE TABLE {name} AS SELECT * FROM {name}")
-        self._removed_rows = 0
 
 
 def _to_node_row(node: Node) -> Row:
     maps = encode_json(node.tagged_addresses or {}), encode_json(node.meta or {})
     return fold(node.node), "", node.node, node.id, node.address, node.datacenter, *maps, node.create_index, node.modify_index
-
-
-def _list_service_rows(contents: Iterable[NodeContent]) -> Iterator[Row]:
-    return (_to_service_row(content.node, service) for content in contents for service in content.services or ())
 
 
 def _to_service_row(node: str, service: Service) -> Row:

@@ -41,10 +41,6 @@ def _parse_with_zone(text: str) -> datetime:
     return local if offset is None else (local - offset).replace(tzinfo=UTC)
 
 
-def _remove_zone(value: datetime) -> datetime:
-    return value.replace(tzinfo=None) - (value.utcoffset() or timedelta())
-
-
 def _format_timestamp(value: datetime) -> str:
     return value.replace(tzinfo=None).isoformat(" ", "microseconds").rstrip("0").removesuffix(".")
 
@@ -55,7 +51,8 @@ def _format_with_zone(value: datetime) -> str:
 
 
 def _pack_timestamp(value: datetime) -> bytes:
-    return struct.pack("!q", (_remove_zone(value) - _EPOCH) // _MICROSECOND)
+    in_utc = value.replace(tzinfo=None) - (value.utcoffset() or timedelta())
+    return struct.pack("!q", (in_utc - _EPOCH) // _MICROSECOND)
 
 
 def _unpack_timestamp(data: bytes) -> datetime:
