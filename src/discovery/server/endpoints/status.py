@@ -20,6 +20,7 @@ from discovery.server.access.call import OPEN, SERVERS_ONLY
 from discovery.server.context import ServerContext, answer
 from discovery.server.leader.liveness import LivenessReports
 from discovery.server.leader.primary import list_token_marks
+from discovery.state.store import StateStore
 
 
 def install(server: ServerContext, liveness: LivenessReports) -> None:
@@ -27,7 +28,7 @@ def install(server: ServerContext, liveness: LivenessReports) -> None:
     server.add_endpoint(methods.STATUS_PING, partial(_ping, server, liveness), rule=OPEN, any_server=True)
     server.add_endpoint(methods.STATUS_LEADER, answer(lambda: replica.leader_address), rule=OPEN, any_server=True)
     server.add_endpoint(methods.STATUS_PEERS, partial(_list_peers, server), rule=OPEN, any_server=True)
-    server.add_endpoint(methods.STATUS_RAFT_STATS, partial(_get_raft_stats, server), rule=OPEN, any_server=True)
+    server.add_endpoint(methods.STATUS_RAFT_STATS, answer(_RaftStats(server).build_reply), rule=OPEN, any_server=True)
     server.add_endpoint(methods.STATUS_DELAYS, partial(_get_delays, server), rule=OPEN, any_server=True)
     server.add_endpoint(methods.STATUS_READ_INDEX, partial(_confirm_read_index, server), rule=SERVERS_ONLY, any_server=True)
     server.add_endpoint(methods.STATUS_LEAVE, partial(remove_leaving, server), rule=SERVERS_ONLY, any_server=True)
@@ -56,18 +57,31 @@ async def _list_peers(server: ServerContext, _request: DCSpecificRequest) -> lis
     return sorted(peer.address for peer in server.replica.configuration.servers)
 
 
-async def _get_raft_stats(server: ServerContext, _request: Empty) -> RaftStatsReply:
-    marks, is_restored = await server.reader.read(lambda store: (list_token_marks(store), store.is_restored))
-    stats = server.replica.stats()
-    return RaftStatsReply(
-        last_contact=stats["last_contact"],
-        last_term=int(stats["last_log_term"]),
-        last_index=int(stats["last_log_index"]),
-        cluster_hash=_hash(server.replica.configuration.cluster_id),
-        # A secondary datacenter gets the same tokens back by replication, without its catalog.
-        acl_hash="" if server.primary is not None else _hash("".join(marks)),
-        is_restored=is_restored,
-    )
+class _RaftStats:
+    """Handler that never waits for a log entry or a snapshot, because the DNS lookups of client agents wait for its reply."""
+
+    def __init__(self, server: ServerContext) -> None:
+        self._server = server
+        self._marks: list[str] = []
+        self._is_restored = False
+        server.reader.follow(self._update)
+
+    def _update(self, store: StateStore) -> None:
+        self._marks = list_token_marks(store)
+        self._is_restored = store.is_restored
+
+    def build_reply(self) -> RaftStatsReply:
+        server = self._server
+        stats = server.replica.stats()
+        return RaftStatsReply(
+            last_contact=stats["last_contact"],
+            last_term=int(stats["last_log_term"]),
+            last_index=int(stats["last_log_index"]),
+            cluster_hash=_hash(server.replica.configuration.cluster_id),
+            # A secondary datacenter gets the same tokens back by replication, without its catalog.
+            acl_hash="" if server.primary is not None else _hash("".join(self._marks)),
+            is_restored=self._is_restored,
+        )
 
 
 def _hash(text: str) -> str:
