@@ -57,7 +57,6 @@ from discovery.replication.condition import Condition
 from discovery.replication.replica import Replica
 from discovery.server.access.call import Rule
 from discovery.server.access.guard import Guard
-from discovery.server.access.resolver import find_token
 from discovery.state.containers.chunks import Chunks
 from discovery.state.containers.tables import Steps
 from discovery.state.store import StateStore
@@ -229,7 +228,10 @@ class Dispatcher:
         That datacenter cannot know a local token, so the request continues without one, as in Consul (`agent/consul/rpc.go`).
         """
         secret = getattr(request, "token", "") if self._guard is not None else ""
-        if secret and (token := await self._replica.reader.read(find_token, secret)) is not None and token.local:
+        # A snapshot can take minutes to install, and replaces all tokens in one step.
+        if secret and not self._replica.installing:
+            await self._replica.applier.finish_entry()
+        if secret and (token := self._store.acl.find_token(secret)) is not None and token.local:
             request = replace(request, token="")
         return await self._forward_to_datacenter(datacenter, method, request)
 
