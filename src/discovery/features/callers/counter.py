@@ -7,7 +7,7 @@ That time is the servers': the agent's own clock may be wrong, or may jump. So t
 """
 
 import asyncio
-from collections.abc import Callable, Container, Iterable
+from collections.abc import Callable, Collection, Container, Iterable
 from functools import lru_cache, partial
 from ipaddress import ip_address
 from typing import Final
@@ -35,7 +35,7 @@ class Counter:
     def __init__(self, record: r.Record, confirmed: int, own_addresses: Container[str]) -> None:
         self.record = record
         self.confirmed = confirmed
-        self.registered: Container[str] = ()
+        self.registered: Collection[str] = ()
         """Services of this datacenter that are known even if a lookup has not found them."""
         self.has_pending = asyncio.Event()
         self._name_client = lru_cache(256)(partial(_name_client, own_addresses))

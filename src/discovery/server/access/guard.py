@@ -95,7 +95,7 @@ class Guard:
             call = await self._check(rule, method, request)
             if watched is None or self._find_lowest_index(rule, call) != lowest_index:
                 # With other permissions the same data gives another result. A wait of 0 would be the default time.
-                await release_in_steps(watched and watched.reply)
+                await release_in_steps(None if watched is None else watched.reply)
                 return await self.execute(rule, run, method, replace(request, max_query_time=1), *details)
         else:
             try:

@@ -109,7 +109,7 @@ class _Builder:
             self._claim(endpoint.virtual_address, 0, service, name)
         # An instance has the central settings only if its agent merges them, so those in the chain count too.
         own = next((each for each in chain.targets.values() if each.service == service), None)
-        is_direct = bool(own and own.transparent_proxy and own.transparent_proxy.dialed_directly)
+        is_direct = bool(own and own.transparent_proxy.dialed_directly)
         if hosts := [each.host for each in instances if is_direct or each.is_dialed_directly]:
             sni = service_host(common.roots.trust_domain, common.datacenter, service)
             target = replace(own or next(iter(chain.targets.values())), service=service, datacenter=common.datacenter, sni=sni)
