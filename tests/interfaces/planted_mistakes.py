@@ -4,21 +4,30 @@
 Each `ignore` comment names the expected error. If an interface loses its types, mypy fails because the comment is unused.
 """
 
+from discovery.acl.permissions import NODE
+from discovery.api_client.client import Client, Response
+from discovery.api_client.members import read_members
+from discovery.api_client.replies import decode_reply
 from discovery.features.mesh import rpc as mesh
 from discovery.features.mesh.leader.entry_writer import EntryWriter
 from discovery.features.mesh.schema import CaSerial, ConfigEntryChange
+from discovery.features.peering import messages
 from discovery.features.pods import rpc as pods
 from discovery.features.ranges.logic.group_leader import GroupLeader
 from discovery.features.ranges.schema import Drop
 from discovery.model import commands as c
 from discovery.model.acl import AclPolicy
+from discovery.model.records import CheckServiceNode
 from discovery.model.rpc import methods
+from discovery.model.rpc import requests as r
 from discovery.replication.replica import Replica
-from discovery.server.access.call import OPEN
+from discovery.server.access.call import OPEN, READ, Call, Rule, requires
+from discovery.server.access.entries import check_entry_read
 from discovery.server.context import ServerContext
 from discovery.server.endpoints.acl_base import AclService
 from discovery.server.leader import propose
 from discovery.state.store import StateStore
+from discovery.wire.protobuf import decode
 
 
 async def propose_wrong_commands(server: ServerContext, replica: Replica, leader: GroupLeader, policy: AclPolicy) -> None:
@@ -62,3 +71,42 @@ async def misuse_features(server: ServerContext) -> None:
     await server.load_feature("pods")  # type: ignore[arg-type]
     (await server.load_feature(pods.install)).explain_unredy()  # type: ignore[attr-defined]
     print((await server.load_feature(mesh.install)).sign)  # type: ignore[union-attr]
+
+
+def misuse_requests_in_rules(call: Call[r.NodeSpecificRequest]) -> list[Rule[r.NodeSpecificRequest, r.IndexedSessions]]:
+    print(call.request.nod)  # type: ignore[attr-defined]
+    return [
+        Rule(check=check_entry_read),  # type: ignore[arg-type]
+        Rule(check=requires(NODE, READ, lambda request: request.node_name)),  # type: ignore[attr-defined]
+    ]
+
+
+def add_wrong_read(server: ServerContext) -> None:
+    server.add_read(
+        methods.SESSION_NODE_SESSIONS,
+        lambda reply: reply.session,  # type: ignore[attr-defined]
+        lambda store, request: store.sessions.list_for_node(request.nod),  # type: ignore[attr-defined]
+        rule=OPEN,
+    )
+
+
+async def misuse_reads(server: ServerContext) -> None:
+    print(server.store)  # type: ignore[attr-defined]
+    print(not server.reader.read(StateStore.has_tombstones, 1))  # type: ignore[truthy-bool]
+    await server.reader.read(lambda store: store.sesions)  # type: ignore[attr-defined]
+    await server.reader.read(StateStore.has_tombstones, "1")  # type: ignore[arg-type]
+    print((await server.reader.read(lambda store: store.catalog.find_node("a"))).address)  # type: ignore[union-attr]
+    server.reader.try_read(lambda store: store.index).bit_length()  # type: ignore[union-attr]
+
+
+def misuse_protobuf_messages(data: bytes) -> None:
+    print(decode(messages.ExchangeReply, data).peer_id)  # type: ignore[attr-defined]
+    messages.ExchangeRequest(peer="a")  # type: ignore[call-arg]
+    messages.ExchangeRequest(peer_id=1)  # type: ignore[arg-type]
+
+
+def misuse_cli_replies(client: Client, response: Response) -> None:
+    (entry,) = decode_reply(response, list[CheckServiceNode])
+    print(entry.node.adress)  # type: ignore[attr-defined]
+    print(entry["Node"])  # type: ignore[index]
+    print(read_members(client)[0].address)  # type: ignore[attr-defined]
