@@ -3,11 +3,11 @@
 import shlex
 import sys
 import time
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator
 from contextlib import suppress
 from typing import Final
 
-from discovery.api_client.callers import PATH, Json, describe_callers, has_match
+from discovery.api_client.callers import PATH, describe_callers, has_match
 from discovery.api_client.client import Client, Params, RequestError, Response
 from discovery.api_client.errors import EndpointError
 from discovery.base.identifiers import fold
@@ -49,7 +49,7 @@ class _LastInstances:
             node = str(nodes[0] if nodes else self._get("/v1/agent/self").json()["Config"]["NodeName"])
         for name in sorted({fold(name): name for name in names}.values()):
             response = self._get(f"/v1/health/service/{name}")
-            taken, left = self._list_healthy_tags(node, response.json())
+            taken, left = self._list_healthy_tags(node, response)
             if taken is not None and all(has_match(",".join(tags), left) for tags in taken):
                 continue
             answer = self._get(PATH, {"service": name, "since": f"{_IN_USE_DAYS}d"}).json()
@@ -73,20 +73,24 @@ class _LastInstances:
             services = self._get(f"/v1/internal/ui/node/{node}").json()["Services"] or ()
         else:
             services = self._get("/v1/agent/services").json().values()
-        return [service["Service"] for service in services if self._is_changed(service)]
+        return [service["Service"] for service in services if self._is_changed(service["ID"])]
 
-    def _is_changed(self, service: Json) -> bool:
-        return not self._ids or fold(service["ID"]) in self._ids
+    def _is_changed(self, service_id: str) -> bool:
+        return not self._ids or fold(service_id) in self._ids
 
-    def _list_healthy_tags(self, node: str, instances: Sequence[Json]) -> tuple[list[list[str]] | None, list[list[str]]]:
+    def _list_healthy_tags(self, node: str, response: Response) -> tuple[list[list[str]] | None, list[list[str]]]:
         """Return the tags of the changed and of the other healthy instances, whether or not the catalog has the change yet."""
+        # These imports are slow, and most runs of `maint` do not get here.
+        from discovery.api_client.replies import decode_reply
+        from discovery.model.records import CheckServiceNode
+
         added = "_service_maintenance:" if self._ids else "_node_maintenance"
         changed = []
         left = []
-        for instance in instances:
-            tags = instance["Service"].get("Tags") or []
-            failed = [check["CheckID"] for check in instance["Checks"] or () if check["Status"] not in ("passing", "warning")]
-            if fold(instance["Node"]["Node"]) == fold(node) and self._is_changed(instance["Service"]):
+        for instance in decode_reply(response, list[CheckServiceNode]):
+            tags = instance.service.tags
+            failed = [check.check_id for check in instance.checks if check.status not in ("passing", "warning")]
+            if fold(instance.node.node) == fold(node) and self._is_changed(instance.service.id):
                 changed.append((tags, all(check_id.startswith(added) for check_id in failed)))
             elif not failed:
                 left.append(tags)
