@@ -309,8 +309,9 @@ class RpcPool:
         """
         request = go_msgpack.decode(body, OPERATOR_TRANSFER_LEADER.request_type)
         await load_module("discovery.transport.grpc.client")
-        await load_module("discovery.wire.consul_messages")
         from discovery.transport.grpc.client import call_once
+
+        await load_module("discovery.wire.consul_messages")
         from discovery.wire import consul_messages as m
 
         message = m.TransferLeaderRequest(id=request.id).SerializeToString()

@@ -144,7 +144,7 @@ def test_damaged_meta_page_is_not_replaced_by_the_other(position: int) -> None:
     ("content", "error"),
     [
         ({b"logs": {}}, "another program"),
-        ({**SAMPLE, layout.KEYS: {encode_revision(2): b"\x0a\x7f"}}, "field is incomplete"),
+        ({**SAMPLE, layout.KEYS: {encode_revision(2): b"\x0a\x7f"}}, "not a valid KeyValue"),
         ({**SAMPLE, layout.KEYS: encode_put(2**63, b"a", b"")}, "not a revision"),
         ({**SAMPLE, layout.USERS: {}}, "root is missing"),
     ],

@@ -1,7 +1,7 @@
 """Lookup records that agents report to the servers. The input is also compressed first, to get past zlib's checksum.
 
 - The decoder raises only `DECODE_ERRORS`.
-- An admitted record has no time in the future, can be merged with a stored one, and can be stored and read again.
+- An admitted record has no time beyond the clock tolerance, can be merged with a stored one, and can be stored and read again.
 """
 
 import zlib
@@ -22,7 +22,7 @@ def _check(data: bytes) -> None:
         except r.DECODE_ERRORS:
             continue
         admitted = r.admit(record, _NOW)
-        assert all(entry.count >= 0 and entry.last <= _NOW for entry in admitted.entries)
+        assert all(entry.count >= 0 and entry.last <= _NOW + r.CLOCK_TOLERANCE_SECONDS for entry in admitted.entries)
         merged = r.limit(r.merge(_STORED, admitted), _NOW)
         assert r.decode(r.encode(merged)) == merged
 

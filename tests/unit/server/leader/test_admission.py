@@ -88,7 +88,7 @@ async def test_rejected_registration_changes_nothing(
     async with start_cluster(tmp_path, 1) as cluster:
         leader = await cluster.wait_for_reconciliation()
         identities = Mock(resolve=AsyncMock(return_value=Mock(authorizer=Mock(allows=lambda *_: False))))
-        monkeypatch.setattr(leader.server.context, "identities", identities)
+        monkeypatch.setattr(leader.server.identities, "resolve", identities.resolve)
         for number in range(1, 81):
             failed = registration(f"node{number}", id=uuid(number), service=replace(PLAIN, id="old"), check=serf(m.CRITICAL))
             await leader.server.context.propose(replace(failed, is_admitted=True))
