@@ -11,6 +11,7 @@ import random
 from typing import Final
 from unittest import mock
 
+from discovery.replication import store_reader
 from discovery.replication.applier import Applier
 from discovery.server.subscriptions import sources
 from discovery.tasks import Pauses, WorkScheduler
@@ -39,6 +40,7 @@ class LongWork(Part):
             (WorkScheduler, "has_time", lambda scheduler, is_long=False: self._has_time(scheduler, is_long)),
             (Applier, "run_pass", lambda applier: applier not in self._paused and _RUN_PASS(applier)),
             (Applier, "_apply_entries", lambda applier, deadline: self._apply_entries(applier, deadline)),
+            (store_reader, "STEP_SECONDS", 0.0),
             (sources, "_MAX_MISSED_COMMANDS", self._rng.choice([10, 10, 2000])),
         ):
             self._patches.enter_context(mock.patch.object(owner, name, replacement))
