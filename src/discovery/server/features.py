@@ -41,6 +41,9 @@ class ServerFeatures:
         if install not in self._installed:
             # Install it between two log entries, so that `install` can get its first values from `follow`.
             await self._get_reader().read(lambda _store: None)
+        return self._install_now(install)
+
+    def _install_now(self, install: Callable[[Any], T]) -> T:
         if install not in self._installed:
             # The feature's tasks must not inherit the context, such as the caller, of the request that first needed the feature.
             self._installed[install] = Context().run(install, self._get_context())
@@ -49,7 +52,10 @@ class ServerFeatures:
 
     async def load(self, name: str) -> Any:
         """Import and install a feature, and return the result of its `install`. Raises `ImportError` and `OSError`."""
-        installed = await self.install((await load_module(f"{self._features[name].package}.rpc")).install)
+        install = (await load_module(f"{self._features[name].package}.rpc")).install
+        is_used = any(each.name in self.used for each in self._features[name].capabilities)
+        # A feature without data needs no first values, so its first call does not have to wait for a snapshot.
+        installed = await self.install(install) if is_used else self._install_now(install)
         self._waiting = {capability: other for capability, other in self._waiting.items() if other != name}
         return installed
 

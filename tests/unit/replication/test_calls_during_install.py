@@ -6,6 +6,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from unittest import mock
 
+from discovery.features.login.schema import ACL_AUTH_METHOD_LIST, AuthMethodListRequest
 from discovery.model import commands as c
 from discovery.model.acl import TokenRow
 from discovery.model.rpc import methods
@@ -49,3 +50,8 @@ async def test_requests_reach_other_datacenters_during_an_install(tmp_path: Path
             for secret in (ROOT, "local"):
                 await follower.server.dispatcher.call(methods.KVS_GET, r.KeyRequest(key="a", datacenter="dc2", token=secret))
             assert [call.args[2].token for call in forward.call_args_list] == [ROOT, ""]
+
+
+async def test_first_call_of_a_feature_is_forwarded_during_an_install(tmp_path: Path) -> None:
+    async with start_protected_cluster(tmp_path, 3, snapshots=OFTEN) as (cluster, _), stall_install(cluster) as follower:
+        assert not (await follower.call(ACL_AUTH_METHOD_LIST, AuthMethodListRequest(token=ROOT))).auth_methods

@@ -11,7 +11,7 @@ from .state import State
 
 
 class CurrentTable:
-    """Range table after the last complete log entry. Create it between two entries."""
+    """Range table after the last complete log entry. If there are ranges, create it between two entries."""
 
     def __init__(self, reader: StoreReader) -> None:
         self._table = RangeTable()

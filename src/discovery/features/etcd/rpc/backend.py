@@ -77,14 +77,13 @@ class StoredId:
 class ServerBackend:
     """Backend of one server. It reads etcd's store without waiting for a log entry; `state/store.py` explains why."""
 
-    store: EtcdStore
-    _tracked_results: dict[int, list[o.Result]]
-
     def __init__(self, server: ServerContext) -> None:
         self._options = server.options
         self._etcd_options = server.agent_options.etcd
         self._replica = replica = server.replica
         self._empty_store = EtcdStore()
+        self.store = self._empty_store
+        self._tracked_results: dict[int, list[o.Result]] = {}
         self._leader_link = server.leader_link
         self._confirm_consistency = server.dispatcher.confirm_consistency
         self._name_of = server.members.name_of
