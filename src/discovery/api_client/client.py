@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from http.client import BadStatusLine, HTTPConnection, HTTPException, HTTPResponse, IncompleteRead
 from pathlib import Path
 from types import MappingProxyType
-from typing import IO, TYPE_CHECKING, Any, Final, NamedTuple, Protocol, TypeAlias, cast
+from typing import IO, TYPE_CHECKING, Any, Final, NamedTuple, Protocol, TypeAlias, TypedDict, cast
 from urllib.parse import quote, urlencode
 
 from discovery.base.error_texts import find_kind
@@ -117,6 +117,23 @@ class ResultObserver(Protocol):
         """Record any other successful response."""
 
 
+class AgentConfig(TypedDict):
+    Datacenter: str
+    NodeName: str
+    NodeID: str
+    Server: bool
+    Version: str
+
+
+class AgentDescription(TypedDict, total=False):
+    """Response of `/v1/agent/self`, as far as commands read it."""
+
+    Config: AgentConfig
+    DebugConfig: dict[str, Any]
+    Member: dict[str, Any]
+    Stats: dict[str, dict[str, Any]]
+
+
 class Client(NamedTuple):
     endpoint: Endpoint
     scope: Params = MappingProxyType({})
@@ -140,6 +157,10 @@ class Client(NamedTuple):
     def get(self, path: str, params: Params | None = None, *, accept: Sequence[int] = (200,)) -> Response:
         """Send a GET request. `path` must not be escaped. Other statuses than those in `accept` raise `StatusError`."""
         return self._request("GET", path, {"stale": self.stale, **(params or {})}, None, accept)
+
+    def describe_agent(self) -> AgentDescription:
+        description: AgentDescription = self.get("/v1/agent/self").json()
+        return description
 
     def put(self, path: str, body: object = None, params: Params | None = None) -> Response:
         """Send a PUT request. `body` is bytes, an open file, or a value that is encoded as JSON."""

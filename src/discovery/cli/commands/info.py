@@ -1,6 +1,6 @@
 """`info` and `reload`: runtime information and configuration of the agent."""
 
-from typing import Any, Final
+from typing import Final
 
 from discovery.cli.action import Action
 from discovery.cli.client import create_client, error_context
@@ -11,7 +11,7 @@ from discovery.cli.output import FORMAT, print_result
 
 def _show_info(args: Arguments) -> None:
     with error_context("Error querying agent"):
-        sections: dict[str, dict[str, Any]] = create_client(args).get("/v1/agent/self").json()["Stats"]
+        sections = create_client(args).describe_agent()["Stats"]
     lines = []
     for name, section in sorted(sections.items()):
         lines += [f"{name}:", *(f"\t{key} = {value}" for key, value in sorted(section.items()))]

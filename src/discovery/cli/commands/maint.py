@@ -58,7 +58,7 @@ def _read_checks(client: Client, node: str) -> tuple[str, dict[str, Any]]:
     if node:
         return node, {check["CheckID"]: check for check in read_node(client, node)["Checks"]}
     with error_context("Error querying Consul agent"):
-        return client.get("/v1/agent/self").json()["Config"]["NodeName"], client.get("/v1/agent/checks").json()
+        return client.describe_agent()["Config"]["NodeName"], client.get("/v1/agent/checks").json()
 
 
 def _show_status(args: Arguments, client: Client) -> None:

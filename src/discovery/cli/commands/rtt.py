@@ -35,7 +35,7 @@ def _show_rtt(args: Arguments) -> None:
 
 def _read_own_name(client: Client, *, wan: bool) -> str:
     with error_context("Unable to look up agent info"):
-        config = client.get("/v1/agent/self").json()["Config"]
+        config = client.describe_agent()["Config"]
     return f"{config['NodeName']}.{config['Datacenter']}" if wan else str(config["NodeName"])
 
 

@@ -101,7 +101,7 @@ def _save(args: Arguments) -> None:
 def _describe_agent(args: Arguments) -> list[str]:
     """Return the parts of the file name that `-append-filename` selects, in Consul's order."""
     with error_context("Error reading the agent"):
-        agent = create_client(args).get("/v1/agent/self").json()
+        agent = create_client(args).describe_agent()
     config = agent["Config"]
     is_leader = agent["Stats"]["consul"].get("leader") == "true"
     parts = {"version": config["Version"], "dc": config["Datacenter"], "node": config["NodeName"]}

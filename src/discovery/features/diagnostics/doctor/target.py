@@ -4,9 +4,9 @@ import os
 import time
 from concurrent.futures import Future
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, cast
 
-from discovery.api_client.client import Client, RequestError, StatusError
+from discovery.api_client.client import AgentDescription, Client, RequestError, StatusError
 from discovery.api_client.errors import EndpointError
 from discovery.api_client.members import Member, parse_member, read_members
 from discovery.base.error_kinds import UNAVAILABLE_KINDS, ErrorKind
@@ -60,7 +60,7 @@ class Target:
             raise CommandError(f"Reading the token file hangs. {REPAIR_DISK}")
         self.client = creation.result()
         self.redact = Redactor([self.client.endpoint.token, *(self.config.secrets if self.config else ())])
-        self.description: dict[str, Any] = {}
+        self.description: AgentDescription = {}
         """Response of `/v1/agent/self`. Empty if the request failed."""
         self.members: list[Member] = []
         self.agent_error: RequestError | None = None
@@ -120,7 +120,7 @@ class Target:
         name = description["Config"]["NodeName"]
         if self.options and name != self.options.node_name:
             raise OtherNodeError(f"The agent at {self.client.endpoint.url} is {name}, expected {self.options.node_name}.")
-        self.description = description
+        self.description = cast(AgentDescription, description)
         self.members = [parse_member(item) for item in self._fetch("/v1/agent/members") or ()]
 
     def _find_recovery_token(self) -> str:
@@ -146,7 +146,7 @@ class Target:
 
     def is_dns_token_denied(self) -> bool:
         """Ask the agent again, because it only learns the permissions of its DNS token from a lookup."""
-        return "token_denied" in self._agent_client.get("/v1/agent/self").json()["Stats"].get("dns", {})
+        return "token_denied" in self._agent_client.describe_agent()["Stats"].get("dns", {})
 
     def is_set_over_api(self, slot: str) -> bool:
         """Return whether the agent uses a token from the API instead of this key of `acl.tokens`."""

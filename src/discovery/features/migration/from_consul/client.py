@@ -31,7 +31,7 @@ class ConsulAgent:
 
     def __init__(self, client: Client) -> None:
         self.client = client
-        self.config: dict[str, Any] = client.get("/v1/agent/self").json()["DebugConfig"]
+        self.config: dict[str, Any] = client.describe_agent()["DebugConfig"]
 
     def list_servers(self) -> list[RaftServer]:
         return msgspec.convert(self.client.get("/v1/operator/raft/configuration").json()["Servers"], list[RaftServer])
@@ -61,7 +61,7 @@ class ConsulAgent:
         )
 
     def _read_stats(self) -> Any:
-        return self.client.get("/v1/agent/self").json()["Stats"]
+        return self.client.describe_agent()["Stats"]
 
     def read_state(self, options: Options, previous: Conversion | None = None) -> Conversion:
         """Convert a new snapshot. A server returns its own state, even without a leader."""

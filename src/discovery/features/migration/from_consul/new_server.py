@@ -79,7 +79,7 @@ class ConsulReplacement(NewServer):
         """Wait until the server on temporary ports has saved its current state. The others do so at the same time."""
 
         def read_index(name: str) -> int:
-            return int(self.client.get("/v1/agent/self").json()["Stats"]["raft"][name])
+            return int(self.client.describe_agent()["Stats"]["raft"][name])
 
         applied = read_index("applied_index")
         self.wait_until(lambda: read_index("last_snapshot_index") >= applied, "a snapshot of the new server")

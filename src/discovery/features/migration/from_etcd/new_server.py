@@ -52,7 +52,7 @@ class EtcdReplacement(NewServer):
             announcement = o.Announcement(learner.id, (str(url),), tuple(resolve(url.host, url.port)), is_learner=True)
             self.write(o.AddMember(announcement), tolerated=errors.MEMBER_EXISTS)
         own = plan.replaced
-        node_id = self.client.get("/v1/agent/self").json()["Config"]["NodeID"]
+        node_id = self.client.describe_agent()["Config"]["NodeID"]
         url = own.peer_url if plan.own_temporary_port else own.peer_url._replace(port=plan.find_raft_port(own))
         texts = own.listed_peer_urls if url == own.peer_url else (str(url),)
         self.write(o.UpdateMember(own.id, texts, tuple(resolve(url.host, url.port)), own.is_learner, derive_id(node_id)))
