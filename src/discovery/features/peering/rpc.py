@@ -14,7 +14,6 @@ from discovery.features.mesh import rpc as mesh
 from discovery.features.mesh.ca.identity import ServerIdentity
 from discovery.features.mesh.rpc.connect_ca import read_signing_request
 from discovery.features.mesh.schema import CONNECT_CA_ROOTS, CaRoots, CaSignRequest, IssuedCertificate
-from discovery.model.feature import Metric
 from discovery.model.rpc.methods import Method, Reply, Request
 from discovery.model.rpc.requests import DCSpecificRequest, Empty
 from discovery.server.access.call import READ, SERVERS_ONLY, WRITE, Call, CommonRule, Rule, requires, select
@@ -42,6 +41,8 @@ _RETRY_PAUSE_SECONDS: Final = 0.5
 _EXCHANGE_SECONDS: Final = 10.0
 _ESTABLISH_SECONDS: Final = 25.0
 
+_Series = list[tuple[tuple[str, ...], float]]
+
 
 def install(server: ServerContext) -> Streams:
     streams = Streams(server)
@@ -68,9 +69,9 @@ def install(server: ServerContext) -> Streams:
     add(s.PEERING_EXPORTS, peerings.read_exports, Rule(filter=_filter_exports))
     add(s.PEERING_EXCHANGE_SECRET, peerings.exchange_secret, SERVERS_ONLY)
     add(s.PEERING_SIGN_SERVER, peerings.sign_server, SERVERS_ONLY)
-    _add_gauge(server, HEALTHY, lambda _store, peering: peering.state == s.ACTIVE)
-    _add_gauge(server, EXPORTED_SERVICES, lambda store, peering: len(peerings.list_sent(store, peering)))
-    _add_gauge(server, SILENCE, peerings.find_silence_seconds)
+    server.metrics.set_reader(HEALTHY, _poll(server, lambda _store, peering: peering.state == s.ACTIVE))
+    server.metrics.set_reader(EXPORTED_SERVICES, _poll(server, lambda store, peering: len(peerings.list_sent(store, peering))))
+    server.metrics.set_reader(SILENCE, _poll(server, peerings.find_silence_seconds))
     return streams
 
 
@@ -209,13 +210,13 @@ class Peerings:
         return self._server.build_reply(s.IndexedExports, request, found.index, services=found.value.services)
 
 
-def _add_gauge(server: ServerContext, metric: Metric, compute: Callable[[StateStore, s.Peering], float]) -> None:
-    """Report one value for each peering."""
+def _poll(server: ServerContext, compute: Callable[[StateStore, s.Peering], float]) -> Callable[[], _Series]:
+    """Return the reader of a gauge with one value for each peering."""
 
-    def read(store: StateStore) -> list[tuple[tuple[str, ...], float]]:
+    def read(store: StateStore) -> _Series:
         return [((each.name, each.id), compute(store, each)) for each in store.feature(State).list_peerings().value]
 
-    server.metrics.set_reader(metric, server.reader.poll(read, []))
+    return server.reader.poll(read, [])
 
 
 def _require_valid(name: str, meta: Mapping[str, str] | None) -> None:
