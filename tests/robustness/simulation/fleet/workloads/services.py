@@ -19,6 +19,7 @@ from urllib.parse import quote
 
 from dnslib import RCODE
 
+from discovery.storage.pending_files import RETRY_SECONDS
 from tests.framework.agents import fresh_address
 from tests.robustness.simulation.fleet.fleet import NO_RESPONSE, ROOT_TOKEN, Fleet, Machine, Part
 from tests.robustness.simulation.fleet.invariants.model import (
@@ -208,6 +209,12 @@ class Services(Part):
         self.fleet.note(f"PUT {path} {body or ''} on {node}: {response.status} {response.body[:100]!r}")
         assert response.status != NO_RESPONSE, f"PUT {path} on {node} gets no response"
         assert response.status == 200 or may_fail or self.fleet.is_disturbed, f"PUT {path} on {node}: {response}"
+        if b"the change is in effect" in response.body:
+            # The model has no unsaved changes. So repair the disk, and let the agent save the change before it can restart.
+            (bad_disk,) = (each for each in self.fleet.faults if each.machine is node and each.kind.endswith(" disk"))
+            self.fleet.end_fault(bad_disk)
+            self.fleet.sleep(RETRY_SECONDS + 1)
+            return True
         return response.status == 200
 
     # --- Steps -------------------------------------------------------------------------------------------------------
