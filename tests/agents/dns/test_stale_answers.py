@@ -5,7 +5,7 @@ import signal
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from unittest.mock import AsyncMock
+from unittest.mock import Mock
 
 import pytest
 from dnslib import RCODE
@@ -246,7 +246,7 @@ def test_token_that_reads_no_instance_gets_servfail(tmp_path: Path, readable: st
 def test_unidentified_cluster_still_gives_answers(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, error: type[DiscoveryError], unknown: str
 ) -> None:
-    monkeypatch.setattr(status, "_get_raft_stats", AsyncMock(side_effect=error("no statistics")))
+    monkeypatch.setattr(status._RaftStats, "build_reply", Mock(side_effect=error("no statistics")))
     with run_site(tmp_path, has_acls=False) as site:
         assert site.resolve("unknown.service") == unknown
 

@@ -125,8 +125,8 @@ class Procedures:
 
     def replace_tokens(self) -> None:
         cluster = Mock()
-        cluster.with_token().get().configure_mock(status=200, json=lambda: {"AccessorID": "old"})
-        cluster.put().json = lambda: {"SecretID": os.urandom(18).hex()}
+        cluster.with_token().get().configure_mock(status=200, json=lambda object_hook: {"AccessorID": "old"})
+        cluster.put().json = lambda object_hook: {"SecretID": os.urandom(18).hex()}
         with self._monkeypatch.context() as patch:
             patch.setattr("discovery.cli.init.command.create_operator_client", Mock(return_value=cluster))
             assert INIT([f"-replace-token={name}" for name in ("management", "agent", "dns", "metrics", CLIENT)]) == 0
