@@ -84,7 +84,7 @@ async def test_server_with_a_damaged_file_asks_another(tmp_path: Path) -> None:
     file, other = tmp_path / "history.db", Mock(status=ALIVE)
     file.write_bytes(b"damaged" * 1000)
     other.name = "s2"
-    server = Mock(agent_options=Options(node_name="s1"), list_servers=lambda: [other])
+    server = Mock(agent_options=Options(node_name="s1"), members=Mock(list_servers=lambda: [other]))
     server.identities.resolve = AsyncMock(return_value=EVERYONE)
     server.leader_link.call = AsyncMock(return_value=HistoryReply(node="s2"))
     handler = endpoint.HistoryEndpoint(server)

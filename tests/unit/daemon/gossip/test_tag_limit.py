@@ -68,7 +68,7 @@ def test_tags_that_cannot_fit_are_refused_at_the_start() -> None:
 
 def test_tags_that_are_set_later_are_known() -> None:
     root = Path(discovery.__file__).parent
-    call = re.compile(r"(?:lan|wan)\.(?:set_tag|update_tags|set_cluster)\b|\.set_gossip_tag\(")
+    call = re.compile(r"(?:lan|wan)\.(?:set_tag|update_tags|set_cluster)\b|\.set_own_tag\(")
     found = [path.relative_to(root).as_posix() for path in sorted(root.rglob("*.py")) for _ in call.findall(path.read_text())]
     assert found == [
         "daemon/agent.py",
