@@ -96,6 +96,7 @@ async def misuse_reads(server: ServerContext) -> None:
     await server.reader.read(lambda store: store.sesions)  # type: ignore[attr-defined]
     await server.reader.read(StateStore.has_tombstones, "1")  # type: ignore[arg-type]
     print((await server.reader.read(lambda store: store.catalog.find_node("a"))).address)  # type: ignore[union-attr]
+    print(await server.reader.read(lambda store: store.kv.get("a")) is None)  # type: ignore[comparison-overlap]
     server.reader.try_read(lambda store: store.index).bit_length()  # type: ignore[union-attr]
 
 

@@ -242,7 +242,7 @@ class _Session:
     async def _update_on_changes(self) -> None:
         loop = asyncio.get_running_loop()
         changed = self._queries.changed
-        caller = None
+        caller: Caller | None = None
         while True:
             await wait_for_turn()
             has_changed = changed.is_set()

@@ -79,7 +79,7 @@ class LockAndElectionService:
         with self._context.admit_stream(call):
             name = parse(m.LeaderRequest, data).name
             pauses = Pauses()
-            sent = None
+            sent: m.KeyValue | None = None
             leader, revision = await self._read_leader(call, name)
             while True:
                 self._context.check_read(call, *queue_range(name))
