@@ -469,11 +469,26 @@ def list_classes_with_store(tree: ast.AST) -> Iterator[str]:
     return (node.name for node in list_nodes(tree) if isinstance(node, ast.ClassDef) and any(map(is_keeping_store, node.body)))
 
 
+def returns_live_state(function: ast.expr, tree: ast.AST) -> bool:
+    """Return whether a lambda, or a function or method that `tree` defines under this name, returns the store or a table."""
+    if isinstance(function, ast.Lambda):
+        return any(is_live_state(function.body, each.arg) for each in function.args.args[:1])
+    name = ast.unparse(function).removeprefix("self.")
+    definitions = (node for node in list_nodes(tree) if isinstance(node, ast.FunctionDef) and node.name == name)
+    return any(
+        is_live_state(node.value, store_name)
+        for definition in definitions
+        for store_name in list_store_parameters(definition)
+        for node in list_nodes(definition)
+        if isinstance(node, ast.Return) and node.value is not None
+    )
+
+
 def list_reads_of_live_state(tree: ast.AST) -> Iterator[str]:
     for node in list_nodes(tree):
         match node:
-            case ast.Call(ast.Attribute(attr="read" | "try_read" | "poll"), [ast.Lambda(parameters, result), *_]):
-                if parameters.args and is_live_state(result, parameters.args[0].arg):
+            case ast.Call(ast.Attribute(attr="read" | "try_read" | "poll" | "read_in_steps"), [function, *_]):
+                if returns_live_state(function, tree):
                     yield ast.unparse(node)
 
 
@@ -511,6 +526,8 @@ def test_no_read_returns_the_store_or_a_table() -> None:
         (list_reads_of_live_state, "reader.try_read(lambda store: (store.index, store.kv))"),
         (list_reads_of_live_state, "reader.read(lambda store: store.feature(State))"),
         (list_reads_of_live_state, "reader.poll(lambda store: store.catalog.nodes.rows.values(), ())"),
+        (list_reads_of_live_state, "def f(store: StateStore): return store.catalog.nodes.rows\nreader.read(f)"),
+        (list_reads_of_live_state, "def f(self, state: StateStore): return 1, state.kv\nreader.read_in_steps(self.f)"),
     ],
 )
 def test_unsafe_use_of_the_store_is_found(search: Callable[[ast.AST], Iterator[str]], source: str) -> None:
