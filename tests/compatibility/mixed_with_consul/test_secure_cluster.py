@@ -3,15 +3,18 @@
 import asyncio
 import gzip
 import random
+import re
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
+from urllib.error import HTTPError
 
 import pytest
 import uvloop
 
 from discovery.transport.dialer import Dialer
+from discovery.transport.rpc.client import RpcError
 from discovery.transport.rpc.snapshots import save_snapshot
 from discovery.transport.tls import Tls, TlsOptions
 from tests.framework.agents import Agent, Cluster, running
@@ -21,6 +24,9 @@ from tests.framework.samples.archives import MemorySink
 from tests.framework.waiting import until
 
 pytestmark = needs("consul")
+
+RESET_BY_CONSUL_LEADER = re.compile(r"failed to decode response: read tcp \S+:8300: read: connection reset by peer")
+"""Go's error text, so only a Consul server that forwards a request can report it."""
 
 
 def create_certificates(folder: Path, *commands: str) -> None:
@@ -56,9 +62,24 @@ def test_snapshot_is_saved_and_restored_although_the_client_closes_its_direction
     assert client.get("key") == b"saved"
 
 
+def retry_forwarded_save(save: Callable[[], bytes]) -> bytes:
+    """Call `save`, and retry it only if Consul's leader has reset the connection of a Consul follower.
+
+    The follower sends `close_notify` after the request, and the leader closes the connection without reading it. On a busy
+    machine, the resulting reset discards the reply. This also happens in a cluster that has only Consul agents.
+    """
+    for _ in range(20):
+        try:
+            return save()
+        except (HTTPError, RpcError) as error:
+            text = error.read().decode() if isinstance(error, HTTPError) else error.text
+            assert RESET_BY_CONSUL_LEADER.search(text), text
+    return save()
+
+
 def save_and_restore(agent: Agent, server: Agent, query: str = "") -> None:
     until(lambda: server.put("key", b"saved"), "the write")
-    archive = agent.http("GET", f"/v1/snapshot{query}", timeout=60)
+    archive = retry_forwarded_save(partial(agent.http, "GET", f"/v1/snapshot{query}", timeout=60))
     assert server.put("key", b"changed")
     agent.http("PUT", f"/v1/snapshot{query}", archive, timeout=60)
     until(lambda: server.get("key") == b"saved", "the restored value")
@@ -84,7 +105,7 @@ def test_snapshots_pass_through_consul_servers_that_forward_them(tmp_path: Path)
 
         assert leader.put("key", b"in the snapshot")
         for server in cluster.servers:
-            assert b"in the snapshot" in save(server)
+            assert b"in the snapshot" in retry_forwarded_save(partial(save, server))
         remote = ("-server", "-bootstrap", f"-retry-join-wan={follower.address}", format_settings(tmp_path, "server", "dc2"))
         with (
             run_agent(Agent(tmp_path, "client", f"-retry-join={follower.address}", format_settings(tmp_path, "client"))) as agent,
