@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 
 from discovery.config.load import Sources, load
-from discovery.config.sizes import parse_size
 from discovery.config.sources.tree import ConfigError
 from discovery.daemon.preflight import check_configuration
 from discovery.features import FEATURES
+from discovery.syntax.byte_sizes import parse_size
 from tests.framework.features.sql.agents import SqlAgent
 from tests.unit.config.helpers import BASE
 

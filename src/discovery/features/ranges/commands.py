@@ -16,7 +16,7 @@ from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.cli.output import FORMAT, escape_unprintable, format_table, is_json, print_result
 from discovery.cli.terminal import Progress
 from discovery.cli.values import require_arguments
-from discovery.config.sizes import format_size, parse_size
+from discovery.syntax.byte_sizes import format_size, parse_size
 
 from .schema.control import DEFAULT_REPLICAS, DELETING, READY, PrefixStatus, RangeList, RangeStatus, RecoveryPlan
 

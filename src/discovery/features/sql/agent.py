@@ -11,12 +11,12 @@ from typing import Final
 from msgspec.structs import replace
 
 from discovery.base.identifiers import expand_wildcard, join_host_port
-from discovery.config.sizes import parse_size
 from discovery.daemon.children import private_http
 from discovery.daemon.children.channel import Channel
 from discovery.daemon.children.supervisor import Supervisor
 from discovery.daemon.errors import opening
 from discovery.daemon.features import AgentContext
+from discovery.syntax.byte_sizes import parse_size
 from discovery.telemetry import fields
 from discovery.transport.tls import PortableTls, TlsOptions
 

@@ -7,7 +7,7 @@ from typing import Final
 from discovery.config.decode import Settings
 from discovery.config.error_collector import ErrorCollector
 from discovery.config.options import Options
-from discovery.config.sizes import parse_size
+from discovery.syntax.byte_sizes import parse_size
 
 _MIN_MEMORY: Final = "256MiB"
 """The libraries alone need about half of this."""

@@ -4,7 +4,7 @@ from typing import Any, Final
 
 from discovery.api_client.client import Client, StatusError
 from discovery.base.error_kinds import UNAVAILABLE_KINDS
-from discovery.config.sizes import format_size
+from discovery.syntax.byte_sizes import format_size
 
 from .findings import Finding, Findings, Level
 
