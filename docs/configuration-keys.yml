@@ -273,6 +273,7 @@ HTTP:
 Limits:
   limits.grpc_max_conns_per_client: Largest number of gRPC connections from one address, at most half of those that the port allows.
   limits.xds_max_streams: Largest number of proxies without an agent that this server configures. Further ones are sent to another server.
+  limits.max_memory: Memory that a server may use, such as `2GiB`. From 70 % of it, the server [rejects growth](sizing.md#low-memory). By default, the limit is that of its cgroup or machine.
   limits.http_max_conns_per_client: Largest number of HTTP connections from one address.
   limits.https_handshake_timeout: Time in which an HTTPS client must complete the handshake.
   limits.rpc_handshake_timeout: Time in which a new connection to the server port must complete its handshake.

@@ -186,11 +186,11 @@ tests:
 - name: DiscoveryMemoryLow
   interval: 1m
   input_series:
-  - series: process_resident_memory_bytes{job="discovery",instance="bad"}
+  - series: consul_runtime_memory_used_bytes{job="discovery",instance="bad"}
     values: 800+0x30
   - series: consul_runtime_memory_limit_bytes{job="discovery",instance="bad"}
     values: 1000+0x30
-  - series: process_resident_memory_bytes{job="discovery",instance="good"}
+  - series: consul_runtime_memory_used_bytes{job="discovery",instance="good"}
     values: 800+0x30
   - series: consul_runtime_memory_limit_bytes{job="discovery",instance="good"}
     values: 2000+0x30
@@ -200,6 +200,31 @@ tests:
     exp_samples:
     - labels: '{alertname="DiscoveryMemoryLow",instance="bad"}'
       value: 1
+- name: DiscoveryMemoryFull
+  interval: 1m
+  input_series:
+  - series: consul_runtime_memory_pressure{job="discovery",instance="bad"}
+    values: 2+0x30
+  - series: consul_runtime_memory_consumer_bytes{job="discovery",instance="bad",consumer="keys"}
+    values: 1048576+0x30
+  - series: consul_runtime_memory_consumer_bytes{job="discovery",instance="bad",consumer="sessions"}
+    values: 3145728+0x30
+  - series: consul_runtime_memory_pressure{job="discovery",instance="good"}
+    values: 1+0x30
+  promql_expr_test:
+  - expr: count by (alertname, instance) (ALERTS{alertstate="firing",severity!="none"})
+    eval_time: 20m
+    exp_samples:
+    - labels: '{alertname="DiscoveryMemoryFull",instance="bad"}'
+      value: 1
+  alert_rule_test:
+  - alertname: DiscoveryMemoryFull
+    eval_time: 20m
+    exp_alerts:
+    - exp_labels: {job: discovery, instance: bad, severity: critical}
+      exp_annotations:
+        summary: A server is so low on memory that it rejects new data
+        description: "Delete data, or give all servers more memory. Largest consumers: sessions (3MiB) keys (1MiB)."
 - name: DiscoveryDiskFilling
   interval: 1m
   input_series:

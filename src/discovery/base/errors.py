@@ -130,6 +130,19 @@ class RequestLimitExceeded(DiscoveryError):
         super().__init__(text, status=503 if needs_leader else 429, kind=kind)
 
 
+class LowMemory(RequestFailed):
+    """Write that was not executed, because a server has reached a memory mark. Both arguments are percentages of its limit."""
+
+    status = 503
+    kind = ErrorKind.LOW_MEMORY
+
+    def __init__(self, percent: int, mark: int) -> None:
+        super().__init__(
+            f"not enough memory for new data: a server uses {percent}% of its memory limit, expected less than {mark}%. "
+            'Retry after an operator has deleted data or added memory; "discovery doctor" on a server shows what uses it'
+        )
+
+
 class NoPathToDatacenter(DiscoveryError):
     """Error for a request to a datacenter that is neither the local one nor in the WAN gossip pool."""
 

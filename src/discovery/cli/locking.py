@@ -15,12 +15,12 @@ import time
 from typing import Any, Final, Protocol
 
 from discovery.api_client.client import Client, RequestError, StatusError
+from discovery.model.semaphores import SEMAPHORE_FLAGS
 
 from .lock_guard import LOCK_DELAY_SECONDS, read_clock
 
 LOCK_FLAGS: Final = 0x2DDCCBC058A50C18
-SEMAPHORE_FLAGS: Final = 0xE0F69A2BAA414DE0
-"""Values of a key's `Flags` field, by which clients recognize the keys of locks and semaphores."""
+"""Value of a key's `Flags` field, by which clients recognize the key of a lock."""
 
 SESSION_TTL_SECONDS: Final = 15.0
 REQUEST_TIMEOUT_SECONDS: Final = 10.0

@@ -207,6 +207,7 @@ _RELOADABLE: Final = (
     "raft_snapshot_interval", "raft_trailing_logs", "enable_debug", "log_sublevels", "auto_reload_config",
     "limits.request_limits.", "etcd.cert_file", "etcd.key_file", "etcd.trusted_ca_file", "tls.sql.", "sql.statement_timeout",
     "sql.max_connections", "sql.idle_timeout", "sql.idle_transaction_timeout", "limits.xds_max_streams",
+    "limits.max_memory",
 )  # fmt: skip
 """Keys that a reload applies. A dot at the end stands for a whole section."""
 _RELOADABLE_SECTIONS: Final = tuple(name for name in _RELOADABLE if name.endswith("."))

@@ -15,6 +15,7 @@ from discovery.model.records import Weights
 from discovery.model.settings.sections import Limits
 from discovery.model.settings.value_types import ValueType
 from discovery.syntax import base64_text
+from discovery.syntax.byte_sizes import parse_size
 from discovery.validation.dns_names import MAX_LABEL_BYTES, parse_name
 from discovery.validation.services import validate_metadata, validate_weights
 
@@ -39,6 +40,7 @@ _LOG_LEVELS: Final = ("TRACE", "DEBUG", "INFO", "WARN", "ERR", "ERROR")
 _ACL_POLICIES: Final = ("allow", "deny")
 _ACL_DOWN_POLICIES: Final = ("allow", "deny", "extend-cache", "async-cache")
 _ACL_MODES: Final = ("enforce", "report")
+_MIN_MEMORY: Final = "128MiB"
 _LIMIT_MODES: Final = ("disabled", "permissive", "enforcing")
 _RECURSOR_STRATEGIES: Final = ("sequential", "random")
 _MIN_UDP_SIZE: Final = 512
@@ -302,6 +304,11 @@ def _validate_limits(limits: Limits, errors: ErrorCollector) -> None:
     ):
         if rate == 0:
             errors.add(f"{key} cannot be 0, which would refuse all requests. Use -1 for no limit", key)
+    try:
+        if limits.max_memory and parse_size(limits.max_memory) < parse_size(_MIN_MEMORY):
+            raise ValueError(f'expected at least "{_MIN_MEMORY}", because an empty server needs most of that')
+    except ValueError as error:
+        errors.add(f'limits.max_memory cannot be "{limits.max_memory}": {error}', "limits.max_memory")
 
 
 def _is_network(text: str) -> bool:

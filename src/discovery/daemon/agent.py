@@ -81,7 +81,7 @@ from .monitors.certificate_files import CertificateMonitor
 from .monitors.client_problems import PROBLEMS_TAG, announce_problems
 from .monitors.garbage_collection import collect_when_grown
 from .monitors.loop_lag import LoopLagMonitor
-from .monitors.memory_limit import MemoryLimitMonitor, warn_of_low_memory
+from .monitors.memory_limit import MemoryLimitMonitor
 from .monitors.slow_requests import SlowRequestLog
 from .preflight import check_configuration, check_data_dir
 from .server_mode import ServerMode
@@ -506,9 +506,7 @@ class Agent:
                 self.tasks.spawn(keep_running(export_metrics, self.metrics, protocol, address, telemetry.dogstatsd_tags))
         self._start_auto_reload()
         self.tasks.spawn(keep_running(collect_when_grown, self.metrics))
-        if self.options.server:
-            self.tasks.spawn(keep_running(warn_of_low_memory))
-        else:
+        if not self.options.server:
             set_tag = partial(self.gossip.lan.set_tag, PROBLEMS_TAG)
             self.tasks.spawn(
                 keep_running(announce_problems, self.metrics, self.local.can_write_files, self.gossip.members, set_tag)

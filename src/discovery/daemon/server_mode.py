@@ -110,6 +110,11 @@ class ServerMode:
         metrics.list_health_series = partial(list_health_series, reader, self._options.datacenter)
         metrics.members_servers.read = lambda: gossip.count_alive(servers=True)
         metrics.members_clients.read = lambda: gossip.count_alive(servers=False)
+        memory = self._server.memory
+        metrics.memory_limit.read = lambda: memory.limit_bytes
+        metrics.memory_used.read = lambda: memory.total.used_bytes
+        metrics.memory_pressure.read = lambda: memory.pressure
+        metrics.list_memory_consumers = lambda: memory.list_largest_consumers() if memory.pressure else []
         datacenter = self._options.datacenter
         metrics.members_failed_clients[(datacenter,)] = Gauge(gossip.count_failed_clients)
         for problem in PROBLEMS:
@@ -161,6 +166,7 @@ class ServerMode:
     def reconfigure(self, options: Options) -> None:
         self._server.set_snapshot_policy(settings.snapshot_policy(options))
         self._server.limits.reconfigure(options.limits.request_limits)
+        self._server.memory.max_memory = options.limits.max_memory
         self._server.set_connection_limit(options.limits.rpc_max_conns_per_client)
         for callback in self.server.hooks.on_reload:
             callback(options)

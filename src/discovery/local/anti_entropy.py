@@ -43,7 +43,7 @@ from discovery.acl.settings import REGISTRATION_TOKEN, TokenSlots
 from discovery.base.backoff import Backoff
 from discovery.base.error_kinds import ErrorKind
 from discovery.base.errors import DiscoveryError
-from discovery.base.identifiers import FoldedDict
+from discovery.base.identifiers import FoldedDict, fold
 from discovery.base.rate_limit import TokenBucket
 from discovery.model.authors import name_receiver
 from discovery.model.deregister_everywhere import MARKER_LIFETIME_SECONDS, applies_to, build_marker_prefix, parse_marker
@@ -151,7 +151,9 @@ class Syncer:
         self._wall = wall_clock
         self._on_synced_while_failed = on_synced_while_failed
         self._refused: dict[tuple[str, ...], Update] = {}
-        """Updates that ACLs have denied since the last full sync. The key identifies the updated record and the token."""
+        """Updates that the servers have refused since the last full sync. The key identifies the updated record and the token."""
+        self._registered: set[tuple[str, str]] = set()
+        """Kind and folded ID of the services and checks that this agent had at its start, or has registered since."""
         self._errors: list[DiscoveryError] = []
         """Errors of the running push, except refusals by ACLs."""
         self._deferrals: FoldedDict[asyncio.TimerHandle] = FoldedDict()
@@ -188,6 +190,7 @@ class Syncer:
         for key, entry in self._local.service_entries.items():
             if not self._local.is_refused(key):
                 self._order.tokens_of_services[key] = self._order.choose_token(entry)
+        self._registered = self._list_local_names()
         self._local.on_change(self._on_change)
         self._task = start_task(keep_running(self._run))
         _log.info("started state syncer", extra=fields(services=len(self._local.service_entries)))
@@ -357,6 +360,7 @@ class Syncer:
         # Reset the time first: a full sync that is requested during this one has to read the catalog again.
         self._full_sync_at = math.inf
         self._refused.clear()
+        self._registered &= self._list_local_names()
         try:
             # A server without a first leader refuses a stale read, but holds any other read until the election.
             view, failed_at = await self._read_catalog(allow_stale=self._synced_once.is_set())
@@ -600,7 +604,7 @@ class Syncer:
         return request
 
     async def _call(self, request: Update) -> Outcome:
-        """Send an update, unless ACLs have denied the same one since the last full sync."""
+        """Send an update, unless the servers have refused the same one since the last full sync."""
         subject, key, denied = self._describe(request)
         is_registration = isinstance(request, RegisterRequest)
         values = {subject.lower(): key}
@@ -609,7 +613,7 @@ class Syncer:
             return Outcome.REFUSED
         try:
             if isinstance(request, RegisterRequest):
-                await self._delegate.call(methods.CATALOG_REGISTER, self._add_author(request))
+                await self._register(self._add_author(request))
             else:
                 await self._delegate.call(methods.CATALOG_DEREGISTER, self._add_author(request))
         except DiscoveryError as error:
@@ -618,6 +622,12 @@ class Syncer:
                 self._refused[action, subject, key, request.token] = request
                 setting = self._name_token_setting(request, subject, key)
                 _log.warning(f"{subject} {action} blocked by ACLs", extra=fields(**values, setting=setting, error=error.text))
+                return Outcome.REFUSED
+            if error.kind is ErrorKind.LOW_MEMORY:
+                # An unknown outcome would delay the updates of the services that the catalog already has.
+                self._refused[action, subject, key, request.token] = request
+                self._schedule_full_sync(_MAX_RETRY_SECONDS)
+                _log.warning(f"{subject} {action} rejected by the servers, will retry", extra=fields(**values, error=error.text))
                 return Outcome.REFUSED
             if is_registration or error.kind is not ErrorKind.NOT_REGISTERED:
                 self._errors.append(error)
@@ -628,6 +638,26 @@ class Syncer:
         if subject != "Node":
             _log.info(f"{'Synced' if is_registration else 'Deregistered'} {subject.lower()}", extra=fields(**values))
         return Outcome.ACCEPTED
+
+    async def _register(self, request: RegisterRequest) -> None:
+        """Call `Catalog.Register`. If the servers are short of memory, tell them whether the catalog has had these records."""
+        names = {("check", fold(check.check_id)) for check in list_checks(request)}
+        if request.service is not None:
+            names.add(("service", fold(request.service.id)))
+        try:
+            await self._delegate.call(methods.CATALOG_REGISTER, request)
+        except DiscoveryError as error:
+            # An instance must be able to return even if it has another check now.
+            needed = {("service", fold(request.service.id))} if request.service is not None else names
+            if error.kind is not ErrorKind.LOW_MEMORY or not needed <= self._registered:
+                raise
+            await self._delegate.call(methods.CATALOG_REGISTER, msgspec.structs.replace(request, is_returning=True))
+        self._registered |= names
+
+    def _list_local_names(self) -> set[tuple[str, str]]:
+        local = self._local
+        services = {("service", fold(key)) for key in local.service_entries if not local.is_refused(key)}
+        return services | {("check", fold(key)) for key in local.check_entries}
 
     def _name_token_setting(self, request: Update, subject: str, key: str) -> str:
         """Return where the token of an update comes from. `subject` and `key` are those of `_describe`."""

@@ -5,8 +5,8 @@ wrong order, they would send clients to an instance that the agent knows to be f
 
 Terms:
 
-- An *update* is one call of `Catalog.Register` or `Catalog.Deregister`. Its *outcome* is accepted, refused (by ACLs) or unknown
-  (any other error, after which the update may or may not have taken effect).
+- An *update* is one call of `Catalog.Register` or `Catalog.Deregister`. Its *outcome* is accepted, refused (by ACLs, or for low
+  memory) or unknown (any other error, after which the update may or may not have taken effect).
 - The *view* is what the agent believes the catalog has for its node (`diff.CatalogView`).
 - A *push* sends the updates for all differences between the local state and the view. A *full sync* first reads the view again.
 - To *withdraw* an instance is to deregister it from the catalog although the agent still has it.
@@ -60,7 +60,7 @@ recovery of the node's checks, which could make the copy look healthy. This limi
 
 
 class Outcome(enum.Enum):
-    """Result of an update. ACLs cause `REFUSED`. Any other error is `UNKNOWN`: the update may have taken effect."""
+    """Result of an update. ACLs and low memory cause `REFUSED`. After another error, the update may have taken effect."""
 
     ACCEPTED = enum.auto()
     REFUSED = enum.auto()

@@ -47,6 +47,11 @@ class Command(msgspec.Struct, Generic[R], array_like=True, frozen=True):
         """Pair this command with the function that executes it, at once or in steps. The function may raise `RequestFailed`."""
         return Handler((cls, apply))
 
+    @property
+    def is_essential(self) -> bool:
+        """Whether a server that is short of memory accepts this command for longer than others that add data."""
+        return False
+
 
 class KV(Command[bool], tag=1, frozen=True, gc=False):
     """KV operation. `op` is the same as in `KVSRequest`, `index` is the expected modify index of a check-and-set."""
@@ -81,6 +86,10 @@ class Deregister(Command[None], tag=3, frozen=True):
 class SessionChange(Command[str], tag=4, frozen=True):
     request: r.SessionRequest
     author: Author | None = None
+
+    @property
+    def is_essential(self) -> bool:
+        return True
 
 
 class TxnOutcome(msgspec.Struct, frozen=True):

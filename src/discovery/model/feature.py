@@ -108,7 +108,7 @@ class Feature(NamedTuple):
     needs_space: Callable[[Command[object]], bool] | None = None
     """Function that returns whether a command of this feature may add data.
 
-    A server with little disk space refuses such commands.
+    A server that is short of disk space or memory rejects such commands.
     """
     sections: Mapping[int, tuple[str, Any]] = {}
     """Name and row type of each snapshot section, by its number."""

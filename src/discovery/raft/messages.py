@@ -101,6 +101,7 @@ class DiskReport(msgspec.Struct, frozen=True, array_like=True, gc=False):
       Otherwise `condition` is empty.
     - `has_gossip` tells whether the follower's gossip works. It is None if that is unknown or has just changed.
     - If the follower cannot call the leader, `better_leaders` lists the voters that it can call.
+    - `memory_percent` is the follower's level of memory use. A release that does not report it counts as healthy.
     """
 
     can_lead: bool = False
@@ -111,6 +112,7 @@ class DiskReport(msgspec.Struct, frozen=True, array_like=True, gc=False):
     since: Annotated[int, msgspec.Meta(ge=0, le=1 << 36)] = 0
     has_gossip: bool | None = None
     better_leaders: tuple[ServerId, ...] = ()
+    memory_percent: Annotated[int, msgspec.Meta(ge=0)] = 0
 
 
 class Envelope(msgspec.Struct, frozen=True, array_like=True):

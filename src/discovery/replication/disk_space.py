@@ -36,6 +36,7 @@ import msgspec
 from discovery.base.errors import RequestFailed
 from discovery.model import commands as c
 from discovery.model.feature import Schema
+from discovery.state.growth import needs_space
 from discovery.storage.disk import measure_space
 from discovery.tasks import RAFT_THREADS, BackgroundTasks, keep_running, runtime
 from discovery.telemetry import Metrics, fields
@@ -50,8 +51,6 @@ _MAX_SNAPSHOT_RESERVE: Final = 768 << 20
 
 With a larger reserve, writes could be refused before the alert about a filling disk has warned the operator.
 """
-_GROWING_OPERATIONS: Final = ("set", "cas", "lock")
-"""Operations on keys, nodes and services that add data, or replace it by other data of any size."""
 
 
 class SpaceReserve(msgspec.Struct, frozen=True):
@@ -211,7 +210,7 @@ class DiskSpace:
 
     def check(self, command: c.Command[object]) -> None:
         """Raise `RequestFailed` if the space is low and the command needs more of it."""
-        if self.is_low and _needs_space(self._schema, command):
+        if self.is_low and needs_space(self._schema, command):
             # A deletion may end the refusal before the snapshot begins.
             snapshot_bytes = self._compute_snapshot_bytes(_RECOVERY_FACTOR)
             raise RequestFailed(
@@ -242,26 +241,3 @@ class DiskSpace:
     def on_writable(self) -> None:
         self._log.info("the Raft log can be written again", extra=fields(seconds=round(self.full_seconds, 1)))
         self.is_full = False
-
-
-def _needs_space(schema: Schema, command: c.Command[object]) -> bool:
-    """Return whether a command may add data to the state. Features decide this for their own commands."""
-    match command:
-        case c.KV(op=op):
-            return op in _GROWING_OPERATIONS
-        case c.Register(request=registration):
-            return registration.service is not None
-        case c.SessionChange(request=change):
-            return change.op != "destroy"
-        case c.PreparedQueryChange(request=change):
-            return change.op != "delete"
-        case c.Txn(request=transaction):
-            parts = (operation.kv or operation.node or operation.service for operation in transaction.ops)
-            return any(part is not None and part.verb in _GROWING_OPERATIONS for part in parts)
-        case c.RestoreChunk(data=data):
-            return bool(data)
-        case c.RegisterMany():
-            return True
-        case _:
-            feature = schema.owners.get(type(command))
-            return bool(feature and feature.needs_space and feature.needs_space(command))

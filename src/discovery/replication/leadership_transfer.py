@@ -1,4 +1,4 @@
-"""Transfer of leadership away from a server with a nearly full or slow disk, or with a network fault (`network_watch.py`).
+"""Transfer of leadership away from a server with a nearly full or slow disk, low memory, or a network fault (`network_watch.py`).
 
 Followers describe their state in their replies to heartbeats, and the leader compares it with its own. Leadership does not
 move back and forth, because a successor must meet stricter limits than those at which a leader steps down.
@@ -23,11 +23,13 @@ from discovery.base.identifiers import ServerId
 from discovery.raft.core import Raft
 from discovery.raft.messages import DiskReport
 from discovery.raft.quorum import majority
+from discovery.state.growth import Mark
 from discovery.tasks import runtime
 from discovery.telemetry import fields
 
 from .condition import Condition
 from .disk_space import DiskSpace
+from .memory import AMPLE_PERCENT, MemoryMonitor
 
 _CHECK_SECONDS: Final = 1.0
 _SLOW_SECONDS: Final = 0.1
@@ -67,6 +69,7 @@ class Cause(Enum):
 
     FULL_DISK = "transferring leadership, the disk is nearly full; free disk space"
     SLOW_DISK = "transferring leadership, the disk is much slower than those of the other servers; check it and its other users"
+    LOW_MEMORY = "transferring leadership, this server has much less free memory than the others; give it more"
     NO_GOSSIP = (
         "transferring leadership, gossip does not reach the other servers; "
         "check this server's gossip key, and its firewall for the LAN gossip port (UDP and TCP)"
@@ -167,6 +170,15 @@ def choose_successor(followers: Sequence[Follower], *, voters: int, is_low: bool
     return best.id if best else None
 
 
+def choose_successor_with_memory(followers: Sequence[Follower], *, voters: int) -> ServerId | None:
+    """Return the follower that should take over because the leader is short of memory, or None."""
+    ample = [each for each in followers if each.disk.memory_percent < AMPLE_PERCENT]
+    # Otherwise the successor would need this server for its quorum, and reject the same writes.
+    able = [each for each in ample if len(ample) >= majority(voters) and each.disk.can_lead and not each.disk.is_resting]
+    best = min(able, key=lambda each: each.disk.memory_percent, default=None)
+    return best.id if best else None
+
+
 def choose_connected_successor(followers: Sequence[Follower], *, has_lost_gossip: bool) -> ServerId | None:
     """Return the follower that should take over because of a fault in the leader's network, or None."""
     if has_lost_gossip:
@@ -189,6 +201,7 @@ class Handover:
         self,
         raft: Raft,
         space: DiskSpace,
+        memory: MemoryMonitor,
         find_condition: Callable[[], tuple[Condition, float]],
         may_lead: Callable[[], bool],
         log: logging.Logger,
@@ -196,6 +209,7 @@ class Handover:
         self._find_condition = find_condition
         self._raft = raft
         self._space = space
+        self._memory = memory
         self._may_lead = may_lead
         self._log = log
         self._contact_seconds = raft.options.timings().lease_timeout
@@ -230,9 +244,16 @@ class Handover:
             times.expire(now)
             if successor := self.find_successor():
                 await self._leave(successor, Cause.FULL_DISK if self._space.is_low else Cause.SLOW_DISK, transfer)
+            elif successor := self.find_successor_with_memory():
+                await self._leave(successor, Cause.LOW_MEMORY, transfer)
             elif successor := self._find_connected_successor():
                 await self._leave(successor, Cause.NO_GOSSIP if self.has_gossip is False else Cause.NO_CALLS, transfer)
             self._raft.disk = self._build_report()
+
+    def report_memory(self) -> None:
+        """Report a new level of memory at once, because fast writers can pass a mark between two checks."""
+        if (report := self._raft.disk) is not None and report.memory_percent != self._memory.percent:
+            self._raft.disk = replace(report, memory_percent=self._memory.percent)
 
     def _build_report(self) -> DiskReport:
         (condition, since) = self._find_condition()
@@ -245,6 +266,7 @@ class Handover:
             times.at_least,
             has_gossip=self.has_gossip,
             better_leaders=self.better_leaders,
+            memory_percent=self._memory.percent,
         )
         if condition.is_frozen or (condition is Condition.CATCHING_UP and runtime.time() - since >= _CATCH_UP_SECONDS):
             return replace(report, condition=condition.name, since=int(since))
@@ -265,6 +287,12 @@ class Handover:
             return None
         voters = len(self._raft.configuration.voters())
         return choose_successor(followers, voters=voters, is_low=self._space.is_low, write_seconds=self.write_times.at_least)
+
+    def find_successor_with_memory(self) -> ServerId | None:
+        """Return the voter to which this leader is about to transfer its leadership because of its memory, or None."""
+        if self._memory.percent < Mark.DATA:
+            return None
+        return choose_successor_with_memory(self._list_candidates(), voters=len(self._raft.configuration.voters()))
 
     def _find_connected_successor(self) -> ServerId | None:
         has_lost_gossip = self.has_gossip is False
@@ -297,11 +325,13 @@ class Handover:
         progress = self._raft.progress.get(server_id)
         if progress is None or (disk := progress.disk) is None or disk.is_resting or not disk.can_lead:
             return False
+        if disk.memory_percent >= Mark.DATA:
+            return False
         return disk.min_write_seconds < max(_SLOW_SECONDS / 2, 2 * (self.write_times.at_most or 0.0))
 
     async def _leave(self, successor: ServerId, cause: Cause, transfer: Callable[[ServerId], Awaitable[None]]) -> None:
         # The successor must not receive the earlier report.
-        self._raft.disk = DiskReport()
+        self._raft.disk = DiskReport(memory_percent=self._memory.percent)
         details = {"write_ms": round(self.write_times.at_least * 1000)} if cause is Cause.SLOW_DISK else {}
         self._log.warning(cause.value, extra=fields(to=successor, **details))
         try:

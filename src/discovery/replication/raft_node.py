@@ -13,6 +13,7 @@ from discovery.model.feature import Schema
 from discovery.raft.core import Options as RaftOptions
 from discovery.raft.core import Raft
 from discovery.raft.messages import EntryKind
+from discovery.state.growth import Mark
 from discovery.state.store import StateStore
 from discovery.storage.errors import CorruptLog, MissingCount, StorageFailed, UnsupportedFormat
 from discovery.storage.files import LOG_FILE, SNAPSHOTS, has_had_log
@@ -26,6 +27,7 @@ from discovery.telemetry import Metrics, fields
 from discovery.transport.dialer import Dialer
 
 from .disk_space import DiskSpace, SpaceReserve
+from .memory import MemoryMonitor
 from .old_entries import OLD_ENTRY_ADVICE, needs_old_rules
 from .peer_access import PeerAccess
 from .peers_file import recover_from_peers_file
@@ -67,6 +69,7 @@ class RaftNode:
         options: RaftOptions,
         snapshot_policy: SnapshotPolicy,
         space_reserve: SpaceReserve,
+        memory: MemoryMonitor,
         storage: Storage,
         hooks: Hooks,
         dialer: Dialer,
@@ -93,11 +96,13 @@ class RaftNode:
         )
         self.addresses.update_from_configuration(raft.configuration)
         self.peer_access = PeerAccess(raft, self.addresses, lambda: runtime.create_secret(16).hex(), hooks.is_removed)
+        self._memory = memory
         self._space = DiskSpace(store.schema, directory, space_reserve, self.log_store.measure_growth, metrics, log)
         self.replica: Replica = Replica(
             raft=raft,
             log_store=self.log_store,
             space=self._space,
+            memory=memory,
             store=store,
             hooks=hooks,
             address_of=self.addresses.find,
@@ -135,9 +140,17 @@ class RaftNode:
 
     def start(self) -> None:
         self._space.start()
+        self._memory.on_measured.append(self._on_memory_measured)
         self.replica.start()
         self.transport.start()
         self.snapshots.start()
+
+    def _on_memory_measured(self) -> None:
+        self.replica.watermark.update()
+        self.replica.handover.report_memory()
+        if self._memory.percent >= Mark.FIRST:
+            # The feed refers to deleted rows, which could otherwise keep the server above a mark.
+            self.replica.reader.try_read(lambda store: store.feed.limit_memory(self._memory.limit_bytes // 100))
 
     def has_contact(self, server_id: ServerId) -> bool:
         """Return whether a server has recently sent a Raft message to this server, whatever gossip says about it.
@@ -151,6 +164,8 @@ class RaftNode:
         await self.snapshot_sender.stop()
         await self.snapshots.stop()
         await self._space.stop()
+        if self._on_memory_measured in self._memory.on_measured:
+            self._memory.on_measured.remove(self._on_memory_measured)
         self.replica.stop()
 
     async def close(self) -> None:

@@ -46,6 +46,7 @@ from discovery.raft.messages import (
     Configuration,
     Entry,
     EntryKind,
+    HeartbeatReply,
     InstallSnapshot,
     Message,
     SnapshotMeta,
@@ -53,11 +54,13 @@ from discovery.raft.messages import (
     encode,
 )
 from discovery.raft.ready import LogRead
+from discovery.state.growth import Mark
 from discovery.state.store import Result, StateStore
 from discovery.storage.errors import StorageError
 from discovery.storage.log import LogStore
 from discovery.tasks import RAFT_THREADS, BackgroundTasks, runtime
 from discovery.telemetry import Metrics, fields
+from discovery.telemetry.process_memory import LOW_MEMORY_PROBLEM
 
 from .applier import READ_BYTES, Applier
 from .compaction import Compaction
@@ -69,6 +72,7 @@ from .freshness import Freshness
 from .leadership import Leadership
 from .leadership_transfer import Handover
 from .log_writer import LogWriter
+from .memory import MemoryMonitor, Watermark
 from .proposals import IsCommitted, Proposals, encode_proposal, nothing_committed
 from .read_barriers import ReadBarriers
 from .statistics import LeaderDelays, describe_raft
@@ -124,6 +128,7 @@ class Replica:
         raft: Raft,
         log_store: LogStore,
         space: DiskSpace,
+        memory: MemoryMonitor,
         store: StateStore,
         hooks: Hooks,
         address_of: Callable[[ServerId], Address],
@@ -178,7 +183,8 @@ class Replica:
         )
         self.changes = ConfigurationChanges(raft, self._schedule)
         self.followers = Followers(metrics, raft, self.timings.heartbeat_interval)
-        self.handover = Handover(raft, space, self.freshness.find_condition, hooks.may_lead, log)
+        self.handover = Handover(raft, space, memory, self.freshness.find_condition, hooks.may_lead, log)
+        self.watermark = Watermark(raft, store, memory, self.handover.find_successor_with_memory)
         self.compaction = Compaction(raft=raft, log_store=log_store, writer=self._writer, space=space, guard=self._guarded)
         self.delays = LeaderDelays(metrics.loop_delays)
         self._proposals = Proposals(self._loop, metrics, space.record_proposal)
@@ -217,6 +223,8 @@ class Replica:
             return Condition.DISK_HANGS.reason
         if self.space.is_low or self.space.is_full:
             return "its disk is almost full"
+        if self.watermark.monitor.percent >= Mark.DATA:
+            return LOW_MEMORY_PROBLEM
         return "its disk is very slow" if self.handover.write_times.is_slow else ""
 
     def explain_condition(self) -> str:
@@ -302,16 +310,19 @@ class Replica:
 
     # --- Writes and reads ---
 
-    def propose(self, command: c.Command[c.R]) -> "asyncio.Future[c.R | RequestFailed]":
+    def propose(self, command: c.Command[c.R], mark: Mark | None = None) -> "asyncio.Future[c.R | RequestFailed]":
         """Append a command to the log, and return a future of its result.
 
         The call or the future raises `NoLeader` if the command was certainly not executed. The future raises `OutcomeUnknown` if
-        the command may still be executed. The call raises `CapabilityUnavailable` if some servers do not know the command.
+        the command may still be executed. The call raises `CapabilityUnavailable` if some servers do not know the command, and
+        `LowMemory` from the command's memory mark on. `mark` overrides that mark.
         """
         if self._raft.role is not Role.LEADER or self._stopped:
             raise NoLeader
         if self.space.is_low or self.space.is_full:
             self._check_space(command)
+        if self.watermark.percent >= Mark.DATA:
+            command = self.watermark.admit(command, mark)
         if capability := self.reader.schema.capability_of.get(type(command)):
             self.hooks.require_capability(capability)
         waiter = self._proposals.add(command)
@@ -346,11 +357,14 @@ class Replica:
         if self.space.is_low or self.space.is_full:
             for command in commands:
                 self._check_space(command)
+        if self.watermark.percent >= Mark.DATA:
+            commands = [self.watermark.admit(command) for command in commands]
         return self._proposals.add_group(commands)
 
-    def check_proposal(self, command: c.Command[object]) -> None:
-        """Raise what `propose` would raise for the size or encoding of a command, or for a lack of disk space."""
+    def check_proposal(self, command: c.Command[object], mark: Mark | None = None) -> None:
+        """Raise what `propose` would raise for the size or encoding of a command, or for a lack of disk space or memory."""
         self._check_space(command)
+        self.watermark.admit(command, mark)
         encode_proposal((command,))
 
     def _check_space(self, command: c.Command[object]) -> None:
@@ -444,6 +458,8 @@ class Replica:
                 if type(message) is AppendEntries and message.entries:
                     self.applier.received_blocks.check(message, self._raft)
                 self._raft.step(message, now)
+                if type(message) is HeartbeatReply and message.disk and message.disk.memory_percent >= Mark.FIRST:
+                    self.watermark.update()
         except MalformedMessage as error:
             raise MessageRefused(message, error) from None
         except Exception as error:
@@ -666,6 +682,7 @@ class Replica:
 
     def _on_applied(self, entry: Entry, results: list[Result]) -> None:
         self.compaction.record_applied(len(results), len(entry.data))
+        self.watermark.monitor.written_bytes += len(entry.data)
         if entry.kind is EntryKind.COMMAND:
             self._proposals.applied(entry, results)
         elif entry.kind is EntryKind.CONFIGURATION:

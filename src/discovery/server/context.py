@@ -19,8 +19,10 @@ from discovery.model.query_results import QueryResult
 from discovery.model.rpc.delegate import ArchiveSink
 from discovery.model.rpc.methods import Method, Reply, Request
 from discovery.model.rpc.requests import QueryOptions
+from discovery.replication.memory import MemoryMonitor
 from discovery.replication.replica import Replica
 from discovery.replication.store_reader import StoreReader
+from discovery.state.growth import Mark
 from discovery.state.store import StateStore
 from discovery.tasks import BackgroundTasks, authors, runtime
 from discovery.telemetry import Metrics
@@ -129,10 +131,10 @@ class GroupContext:
         timed = handler if duration is None else partial(_measure, handler, duration)
         self.dispatcher.add(method, Endpoint(rule, timed, any_server=any_server, allow_stale=allow_stale, is_write=is_write))
 
-    async def propose(self, command: Command[R], duration: Sample | None = None) -> R:
+    async def propose(self, command: Command[R], duration: Sample | None = None, *, mark: Mark | None = None) -> R:
         """Execute a command on the leader, and return its result. Raises `NoLeader`, `OutcomeUnknown` and the command's error."""
         started = runtime.monotonic()
-        result = await self.replica.propose(self.add_author(command))
+        result = await self.replica.propose(self.add_author(command), mark)
         if duration is not None:
             duration.observe(runtime.monotonic() - started)
         if isinstance(result, DiscoveryError):
@@ -196,6 +198,7 @@ class ServerContext(GroupContext):
     load_feature: Callable[[Callable[["ServerContext"], T]], Awaitable[T]]
     """Takes a feature's `rpc.install`, calls it unless the feature is installed already, and returns its result."""
     members: Members
+    memory: MemoryMonitor
     protections: Protections
     comparisons: Comparisons
 

@@ -16,6 +16,7 @@ from discovery.base.identifiers import Address, ServerId
 from discovery.model.rpc import methods
 from discovery.model.rpc.methods import Method, Reply, Request
 from discovery.model.server_members import Member
+from discovery.replication.memory import MemoryMonitor
 from discovery.replication.raft_node import RaftNode, Storage
 from discovery.replication.replica import Hooks, Replica
 from discovery.tasks import BackgroundTasks, keep_running
@@ -63,6 +64,7 @@ class Group(Generic[IdentitiesT]):
         address: Address,
         directory: Path,
         hooks: Hooks,
+        memory: MemoryMonitor,
         dialer: Dialer,
         create_identities: Callable[[Replica], IdentitiesT],
         is_called_by_server: Callable[[], bool],
@@ -92,6 +94,7 @@ class Group(Generic[IdentitiesT]):
             options=options.raft,
             snapshot_policy=options.snapshots,
             space_reserve=options.space_reserve,
+            memory=memory,
             storage=storage,
             hooks=hooks,
             dialer=dialer,

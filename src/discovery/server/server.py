@@ -36,6 +36,7 @@ from discovery.replication.bootstrap import Bootstrap
 from discovery.replication.capability_gate import CapabilityGate
 from discovery.replication.catch_up import CatchUpMonitor, StallMonitor
 from discovery.replication.known_servers import KnownServers
+from discovery.replication.memory import MemoryMonitor
 from discovery.replication.quorum_monitor import RECOVERY_ADVICE, QuorumMonitor
 from discovery.replication.raft_node import Storage
 from discovery.replication.replica import Hooks, Replica
@@ -170,9 +171,11 @@ class Server:
         self.store = storage.store
         self._features = ServerFeatures(self.store, lambda: self.replica.reader, lambda: self.context)
         self._primary: Primary | None = None
+        self.memory = MemoryMonitor(options.limits.max_memory, log)
         self._group = group = self._create_group(storage, failed)
         self.raft_node = group.raft_node
         self.replica = group.replica
+        self.memory.consumers.append(self.replica.reader.poll(StateStore.estimate_memory, {}))
         self._tasks = group.tasks
         self.identities = group.identities
         self._guard = group.guard
@@ -253,6 +256,7 @@ class Server:
             address=join_host_port(options.advertise_address, options.advertise_port or options.port),
             directory=options.directory,
             hooks=hooks,
+            memory=self.memory,
             dialer=self._dialer,
             create_identities=self._create_identities,
             is_called_by_server=self._is_called_by_server,
@@ -455,6 +459,7 @@ class Server:
             log=self._log,
             tasks=self._tasks,
             members=self._members,
+            memory=self.memory,
             protections=self._protections,
             comparisons=Comparisons(self.replica),
             is_called_by_server=self._is_called_by_server,
@@ -579,6 +584,7 @@ class Server:
         await self._listener.start(self._options.bind_address, self._options.port)
         self.raft_node.addresses.update_from_gossip(self._gossip.members())
         self._group.start()
+        self._tasks.spawn(keep_running(self.memory.run))
         self._tasks.spawn(keep_running(self._repeat_bootstrap))
         self._tasks.spawn(keep_running(self._quorum.run))
         self._tasks.spawn(keep_running(self._features.run))

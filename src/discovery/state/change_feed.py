@@ -47,6 +47,7 @@ from discovery.model.rpc.requests import Change, ChangesRequest
 from .catalog.services import destination_id
 from .catalog.tables import Key, with_status_time
 from .catalog.writes import CHECKS, NODES, SERVICES, Catalog
+from .containers.sampling import estimate_items
 from .containers.tables import NamedObject, Steps
 from .key_versions import KeyVersions
 from .kv import KVStore
@@ -192,6 +193,17 @@ class ChangeFeed:
         self._objects.clear()
         self._transfers.clear()
         self._complete_after = self._transitions_after = self.started_at = index
+
+    def limit_memory(self, max_bytes: int) -> None:
+        """Empty the buffers that refer to more than about `max_bytes`. Readers that are behind then get an incomplete result."""
+        if estimate_items(self._records) > max_bytes:
+            self._complete_after = _index(self._records[-1])
+            self._records.clear()
+        if estimate_items(self.transitions) > max_bytes:
+            self._transitions_after = self.transitions[-1].index
+            self.transitions.clear()
+        if estimate_items(self.health.values()) > max_bytes:
+            self.health.clear()
 
     def add_keys(self, indexes: Sequence[int], keys: Sequence[str], start: int = 0) -> None:
         """Add the changed keys from position `start` on. `indexes` has the state index of each change, in ascending order."""

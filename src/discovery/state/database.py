@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from discovery.base.identifiers import fold
 from discovery.model.feature import Schema
 from discovery.model.query_results import QueryResult
-from discovery.model.records import AutopilotConfig
+from discovery.model.records import AutopilotConfig, Node
 from discovery.model.rpc.datacenter_replication import Origin
 from discovery.model.snapshot_rows import IndexRow, RestoreRow, ScopeRow, ServiceRow, TopicRow
 
@@ -23,6 +23,7 @@ from .catalog.tables import with_status_time
 from .catalog.writes import Catalog
 from .config_entries import ConfigEntries
 from .containers.ordered_map import OrderedMap
+from .containers.sampling import ROW_OVERHEAD_BYTES, estimate_rows
 from .containers.tables import Changes, Steps, Table, Topics, release_dict
 from .coordinate import Coordinates
 from .features import CoreTables, FeatureState, Section, import_state, table_section
@@ -153,6 +154,15 @@ class Database:
             "origin": table_section(self.origin.table, lambda _row: _ORIGIN_KEY),
             **self.acl.sections(),
         }
+
+    def estimate_memory(self) -> dict[str, int]:
+        sizes = {name: estimate_rows(section.table.rows) for name, section in self.sections().items()}
+        sizes["keys"] = self.kv.size + len(self.kv.rows) * ROW_OVERHEAD_BYTES
+        sizes["services"] = estimate_rows(self.catalog.services.rows)
+        sizes["checks"] = estimate_rows(self.catalog.checks.rows)
+        for state in self.features.values():
+            sizes |= state.estimate_memory()
+        return sizes
 
     def reap(self, index: int) -> Steps[None]:
         """Remove the tombstones of all deletions up to and including `index`."""
@@ -292,14 +302,15 @@ class SnapshotLoader:
 class SnapshotVerifier(SnapshotLoader):
     """Loader that only checks whether a snapshot is valid. Another thread may run it.
 
-    To save memory, it does not store keys, instances and checks. A server verifies a snapshot, drops its state, and only then
-    loads the snapshot. So this class must refuse every snapshot that `SnapshotLoader` would refuse.
+    It keeps no rows, because any table may fill the memory that a server has. A server verifies a snapshot, drops its state,
+    and only then loads the snapshot. So this class must refuse every snapshot that `SnapshotLoader` would refuse.
     """
 
     def __init__(self, schema: Schema) -> None:
         super().__init__(schema, Changes())
         self._last_names: dict[str, list[str]] = {}
         """Last key that was seen in each section whose rows must be sorted. The next batch of rows must continue after it."""
+        self._node_hashes: set[int] = set()
 
     def release(self) -> Steps[None]:
         """Free the rows that the reference cycles of the catalog and the KV store would keep until a full garbage collection."""
@@ -310,6 +321,8 @@ class SnapshotVerifier(SnapshotLoader):
     def _make_section_loaders(self) -> Mapping[str, Callable[[list[Any]], None]]:
         return {
             **super()._make_section_loaders(),
+            **{name: section.verify for name, section in self.database.sections().items()},
+            "nodes": self._record_nodes,
             "topics": lambda _rows: None,
             "topic_tombstones": lambda _rows: None,
             "kv": lambda rows: self._check_order("kv", (row.key for row in rows)),
@@ -327,6 +340,10 @@ class SnapshotVerifier(SnapshotLoader):
         OrderedMap[None]().load((name, None) for name in names)
         self._last_names[section] = names[-1:]
 
+    def _record_nodes(self, nodes: list[Node]) -> None:
+        self._node_hashes.update(hash(fold(node.node)) for node in nodes)
+
     def _check_nodes(self, rows: list[Any]) -> None:
         for row in rows:
-            self.database.catalog.require_node(row.node)
+            if hash(fold(row.node)) not in self._node_hashes:
+                raise ValueError(f'node "{row.node}" is missing')

@@ -11,6 +11,7 @@ from discovery.model.query_results import QueryResult
 
 from .catalog.writes import Catalog
 from .config_entries import ConfigEntries
+from .containers.sampling import estimate_rows
 from .containers.tables import Changes, Table, Topics
 from .kv import KVStore
 from .session import Sessions
@@ -22,6 +23,12 @@ class Section(NamedTuple):
 
     table: Table[Any, Any]
     load: Callable[[list[Any]], None]
+
+    def verify(self, rows: list[Any]) -> None:
+        """Load the rows, and remove them again. Call this only for a table whose other rows `load` does not need."""
+        self.load(rows)
+        for key in list(self.table.rows):
+            self.table.revert(key, None)
 
     def capture(self) -> Rows:
         """Copy the current rows, and return a function that yields the copied rows, sorted by key. Any thread may call it."""
@@ -113,6 +120,10 @@ class FeatureState:
     def release(self) -> Iterator[None]:
         """Free the large tables of a replaced state in steps."""
         return iter(())
+
+    def estimate_memory(self) -> Mapping[str, int]:
+        """Return the approximate bytes of this feature's data, by names for operators."""
+        return {name: estimate_rows(section.table.rows) for name, section in self.sections().items()}
 
     @property
     def large_bytes(self) -> int:

@@ -499,6 +499,10 @@ class StateStore:
         sizes = [self.kv.size, *(state.large_bytes for state in self._database.features.values())]
         return Usage(len(self.catalog.nodes.rows), len(services.tag_counts), len(services.rows), len(self.kv.rows), sum(sizes))
 
+    def estimate_memory(self) -> dict[str, int]:
+        """Return the approximate bytes of each kind of data, by names for operators."""
+        return self._database.estimate_memory()
+
     def has_tombstones(self, index: int) -> bool:
         """Return whether the command `ReapTombstones(index)` would remove anything."""
         return self._database.has_tombstones(index)

@@ -463,7 +463,14 @@ class Metrics:
         self._series.append(_Series("runtime.busy_client", "gauge", text, ("client", "endpoint"), self._list_busy_clients))
         self._gauge("runtime.alloc_bytes", "Resident memory").read = read_resident_bytes
         self._gauge("runtime.sys_bytes", "Resident memory").read = read_resident_bytes
-        self._gauge("runtime.memory_limit_bytes", "Memory of the machine or of the control group").read = read_memory_limit
+        self.memory_limit = self._gauge("runtime.memory_limit_bytes", "limits.max_memory, or the memory of the cgroup or machine")
+        self.memory_limit.read = read_memory_limit
+        self.memory_used = self._gauge("runtime.memory_used_bytes", "Memory that counts towards the limit")
+        self.memory_used.read = read_resident_bytes
+        self.memory_pressure = self._optional_gauge("runtime.memory_pressure", "Memory marks that a server has reached, 0 to 3")
+        self.list_memory_consumers: Callable[[], Iterable[tuple[str, int]]] = tuple
+        text = "Estimated memory of the three largest consumers, while a server is short of memory"
+        self._series.append(_Series("runtime.memory_consumer_bytes", "gauge", text, ("consumer",), self._list_consumer_gauges))
         self._gauge("runtime.heap_objects", "Blocks that Python has allocated").read = sys.getallocatedblocks
         self._gauge("runtime.num_goroutines", "Tasks of the event loop").read = _task_count
         self._gauge("runtime.total_gc_runs", "Runs of the garbage collector").read = _gc_runs
@@ -471,6 +478,12 @@ class Metrics:
         self.full_gc_pause = self._sample("runtime.full_gc.pause", "Duration of a full garbage collection")
         self.full_gc_freed_objects = self._counter("runtime.full_gc.freed_objects", "Objects freed by full collections")
         self.full_gc_freed_bytes = self._counter("runtime.full_gc.freed_bytes", "Resident memory freed by full collections")
+
+    def _list_consumer_gauges(self) -> Iterator[tuple[tuple[str, ...], Instrument]]:
+        for name, size in self.list_memory_consumers():
+            gauge = Gauge()
+            gauge.set(size)
+            yield (name,), gauge
 
     def _list_busy_clients(self) -> Iterator[tuple[tuple[str, ...], Instrument]]:
         for account, share in self.usage.list_busiest():

@@ -1,6 +1,7 @@
 """Memory of this process, as the operating system sees it."""
 
 import os
+import re
 import resource
 import sys
 from collections.abc import Callable
@@ -9,12 +10,12 @@ from functools import cache
 from pathlib import Path
 from typing import Final
 
-HIGH_MEMORY_USAGE: Final = 0.7
-"""Fraction of the memory limit above which a server warns.
+LOW_MEMORY_PROBLEM: Final = "its memory is low"
+"""Text with which a server reports to `doctor` that it has reached the mark for writes."""
 
-Large reads, snapshots and the page cache of the Raft log need the rest.
-"""
-
+_MALLOC_SIZE: Final = re.compile(rb'<(?:total|system) type="(\w+)"[^>]* size="(\d+)"')
+_SMALL_OBJECTS: Final = re.compile(rb"bytes in allocated blocks *= *([\d,]+)")
+_REPORT_BYTES: Final = 64 << 10
 _M_TRIM_THRESHOLD = -1
 _M_MMAP_THRESHOLD = -3
 _M_ARENA_MAX = -8
@@ -34,6 +35,49 @@ def read_resident_bytes() -> int:
     except OSError:
         unit_bytes = 1 if sys.platform == "darwin" else 1024
         return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * unit_bytes
+
+
+def measure_used_bytes() -> int:
+    """Return the memory that is in use: the allocated blocks of Python and of the C library, and the mapped code.
+
+    Unlike the resident memory, this leaves out what the allocators keep for reuse. It takes 2 to 25 ms for each gigabyte.
+    Without glibc or Python's own allocator, return the resident memory.
+    """
+    if _find_c_function("malloc_info") is None or _find_c_function("gnu_get_libc_version") is None:
+        return read_resident_bytes()
+    report = _read_allocator_reports()
+    # The last of the repeated elements has the sum of all arenas.
+    sizes = {kind: int(size) for kind, size in _MALLOC_SIZE.findall(report)}
+    small = _SMALL_OBJECTS.search(report)
+    if small is None or not sizes.keys() >= {b"current", b"fast", b"rest", b"mmap"}:
+        return read_resident_bytes()
+    with open("/proc/self/statm", "rb") as statm:
+        mapped = int(statm.read().split()[2]) * os.sysconf("SC_PAGE_SIZE")
+    return mapped + int(small[1].replace(b",", b"")) + sizes[b"current"] - sizes[b"fast"] - sizes[b"rest"] + sizes[b"mmap"]
+
+
+def _read_allocator_reports() -> bytes:
+    """Return the output of malloc_info(3) and `sys._debugmallocstats`, the only statistics of Python's allocator in bytes."""
+    import ctypes
+
+    # Unlike `CDLL`, this keeps the interpreter lock. Otherwise a busy thread would delay each call by 5 ms.
+    libc = ctypes.PyDLL(None)
+    libc.fmemopen.restype = ctypes.c_void_p
+    buffer = ctypes.create_string_buffer(_REPORT_BYTES)
+    stream = ctypes.c_void_p(libc.fmemopen(buffer, ctypes.c_size_t(_REPORT_BYTES - 1), b"w"))
+    if stream.value is None:
+        return b""
+    # Python prints to the C library's `stderr`, which glibc lets us replace. Our logs do not use that stream.
+    stderr = ctypes.c_void_p.in_dll(libc, "stderr")
+    original = stderr.value
+    try:
+        stderr.value = stream.value
+        sys._debugmallocstats()
+        libc.malloc_info(0, stream)
+    finally:
+        stderr.value = original
+        libc.fclose(stream)
+    return buffer.value
 
 
 def read_memory_limit(root: Path = Path("/")) -> int:
@@ -65,13 +109,13 @@ def configure_heap() -> None:
         mallopt(_M_MMAP_THRESHOLD, _MMAP_BYTES)
 
 
-def release_free_memory() -> None:
+def release_free_memory(*, is_urgent: bool = False) -> None:
     """Return the free pages of the C allocator to the system. Call this in a thread.
 
-    Do nothing if the process is larger than a gigabyte. Returning the pages would then block it for so long that Raft might start
-    an election.
+    Unless `is_urgent`, do nothing if the process is larger than a gigabyte. Returning the pages would then block it for so long
+    that Raft might start an election.
     """
-    if read_resident_bytes() <= _MAX_RELEASED_BYTES and (trim := _find_c_function("malloc_trim")):
+    if (is_urgent or read_resident_bytes() <= _MAX_RELEASED_BYTES) and (trim := _find_c_function("malloc_trim")):
         trim(0)
 
 

@@ -25,7 +25,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Executor, Future
-from functools import cache, partial
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, Final, NamedTuple, TextIO, cast
@@ -41,14 +41,14 @@ from discovery.config.load import load
 from discovery.daemon import settings
 from discovery.daemon.children.channel import Channel
 from discovery.daemon.children.child import _LineFormatter
-from discovery.daemon.monitors import garbage_collection, memory_limit
+from discovery.daemon.monitors import garbage_collection
 from discovery.daemon.run import _Process
 from discovery.daemon.server_mode import ServerMode
 from discovery.features.ranges.process import __main__ as range_process
+from discovery.replication import memory
 from discovery.tasks import report_failure, runtime, supervise
 from discovery.tasks.runtime import Runtime, use_runtime
 from discovery.telemetry import Logs
-from discovery.telemetry.process_memory import read_memory_limit
 from tests.framework.agents import DNS_PORT, Agent, BackEnd, current_back_end, use_back_end
 
 from .disks import VirtualDisk
@@ -62,6 +62,26 @@ _CHILD_START_SECONDS: Final = 0.3
 """Time in which a real child process imports its modules."""
 _MAX_PAUSE_SECONDS: Final = 0.5
 """Longest time between two probes of `until`."""
+
+
+class FixedMemory:
+    """Replacement of `process_memory` for servers. A test makes a server short of memory by lowering its limit."""
+
+    USED_BYTES: Final = 1 << 30
+
+    @staticmethod
+    def read_resident_bytes() -> int:
+        return FixedMemory.USED_BYTES
+
+    measure_used_bytes = read_resident_bytes
+
+    @staticmethod
+    def read_memory_limit() -> int:
+        return 64 << 30
+
+    @staticmethod
+    def release_free_memory(*, is_urgent: bool) -> None:
+        pass
 
 
 class _Globals(NamedTuple):
@@ -651,7 +671,7 @@ def run_virtual_agents(seed: int) -> Iterator[VirtualBackEnd]:
         stack.enter_context(mock.patch.object(logging.Logger, "isEnabledFor", _is_enabled_for))
         # Each agent would measure the process of the tests every few virtual seconds, at a cost that grows with their number.
         stack.enter_context(mock.patch.object(garbage_collection, "measure_heap", partial(garbage_collection.HeapSize, 1, 1)))
-        stack.enter_context(mock.patch.object(memory_limit, "read_memory_limit", cache(read_memory_limit)))
+        stack.enter_context(mock.patch.object(memory, "process_memory", FixedMemory))
         stack.enter_context(back_end.links.intercept_sockets())
         stack.enter_context(use_back_end(back_end))
         try:

@@ -40,7 +40,10 @@ _HIGH_GROWTH: Final = 1.0
 In that case the growth is probably live data, not garbage.
 """
 _SLOW_GROWTH: Final = 0.05
-"""Growth, as a fraction of the heap, that starts a full collection if there has been none for `_SLOW_SECONDS`."""
+"""Growth, as a fraction of the heap, that starts a full collection if there has been none for `_SLOW_SECONDS`.
+
+It also applies while memory is low, so that garbage cannot make a server reject writes.
+"""
 _SLOW_SECONDS: Final = 3600.0
 _USEFUL_FRACTION: Final = 0.25
 """Minimum fraction of the heap's growth that a full collection must free so that `_LOW_GROWTH` applies to the next one."""
@@ -108,10 +111,10 @@ class CollectionSchedule:
         self._collected_at = now
         self._growth = _HIGH_GROWTH
 
-    def is_due(self, size: HeapSize, now: float) -> bool:
+    def is_due(self, size: HeapSize, now: float, *, is_memory_low: bool = False) -> bool:
         """Record the current size of the heap, and return whether the heap has grown enough for a full collection."""
         self._lowest = HeapSize(*map(min, self._lowest, size))
-        growth = self._growth if now - self._collected_at < _SLOW_SECONDS else _SLOW_GROWTH
+        growth = _SLOW_GROWTH if is_memory_low or now - self._collected_at >= _SLOW_SECONDS else self._growth
         lowest = self._lowest
         tasks = size.tasks - self._lowest.tasks
         return (
@@ -137,7 +140,7 @@ async def collect_when_grown(metrics: Metrics, interval_seconds: float = _INTERV
         await sleep_until_tick(interval_seconds)
         before = measure_heap()
         started = runtime.monotonic()
-        if not schedule.is_due(before, started):
+        if not schedule.is_due(before, started, is_memory_low=bool(metrics.memory_pressure.value)):
             continue
         objects = gc.collect()
         seconds = runtime.monotonic() - started

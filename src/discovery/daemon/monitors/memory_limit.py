@@ -1,4 +1,4 @@
-"""Handling of low memory: a warning before the data outgrows the memory, and a clean exit before the address space ends.
+"""Clean exit of an agent that is about to run out of address space.
 
 `ulimit -v` or `LimitAS=` limits the address space. The agent exits early because not all C extensions survive a failed
 allocation: msgspec's encoder causes a segmentation fault if its buffer cannot grow.
@@ -12,10 +12,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
-from discovery.tasks import runtime
 from discovery.tasks.ticks import find_next_tick
 from discovery.telemetry import fields
-from discovery.telemetry.process_memory import HIGH_MEMORY_USAGE, read_memory_limit, read_resident_bytes
 
 _log = logging.getLogger(__name__)
 
@@ -23,28 +21,6 @@ INTERVAL_SECONDS: Final = 0.2
 RESERVE_BYTES: Final = 32 << 20
 """Minimum of free address space. If less is left, the agent ends."""
 _STATM: Final = Path("/proc/self/statm")
-_WARNING_INTERVAL_SECONDS: Final = 2.0
-_REPEAT_SECONDS: Final = 3600.0
-_REPEAT_GROWTH: Final = 0.05
-"""Growth of memory use since the last warning, as a fraction of the limit, that causes another warning without delay."""
-
-
-async def warn_of_low_memory(interval_seconds: float = _WARNING_INTERVAL_SECONDS) -> None:
-    """Log a warning while this process uses more than `HIGH_MEMORY_USAGE` of its limit. Run until cancelled."""
-    warned_usage = warned_at = 0.0
-    while True:
-        await asyncio.sleep(interval_seconds)
-        used = read_resident_bytes()
-        limit = read_memory_limit()
-        now = runtime.monotonic()
-        usage = used / limit
-        if usage > HIGH_MEMORY_USAGE and (usage > warned_usage + _REPEAT_GROWTH or now > warned_at + _REPEAT_SECONDS):
-            warned_usage = usage
-            warned_at = now
-            _log.warning(
-                "memory is running out, and every server holds all data in memory; delete data or give all servers more memory",
-                extra=fields(used_mib=used >> 20, limit_mib=limit >> 20),
-            )
 
 
 def read_available_bytes() -> int | None:

@@ -14,6 +14,7 @@ from discovery.features.mesh.chains.records import Chain
 from discovery.model.authors import Author
 from discovery.model.capabilities import Capability
 from discovery.model.commands import Command
+from discovery.model.mesh.config_entries import SERVICE_INTENTIONS
 from discovery.model.mesh.gateway_services import CATALOG_GATEWAY_SERVICES, Named
 from discovery.model.mesh.peers import INTERNAL_MESH_PEERS, MeshPeer
 from discovery.model.mesh.virtual_ips import INTERNAL_VIRTUAL_IP, IndexedVirtualIps, VirtualIp
@@ -470,11 +471,20 @@ class ConfigEntryChange(Command[bool], tag=7, frozen=True):
     author: Author | None = None
     is_admitted: bool = False
 
+    @property
+    def is_essential(self) -> bool:
+        return self.request.kind == SERVICE_INTENTIONS
+
 
 class IntentionChange(Command[str], tag=8, frozen=True):
     request: IntentionRequest
     author: Author | None = None
     is_admitted: bool = False
+
+    @property
+    def is_essential(self) -> bool:
+        # An intention may take access away.
+        return True
 
 
 class CaChange(Command[None], tag=17, frozen=True):

@@ -159,6 +159,12 @@ class RegisterRequest(Request, frozen=True, kw_only=True):
     The agent syncs with a token that may not be the user's, so the server needs this field to record the user as the author of
     the change. `model.authors` defines the values that are not tokens. Not part of Consul's RPC.
     """
+    is_returning: bool = False
+    """Whether an agent registers again what the catalog has had, which it may do up to the last memory mark.
+
+    The server cannot verify this. Any token that may write the node can also reach that mark by creating sessions. Not part of
+    Consul's RPC.
+    """
 
 
 class DeregisterRequest(Request, frozen=True, kw_only=True):

@@ -99,5 +99,7 @@ class Limits(Section, frozen=True, kw_only=True):
 
     A negative value means no limit. Consul has no such option.
     """
+    max_memory: str = ""
+    """Memory that a server may use, such as `2GiB`. Empty means that of its cgroup or machine. Consul has no such option."""
     kv_max_value_size: int = 512 * 1024
     txn_max_req_len: int = 512 * 1024

@@ -52,6 +52,7 @@ from discovery.state.catalog.services import connect_name, with_defaults
 from discovery.state.catalog.writes import CHECKS, NODES, SERVICES
 from discovery.state.containers.chunks import Chunks
 from discovery.state.containers.tables import Steps
+from discovery.state.growth import Mark, find_registration_mark
 from discovery.state.lookup import validate_node_id
 from discovery.state.store import StateStore
 from discovery.tasks import Pauses, authors
@@ -232,14 +233,19 @@ async def _register(server: ServerContext, request: r.RegisterRequest) -> r.Empt
             # An agent syncs an instance or a check with the token that has registered it there.
             authors.set_author(replace(sender, agent=request.node if is_registered_by_agent(request.node_meta) else ""))
         async with server.repeated_data.admit(server.reader, command.request):
+            mark = await server.reader.read(_find_returning_mark, command.request) if request.is_returning else None
             if removals:
-                server.replica.check_proposal(command)
+                server.replica.check_proposal(command, mark)
                 await server.reader.read_in_steps(_try_registration, command.request, not isinstance(removals[0], c.Deregister))
             for removal in removals:
                 await server.propose(removal)
-            await server.propose(command, server.metrics.catalog_register)
+            await server.propose(command, server.metrics.catalog_register, mark=mark)
         await wait_for_virtual_ips(server, (request.service,))
     return r.Empty()
+
+
+def _find_returning_mark(store: StateStore, request: r.RegisterRequest) -> Mark:
+    return max(Mark.LAST, find_registration_mark(store, request))
 
 
 def _admit_registration(store: StateStore, request: r.RegisterRequest) -> c.Register:
@@ -367,6 +373,7 @@ def _validate_register(store: StateStore, request: r.RegisterRequest) -> c.Regis
     all_checks = [*(request.checks or ()), *([request.check] if request.check is not None else ())]
     checks = [_normalize_check(check, request.node) for check in all_checks]
     stored = replace(request, token="", switched_by="", received_by="", service=service, check=None, checks=checks or None)
+    stored = replace(stored, is_returning=False)
     return c.Register(stored, current_time(), is_admitted=True)
 
 
@@ -407,11 +414,21 @@ async def _register_many(server: ServerContext, request: RegisterManyRequest) ->
         for each in changes:
             await pauses.pause_if_due()
             encoded.append(encode_registration(each))
-        result = await server.propose(RegisterMany(encoded, current_time(), is_admitted=True))
+        mark = None if server.replica.watermark.allows(Mark.DATA) else await server.reader.read_in_steps(_find_bulk_mark, changes)
+        result = await server.propose(RegisterMany(encoded, current_time(), is_admitted=True), mark=mark)
     await wait_for_virtual_ips(server, (each.service for each in registrations))
     # The command contains only some of the registrations. Errors must refer to the positions in the request.
     errors = [msgspec.structs.replace(error, op_index=positions[error.op_index]) for error in result.errors or ()]
     return RegisterManyResponse(changed=result.changed, errors=errors or None)
+
+
+def _find_bulk_mark(store: StateStore, registrations: Sequence[RegisterRequest]) -> Steps[Mark]:
+    """Return the lowest memory mark of the registrations, but at most the last one, because their outputs are not shortened."""
+    mark = Mark.LAST
+    for registration in registrations:
+        mark = min(mark, find_registration_mark(store, registration))
+        yield
+    return mark
 
 
 def _validate_many(store: StateStore, request: RegisterManyRequest) -> Steps[tuple[list[RegisterRequest], list[TxnError]]]:

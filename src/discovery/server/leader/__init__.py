@@ -9,15 +9,16 @@ from discovery.base.errors import DiscoveryError, RequestFailed
 from discovery.model.commands import Command, R, encode_block
 from discovery.replication.proposals import MAX_BLOCK_BYTES
 from discovery.replication.replica import Replica
+from discovery.state.growth import Mark
 
 _MIN_COPY_WAIT_SECONDS: Final = 5.0
 _MAX_COPY_WAIT_SECONDS: Final = 60.0
 _COMPARED_PER_SECOND: Final = 2000
 
 
-async def propose(replica: Replica, command: Command[R]) -> R:
+async def propose(replica: Replica, command: Command[R], mark: Mark | None = None) -> R:
     """Execute a command, and return its result. Raises `NoLeader`, `OutcomeUnknown` and the command's error."""
-    result = await replica.propose(command)
+    result = await replica.propose(command, mark)
     if isinstance(result, DiscoveryError):
         raise result
     return result

@@ -71,6 +71,7 @@ from discovery.replication.known_servers import KnownServers
 from discovery.replication.replica import Replica
 from discovery.replication.timestamps import current_time
 from discovery.state.containers.tables import Steps
+from discovery.state.growth import Mark
 from discovery.state.session import check_ids
 from discovery.state.store import StateStore
 from discovery.tasks import Pauses, running_time, runtime
@@ -399,7 +400,8 @@ class Reconciler:
         if await self._reader.read(self._is_registered, request):
             return
         self._log.info("member joined, marking health alive", extra=fields(member=member.name))
-        await propose(self._replica, c.Register(request, current_time(), is_admitted=True))
+        # Gossip limits the number of members, and a node without this check would never fail.
+        await propose(self._replica, c.Register(request, current_time(), is_admitted=True), Mark.NEVER)
 
     async def _refuse_claim(self, member: Member, node: Node, *, has_failed: bool) -> None:
         """Do not register a `member` that has no right to `node`, and check again later whether its agent has registered.
@@ -588,6 +590,7 @@ class Reconciler:
                 current_time(),
                 is_admitted=True,
             ),
+            Mark.NEVER,
         )
 
     async def _remove(self, member: Member, reason: str) -> None:

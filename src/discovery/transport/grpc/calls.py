@@ -128,6 +128,8 @@ class Call(ABC):
     """
 
     _held_bytes = 0
+    has_responded = False
+    """Whether a stream has sent its first response."""
 
     def __init__(self, route: Route, metadata: Metadata, client: str = "") -> None:
         self.client = client
@@ -203,6 +205,7 @@ class Call(ABC):
     def send(self, message: bytes) -> None:
         """Queue a response of a stream. To bound the queue, check `is_writable` or await `drain` between messages."""
         if not self.has_ended:
+            self.has_responded = True
             self.route.counts.stream_responses += 1
             self.route.counts.sent_bytes += len(message)
             self._write_message(message)

@@ -14,7 +14,8 @@ from typing import Any
 import pytest
 
 from discovery.cli.lock_guard import LOCK_DELAY_SECONDS
-from discovery.cli.locking import LOCK_FLAGS, SEMAPHORE_FLAGS
+from discovery.cli.locking import LOCK_FLAGS
+from discovery.model.semaphores import SEMAPHORE_FLAGS
 from tests.framework.agents import HTTP_PORT, Agent, run_agent
 from tests.framework.command_line import PROGRAM, TIMEOUT_SECONDS, FakeAgent, environment, run, start
 from tests.framework.installed_programs import find, needs

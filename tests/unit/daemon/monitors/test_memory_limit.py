@@ -8,7 +8,6 @@ from pathlib import Path
 
 import pytest
 
-from discovery.daemon.monitors import memory_limit
 from discovery.daemon.monitors.memory_limit import RESERVE_BYTES, MemoryLimitMonitor
 from discovery.telemetry.process_memory import read_memory_limit
 from tests.framework.agents import Agent
@@ -39,25 +38,6 @@ def test_memory_limit_is_the_lowest_of_machine_and_control_groups(
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(text + "\n")
     assert read_memory_limit(tmp_path) == expected
-
-
-async def test_memory_warning_is_repeated_only_after_further_growth(
-    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
-    sizes, done = [50, 69, 71, 72, 71, 80, 80], asyncio.Event()
-
-    def read_next_size() -> int:
-        if sizes:
-            return sizes.pop(0) << 20
-        done.set()
-        return 0
-
-    monkeypatch.setattr(memory_limit, "read_resident_bytes", read_next_size)
-    monkeypatch.setattr(memory_limit, "read_memory_limit", lambda: 100 << 20)
-    task = asyncio.create_task(memory_limit.warn_of_low_memory(0))
-    await done.wait()
-    task.cancel()
-    assert [vars(record)["fields"]["used_mib"] for record in caplog.records] == [71, 80]
 
 
 async def test_exhausted_address_space_is_reported_once(caplog: pytest.LogCaptureFixture) -> None:

@@ -84,13 +84,24 @@ groups:
       summary: The failure of one more server would stop the cluster
       description: Restart or add servers until at least three voters are healthy.
   - alert: DiscoveryMemoryLow
-    expr: 'process_resident_memory_bytes{job="discovery"} / on (job, instance) {job="discovery",__name__=~"consul_(.+_)?runtime_memory_limit_bytes"} > 0.7'
+    expr: '{job="discovery",__name__=~"consul_(.+_)?runtime_memory_used_bytes"} / on (job, instance) {job="discovery",__name__=~"consul_(.+_)?runtime_memory_limit_bytes"} >= 0.7'
     for: 5m
     labels:
       severity: warning
     annotations:
-      summary: The agent uses more than 70% of its memory
-      description: Delete data, or give all servers more memory.
+      summary: The agent uses 70% of its memory or more
+      description: A server rejects new xDS streams and imports. Delete data, or give all servers more memory.
+  - alert: DiscoveryMemoryFull
+    expr: '{job="discovery",__name__=~"consul_(.+_)?runtime_memory_pressure"} >= 2'
+    for: 1m
+    labels:
+      severity: critical
+    annotations:
+      summary: A server is so low on memory that it rejects new data
+      description: >-
+        Delete data, or give all servers more memory. Largest consumers:
+        {{- range printf "sort_desc({job='discovery',instance='%s',__name__=~'consul_(.+_)?runtime_memory_consumer_bytes'})" $labels.instance | query }}
+        {{ .Labels.consumer }} ({{ humanize1024 .Value }}B){{ end }}.
   - alert: DiscoveryDiskFilling
     expr: '{job="discovery",__name__=~"consul_(.+_)?raft_disk_free_bytes"} > 0 < 2^30'
     for: 5m

@@ -17,6 +17,7 @@ from discovery.membership.pool import split_address
 from discovery.model.records import COMMITS_STALLED
 from discovery.model.rpc.state_comparison import AGREES, DIFFERS, UNKNOWN
 from discovery.model.server_members import is_read_replica
+from discovery.telemetry.process_memory import LOW_MEMORY_PROBLEM
 
 from .findings import SUBJECTS, Finding, Findings, Level, format_names
 from .gossip import read_ack
@@ -72,6 +73,9 @@ def check_servers(target: Target) -> Findings:
         if ack is None:
             action = "" if target.options else "Pass the options of the agent, such as -config-dir."
             yield Finding(Level.SKIPPED, f"Cannot check the disk and the Raft log of {SUBJECTS}.", action, server.name)
+        elif ack.problem == LOW_MEMORY_PROBLEM:
+            action = "Run this command on that server to see the largest consumers. Then delete data, or add memory."
+            yield Finding(Level.ERROR, f"Server {SUBJECTS}: {ack.problem}.", action, server.name)
         elif ack.problem:
             action = 'Check the disk and the log there, and see "A server is not current" in docs/troubleshooting.md.'
             yield Finding(Level.ERROR, f"Server {SUBJECTS}: {ack.problem}.", action, server.name)

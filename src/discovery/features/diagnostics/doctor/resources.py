@@ -17,7 +17,9 @@ from discovery.daemon.open_files import RECOMMENDED_LIMIT
 from discovery.daemon.preflight import check_data_dir, find_unusable_paths, list_written_directories
 from discovery.features.diagnostics.blocking_calls import has_finished, map_in_parallel, start_call
 from discovery.replication.disk_space import SpaceReserve
-from discovery.telemetry.process_memory import HIGH_MEMORY_USAGE
+from discovery.replication.memory import EFFECTS
+from discovery.state.growth import Mark
+from discovery.syntax.byte_sizes import format_size
 
 from .findings import Finding, Findings, Level, format_names
 from .target import DISK_SECONDS, REPAIR_DISK, Target
@@ -29,7 +31,13 @@ _SLOW_FSYNC_MS: Final = 10.0
 _LOW_SPACE_RESERVES: Final = 4
 """Multiple of a server's reserve below which the free space gets a warning."""
 _HIGH_USAGE: Final = 0.8
-_MEMORY_GAUGES: Final = ("runtime.sys_bytes", "runtime.memory_limit_bytes")
+_MEMORY_GAUGES: Final = (
+    "runtime.sys_bytes",
+    "runtime.memory_used_bytes",
+    "runtime.memory_limit_bytes",
+    "runtime.memory_pressure",
+)
+_ADD_MEMORY: Final = "Delete data, or add memory. Every server holds all data in memory."
 _FREE_SPACE: Final = "Free disk space or enlarge the disk."
 
 
@@ -129,12 +137,20 @@ def check_logs(target: Target) -> Findings:
 
 
 def check_memory(target: Target) -> Findings:
-    used, limit = (sum(gauge["Value"] for gauge in target.read_gauges(name)) for name in _MEMORY_GAUGES)
+    resident, used, limit, pressure = (sum(gauge["Value"] for gauge in target.read_gauges(name)) for name in _MEMORY_GAUGES)
+    # A 0.5.0 agent reports only its resident memory.
+    used = used or resident
     text = f"The agent uses {used / 2**20:.0f} of {limit / 2**20:.0f} MiB of memory."
     if not limit:
         yield Finding(Level.SKIPPED, "The agent does not report the limit of its memory.")
-    elif used > limit * HIGH_MEMORY_USAGE:
-        yield Finding(Level.WARNING, text, "Delete data, or add memory. Every server holds all data in memory.")
+    elif pressure:
+        consumers = sorted(target.read_gauges("runtime.memory_consumer_bytes"), key=lambda gauge: -gauge["Value"])
+        largest = ", ".join(f"{gauge['Labels']['consumer']} ({format_size(int(gauge['Value']))})" for gauge in consumers)
+        effect = EFFECTS[int(pressure)]
+        level = Level.WARNING if pressure == 1 else Level.ERROR
+        yield Finding(level, f"{effect[0].upper()}{effect[1:]}. {text} Largest consumers: {largest}.", _ADD_MEMORY)
+    elif used * 100 >= limit * Mark.FIRST:
+        yield Finding(Level.WARNING, text, _ADD_MEMORY)
     else:
         yield Finding(Level.OK, text)
 

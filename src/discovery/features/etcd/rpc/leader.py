@@ -17,7 +17,9 @@ from discovery.features.etcd.state import costs, errors
 from discovery.features.etcd.state import operations as o
 from discovery.features.etcd.state.leases import Lease
 from discovery.features.etcd.state.store import EtcdStore, needs_space
+from discovery.features.etcd.state.validation import iterate_operations
 from discovery.replication.replica import Replica
+from discovery.state.growth import Mark
 from discovery.tasks import Pauses, run_in_steps, running_time
 
 _EXPIRIES_PER_PROPOSAL: Final = 256
@@ -143,9 +145,10 @@ class EtcdLeader:
     async def _admit(
         self, requests: Sequence[bytes], decoded: Sequence[o.Request], estimates: Sequence[costs.Cost], tracker_id: int
     ) -> list[o.Result]:
-        """Propose the requests that are neither too costly nor lack disk space. Return the results of all."""
+        """Propose the requests that are not too costly and fit on the disk and in memory. Return the results of all."""
         store = self._get_store()
         is_space_low = self._replica.space.is_low
+        memory_percent = self._replica.watermark.percent
         puts = 0
         put_bytes = 0
         refusals: list[o.Failure | None] = []
@@ -154,6 +157,10 @@ class EtcdLeader:
                 if self._replica.handover.find_successor():
                     raise NoLeader
                 refusals.append(errors.NO_SPACE)
+            elif memory_percent >= Mark.DATA and memory_percent >= _find_mark(each.operation):
+                if self._replica.handover.find_successor_with_memory():
+                    raise NoLeader
+                refusals.append(errors.LOW_MEMORY)
             else:
                 limit = costs.MAX_REPEATED_IN_WRITE
                 pending = (self._pending_puts + puts, self._pending_bytes + put_bytes)
@@ -266,3 +273,10 @@ class EtcdLeader:
         if not is_leading or timers is None or timers.leases is not self._get_store().leases:
             raise NoLeader
         return timers
+
+
+def _find_mark(operation: o.Operation) -> Mark:
+    """Return the memory mark of an operation. Leases and their keys are etcd's sessions and locks."""
+    if any(isinstance(each, o.Put) and not (each.lease or each.ignore_lease) for each in iterate_operations(operation)):
+        return Mark.DATA
+    return Mark.LAST if needs_space(operation) else Mark.NEVER

@@ -50,6 +50,10 @@ class State(FeatureState):
 
     def verify(self, section: str, rows: list[Any]) -> None:
         self.load(section, rows, stores_versions=False)
+        self._use_store().leases.clear()
+
+    def estimate_memory(self) -> Mapping[str, int]:
+        return {"etcd": self.large_bytes}
 
     def take_over(self, replaced: Self, unix_seconds: float) -> Iterator[None]:
         # Revisions never decrease, even if the backup has no such data.

@@ -43,6 +43,7 @@ MALFORMED_OPERATION: Final = _define(_INVALID_ARGUMENT, "malformed operation")
 LEASE_NOT_FOUND: Final = _define(_NOT_FOUND, "requested lease not found")
 
 NO_SPACE: Final = _define(_RESOURCE_EXHAUSTED, "mvcc: database space exceeded")
+LOW_MEMORY: Final = _define(_RESOURCE_EXHAUSTED, "not enough memory for new data; try again after a deletion and a compaction")
 TOO_MANY_REQUESTS: Final = _define(_RESOURCE_EXHAUSTED, "too many requests")
 
 LEASE_EXISTS: Final = _define(_FAILED_PRECONDITION, "lease already exists")

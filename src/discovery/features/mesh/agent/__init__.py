@@ -2,7 +2,7 @@
 
 from collections import Counter
 from collections.abc import AsyncIterator, Hashable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
@@ -18,6 +18,7 @@ from .auto_encrypt import CertificateRequester, trust_issued_certificates
 
 if TYPE_CHECKING:
     from discovery.features.mesh.xds.queries import SharedQueries
+    from discovery.features.mesh.xds.shedding import StreamShedder
     from discovery.features.mesh.xds.sources import CatalogStreams
 
 XDS_PATH: Final = "/envoy.service.discovery.v3.AggregatedDiscoveryService/DeltaAggregatedResources"
@@ -32,19 +33,21 @@ async def run(agent: AgentContext) -> AsyncIterator[None]:
     query_counts: Counter[str] = Counter()
     stream_counts: Counter[Hashable] = Counter()
     catalog: CatalogStreams | None = None
+    shedder: StreamShedder | None = None
     agent.metrics.gauge(XDS_STREAMS).read = stream_counts.total
     if agent.server:
         agent.metrics.gauge(XDS_STREAM_LIMIT).read = lambda: agent.options.limits.xds_max_streams
 
     async def serve_xds(stream: Call, *, is_proxyless: bool) -> None:
-        nonlocal catalog
+        nonlocal catalog, shedder
         try:
             await load_module("discovery.features.mesh.xds.server")
-            from discovery.features.mesh.xds import reads, sources
+            from discovery.features.mesh.xds import reads, shedding, sources
             from discovery.features.mesh.xds.server import XdsServer, serve
         except ModuleNotFoundError as error:
             raise GrpcError(Status.UNIMPLEMENTED, FEATURE.describe_missing_library(error)) from None
         if agent.server and not catalog:
+            shedder = shedding.StreamShedder(agent.server.memory, queries)
             catalog = sources.CatalogStreams(
                 agent.server, lambda: agent.options.limits.xds_max_streams, lambda: agent.is_leaving, agent.start_task
             )
@@ -67,13 +70,14 @@ async def run(agent: AgentContext) -> AsyncIterator[None]:
             stream_counts=stream_counts,
             lookups=agent.lookups,
         )
-        if is_proxyless:
-            await load_module("discovery.features.mesh.xds.proxyless")
-            from discovery.features.mesh.xds import proxyless
+        with nullcontext() if shedder is None else shedder.admit(stream):
+            if is_proxyless:
+                await load_module("discovery.features.mesh.xds.proxyless")
+                from discovery.features.mesh.xds import proxyless
 
-            await proxyless.serve(server, stream)
-        else:
-            await serve(server, stream)
+                await proxyless.serve(server, stream)
+            else:
+                await serve(server, stream)
 
     agent.grpc.add_bidi_stream(XDS_PATH, partial(serve_xds, is_proxyless=False))
     agent.grpc.add_bidi_stream(PROXYLESS_PATH, partial(serve_xds, is_proxyless=True))

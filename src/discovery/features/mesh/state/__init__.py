@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator, Mapping
 from functools import cached_property
-from typing import Final, Self
+from typing import Any, Final, Self
 
 from msgspec.structs import replace
 
@@ -68,6 +68,9 @@ class State(FeatureState):
             **self.connect_ca.sections(),
             **self.virtual_ips.sections(),
         }
+
+    def verify(self, section: str, rows: list[Any]) -> None:
+        self.sections()[section].verify(rows)
 
     def take_over(self, replaced: Self, unix_seconds: float) -> Iterator[None]:
         self.virtual_ips.take_over(replaced.virtual_ips)

@@ -18,7 +18,19 @@ from discovery.wire import go_msgpack
 
 from .calls import encode_error
 from .measurements import record_measurement
-from .messages import Assignment, Call, Cancel, Measurement, Outcome, Ready, Reports, ReportsWanted, Settings, ToServer
+from .messages import (
+    Assignment,
+    Call,
+    Cancel,
+    Measurement,
+    MemoryReport,
+    Outcome,
+    Ready,
+    Reports,
+    ReportsWanted,
+    Settings,
+    ToServer,
+)
 
 _log = logging.getLogger(__name__)
 
@@ -97,12 +109,15 @@ class RangeProcess:
                         self._reports = None
                     case Measurement():
                         record_measurement(self._server.metrics, self._number, message)
+                    case MemoryReport():
+                        channel.send(MemoryReport(self._server.memory.exchange(f"range_process_{self._number}", message.use)))
                     case Call():
                         self._calls[message.number] = tasks.spawn(self._execute(channel, message))
                     case Cancel():
                         cancel_task(self._calls.pop(message.number, None))
         finally:
             self._server.hooks.child_processes.pop(self._number, None)
+            self._server.memory.others.pop(f"range_process_{self._number}", None)
             self._channel = self._reports = None
             self._calls.clear()
             self._sender.close()

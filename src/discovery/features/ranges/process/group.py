@@ -16,6 +16,7 @@ from discovery.features.ranges.schema.control import ReplicaReport
 from discovery.model.rpc.methods import Method, Reply, Request
 from discovery.model.rpc.requests import QueryOptions
 from discovery.raft.messages import Configuration, Server
+from discovery.replication.memory import MemoryMonitor
 from discovery.replication.raft_node import Storage
 from discovery.replication.replica import Hooks
 from discovery.server.access.call import OPEN
@@ -43,6 +44,7 @@ class Host(Protocol):
 
     settings: Settings
     dialer: Dialer
+    memory: MemoryMonitor
     limits: PortLimits
     groups: GroupClient
     server_check: ServerCheck
@@ -186,6 +188,7 @@ class RunningReplica:
                 failed=failed,
                 failure_effect="this replica stops",
             ),
+            memory=host.memory,
             dialer=host.dialer,
             create_identities=lambda _replica: host.identities,
             is_called_by_server=host.is_called_by_server,

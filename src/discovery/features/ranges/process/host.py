@@ -26,6 +26,7 @@ from discovery.model.feature import Schema
 from discovery.model.rpc import methods
 from discovery.model.rpc.methods import Method, Reply, Request
 from discovery.raft.messages import Configuration
+from discovery.replication.memory import MemoryMonitor
 from discovery.replication.peers_file import PEERS_FILE
 from discovery.replication.raft_node import Storage, open_storage
 from discovery.server.access.call import SERVERS_ONLY
@@ -46,7 +47,7 @@ from .addresses import find_raft_address, list_addresses, parse_raft_id, raft_id
 from .directories import Directories, give_up_vote_if_distrusted
 from .group import RangeGroup, RunningReplica
 from .group_client import GroupClient
-from .messages import Assignment, Outcome, Ready, Reports, ReportsWanted, Settings, ToProcess
+from .messages import Assignment, MemoryReport, Outcome, Ready, Reports, ReportsWanted, Settings, ToProcess
 from .port import Port
 from .server_check import ServerCheck
 from .server_link import ServerLink
@@ -68,6 +69,7 @@ class ReplicaHost:
         self._channel = channel
         self._install = install
         self.settings = settings
+        self.memory = MemoryMonitor(settings.limits.max_memory, _log)
         self.table = RangeTable()
         self.servers: Mapping[str, Address] = {}
         self._server_hosts: set[str] = set()
@@ -140,6 +142,8 @@ class ReplicaHost:
         self._tasks.spawn(stop_agent_on_failure(private_http.accept_connections, connections, self._port.take_over))
         self._tasks.spawn(keep_running(collect_when_grown, Metrics()))
         self._tasks.spawn(keep_running(self._send_measurements))
+        self.memory.on_measured.append(lambda: self._channel.send(MemoryReport(self.memory.own)))
+        self._tasks.spawn(keep_running(self.memory.run))
         self.server_check.start(self._tasks)
         self._channel.send(Ready())
 
@@ -158,6 +162,8 @@ class ReplicaHost:
                 reports = [each.group.duties.report() for each in self._replicas.values()]
                 reports += [ReplicaReport(id=each, lost=True) for each in self._damaged & self._assigned]
                 self._channel.send(Reports(reports, frozenset(self._runs), self._views.are_open))
+            case MemoryReport():
+                self.memory.exchange("server", message.use)
             case Settings():
                 self._reconfigure(message)
             case Assignment():
@@ -173,6 +179,7 @@ class ReplicaHost:
     def _reconfigure(self, settings: Settings) -> None:
         previous = self.settings
         self.settings = settings
+        self.memory.max_memory = settings.limits.max_memory
         self._port.reconfigure(settings.limits)
         for each in self._replicas.values():
             each.update()

@@ -4,6 +4,7 @@ import msgspec
 
 from discovery.base.identifiers import Address
 from discovery.features.ranges.schema.control import ReplicaReport
+from discovery.replication.memory import MemoryUse
 from discovery.server.access.port import Restriction
 from discovery.server.options import GroupOptions
 from discovery.telemetry.instruments import Window
@@ -49,6 +50,12 @@ class Ready(msgspec.Struct, frozen=True, tag=True):
     """Notice that the process accepts connections."""
 
 
+class MemoryReport(msgspec.Struct, frozen=True, tag=True):
+    """Memory of a range process. The server replies with that of its other processes, including its own."""
+
+    use: MemoryUse
+
+
 class ReportsWanted(msgspec.Struct, frozen=True, tag=True):
     pass
 
@@ -91,5 +98,5 @@ class Outcome(msgspec.Struct, frozen=True, tag=True):
     kind: str = ""
 
 
-ToProcess = Settings | Assignment | ReportsWanted | Outcome
-ToServer = Ready | Reports | Measurement | Call | Cancel
+ToProcess = Settings | Assignment | ReportsWanted | Outcome | MemoryReport
+ToServer = Ready | Reports | Measurement | Call | Cancel | MemoryReport

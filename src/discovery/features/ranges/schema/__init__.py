@@ -270,6 +270,10 @@ class WithSessions(Command[R], tag=71, frozen=True):
     command: c.KV | c.Txn
     author: Author | None = None
 
+    @property
+    def is_essential(self) -> bool:
+        return isinstance(self.command, c.KV)
+
 
 def list_locks(command: c.KV | c.Txn) -> list[c.KV]:
     """Return the operations of a write that acquire a lock."""

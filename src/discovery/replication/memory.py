@@ -1,0 +1,253 @@
+"""Memory watermark: a server that runs short of memory rejects growth, instead of being killed.
+
+Every server holds all data in memory, so a write that kills one server kills all of them, again at each start. Limits on single
+fields and objects cannot prevent that: each one predicts a cost, and one wrong prediction is enough. So the server measures.
+
+Terms:
+
+- The *limit* is `limits.max_memory`, or else the memory of the cgroup or the machine.
+- The *used* memory is what the allocators have handed out. Unlike the resident memory, it falls after deletions.
+- The *level* is the used memory in percent of the limit, without short peaks.
+- A *mark* is a level from which one kind of growth is rejected (`state/growth.py`).
+
+The rule: the leader rejects a command before the log if its own level, or that of a voter that it needs for a quorum, has reached
+the mark of the command. Followers report their level with their replies to heartbeats. Applying an entry never depends on memory.
+
+For example, a client writes new keys in a loop:
+
+1. At 70 %, the servers reject new xDS streams, and imports from peers stop growing.
+2. At 75 %, the client's writes fail with status 503. Other clients still log in and take locks, until the level reaches 85 %.
+3. The operator deletes the keys. The allocator keeps its pages, but the used memory falls, and so writes resume.
+
+The allocator cannot reuse the pages of small objects for large ones, so the resident memory can grow while the level is low.
+Therefore it has a ceiling of its own, which counts as the last mark.
+"""
+
+import asyncio
+import logging
+import math
+from collections.abc import Callable, Mapping
+from typing import Final, NamedTuple
+
+from discovery.base.errors import LowMemory, NoLeader
+from discovery.model.commands import Command, R
+from discovery.raft.core import Raft
+from discovery.raft.quorum import majority
+from discovery.state.growth import Mark, find_mark, shorten_outputs
+from discovery.state.store import StateStore
+from discovery.syntax.byte_sizes import format_size, parse_size
+from discovery.tasks import runtime
+from discovery.tasks.ticks import sleep_until_tick
+from discovery.telemetry import fields, process_memory
+
+MARKS: Final = (Mark.FIRST, Mark.DATA, Mark.LAST)
+EFFECTS: Final = (
+    "memory is sufficient again, all writes are accepted",
+    "memory is low, new xDS streams and new imports are rejected",
+    "memory is low, writes that add data are rejected",
+    "memory is exhausted, new sessions, locks and logins are rejected too",
+)
+"""What happens, by the number of marks that the level has reached."""
+AMPLE_PERCENT: Final = 60
+"""Level below which a server has clearly more free memory than one at `Mark.DATA`."""
+
+_CEILING_PERCENT: Final = 92
+_HYSTERESIS_PERCENT: Final = 2
+_PEAK_PERCENT_PER_SECOND: Final = 0.5
+"""Rate at which the level follows growth that no write explains, such as the result of a large read."""
+_MAX_BYTES_PER_LOG_BYTE: Final = 32
+"""Memory that one byte of a command may explain. Small rows need about ten times their size, with indexes."""
+_NEAR_BYTES: Final = 256 << 20
+"""Distance to the first mark that fast writers can cover between two idle ticks."""
+_NEAR_SECONDS: Final = 0.1
+_LIMIT_SECONDS: Final = 10.0
+_PAUSE_FACTOR: Final = 50
+"""Pause after an inspection of the allocators or a release of their pages, as a multiple of the time that it took."""
+
+
+class MemoryUse(NamedTuple):
+    used_bytes: int = 0
+    resident_bytes: int = 0
+
+
+class Level:
+    """Level of memory use in percent. It rises at once only as far as writes explain, and falls with hysteresis."""
+
+    def __init__(self) -> None:
+        self.percent = 0
+        self._exact = math.inf
+
+    def restart(self) -> None:
+        """Accept the next measurement as it is."""
+        self._exact = math.inf
+
+    def update(self, used_percent: float, *, written_percent: float, seconds: float, is_at_ceiling: bool) -> None:
+        """Record a measurement. Since the previous one, `seconds` have passed and commands of that size were applied."""
+        explained = written_percent * _MAX_BYTES_PER_LOG_BYTE + seconds * _PEAK_PERCENT_PER_SECOND
+        self._exact = min(used_percent, self._exact + explained)
+        percent = max(int(self._exact), Mark.LAST if is_at_ceiling else 0)
+        if not self.percent - _HYSTERESIS_PERCENT <= percent <= self.percent:
+            self.percent = int(percent)
+
+
+class MemoryMonitor:
+    """Measurement of a server's memory, while `run` runs. All replicas in a process share one monitor."""
+
+    def __init__(self, max_memory: str, log: logging.Logger) -> None:
+        self._log = log
+        self.max_memory = max_memory
+        """Value of `limits.max_memory`. A new value takes effect within seconds."""
+        self.limit_bytes = self._read_limit()
+        self.own = MemoryUse()
+        self.others: dict[str, MemoryUse] = {}
+        """Memory of the server's other processes that hold replicated data, by name. They share the limit."""
+        self.written_bytes = 0
+        """Size of the commands that were applied since the last measurement."""
+        self.on_measured: list[Callable[[], None]] = []
+        self.consumers: list[Callable[[], Mapping[str, int]]] = []
+        """Functions that estimate the bytes of some consumers of memory, by name."""
+        self._level = Level()
+        self._inspected = MemoryUse()
+        self._next_inspection = self._next_release = self._next_limit = 0.0
+        self._measured_at = runtime.monotonic()
+
+    @property
+    def percent(self) -> int:
+        return self._level.percent
+
+    @property
+    def pressure(self) -> int:
+        """Number of marks that the level has reached."""
+        return sum(self.percent >= mark for mark in MARKS)
+
+    @property
+    def total(self) -> MemoryUse:
+        return MemoryUse(*map(sum, zip(self.own, *self.others.values(), strict=True)))
+
+    def exchange(self, name: str, use: MemoryUse) -> MemoryUse:
+        """Record the memory of another process of this server, and return that of all processes except that one."""
+        # Its growth is data, never a short peak of this process.
+        self.written_bytes += max(0, use.used_bytes - self.others.get(name, MemoryUse()).used_bytes) // _MAX_BYTES_PER_LOG_BYTE
+        self.others[name] = use
+        total = self.total
+        return MemoryUse(total.used_bytes - use.used_bytes, total.resident_bytes - use.resident_bytes)
+
+    def has_reached(self, percent: float) -> bool:
+        """Return whether the last measurement has reached a level, even if that is only a short peak."""
+        return self.total.used_bytes * 100 >= percent * self.limit_bytes or self._is_at_ceiling()
+
+    def _is_at_ceiling(self) -> bool:
+        return self.total.resident_bytes * 100 >= _CEILING_PERCENT * self.limit_bytes
+
+    def list_largest_consumers(self) -> list[tuple[str, int]]:
+        """Return the names and estimated bytes of the three largest consumers, the largest first."""
+        sizes = {name: size for estimate in self.consumers for name, size in estimate().items()}
+        sizes |= {name: use.used_bytes for name, use in self.others.items()}
+        sizes["other"] = self.total.used_bytes - sum(sizes.values())
+        return sorted(((name, size) for name, size in sizes.items() if size > 0), key=lambda each: -each[1])[:3]
+
+    async def run(self) -> None:
+        while True:
+            await self._measure()
+            if self.total.resident_bytes + _NEAR_BYTES > self.limit_bytes * Mark.FIRST / 100:
+                await asyncio.sleep(_NEAR_SECONDS)
+            else:
+                await sleep_until_tick()
+
+    def _read_limit(self) -> int:
+        return parse_size(self.max_memory) if self.max_memory else process_memory.read_memory_limit()
+
+    async def _measure(self) -> None:
+        now = runtime.monotonic()
+        if self.max_memory or now >= self._next_limit:
+            if (limit_bytes := self._read_limit()) != self.limit_bytes:
+                self.limit_bytes = limit_bytes
+                self._level.restart()
+            self._next_limit = now + _LIMIT_SECONDS
+        self._read_use()
+        if self._is_at_ceiling() and now >= self._next_release:
+            await asyncio.to_thread(process_memory.release_free_memory, is_urgent=True)
+            self._next_release = now + (runtime.monotonic() - now) * _PAUSE_FACTOR
+            self._read_use()
+        pressure = self.pressure
+        self._level.update(
+            self.total.used_bytes * 100 / self.limit_bytes,
+            written_percent=self.written_bytes * 100 / self.limit_bytes,
+            seconds=now - self._measured_at,
+            is_at_ceiling=self._is_at_ceiling(),
+        )
+        self.written_bytes = 0
+        self._measured_at = now
+        if self.pressure != pressure:
+            self._log_pressure()
+        for notify in self.on_measured:
+            notify()
+
+    def _read_use(self) -> None:
+        resident = process_memory.read_resident_bytes()
+        self.own = MemoryUse(resident, resident)
+        if not self.has_reached(AMPLE_PERCENT):
+            # An inspection visits all pools of the allocators, which is not worth it far below the marks.
+            self._next_inspection = 0.0
+            return
+        if (started := runtime.monotonic()) >= self._next_inspection:
+            self._inspected = MemoryUse(process_memory.measure_used_bytes(), resident)
+            self._next_inspection = started + (runtime.monotonic() - started) * _PAUSE_FACTOR
+        growth = max(0, resident - self._inspected.resident_bytes)
+        self.own = MemoryUse(min(resident, self._inspected.used_bytes + growth), resident)
+
+    def _log_pressure(self) -> None:
+        used, resident = map(format_size, self.total)
+        values = {"used": used, "resident": resident, "limit": format_size(self.limit_bytes)}
+        if not self.pressure:
+            self._log.info(EFFECTS[0], extra=fields(**values))
+            return
+        is_fragmented = self.total.used_bytes * 100 < Mark.FIRST * self.limit_bytes and self._is_at_ceiling()
+        action = (
+            "restart this server to defragment its memory" if is_fragmented else "delete data or give all servers more memory"
+        )
+        largest = ", ".join(f"{name} {format_size(size)}" for name, size in self.list_largest_consumers())
+        level = logging.WARNING if self.percent < Mark.DATA else logging.ERROR
+        self._log.log(level, f"{EFFECTS[self.pressure]}; {action}", extra=fields(**values, largest=largest))
+
+
+class Watermark:
+    """Level of memory by which the leader of one Raft group admits commands.
+
+    `has_successor` returns whether the leader is about to transfer its leadership to a server with more memory.
+    """
+
+    def __init__(self, raft: Raft, store: StateStore, monitor: MemoryMonitor, has_successor: Callable[[], object]) -> None:
+        self._raft = raft
+        self._store = store
+        self.monitor = monitor
+        self._has_successor = has_successor
+        self._contact_seconds = raft.options.timings().lease_timeout
+        self.percent = 0
+        """Highest level among the leader and the voters that it needs for a quorum. Call `update` when a level changes."""
+
+    def update(self) -> None:
+        raft = self._raft
+        voters = raft.configuration.voters()
+        heard_after = runtime.monotonic() - self._contact_seconds
+        levels = [
+            progress.disk.memory_percent if progress.disk else 0
+            for peer, progress in raft.progress.items()
+            if peer in voters and progress.last_contact >= heard_after and not progress.is_rebuilding
+        ]
+        self.percent = max([self.monitor.percent, *sorted(levels)[: majority(len(voters)) - 1]])
+
+    def allows(self, mark: Mark) -> bool:
+        return self.percent < mark
+
+    def admit(self, command: Command[R], mark: Mark | None = None) -> Command[R]:
+        """Return the command to propose. `mark` replaces the one that `find_mark` would choose.
+
+        Raises `LowMemory`, or `NoLeader` if another server is about to take over and can execute the command.
+        """
+        if self.allows(Mark.DATA):
+            return command
+        mark = mark or find_mark(self._store, command)
+        if not self.allows(mark):
+            raise NoLeader if self._has_successor() else LowMemory(self.percent, mark)
+        return command if self.allows(Mark.LAST) else shorten_outputs(self._store, command)

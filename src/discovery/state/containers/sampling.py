@@ -1,0 +1,26 @@
+"""Estimates of the memory of tables and buffers, from a sample of their rows."""
+
+from collections.abc import Collection, Mapping
+from itertools import islice
+from typing import Any, Final
+
+from discovery.validation.sizes import measure_bytes
+
+from .large_dict import LargeDict
+
+ROW_OVERHEAD_BYTES: Final = 300
+"""Typical memory of a row besides its content, with its key and its index entries."""
+_SAMPLE_SIZE: Final = 32
+
+
+def estimate_items(items: Collection[object]) -> int:
+    """Return the approximate encoded size of all items in bytes. The sample is spread evenly over their order."""
+    sample = list(islice(items, 0, None, 1 + len(items) // _SAMPLE_SIZE))
+    return sum(map(measure_bytes, sample)) * len(items) // len(sample) if sample else 0
+
+
+def estimate_rows(rows: Mapping[Any, Any]) -> int:
+    """Return the approximate memory of a table's rows in bytes."""
+    # The hash distributes the rows, so one part represents all.
+    part = max(rows.parts, key=len) if isinstance(rows, LargeDict) else rows
+    return len(rows) * (ROW_OVERHEAD_BYTES + estimate_items(part.values()) // max(1, len(part)))

@@ -1,0 +1,196 @@
+"""Classification of commands by the memory mark at which the leader rejects them. `replication/memory.py` explains the marks.
+
+The rule: a command that may add data stops at `Mark.DATA`. One that clients need to continue their current work, or that replaces
+a row by one that is no larger, stops at `Mark.LAST`. Deletions, revocations and changes of health never stop.
+
+These functions only look up single rows, so they may run while an entry is half applied. At worst they then misjudge a size.
+"""
+
+import sys
+from collections.abc import Iterator
+from enum import IntEnum
+from typing import Final, TypeVar, cast
+
+from msgspec.structs import replace
+
+from discovery.base.identifiers import fold
+from discovery.model import commands as c
+from discovery.model.acl import REVOCATION_PREFIX
+from discovery.model.deregister_everywhere import MARKER_PREFIX
+from discovery.model.feature import Schema
+from discovery.model.records import HealthCheck, Node, NodeService, is_reserved
+from discovery.model.retired_nodes import name_retirement_policy
+from discovery.model.rpc.requests import RegisterRequest, TxnOp
+from discovery.model.semaphores import SEMAPHORE_FLAGS
+from discovery.validation.sizes import measure_bytes
+
+from .containers.tables import with_indexes
+from .store import StateStore
+
+_Row = TypeVar("_Row", Node, NodeService, HealthCheck)
+
+_GROWING_OPERATIONS: Final = ("set", "cas", "lock")
+"""Operations on keys, nodes, services and checks that add data, or replace it by other data of any size."""
+_SHORT_OUTPUT_LENGTH: Final = 64
+
+
+class Mark(IntEnum):
+    """Percentage of the memory limit from which a server rejects a kind of growth."""
+
+    FIRST = 70
+    """New xDS streams, and the growth of imports."""
+    DATA = 75
+    LAST = 85
+    NEVER = sys.maxsize
+
+
+def needs_space(schema: Schema, command: c.Command[object]) -> bool:
+    """Return whether a command may add data of any size to the state. Features decide this for their own commands."""
+    match command:
+        case c.KV(op=op):
+            return op in _GROWING_OPERATIONS
+        case c.Register(request=registration):
+            return registration.service is not None
+        case c.SessionChange(request=change):
+            return change.op != "destroy"
+        case c.PreparedQueryChange(request=change):
+            return change.op != "delete"
+        case c.Txn(request=transaction):
+            parts = (operation.kv or operation.node or operation.service for operation in transaction.ops)
+            return any(part is not None and part.verb in _GROWING_OPERATIONS for part in parts)
+        case c.RestoreChunk(data=data):
+            return bool(data)
+        case c.RegisterMany():
+            return True
+        case _:
+            feature = schema.owners.get(type(command))
+            return bool(feature and feature.needs_space and feature.needs_space(command))
+
+
+def find_mark(store: StateStore, command: c.Command[object]) -> Mark:
+    """Return the mark from which the leader rejects a command.
+
+    This refines `needs_space`. Every write uses disk space, but a write uses memory only if it leaves larger rows behind.
+    """
+    match command:
+        case c.KV():
+            return _find_key_mark(store, command.op, command.key, command.value, command.flags)
+        case c.Register():
+            return find_registration_mark(store, command.request)
+        case c.Txn():
+            return min((_find_operation_mark(store, op) for op in command.request.ops), default=Mark.NEVER)
+        case c.AclSet():
+            return Mark.LAST if any(_list_acl_additions(store, command)) else Mark.NEVER
+        case c.RestoreChunk():
+            # A restore drops the state before it loads the backup, and may be the operator's way out.
+            return Mark.NEVER
+        case _ if not needs_space(store.schema, command):
+            return Mark.NEVER
+        case _:
+            return Mark.LAST if command.is_essential else Mark.DATA
+
+
+def find_registration_mark(store: StateStore, request: RegisterRequest) -> Mark:
+    marks = [_find_check_mark(store, request.node, check) for check in request.checks or ()]
+    if store.catalog.changes_node(request):
+        node = Node(request.id, request.node, request.address, request.datacenter, request.tagged_addresses, request.node_meta)
+        marks.append(_compare_sizes(store.catalog.find_node(request.node), replace(node, locality=request.locality)))
+    if request.service is not None:
+        marks.append(_find_service_mark(store, request.node, request.service))
+    return min(marks, default=Mark.NEVER)
+
+
+def shorten_outputs(store: StateStore, command: c.Command[c.R]) -> c.Command[c.R]:
+    """Return the command with each check output cut short that would use more memory than the stored one.
+
+    Above the last mark, a change of health must still succeed, but must not add data.
+    """
+
+    def shorten(node: str, check: HealthCheck) -> HealthCheck:
+        stored = store.catalog.find_check(node, check.check_id)
+        if stored is not None and sys.getsizeof(check.output) <= sys.getsizeof(stored.output):
+            return check
+        return replace(check, output=check.output[:_SHORT_OUTPUT_LENGTH])
+
+    def shorten_operation(op: TxnOp) -> TxnOp:
+        return (
+            op if op.check is None else replace(op, check=replace(op.check, check=shorten(op.check.check.node, op.check.check)))
+        )
+
+    if isinstance(command, c.Register) and (request := command.request).checks:
+        checks = [shorten(request.node, check) for check in request.checks]
+        return cast(c.Command[c.R], replace(command, request=replace(request, checks=checks)))
+    if isinstance(command, c.Txn):
+        ops = list(map(shorten_operation, command.request.ops))
+        return cast(c.Command[c.R], replace(command, request=replace(command.request, ops=ops)))
+    return command
+
+
+def _find_operation_mark(store: StateStore, op: TxnOp) -> Mark:
+    if op.kv is not None:
+        entry = op.kv.dir_ent
+        return _find_key_mark(store, op.kv.verb, entry.key, entry.value, entry.flags)
+    if op.node is not None and op.node.verb in _GROWING_OPERATIONS:
+        return _compare_sizes(store.catalog.find_node(op.node.node.node), op.node.node)
+    if op.service is not None and op.service.verb in _GROWING_OPERATIONS:
+        return _find_service_mark(store, op.service.node, op.service.service)
+    if op.check is not None and op.check.verb in _GROWING_OPERATIONS:
+        return _find_check_mark(store, op.check.check.node, op.check.check)
+    return Mark.NEVER
+
+
+def _find_key_mark(store: StateStore, op: str, key: str, value: bytes | None, flags: int) -> Mark:
+    stored = store.kv.rows.get(key)
+    grows = stored is None or len(value or b"") > len(stored.value or b"")
+    if op == "unlock":
+        # The release of a lock stores a value too.
+        return Mark.LAST if grows and stored is not None else Mark.NEVER
+    if op not in _GROWING_OPERATIONS:
+        return Mark.NEVER
+    is_essential = op == "lock" or flags == SEMAPHORE_FLAGS or key.startswith(MARKER_PREFIX)
+    return Mark.DATA if grows and not is_essential else Mark.LAST
+
+
+def _find_service_mark(store: StateStore, node: str, service: NodeService) -> Mark:
+    stored = store.catalog.find_service(node, service.id or service.service)
+    is_same = stored is not None and with_indexes(stored, 0, 0) == with_indexes(service, 0, 0)
+    return Mark.NEVER if is_same else _compare_sizes(stored, service)
+
+
+def _find_check_mark(store: StateStore, node: str, check: HealthCheck) -> Mark:
+    stored = store.catalog.find_check(node, check.check_id)
+    if stored is None:
+        return Mark.LAST if is_reserved(check.check_id) else Mark.DATA
+    new = _extract_definition(check)
+    old = _extract_definition(stored)
+    return Mark.NEVER if new == old else _compare_sizes(old, new)
+
+
+def _extract_definition(check: HealthCheck) -> HealthCheck:
+    """Return the fields of a check that a change of health leaves alone, without those that the store fills in."""
+    return HealthCheck(
+        name=check.name,
+        notes=check.notes,
+        service_id=fold(check.service_id),
+        type=check.type,
+        definition=check.definition,
+        interval=check.interval,
+        timeout=check.timeout,
+    )
+
+
+def _compare_sizes(stored: _Row | None, new: _Row) -> Mark:
+    """Return the mark for a changed row. It is never `NEVER`, because text of one size can use four times the memory."""
+    grows = stored is None or measure_bytes(with_indexes(new, 0, 0)) > measure_bytes(with_indexes(stored, 0, 0))
+    return Mark.DATA if grows else Mark.LAST
+
+
+def _list_acl_additions(store: StateStore, command: c.AclSet) -> Iterator[bool]:
+    """Yield whether each object is new. An update may take permissions away, and some policies and roles record a revocation."""
+    acl = store.acl
+    yield from (each.accessor not in acl.tokens.rows for each in command.tokens)
+    retired = name_retirement_policy("")
+    yield from (each.id not in acl.policies.rows and not each.name.startswith(retired) for each in command.policies)
+    yield from (each.id not in acl.roles.rows and not each.name.startswith(REVOCATION_PREFIX) for each in command.roles)
+    yield from (fold(each.name) not in acl.auth_methods.rows for each in command.auth_methods)
+    yield from (each.id not in acl.binding_rules.rows for each in command.binding_rules)
