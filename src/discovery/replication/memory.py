@@ -101,7 +101,7 @@ class MemoryMonitor:
         self.own = MemoryUse()
         self.others: dict[str, MemoryUse] = {}
         """Memory of the server's other processes that hold replicated data, by name. They share the limit."""
-        self.written_bytes = 0
+        self.written_bytes = 0.0
         """Size of the commands that were applied since the last measurement."""
         self.on_measured: list[Callable[[], None]] = []
         self.consumers: list[Callable[[], Mapping[str, int]]] = []
@@ -127,7 +127,7 @@ class MemoryMonitor:
     def exchange(self, name: str, use: MemoryUse) -> MemoryUse:
         """Record the memory of another process of this server, and return that of all processes except that one."""
         # Its growth is data, never a short peak of this process.
-        self.written_bytes += max(0, use.used_bytes - self.others.get(name, MemoryUse()).used_bytes) // _MAX_BYTES_PER_LOG_BYTE
+        self.written_bytes += max(0, use.used_bytes - self.others.get(name, MemoryUse()).used_bytes) / _MAX_BYTES_PER_LOG_BYTE
         self.others[name] = use
         total = self.total
         return MemoryUse(total.used_bytes - use.used_bytes, total.resident_bytes - use.resident_bytes)

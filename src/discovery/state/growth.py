@@ -18,12 +18,23 @@ from discovery.model import commands as c
 from discovery.model.acl import REVOCATION_PREFIX
 from discovery.model.deregister_everywhere import MARKER_PREFIX
 from discovery.model.feature import Schema
-from discovery.model.records import HealthCheck, Node, NodeService, is_reserved
+from discovery.model.records import (
+    CRITICAL,
+    DEFAULT_WEIGHTS,
+    PASSING,
+    WARNING,
+    HealthCheck,
+    Node,
+    NodeService,
+    find_check_type,
+    is_reserved,
+)
 from discovery.model.retired_nodes import name_retirement_policy
 from discovery.model.rpc.requests import RegisterRequest, TxnOp
 from discovery.model.semaphores import SEMAPHORE_FLAGS
 from discovery.validation.sizes import measure_bytes
 
+from .catalog.services import with_defaults
 from .containers.tables import with_indexes
 from .store import StateStore
 
@@ -31,6 +42,7 @@ _Row = TypeVar("_Row", Node, NodeService, HealthCheck)
 
 _GROWING_OPERATIONS: Final = ("set", "cas", "lock")
 """Operations on keys, nodes, services and checks that add data, or replace it by other data of any size."""
+_STATUSES: Final = (PASSING, WARNING, CRITICAL)
 _SHORT_OUTPUT_LENGTH: Final = 64
 
 
@@ -152,7 +164,8 @@ def _find_key_mark(store: StateStore, op: str, key: str, value: bytes | None, fl
 
 
 def _find_service_mark(store: StateStore, node: str, service: NodeService) -> Mark:
-    stored = store.catalog.find_service(node, service.id or service.service)
+    service = replace(with_defaults(service), weights=service.weights or DEFAULT_WEIGHTS)
+    stored = store.catalog.find_service(node, service.id)
     is_same = stored is not None and with_indexes(stored, 0, 0) == with_indexes(service, 0, 0)
     return Mark.NEVER if is_same else _compare_sizes(stored, service)
 
@@ -167,15 +180,17 @@ def _find_check_mark(store: StateStore, node: str, check: HealthCheck) -> Mark:
 
 
 def _extract_definition(check: HealthCheck) -> HealthCheck:
-    """Return the fields of a check that a change of health leaves alone, without those that the store fills in."""
-    return HealthCheck(
-        name=check.name,
-        notes=check.notes,
-        service_id=fold(check.service_id),
-        type=check.type,
-        definition=check.definition,
-        interval=check.interval,
-        timeout=check.timeout,
+    """Return a check without the fields that a change of health sets, and without those that the store fills in."""
+    if check.service_id:
+        check = replace(check, service_id=fold(check.service_id), service_name="", service_tags=None)
+    return replace(
+        with_indexes(check, 0, 0),
+        node="",
+        status="" if check.status in _STATUSES else check.status,
+        status_changed_at="",
+        output="",
+        type=check.type or find_check_type(check.definition),
+        service_tags=check.service_tags or None,
     )
 
 
