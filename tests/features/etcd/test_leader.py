@@ -1,14 +1,16 @@
-"""Rules of the leader for low disk space, revocations in progress, and compaction by revision."""
+"""Rules of the leader for low disk space and memory, revocations in progress, and compaction by revision."""
 
 import asyncio
 import logging
 from pathlib import Path
+from unittest import mock
 
 from discovery.features.etcd.rpc import install
 from discovery.features.etcd.rpc.compaction import Compactor
 from discovery.features.etcd.state import errors
 from discovery.features.etcd.state import operations as o
 from discovery.replication.disk_space import SpaceReserve
+from discovery.replication.memory import MemoryMonitor
 from tests.framework.features.etcd.helpers import write
 from tests.framework.server_rig import start_cluster
 from tests.framework.waiting import wait_until
@@ -24,6 +26,20 @@ async def test_low_disk_space_refuses_only_new_data(tmp_path: Path) -> None:
         put, *others = await write(backend, o.Put(b"b"), o.DeleteRange(b"a"), o.LeaseRevoke(1), o.Compact(backend.store.revision))
         assert put == errors.NO_SPACE
         assert list(map(type, others)) == [o.DeleteResult, o.Done, o.Done]
+
+
+async def test_low_memory_rejects_keys_before_leases_and_never_deletions(tmp_path: Path) -> None:
+    async with start_cluster(tmp_path, 1) as cluster:
+        server = cluster.nodes[0].server
+        backend = await server.context.load_feature(install)
+        await write(backend, o.Put(b"a"), o.LeaseGrant(1, 600))
+        for percent, rejected in ((75, [True, False, False]), (85, [True, True, True])):
+            with mock.patch.object(MemoryMonitor, "percent", percent):
+                server.replica.watermark.update()
+                results = await write(backend, o.Put(b"b"), o.Put(b"lock", lease=1), o.LeaseGrant(percent, 600))
+                assert [each == errors.LOW_MEMORY for each in results] == rejected
+                others = await write(backend, o.DeleteRange(b"a"), o.Compact(backend.store.revision))
+                assert list(map(type, others)) == [o.DeleteResult, o.Done]
 
 
 async def test_low_disk_space_leaves_new_data_to_the_next_leader(tmp_path: Path) -> None:

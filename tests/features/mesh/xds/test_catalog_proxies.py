@@ -12,6 +12,7 @@ from discovery.features.mesh.xds.queries import Query
 from discovery.features.mesh.xds.sources import CatalogSource, CatalogStreams
 from discovery.wire.grpc import Status
 from tests.framework.agents import SEEDS, Agent, BackEnd, Cluster, background, run_agent, running
+from tests.framework.faults.low_memory import add_limit_file, set_level
 from tests.framework.faults.unapplied_entries import failing_to_apply
 from tests.framework.features.mesh.envoy import ACL, MANAGEMENT_TOKEN, Mesh
 from tests.framework.instruments import record_instances
@@ -227,6 +228,33 @@ def test_streams_beyond_the_limit_or_a_share_are_sent_away(mesh: Mesh, connect: 
     connect(mesh.agent, "db-1", token).expect()
     set_limit(4)
     connect(mesh.agent, "db-1", token).expect()
+
+
+def test_server_with_low_memory_rejects_new_streams_and_then_closes_old_ones(tmp_path: Path, connect: Connect) -> None:
+    def assert_sent_away(proxy: Dataplane) -> None:
+        status, text = proxy.wait_for_end(2)
+        assert (status, "short of memory" in text) == (Status.RESOURCE_EXHAUSTED, True), text
+
+    cluster = Cluster(tmp_path, 1, flags=(ACL, "-grpc-port=8502", "-hcl=connect { enabled = true }"))
+    add_limit_file(server := cluster.servers[0])
+    with running(cluster):
+        register_sidecar(mesh := Mesh(server), "web-1", "web")
+        token = mesh.create_token("web")
+        working = connect(server, "web-1", token).expect()
+        loading = connect(server, "missing", token)
+        assert not loading.poll()
+        set_level(70, server, token=MANAGEMENT_TOKEN)
+        assert_sent_away(loading)
+        assert_sent_away(connect(server, "web-1", token))
+        set_level(80, server, token=MANAGEMENT_TOKEN)
+        allow(mesh, "shop")
+        working.expect("/svc/shop")
+        set_level(86, server, token=MANAGEMENT_TOKEN)
+        assert not working.poll(2)
+        set_level(89, server, token=MANAGEMENT_TOKEN)
+        assert_sent_away(working)
+        set_level(50, server, token=MANAGEMENT_TOKEN)
+        connect(server, "web-1", token).expect()
 
 
 def test_second_login_gets_no_further_places(tmp_path: Path, connect: Connect) -> None:

@@ -1,0 +1,201 @@
+"""The memory watermark in virtual time, through a client agent and with ACLs."""
+
+import signal
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.framework.agents import SEEDS, Agent, BackEnd, Cluster, running
+from tests.framework.command_line import run_in_process
+from tests.framework.faults.low_memory import add_limit_file, set_level
+from tests.framework.operations.acls import MANAGEMENT, Operator, call
+from tests.framework.operations.doctor import examine
+from tests.framework.virtual.agents import run_virtual_agents
+from tests.framework.virtual.doctor import on_machine_of
+from tests.framework.waiting import until
+
+ACL = f"""-hcl=acl {{
+  enabled = true
+  default_policy = "deny"
+  tokens {{ initial_management = "{MANAGEMENT}" agent = "{MANAGEMENT}" dns = "{MANAGEMENT}" }}
+}}"""
+REJECTED = "not enough memory for new data"
+
+
+@pytest.fixture(params=SEEDS, ids="seed{}".format, autouse=True)
+def back_end(request: pytest.FixtureRequest) -> Iterator[BackEnd]:
+    """Replace the usual fixture, because only virtual time fixes the use of memory."""
+    with run_virtual_agents(request.param) as virtual:
+        yield virtual
+
+
+@pytest.fixture
+def cluster(tmp_path: Path) -> Iterator[Cluster]:
+    cluster = Cluster(tmp_path, 3, clients=1, flags=[ACL, "-hcl=connect { enabled = true }"])
+    add_limit_file(*cluster.servers)
+    with running(cluster):
+        register(cluster.clients[0], "web")
+        until(lambda: resolves(cluster, "web"), "the service in DNS")
+        yield cluster
+        assert not any("Traceback" in agent.log() for agent in cluster.agents)
+
+
+def succeed(agent: Agent, method: str, path: str, body: object = None) -> Any:
+    status, reply = call(agent, method, path, body)
+    assert status == 200, reply
+    return reply
+
+
+def is_rejected(agent: Agent, path: str, body: object = None) -> bool:
+    status, reply = call(agent, "PUT", path, body)
+    assert status == 200 or (status == 503 and REJECTED in reply), (status, reply)
+    return bool(status == 503)
+
+
+def register(client: Agent, name: str) -> None:
+    check = {"CheckID": name, "TTL": "1h", "Status": "passing"}
+    succeed(client, "PUT", "agent/service/register", {"Name": name, "Port": 80, "Check": check})
+
+
+def resolves(cluster: Cluster, name: str) -> bool:
+    return bool(cluster.leader().dns(f"{name}.service.consul").rr)
+
+
+def fail_and_recover(cluster: Cluster, note: str = "") -> None:
+    (client,) = cluster.clients
+    succeed(client, "PUT", f"agent/check/fail/web?note={note}")
+    until(lambda: not resolves(cluster, "web"), "the failure", 3)
+    assert succeed(client, "GET", "health/checks/web")[0]["Status"] == "critical"
+    succeed(client, "PUT", f"agent/check/pass/web?note={note}")
+    until(lambda: resolves(cluster, "web"), "the recovery", 3)
+
+
+@pytest.mark.effect_of("limits.max_memory")
+def test_each_mark_rejects_more_and_writes_resume(cluster: Cluster, tmp_path: Path) -> None:
+    (client,) = cluster.clients
+    session = succeed(client, "PUT", "session/create", {"TTL": "1h"})["ID"]
+    token = succeed(client, "PUT", "acl/token", {})["AccessorID"]
+    set_level(70, *cluster.servers)
+    assert not is_rejected(client, "kv/old", "value")
+
+    set_level(75, *cluster.servers)
+    external = {"Node": "external", "Address": "10.0.0.9"}
+    assert is_rejected(client, "kv/new")
+    assert is_rejected(client, "catalog/register", external)
+    assert is_rejected(client, "txn", [{"KV": {"Verb": "set", "Key": "new"}}])
+    assert call(client, "POST", "query", {"Name": "q", "Service": {"Service": "web"}})[0] == 503
+    assert not is_rejected(client, "session/create")
+    assert not is_rejected(client, "acl/token", {})
+    assert succeed(client, "PUT", f"kv/lock?acquire={session}") is True
+    succeed(client, "GET", "agent/connect/ca/leaf/web")
+
+    set_level(85, *cluster.servers)
+    assert is_rejected(client, "session/create")
+    assert is_rejected(client, "acl/token", {})
+    assert is_rejected(client, f"kv/other-lock?acquire={session}")
+    fail_and_recover(cluster, "x" * 2000)
+    assert len(succeed(client, "GET", "health/checks/web")[0]["Output"]) < 100
+    succeed(client, "PUT", f"session/renew/{session}")
+    assert succeed(client, "PUT", f"kv/lock?release={session}") is True
+    succeed(client, "DELETE", "kv/old")
+    succeed(client, "DELETE", f"acl/token/{token}")
+    Operator(client, MANAGEMENT).run("snapshot", "save", str(tmp_path / "backup"))
+    Operator(client, MANAGEMENT).run("snapshot", "restore", str(tmp_path / "backup"))
+
+    set_level(50, *cluster.servers)
+    until(lambda: not is_rejected(client, "kv/new"), "writes to resume", 3)
+
+
+def test_leader_considers_only_the_voters_of_a_quorum(cluster: Cluster) -> None:
+    leader = cluster.leader()
+    short, other = cluster.followers()
+    set_level(90, short)
+    assert not is_rejected(leader, "kv/a")
+    other.kill()
+    keys = (f"kv/{number}" for number in range(1000))
+    until(lambda: is_rejected(leader, next(keys)), "the rejection", 10)
+    other.start().ready()
+    until(lambda: not is_rejected(leader, "kv/b"), "writes to resume")
+    set_level(80, other)
+    until(lambda: is_rejected(leader, next(keys)), "the rejection", 2)
+    assert not is_rejected(leader, "session/create")
+    assert cluster.leader() is leader
+
+
+def test_leader_hands_over_only_to_a_quorum_with_more_memory(cluster: Cluster, back_end: BackEnd) -> None:
+    leader = cluster.leader()
+    first, _ = cluster.followers()
+    set_level(65, first)
+    back_end.sleep(2)
+    set_level(80, leader)
+    back_end.sleep(5)
+    assert is_rejected(cluster.clients[0], "kv/a")
+    assert cluster.leader() is leader
+    set_level(50, first)
+    until(lambda: not is_rejected(cluster.clients[0], "kv/a"), "writes to resume", 5)
+    assert cluster.leader() is not leader
+
+
+def test_rejected_services_do_not_delay_other_updates(cluster: Cluster) -> None:
+    (client,) = cluster.clients
+    set_level(80, *cluster.servers)
+    for number in range(70):
+        register(client, f"new-{number}")
+    fail_and_recover(cluster)
+    succeed(client, "PUT", "agent/maintenance?enable=true")
+    until(lambda: not resolves(cluster, "web"), "the maintenance", 3)
+    succeed(client, "PUT", "agent/maintenance?enable=false")
+    until(lambda: resolves(cluster, "web"), "the end of the maintenance", 3)
+    assert not resolves(cluster, "new-0")
+    assert REJECTED in client.log()
+    set_level(50, *cluster.servers)
+    until(lambda: resolves(cluster, "new-69"), "the next sync", 35)
+
+
+@pytest.mark.parametrize("event", ["leave", "deregistration"])
+def test_agent_returns_with_only_the_services_that_it_had(cluster: Cluster, event: str) -> None:
+    (client,) = cluster.clients
+    set_level(80, *cluster.servers)
+    register(client, "new")
+    if event == "leave":
+        client.signal(signal.SIGINT)
+        client.wait()
+    else:
+        succeed(client, "PUT", "catalog/deregister", {"Node": client.name})
+    until(lambda: not resolves(cluster, "web"), "the deregistration")
+    if event == "leave":
+        succeed(client.start().ready(), "PUT", "agent/check/pass/web")
+    until(lambda: resolves(cluster, "web"), "the return", 130)
+    assert not resolves(cluster, "new")
+
+
+def test_failed_node_leaves_dns_above_the_last_mark(cluster: Cluster) -> None:
+    (client,) = cluster.clients
+    set_level(90, *cluster.servers)
+    client.kill()
+    until(lambda: not resolves(cluster, "web"), "the failure", 60)
+    succeed(client.start().ready(), "PUT", "agent/check/pass/web")
+    until(lambda: resolves(cluster, "web"), "the return", 60)
+
+
+def test_doctor_and_log_name_the_largest_consumers(cluster: Cluster) -> None:
+    server = cluster.leader()
+    succeed(server, "PUT", "kv/large", "x" * 400_000)
+    set_level(80, *cluster.servers)
+    with on_machine_of(server):
+        finding = examine(server, f"-token={MANAGEMENT}")["error memory"]
+    assert "writes that add data are rejected" in finding
+    assert "keys (39" in finding
+    assert "keys 39" in server.log()
+    with on_machine_of(cluster.clients[0]):
+        assert "its memory is low" in "".join(examine(cluster.clients[0], f"-token={MANAGEMENT}").values())
+
+
+@pytest.mark.parametrize("value", ["2", "lots", "1MiB"])
+def test_invalid_memory_limit_is_rejected(tmp_path: Path, value: str) -> None:
+    (path := tmp_path / "a.hcl").write_text(f'data_dir = "{tmp_path}"\nserver = true\nlimits {{ max_memory = "{value}" }}')
+    result = run_in_process("validate", str(path), address="", variables={})
+    assert result.code == 1
+    assert f'limits.max_memory cannot be "{value}"' in result.out + result.err
