@@ -274,7 +274,8 @@ def test_peer_cannot_claim_the_server_names_of_others(domain: str) -> None:
     names = [*foreign, f"*.external.{domain}", f"API.external.{domain}"]
     services = [NodeService(port=1, connect=Connect(peer_meta=PeerMeta([name]))) for name in names]
     nodes = [CheckServiceNode(Node(address="10.0.0.1"), each, []) for each in (*services, NodeService(port=1))]
-    _, found = asyncio.run(reads.read_imports(0, create_caller(IndexedCheckServiceNodes(nodes=nodes)), "far", domain, ""))
+    _, found = asyncio.run(reads.read_imports(0, create_caller(IndexedCheckServiceNodes(nodes=nodes)), "far", ""))
+    found = reads.select_in_domain(found, domain)
     assert [each.server_name for each in found] == (["api.external.far.consul"] if domain == "far.consul" else [])
 
 

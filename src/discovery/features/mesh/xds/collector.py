@@ -8,9 +8,13 @@ A value can therefore be unknown, and what happens then depends on the value:
 - A *required* input, such as the roots or a sidecar's intentions, stops the pass. The proxy gets no update.
 - An unknown upstream is left out, and the pass is marked as incomplete. The proxy gets the rest, and keeps what it has for that
   upstream. So one slow upstream cannot delay a new intention.
+- A read about a cluster peer is unknown only for its first seconds, and then counts as empty (`_get_peer_value`). Local services
+  share listeners and chains with imported ones, and must not depend on a peer. Empty is safe, because these reads only add
+  routes. The peers that may call a service arrive in the same reply as its intentions, which are required.
 - An upstream or service with unusable settings is *closed*: it passes no traffic, and `problems` gets the reason.
 """
 
+from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Final, TypeAlias, TypeVar
@@ -165,6 +169,19 @@ class Collector:
         """Return a value like `_get_value`, but do not mark the pass as incomplete if the servers have reported it as invalid."""
         return None if query.is_invalid else self._get_value(query)
 
+    def _get_peer_value(self, query: Query[T], empty: T) -> T | None:
+        """Return the value of a query about cluster peers. Without one, return None at first, and `empty` once it is overdue.
+
+        The delay lets a proxy that reconnects keep its connections to the peer. An overdue query continues.
+        """
+        if query.value is not None:
+            return query.value
+        if query.is_refused or self._watch(reads.wait_until_overdue, query).value:
+            self.problems.append("some services of cluster peers are not used, because a query about them has no result")
+            return empty
+        self.is_complete = False
+        return None
+
     def _add_use(self, service: str, datacenter: str = "", peer: str = "", *, found: bool = False) -> None:
         if self.uses is not None and service:
             use = describe_upstream(self._caller.datacenter, service, datacenter, peer, source=self._name)
@@ -297,7 +314,9 @@ class Collector:
             for each in self._service.proxy.upstreams or ()
             if _has_virtual_ip(each, common.datacenter)
         }
-        addresses = {(name, ""): services[name] for name in names} | (self._list_imported_ips() if intentions.has_peers else {})
+        addresses = {(name, ""): services[name] for name in names}
+        if intentions.has_peers:
+            addresses |= self._list_imported_ips(services)
         implicit = [registered.get(key) or Upstream(destination_name=key[0], destination_peer=key[1]) for key in addresses]
         service = replace(self._service, proxy=replace(self._service.proxy, upstreams=implicit))
         merged = merge_defaults(service, self._select_defaults(service, defaults)).upstreams or ()
@@ -314,18 +333,32 @@ class Collector:
         self.is_complete = self.is_complete and was_complete
         return upstreams if is_known else None
 
-    def _list_imported_ips(self) -> dict[tuple[str, str], list[str]]:
-        """Return the virtual IPs of all imported mesh services, by name and peer. Only a peer knows which ones it allows."""
+    def _list_imported_ips(self, local: Mapping[str, list[str]]) -> dict[tuple[str, str], list[str]]:
+        """Return the virtual IPs of all imported mesh services, by name and peer. Only a peer knows which ones it allows.
+
+        A failing query keeps its last value, whose addresses may have been reassigned. So an address that a `local` service or
+        another import has too is left out.
+        """
         found = {}
-        for peer in (self._get_value(self._watch(reads.read_peers, self._caller, self._name, with_exports=False)) or {}).values():
+        peers = self._watch(reads.read_peers, self._caller, self._name, with_exports=False)
+        for peer in (self._get_peer_value(peers, {}) or {}).values():
             self._read_all_imports(peer)
-            for name, addresses in (self._get_value(self._watch(reads.read_virtual_ips, self._caller, peer.name)) or {}).items():
-                if (peer.name, fold(name)) in self._imports:
-                    found[name, peer.name] = addresses
-        return found
+            services = self._get_peer_value(self._watch(reads.read_virtual_ips, self._caller, peer.name), {}) or {}
+            found |= {(name, peer.name): addresses for name, addresses in services.items()}
+        owners = Counter(address for addresses in (*local.values(), *found.values()) for address in addresses)
+        return {
+            (name, peer): [address for address in addresses if owners[address] == 1]
+            for (name, peer), addresses in found.items()
+            if (peer, fold(name)) in self._imports
+        }
+
+    def _read_imports(self, peer: MeshPeer, service: str) -> list[ImportedService] | None:
+        # The trust domain is not part of the query, or a peer could restart it forever by changing the domain.
+        imports = self._get_peer_value(self._watch(reads.read_imports, self._caller, peer.name, service), [])
+        return imports and reads.select_in_domain(imports, peer.trust_domain)
 
     def _read_all_imports(self, peer: MeshPeer) -> list[ImportedService]:
-        imports = self._get_value(self._watch(reads.read_imports, self._caller, peer.name, peer.trust_domain, "")) or []
+        imports = self._read_imports(peer, "") or []
         if len(imports) > _MAX_IMPORTS:
             self.problems.append(f"only {_MAX_IMPORTS} services of the peer {peer.name} are used, it must export fewer")
         self._imports |= {(peer.name, fold(each.name)): each for each in imports[:_MAX_IMPORTS]}
@@ -414,7 +447,7 @@ class Collector:
                 if found and self._is_cut_off(target):
                     endpoints[key] = [each._replace(is_last_resort=True) for each in found]
             elif (offers := self._list_imports(target)) is None:
-                is_known = self.is_complete = False
+                is_known = False
             elif offers:
                 imported[key] = offers[0]
                 gateways = offers[0][1].endpoints
@@ -425,22 +458,22 @@ class Collector:
         return Destination(chain, endpoints, imported) if is_known else None
 
     def _list_imports(self, target: ChainTarget) -> list[tuple[MeshPeer, ImportedService]] | None:
-        """Return what a cluster peer offers for a target, or None while the first reads run.
-
-        A read that fails counts as empty, so that the other targets of the chain work.
-        """
-        peers = self._watch(reads.read_peers, self._caller, self._name, with_exports=False)
-        if peers.is_loading:
+        """Return what a cluster peer offers for a target, or None while that is unknown."""
+        query = self._watch(reads.read_peers, self._caller, self._name, with_exports=False)
+        if (peers := self._get_peer_value(query, {})) is None:
             return None
-        if (peer := (peers.value or {}).get(target.peer)) is None:
-            self.problems.append(f"{target.id} is not used: no peering with the name {target.peer} is established")
+        if (peer := peers.get(target.peer)) is None:
+            if query.value is not None:
+                self.problems.append(f"{target.id} is not used: no peering with the name {target.peer} is established")
             return []
         if known := self._imports.get((peer.name, fold(target.service))):
             return [(peer, known)]
-        query = self._watch(reads.read_imports, self._caller, peer.name, peer.trust_domain, target.service)
-        if query.value == []:
-            self.problems.append(f"{target.id} is not used: the peer must export it, and have a mesh gateway")
-        return None if query.is_loading else [(peer, each) for each in query.value or ()]
+        imports = self._read_imports(peer, target.service)
+        if imports == []:
+            self.problems.append(
+                f"{target.id} is not used: no instance is known; the peer must export it, and have a mesh gateway"
+            )
+        return None if imports is None else [(peer, each) for each in imports]
 
     def _watch_endpoints(self, service: str, datacenter: str, subset: ResolverSubset) -> Query[list[Endpoint]]:
         return reads.watch_if_known(
@@ -656,7 +689,7 @@ class Collector:
                 # While they are unknown, Envoy continues with the gateways that it has.
                 gateways = self._derive(reads.derive_mesh_gateways, self._caller, datacenter).value
                 endpoints[f"*.{datacenter_host(domain, datacenter)}"] = gateways
-        peers = list((self._get_value(peers_query) or {}).values())
+        peers = list((self._get_peer_value(peers_query, {}) or {}).values())
         # A peer chooses the addresses behind these routes, and can use the routes itself, because they need no certificate.
         if not get_flag(common.proxy.config, "envoy_gateway_no_imported_services"):
             for peer in peers:

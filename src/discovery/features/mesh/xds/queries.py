@@ -191,8 +191,8 @@ class QuerySet:
         return {error.text for key in self._subscribed if (error := self._shared[key].error)}
 
     def is_loading(self) -> bool:
-        """Return whether any of the queries has neither succeeded nor failed yet."""
-        return any(self._shared[key].is_loading for key in self._subscribed)
+        """Return whether any query of the latest pass has neither succeeded nor failed yet."""
+        return any(self._shared[key].is_loading for key in self._used)
 
     def mark_unused(self) -> None:
         self._used = set()

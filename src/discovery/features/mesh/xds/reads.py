@@ -89,6 +89,8 @@ _POLL_SECONDS: Final = 5.0
 """Time between two reads of the datacenters, and of the names of their mesh gateways."""
 _PREPARED_QUERY_SECONDS: Final = 30.0
 """Time between two executions of a prepared query, which cannot block."""
+PEER_SECONDS: Final = 5.0
+"""Time for which a proxy waits for the first result of a query about a cluster peer."""
 _UPGRADE_SECONDS: Final = 30.0
 """Time between two attempts to read the cluster peers from servers that do not support the call."""
 
@@ -261,12 +263,14 @@ async def read_peers(index: int, caller: Caller, service: str, *, with_exports: 
     return reply.index, {peer.name: peer for peer in reply.peers}
 
 
-async def read_imports(index: int, caller: Caller, peer: str, domain: str, service: str) -> tuple[int, list[ImportedService]]:
-    """Read one mesh service of the cluster peer with the trust domain `domain`, or for an empty name all of them.
+async def wait_until_overdue(index: int, _query: object) -> tuple[int, bool]:
+    """Return True when a query about a cluster peer has had its time for a first result. The argument identifies the timer."""
+    await asyncio.sleep(_WAIT_SECONDS if index else PEER_SECONDS)
+    return 1, True
 
-    A peer chooses the server names. Those outside its trust domain are left out: a mesh gateway would send it the connections
-    for a local service, or for another peer.
-    """
+
+async def read_imports(index: int, caller: Caller, peer: str, service: str) -> tuple[int, list[ImportedService]]:
+    """Read one mesh service of a cluster peer, or for an empty name all of them. Pass the result to `select_in_domain`."""
     options = {"peer_name": peer, **caller.build_options(index)}
     if service:
         request = r.ServiceSpecificRequest(service_name=service, connect=True, **options)
@@ -279,12 +283,22 @@ async def read_imports(index: int, caller: Caller, peer: str, domain: str, servi
         for node in batch:
             meta = node.service.connect.peer_meta
             name = meta.sni[0].lower() if meta and meta.sni else ""
-            if meta and HOST_NAME.fullmatch(name) and name.endswith(peer_host(domain.lower(), "")) and domain.count(".") == 1:
+            if meta and HOST_NAME.fullmatch(name):
                 destination = node.service.proxy.destination_service_name
                 uris = tuple(meta.spiffe_id or ())
                 imported = found.setdefault(name, ImportedService(destination, name, uris, meta.protocol.lower(), []))
                 imported.endpoints.append(to_endpoint(node, only_passing=False, is_remote=True)._replace(is_gateway=True))
     return reply.index, [found[name] for name in sorted(found)]
+
+
+def select_in_domain(imports: list[ImportedService], domain: str) -> list[ImportedService]:
+    """Return the imports whose server names are in their peer's trust domain.
+
+    A peer chooses the server names. With any other, a mesh gateway would send it the connections for a local service, or for
+    another peer.
+    """
+    suffix = peer_host(domain.lower(), "")
+    return [each for each in imports if each.server_name.endswith(suffix) and domain.count(".") == 1]
 
 
 async def read_mesh_services(index: int, caller: Caller) -> tuple[int, set[str]]:
