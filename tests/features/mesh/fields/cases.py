@@ -431,7 +431,7 @@ _TARGET: Final = [
     Row("Service", "other", "endpoints: other. address=10.0.3.1"),
     Row("ServiceSubset", "v1", "endpoints: v1.api. address=10.0.1.1", {"Service": "api"}),
     Row("Datacenter", "dc2", "endpoints: address=10.2.1.1"),
-    Row("Peer", "east", "cluster: .name= other.default.default.external.east", {"Service": "other"}),
+    Row("Peer", "east", "cluster: .name= other.default.east.external.unknown.consul", {"Service": "other"}),
     *_below("", _SCOPE, Service="other"),
 ]
 _FAILOVER: Final = [

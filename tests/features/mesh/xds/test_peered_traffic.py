@@ -182,6 +182,29 @@ def direction(request: pytest.FixtureRequest, sites: dict[str, Site]) -> Iterato
 def test_only_the_allowed_service_calls_tcp_and_http_at_single_servers(tmp_path: Path) -> None:
     with run_sites(tmp_path, clients=0) as sites, call_from("east", sites) as direction:
         check_that_only_web_may_call(direction)
+        check_that_metrics_have_the_peer_as_a_label(direction)
+
+
+def check_that_metrics_have_the_peer_as_a_label(direction: Direction) -> None:
+    near, far = direction
+    near.write("service-resolver", "mix", Redirect={"Service": "spare", "Peer": far.name})
+    near.write("service-resolver", "api", Failover={"*": {"Targets": [{"Service": "api", "Peer": "missing"}]}})
+
+    def find(metric: str, prefix: str, **labels: str) -> list[str]:
+        expected = [f'consul_{prefix}_{label}="{value}"' for label, value in labels.items()]
+        lines = near.get(near.admin_ports["web"], "/stats/prometheus").splitlines()
+        return [line for line in lines if line.startswith(f"envoy_{metric}{{") and all(each in line for each in expected)]
+
+    for service, peer in (("db", far.name), ("spare", far.name), ("api", "missing")):
+        lines = until(
+            partial(find, "cluster_upstream_cx_total", "destination", service=service, peer=peer), f"{service}'s metric"
+        )
+        assert not any("consul_destination_datacenter" in line for line in lines)
+    assert find("tcp_downstream_cx_total", "upstream", service="db", peer=far.name)
+    assert find("http_downstream_rq_total", "upstream", service="api", peer=far.name)
+    assert find("http_downstream_rq_total", "upstream", service="api", datacenter=near.name)
+    names = [line.partition("{")[0] for line in near.get(near.admin_ports["web"], "/stats/prometheus").splitlines()]
+    assert not [name for name in names if name.startswith(("envoy_cluster", "envoy_tcp")) and far.name in name]
 
 
 @LONG

@@ -180,6 +180,20 @@ def test_transparent_sidecar_calls_an_imported_service_at_its_virtual_ip(sites: 
     until(lambda: not resolve(names[0]), "the release of the virtual IP")
 
 
+def test_redirect_and_upstream_to_one_import_keep_their_own_settings(sites: list[Site]) -> None:
+    west, east = sites
+    register_sidecar(west.server, "api", "api")
+    west.side.export("east", "api")
+    east.server.write("service-defaults", "alias", Protocol="grpc")
+    east.server.write("service-resolver", "alias", Redirect={"Service": "api", "Peer": "west"})
+    direct = {"DestinationName": "api", "DestinationPeer": "west", "LocalBindPort": 2}
+    proxy = east.connect_sidecar("web", Upstreams=[{"DestinationName": "alias", "LocalBindPort": 1}, direct])
+    name = f"api.default.west.external.{west.domain}"
+    proxy.expect(f"route.cluster={name}").expect(f"~{name}.transport_socket").expect("address=198.51.100.1")
+    assert proxy.has(f"{name}.typed_extension_protocol_options")
+    assert not proxy.has(f"~{name}.typed_extension_protocol_options")
+
+
 @LONG
 def test_chains_and_queries_lead_to_a_peer(sites: list[Site]) -> None:
     west, east = sites

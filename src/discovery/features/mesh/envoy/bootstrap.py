@@ -26,12 +26,17 @@ connect, and can name that address in many ways, also by a host name or a socket
 _CLUSTER_NAME: Final = r"^cluster\.({full_target}\.consul\.)"
 _NAME_PARTS: Final = {
     "full_target": r"{target}\.{routing_type}\.{trust_domain}",
-    "target": r"(?:{custom_hash}~)?(?:{service_subset}\.)?{service}\.{namespace}\.{partition}{datacenter}",
-    # The name omits the default partition, so its label is empty, as in Consul.
-    "partition": "",
+    "target": r"(?:{custom_hash}~)?(?:{service_subset}\.)?{service}\.{namespace}\.[^.]+",
 }
 """Patterns of the labels of a cluster that are not one part of its name."""
-_LISTENER_NAME: Final = r"^(?:tcp|http)\.upstream\.({service}\.{namespace}\.{partition}\.{datacenter}\.)"
+_LOCAL_CLUSTER_NAME: Final = r"^cluster\.((?:[^.]+\.)?[^.]+\.[^.]+\.{partition}{datacenter}\.(?:internal|query)\.[^.]+\.consul\.)"
+"""The name omits the default partition, so its label is empty, as in Consul."""
+_PEER_CLUSTER_NAME: Final = r"^cluster\.([^.]+\.[^.]+\.{peer}\.external\.[^.]+\.consul\.)"
+_LISTENER_NAMES: Final = (
+    r"^(?:tcp|http)\.upstream(?:_peered)?\.({service}\.{namespace}\.)",
+    r"^(?:tcp|http)\.upstream\.([^.]+\.[^.]+\.{partition}\.{datacenter}\.)",
+    r"^(?:tcp|http)\.upstream_peered\.([^.]+\.[^.]+\.{peer}\.)",
+)
 
 
 class Bootstrap(NamedTuple):
@@ -153,7 +158,9 @@ def _build_stats_config(inputs: Bootstrap) -> Json:
     tags = [{"tag_name": name, "fixed_value": value} for name, value in fixed.items()]
     tags += [
         *_extract_tags("consul.destination", _CLUSTER_NAME, _NAME_PARTS),
-        *_extract_tags("consul.upstream", _LISTENER_NAME, {}),
+        *_extract_tags("consul.destination", _LOCAL_CLUSTER_NAME, {"partition": ""}),
+        *_extract_tags("consul.destination", _PEER_CLUSTER_NAME, {}),
+        *(tag for pattern in _LISTENER_NAMES for tag in _extract_tags("consul.upstream", pattern, {})),
     ]
     return {"use_all_default_tags": True, "stats_tags": tags}
 

@@ -51,6 +51,9 @@ def guard_rewrite(route: Json) -> list[Json]:
 def build_upstream_filter(resources: Resources, chain: ProxyChain, table: str) -> Json:
     """Return the filter that sends the traffic of an application to a chain. For HTTP, add its routes under the name `table`."""
     stat_prefix = f"upstream.{chain.service_name}.default.default.{chain.datacenter}"
+    if not chain.datacenter:
+        [target] = chain.targets.values()
+        stat_prefix = f"upstream_peered.{chain.service_name}.default.{target.peer}"
     if chain.protocol not in HTTP_PROTOCOLS:
         return build_tcp_proxy(stat_prefix, get_cluster_name(chain, chain.nodes[chain.start_node]))
     resources.routes[table] = build_route_table(table, build_routes(chain))

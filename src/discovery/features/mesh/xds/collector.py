@@ -17,6 +17,7 @@ A value can therefore be unknown, and what happens then depends on the value:
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
+from hashlib import sha256
 from typing import Final, TypeAlias, TypeVar
 
 from msgspec.structs import replace
@@ -67,7 +68,7 @@ from discovery.features.mesh.envoy.mesh_gateway import build_mesh_gateway
 from discovery.features.mesh.envoy.sidecar import build_sidecar
 from discovery.features.mesh.envoy.terminating import build_terminating
 from discovery.features.mesh.envoy.transparent import get_destination_name, list_destination_addresses
-from discovery.features.mesh.envoy.values import HTTP_PROTOCOLS, Json, get_flag, get_number, get_protocol
+from discovery.features.mesh.envoy.values import HTTP2_PROTOCOLS, HTTP_PROTOCOLS, Json, get_flag, get_number, get_protocol
 from discovery.features.mesh.schema import IssuedCertificate
 from discovery.features.mesh.support import find_ignored_settings, find_overrides, find_refusals
 from discovery.model.lookups import Use, list_query_uses
@@ -129,6 +130,8 @@ class Collector:
         """Errors of the `proxy-defaults` and `service-defaults` entries that cannot be converted."""
         self._imports: dict[tuple[str, str], ImportedService] = {}
         """Services that `_read_all_imports` has found, by peer and folded name. They need no query of their own."""
+        self._peer_clusters: dict[tuple[str, str], str] = {}
+        """Settings of the clusters that lead to imported services, by the prefix and the rest of their names."""
         self._is_computing = False
         """Whether a result that needs no server is about to arrive."""
         self.is_complete = True
@@ -339,9 +342,8 @@ class Collector:
         A failing query keeps its last value, whose addresses may have been reassigned. So an address that a `local` service or
         another import has too is left out.
         """
-        found = {}
-        peers = self._watch(reads.read_peers, self._caller, self._name, with_exports=False)
-        for peer in (self._get_peer_value(peers, {}) or {}).values():
+        found: dict[tuple[str, str], list[str]] = {}
+        for peer in (self._read_peers() or {}).values():
             self._read_all_imports(peer)
             services = self._get_peer_value(self._watch(reads.read_virtual_ips, self._caller, peer.name), {}) or {}
             found |= {(name, peer.name): addresses for name, addresses in services.items()}
@@ -389,11 +391,23 @@ class Collector:
             await self._pauses.pause_if_due()
             try:
                 if destination := self._collect_upstream(upstream, common.roots.trust_domain):
-                    found.append((upstream, destination))
+                    found.append((upstream, self._separate_clusters(upstream, destination)))
                     self._add_targets(destination)
             except ValueError as error:
                 self.problems.append(f"the upstream {upstream.destination_name} is closed: {error}")
         return found
+
+    def _separate_clusters(self, upstream: Upstream, destination: Destination) -> Destination:
+        """Give a chain clusters of its own if an earlier upstream reaches the same imported service with other settings."""
+        chain = destination.chain
+        for resolver in (node.resolver for node in chain.nodes.values() if node.resolver):
+            if (target := chain.targets[resolver.target]).peer:
+                is_local = target.mesh_gateway.mode == "local"
+                settings = repr((chain.protocol in HTTP2_PROTOCOLS, is_local, resolver.connect_timeout, upstream.config))
+                if self._peer_clusters.setdefault((chain.customization_hash, target.name), settings) != settings:
+                    prefix = sha256(f"{chain.service_name} {chain.customization_hash} {settings}".encode()).hexdigest()[:8]
+                    return replace(destination, chain=replace(chain, customization_hash=prefix))
+        return destination
 
     def _collect_upstream(self, upstream: Upstream, trust_domain: str) -> Destination | None:
         """Return the destination, or None if it is unknown. Raises `ValueError` for an unusable upstream."""
@@ -439,6 +453,7 @@ class Collector:
         """Return a chain with its endpoints, or None while the TLS settings for a target in a cluster peer are unknown."""
         has_choice = len(chain.targets) > 1
         is_known = True
+        targets = dict(chain.targets)
         endpoints: dict[str, list[Endpoint] | None] = {}
         imported: dict[str, tuple[MeshPeer, ImportedService]] = {}
         for key, target in chain.targets.items():
@@ -446,34 +461,32 @@ class Collector:
                 found = endpoints[key] = self._route_to(target, has_choice=has_choice)
                 if found and self._is_cut_off(target):
                     endpoints[key] = [each._replace(is_last_resort=True) for each in found]
-            elif (offers := self._list_imports(target)) is None:
+                continue
+            peers = self._read_peers()
+            peer = (peers or {}).get(target.peer)
+            offers = self._list_imports(peer, target.service) if peer else []
+            targets[key] = _name_import(target, peer)
+            endpoints[key] = []
+            if peers is None or offers is None:
                 is_known = False
-            elif offers:
-                imported[key] = offers[0]
-                gateways = offers[0][1].endpoints
+            elif peer is None:
+                self.problems.append(f"{target.id} is not used: no peering with the name {target.peer} is known")
+            elif not offers:
+                self.problems.append(f"{target.id} is not used: the peer must export it, and have a mesh gateway")
+            else:
+                imported[key] = (peer, offers[0])
+                gateways = offers[0].endpoints
                 is_local = target.mesh_gateway.mode == "local"
                 endpoints[key] = self._pass_gateways(target, self._caller.datacenter, gateways) if is_local else gateways
-            else:
-                endpoints[key] = []
-        return Destination(chain, endpoints, imported) if is_known else None
+        return Destination(replace(chain, targets=targets), endpoints, imported) if is_known else None
 
-    def _list_imports(self, target: ChainTarget) -> list[tuple[MeshPeer, ImportedService]] | None:
-        """Return what a cluster peer offers for a target, or None while that is unknown."""
-        query = self._watch(reads.read_peers, self._caller, self._name, with_exports=False)
-        if (peers := self._get_peer_value(query, {})) is None:
-            return None
-        if (peer := peers.get(target.peer)) is None:
-            if query.value is not None:
-                self.problems.append(f"{target.id} is not used: no peering with the name {target.peer} is established")
-            return []
-        if known := self._imports.get((peer.name, fold(target.service))):
-            return [(peer, known)]
-        imports = self._read_imports(peer, target.service)
-        if imports == []:
-            self.problems.append(
-                f"{target.id} is not used: no instance is known; the peer must export it, and have a mesh gateway"
-            )
-        return None if imports is None else [(peer, each) for each in imports]
+    def _read_peers(self) -> dict[str, MeshPeer] | None:
+        return self._get_peer_value(self._watch(reads.read_peers, self._caller, self._name, with_exports=False), {})
+
+    def _list_imports(self, peer: MeshPeer, service: str) -> list[ImportedService] | None:
+        """Return what a cluster peer offers for a service, or None while that is unknown."""
+        known = self._imports.get((peer.name, fold(service)))
+        return [known] if known else self._read_imports(peer, service)
 
     def _watch_endpoints(self, service: str, datacenter: str, subset: ResolverSubset) -> Query[list[Endpoint]]:
         return reads.watch_if_known(
@@ -746,12 +759,20 @@ def _build_with_logs(build: Build, settings: AccessLogs | None) -> Resources:
     return add_access_logs(build(), settings)
 
 
+def _name_import(target: ChainTarget, peer: MeshPeer | None) -> ChainTarget:
+    """Give a target in a cluster peer Consul's name for its cluster, from which Envoy derives the labels of its metrics.
+
+    The target of a prepared query keeps the query's name, wherever the query leads.
+    """
+    domain = peer.trust_domain if peer else "unknown.consul"
+    return replace(target, name=target.name or f"{target.service}.default.{target.peer}.external.{domain}")
+
+
 def _apply_import(destination: Destination) -> Destination:
-    """Give an upstream with `DestinationPeer` the protocol that the peer reports, and Consul's name for its cluster."""
+    """Give an upstream with `DestinationPeer` the protocol that the peer reports."""
     chain = destination.chain
-    for key, (peer, service) in destination.imported.items():
-        target = replace(chain.targets[key], name=f"{key}.{peer.trust_domain}")
-        chain = replace(chain, protocol=service.protocol, targets={key: target})
+    for _, service in destination.imported.values():
+        chain = replace(chain, protocol=service.protocol)
     return replace(destination, chain=chain)
 
 

@@ -480,12 +480,12 @@ async def read_prepared_query(
 
 
 def build_peer_chain(service: str, peer: str, overrides: Overrides) -> ProxyChain:
-    """Return the chain of an upstream with `DestinationPeer`. No entry of this cluster applies to it."""
+    """Return the chain of an upstream with `DestinationPeer`. It has no datacenter, and no local entry applies to it."""
     target = ChainTarget(
         id=f"{service}.default.{peer}.external", service=service, namespace="default", datacenter="", peer=peer,
         mesh_gateway=MeshGateway(overrides.gateway_mode), subset=ResolverSubset(), sni="", name="",
     )  # fmt: skip
-    return _build_plain_chain(service, target, overrides._replace(datacenter=f"external.{peer}"))
+    return _build_plain_chain(service, target, overrides._replace(datacenter=""))
 
 
 def _build_plain_chain(name: str, target: ChainTarget, overrides: Overrides) -> ProxyChain:
