@@ -32,6 +32,7 @@ def test_https_without_certificate_fails_every_request(tmp_path: Path) -> None:
         with pytest.raises(ssl.SSLError):
             certificate_of(agent, HTTPS_PORT)
         until(lambda: "this agent has no certificate; set cert_file and key_file" in agent.log(), "a log line with the reason")
+        assert "cipher suite" not in agent.log()
         with pytest.raises(ConnectionRefusedError):
             socket.create_connection((agent.address, HTTP_PORT))
     finally:

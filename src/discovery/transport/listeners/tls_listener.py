@@ -160,13 +160,13 @@ class TlsListener:
             await accept_tls(connection, named.factory, await named.get_context())
             return
         context = self._context()
-        if context is None:
-            _log.warning(
-                "refused TLS connection, this agent has no certificate; set cert_file and key_file",
-                port=self._name,
-                client=client,
-            )
-        await accept_tls(connection, self._factory, context or _WITHOUT_CERTIFICATE)
+        try:
+            await accept_tls(connection, self._factory, context or _WITHOUT_CERTIFICATE)
+        except HandshakeRefused:
+            if context is None:
+                # OpenSSL would blame the cipher suites.
+                raise HandshakeRefused("this agent has no certificate; set cert_file and key_file", "cert_file") from None
+            raise
 
 
 async def _peek_first_record(connection: socket.socket) -> bytes:

@@ -255,7 +255,7 @@ def read_agent_options(client: Client) -> Json:
 
 
 def find_grpc_address(args: Arguments, client: Client, read_options: Callable[[], Json]) -> str:
-    """Return the address or URL of the agent's gRPC port. Raises `CommandError` if the agent has none."""
+    """Return the address or URL of a gRPC port that serves xDS. Raises `CommandError` if the agent has none."""
     if address := args.text("grpc-addr") or os.environ.get("CONSUL_GRPC_ADDR"):
         return address
     host = client.endpoint.host or LOOPBACK
@@ -263,13 +263,21 @@ def find_grpc_address(args: Arguments, client: Client, read_options: Callable[[]
     if not options:
         print(f"Warning: the token lacks agent:read, assuming the gRPC port {_GRPC_PORT}. Set -grpc-addr.", file=sys.stderr)
         return join_host_port(host, _GRPC_PORT)
-    for scheme, name in (("https", "GRPCTLS"), ("http", "GRPC")):
-        if urls := options.get(f"{name}Addrs"):
+    tls = options.get("TLS", {}).get("GRPC", {})
+    has_certificate = tls.get("CertFile") or (tls.get("UseAutoCert") and options.get("AutoEncryptTLS"))
+    # Without a certificate, the TLS port serves only cluster peers.
+    for scheme, name, serves_xds in (("https", "GRPCTLS", has_certificate), ("http", "GRPC", True)):
+        if serves_xds and (urls := options.get(f"{name}Addrs")):
             if urls[0].startswith("unix://"):
                 return str(urls[0])
             hosts, http_hosts = ([urlsplit(url).hostname or "" for url in each] for each in (urls, options["HTTPAddrs"]))
             is_shared = {host, ALL_ADDRESSES, "::"}.intersection(hosts) or hosts == http_hosts
             return f"{scheme}://{join_host_port(host if is_shared else hosts[0], options[f'{name}Port'])}"
+    if options.get("GRPCTLSAddrs"):
+        raise CommandError(
+            "The agent's only gRPC port has no certificate, so proxies cannot use it. "
+            f"Set tls.grpc.cert_file and key_file, or add ports {{ grpc = {_GRPC_PORT} }}, and restart the agent."
+        )
     raise CommandError(f"The agent has no gRPC port. Add ports {{ grpc = {_GRPC_PORT} }} and restart the agent.")
 
 
