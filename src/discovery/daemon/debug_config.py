@@ -19,6 +19,8 @@ from discovery.model.settings.value_types import ValueType
 from discovery.syntax.duration import Duration
 from discovery.syntax.field_names import go_name
 
+from .settings import raft_options
+
 _SAME_NAME: Final = """
     auto_reload_config autopilot.cleanup_dead_servers autopilot.disable_upgrade_migration autopilot.last_contact_threshold
     autopilot.max_trailing_logs autopilot.min_quorum autopilot.redundancy_zone_tag autopilot.server_stabilization_time
@@ -179,6 +181,7 @@ def _compute_others(options: Options) -> dict[str, object]:
     interfaces = {"GRPC": tls.grpc, "HTTPS": tls.https, "InternalRPC": tls.internal_rpc}
     return {
         "BootstrapExpect": options.bootstrap_expect if options.bootstrap_expect > 1 else 0,
+        "ConsulRaftElectionTimeout": str(Duration.from_seconds(raft_options(options).timings().election_timeout)),
         "DevMode": options.dev_mode,
         "EnableLocalScriptChecks": options.enable_local_script_checks or options.enable_script_checks,
         "RequestLimitsMode": ("disabled", "permissive", "enforcing").index(options.limits.request_limits.mode),

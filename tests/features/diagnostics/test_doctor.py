@@ -360,6 +360,25 @@ def test_server_with_many_streams_gets_a_warning(tmp_path: Path, start: Start, m
     assert "This server has 100000 streams of proxies" in examine(server)["warning services"]
 
 
+@pytest.mark.parametrize(("multiplier", "safe", "risky"), [(1, 160, 170), (5, 700, 900)])
+def test_streams_that_risk_an_election_get_a_warning(
+    tmp_path: Path, start: Start, monkeypatch: pytest.MonkeyPatch, multiplier: int, safe: int, risky: int
+) -> None:
+    settings = f"-hcl=performance {{ raft_multiplier = {multiplier} }} ports {{ grpc = 8502 }}"
+    server = start(Agent(tmp_path, "s1", "-server", "-bootstrap", settings)).ready()
+    read_gauges = Target.read_gauges
+
+    def warn(streams: int) -> str:
+        def add_streams(target: Target, name: str) -> list[dict[str, object]]:
+            return [{"Value": streams}] if name == "xds.server.streams" else read_gauges(target, name)
+
+        monkeypatch.setattr(Target, "read_gauges", add_streams)
+        return examine(server).get("warning services", "")
+
+    assert "garbage collection" not in warn(safe)
+    assert f"because the election timeout is {multiplier} s" in warn(risky)
+
+
 @pytest.mark.long
 def test_grpc_ports_are_checked_once_a_proxy_has_no_agent(tmp_path: Path, start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
     agent = start(Agent(tmp_path, "s1", "-dev")).ready()

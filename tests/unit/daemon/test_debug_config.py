@@ -10,7 +10,7 @@ def test_options_have_the_names_and_formats_of_consul() -> None:
     expected = {
         "GRPCPort": 8502, "GRPCTLSPort": -1, "GRPCAddrs": ["tcp://127.0.0.1:8502"], "HTTPSAddrs": [], "ConnectEnabled": True,
         "DNSServiceTTL": {"web": "1m30s"}, "GossipLANProbeTimeout": "500ms", "AutopilotMaxTrailingLogs": 250, "NodeID": "id",
-        "Version": "1.16.4",
+        "Version": "1.16.4", "ConsulRaftElectionTimeout": "5s",
     }  # fmt: skip
     assert {name: shown[name] for name in expected} == expected
     assert shown["TLS"]["InternalRPC"]["TLSMinVersion"] == "TLSv1_2"

@@ -10,12 +10,15 @@ from discovery.base.identifiers import join_host_port
 from discovery.features.diagnostics.connections import try_connections
 from discovery.model.agentless import SYNTHETIC_NODE_META
 from discovery.model.server_members import GRPC_PORT_TAGS
+from discovery.syntax.duration import Duration
 
 from .findings import SUBJECTS, Finding, Findings, Level, format_names
 from .target import Target
 
 _STREAM_GAUGES: Final = ("xds.server.streams", "xds.server.stream_limit")
 _HIGH_SHARE: Final = 0.8
+_PAUSE_SECONDS_PER_STREAM: Final = 0.003
+"""Time that each stream adds to a full garbage collection. Source: docs/sizing.md."""
 _SET_PORT: Final = "Set ports.grpc_tls to the same port on all servers, and restart them one by one."
 
 
@@ -25,11 +28,25 @@ def check_dataplanes(target: Target) -> Findings:
 
 
 def _check_streams(target: Target) -> Findings:
-    """Compare the streams of this server with its limit. Client agents and Consul report no limit."""
+    """Compare the streams of this server with its limit and its Raft timing. Client agents and Consul report no limit."""
     streams, limit = (sum(each["Value"] for each in target.read_gauges(name)) for name in _STREAM_GAUGES)
     if limit and streams > _HIGH_SHARE * limit:
         text = f"This server has {streams:.0f} streams of proxies, and sends those without an agent away above {limit:.0f}."
         action = "Check that the other servers have enough free streams for its proxies. If not, raise limits.xds_max_streams."
+        yield Finding(Level.WARNING, text, action)
+    if limit and (timeout := target.description["DebugConfig"].get("ConsulRaftElectionTimeout")):
+        yield from _check_pause(streams, Duration.parse(timeout).seconds)
+
+
+def _check_pause(streams: float, timeout_seconds: float) -> Findings:
+    """Warn if a full garbage collection may outlast the leader's lease, which is half of the election timeout."""
+    pause_seconds = streams * _PAUSE_SECONDS_PER_STREAM
+    if 2 * pause_seconds > timeout_seconds:
+        text = (
+            f"With {streams:.0f} xDS streams, a full garbage collection can pause this server for {pause_seconds:.1f} s. "
+            f"That can cause an election, because the election timeout is {timeout_seconds:g} s."
+        )
+        action = "Add servers, or raise performance.raft_multiplier on all servers. 5 is enough for 700 streams on each."
         yield Finding(Level.WARNING, text, action)
 
 
