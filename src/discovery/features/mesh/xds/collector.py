@@ -8,11 +8,16 @@ A value can therefore be unknown, and what happens then depends on the value:
 - A *required* input, such as the roots or a sidecar's intentions, stops the pass. The proxy gets no update.
 - An unknown upstream is left out, and the pass is marked as incomplete. The proxy gets the rest, and keeps what it has for that
   upstream. So one slow upstream cannot delay a new intention.
+- A read about a cluster peer is unknown only for its first seconds, and then counts as empty (`_get_peer_value`). Local services
+  share listeners and chains with imported ones, and must not depend on a peer. Empty is safe, because these reads only add
+  routes. The peers that may call a service arrive in the same reply as its intentions, which are required.
 - An upstream or service with unusable settings is *closed*: it passes no traffic, and `problems` gets the reason.
 """
 
+from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
+from hashlib import sha256
 from typing import Final, TypeAlias, TypeVar
 
 from msgspec.structs import replace
@@ -63,7 +68,7 @@ from discovery.features.mesh.envoy.mesh_gateway import build_mesh_gateway
 from discovery.features.mesh.envoy.sidecar import build_sidecar
 from discovery.features.mesh.envoy.terminating import build_terminating
 from discovery.features.mesh.envoy.transparent import get_destination_name, list_destination_addresses
-from discovery.features.mesh.envoy.values import HTTP_PROTOCOLS, Json, get_flag, get_number, get_protocol
+from discovery.features.mesh.envoy.values import HTTP2_PROTOCOLS, HTTP_PROTOCOLS, Json, get_flag, get_number, get_protocol
 from discovery.features.mesh.schema import IssuedCertificate
 from discovery.features.mesh.support import find_ignored_settings, find_overrides, find_refusals
 from discovery.model.lookups import Use, list_query_uses
@@ -125,6 +130,8 @@ class Collector:
         """Errors of the `proxy-defaults` and `service-defaults` entries that cannot be converted."""
         self._imports: dict[tuple[str, str], ImportedService] = {}
         """Services that `_read_all_imports` has found, by peer and folded name. They need no query of their own."""
+        self._peer_clusters: dict[tuple[str, str], str] = {}
+        """Settings of the clusters that lead to imported services, by the prefix and the rest of their names."""
         self._is_computing = False
         """Whether a result that needs no server is about to arrive."""
         self.is_complete = True
@@ -164,6 +171,19 @@ class Collector:
     def _get_valid(self, query: Query[T]) -> T | None:
         """Return a value like `_get_value`, but do not mark the pass as incomplete if the servers have reported it as invalid."""
         return None if query.is_invalid else self._get_value(query)
+
+    def _get_peer_value(self, query: Query[T], empty: T) -> T | None:
+        """Return the value of a query about cluster peers. Without one, return None at first, and `empty` once it is overdue.
+
+        The delay lets a proxy that reconnects keep its connections to the peer. An overdue query continues.
+        """
+        if query.value is not None:
+            return query.value
+        if query.is_refused or self._watch(reads.wait_until_overdue, query).value:
+            self.problems.append("some services of cluster peers are not used, because a query about them has no result")
+            return empty
+        self.is_complete = False
+        return None
 
     def _add_use(self, service: str, datacenter: str = "", peer: str = "", *, found: bool = False) -> None:
         if self.uses is not None and service:
@@ -297,7 +317,9 @@ class Collector:
             for each in self._service.proxy.upstreams or ()
             if _has_virtual_ip(each, common.datacenter)
         }
-        addresses = {(name, ""): services[name] for name in names} | (self._list_imported_ips() if intentions.has_peers else {})
+        addresses = {(name, ""): services[name] for name in names}
+        if intentions.has_peers:
+            addresses |= self._list_imported_ips(services)
         implicit = [registered.get(key) or Upstream(destination_name=key[0], destination_peer=key[1]) for key in addresses]
         service = replace(self._service, proxy=replace(self._service.proxy, upstreams=implicit))
         merged = merge_defaults(service, self._select_defaults(service, defaults)).upstreams or ()
@@ -314,18 +336,31 @@ class Collector:
         self.is_complete = self.is_complete and was_complete
         return upstreams if is_known else None
 
-    def _list_imported_ips(self) -> dict[tuple[str, str], list[str]]:
-        """Return the virtual IPs of all imported mesh services, by name and peer. Only a peer knows which ones it allows."""
-        found = {}
-        for peer in (self._get_value(self._watch(reads.read_peers, self._caller, self._name, with_exports=False)) or {}).values():
+    def _list_imported_ips(self, local: Mapping[str, list[str]]) -> dict[tuple[str, str], list[str]]:
+        """Return the virtual IPs of all imported mesh services, by name and peer. Only a peer knows which ones it allows.
+
+        A failing query keeps its last value, whose addresses may have been reassigned. So an address that a `local` service or
+        another import has too is left out.
+        """
+        found: dict[tuple[str, str], list[str]] = {}
+        for peer in (self._read_peers() or {}).values():
             self._read_all_imports(peer)
-            for name, addresses in (self._get_value(self._watch(reads.read_virtual_ips, self._caller, peer.name)) or {}).items():
-                if (peer.name, fold(name)) in self._imports:
-                    found[name, peer.name] = addresses
-        return found
+            services = self._get_peer_value(self._watch(reads.read_virtual_ips, self._caller, peer.name), {}) or {}
+            found |= {(name, peer.name): addresses for name, addresses in services.items()}
+        owners = Counter(address for addresses in (*local.values(), *found.values()) for address in addresses)
+        return {
+            (name, peer): [address for address in addresses if owners[address] == 1]
+            for (name, peer), addresses in found.items()
+            if (peer, fold(name)) in self._imports
+        }
+
+    def _read_imports(self, peer: MeshPeer, service: str) -> list[ImportedService] | None:
+        # The trust domain is not part of the query, or a peer could restart it forever by changing the domain.
+        imports = self._get_peer_value(self._watch(reads.read_imports, self._caller, peer.name, service), [])
+        return imports and reads.select_in_domain(imports, peer.trust_domain)
 
     def _read_all_imports(self, peer: MeshPeer) -> list[ImportedService]:
-        imports = self._get_value(self._watch(reads.read_imports, self._caller, peer.name, peer.trust_domain, "")) or []
+        imports = self._read_imports(peer, "") or []
         if len(imports) > _MAX_IMPORTS:
             self.problems.append(f"only {_MAX_IMPORTS} services of the peer {peer.name} are used, it must export fewer")
         self._imports |= {(peer.name, fold(each.name)): each for each in imports[:_MAX_IMPORTS]}
@@ -356,11 +391,23 @@ class Collector:
             await self._pauses.pause_if_due()
             try:
                 if destination := self._collect_upstream(upstream, common.roots.trust_domain):
-                    found.append((upstream, destination))
+                    found.append((upstream, self._separate_clusters(upstream, destination)))
                     self._add_targets(destination)
             except ValueError as error:
                 self.problems.append(f"the upstream {upstream.destination_name} is closed: {error}")
         return found
+
+    def _separate_clusters(self, upstream: Upstream, destination: Destination) -> Destination:
+        """Give a chain clusters of its own if an earlier upstream reaches the same imported service with other settings."""
+        chain = destination.chain
+        for resolver in (node.resolver for node in chain.nodes.values() if node.resolver):
+            if (target := chain.targets[resolver.target]).peer:
+                is_local = target.mesh_gateway.mode == "local"
+                settings = repr((chain.protocol in HTTP2_PROTOCOLS, is_local, resolver.connect_timeout, upstream.config))
+                if self._peer_clusters.setdefault((chain.customization_hash, target.name), settings) != settings:
+                    prefix = sha256(f"{chain.service_name} {chain.customization_hash} {settings}".encode()).hexdigest()[:8]
+                    return replace(destination, chain=replace(chain, customization_hash=prefix))
+        return destination
 
     def _collect_upstream(self, upstream: Upstream, trust_domain: str) -> Destination | None:
         """Return the destination, or None if it is unknown. Raises `ValueError` for an unusable upstream."""
@@ -406,6 +453,7 @@ class Collector:
         """Return a chain with its endpoints, or None while the TLS settings for a target in a cluster peer are unknown."""
         has_choice = len(chain.targets) > 1
         is_known = True
+        targets = dict(chain.targets)
         endpoints: dict[str, list[Endpoint] | None] = {}
         imported: dict[str, tuple[MeshPeer, ImportedService]] = {}
         for key, target in chain.targets.items():
@@ -413,34 +461,32 @@ class Collector:
                 found = endpoints[key] = self._route_to(target, has_choice=has_choice)
                 if found and self._is_cut_off(target):
                     endpoints[key] = [each._replace(is_last_resort=True) for each in found]
-            elif (offers := self._list_imports(target)) is None:
-                is_known = self.is_complete = False
-            elif offers:
-                imported[key] = offers[0]
-                gateways = offers[0][1].endpoints
+                continue
+            peers = self._read_peers()
+            peer = (peers or {}).get(target.peer)
+            offers = self._list_imports(peer, target.service) if peer else []
+            targets[key] = _name_import(target, peer)
+            endpoints[key] = []
+            if peers is None or offers is None:
+                is_known = False
+            elif peer is None:
+                self.problems.append(f"{target.id} is not used: no peering with the name {target.peer} is known")
+            elif not offers:
+                self.problems.append(f"{target.id} is not used: the peer must export it, and have a mesh gateway")
+            else:
+                imported[key] = (peer, offers[0])
+                gateways = offers[0].endpoints
                 is_local = target.mesh_gateway.mode == "local"
                 endpoints[key] = self._pass_gateways(target, self._caller.datacenter, gateways) if is_local else gateways
-            else:
-                endpoints[key] = []
-        return Destination(chain, endpoints, imported) if is_known else None
+        return Destination(replace(chain, targets=targets), endpoints, imported) if is_known else None
 
-    def _list_imports(self, target: ChainTarget) -> list[tuple[MeshPeer, ImportedService]] | None:
-        """Return what a cluster peer offers for a target, or None while the first reads run.
+    def _read_peers(self) -> dict[str, MeshPeer] | None:
+        return self._get_peer_value(self._watch(reads.read_peers, self._caller, self._name, with_exports=False), {})
 
-        A read that fails counts as empty, so that the other targets of the chain work.
-        """
-        peers = self._watch(reads.read_peers, self._caller, self._name, with_exports=False)
-        if peers.is_loading:
-            return None
-        if (peer := (peers.value or {}).get(target.peer)) is None:
-            self.problems.append(f"{target.id} is not used: no peering with the name {target.peer} is established")
-            return []
-        if known := self._imports.get((peer.name, fold(target.service))):
-            return [(peer, known)]
-        query = self._watch(reads.read_imports, self._caller, peer.name, peer.trust_domain, target.service)
-        if query.value == []:
-            self.problems.append(f"{target.id} is not used: the peer must export it, and have a mesh gateway")
-        return None if query.is_loading else [(peer, each) for each in query.value or ()]
+    def _list_imports(self, peer: MeshPeer, service: str) -> list[ImportedService] | None:
+        """Return what a cluster peer offers for a service, or None while that is unknown."""
+        known = self._imports.get((peer.name, fold(service)))
+        return [known] if known else self._read_imports(peer, service)
 
     def _watch_endpoints(self, service: str, datacenter: str, subset: ResolverSubset) -> Query[list[Endpoint]]:
         return reads.watch_if_known(
@@ -656,7 +702,7 @@ class Collector:
                 # While they are unknown, Envoy continues with the gateways that it has.
                 gateways = self._derive(reads.derive_mesh_gateways, self._caller, datacenter).value
                 endpoints[f"*.{datacenter_host(domain, datacenter)}"] = gateways
-        peers = list((self._get_value(peers_query) or {}).values())
+        peers = list((self._get_peer_value(peers_query, {}) or {}).values())
         # A peer chooses the addresses behind these routes, and can use the routes itself, because they need no certificate.
         if not get_flag(common.proxy.config, "envoy_gateway_no_imported_services"):
             for peer in peers:
@@ -713,12 +759,20 @@ def _build_with_logs(build: Build, settings: AccessLogs | None) -> Resources:
     return add_access_logs(build(), settings)
 
 
+def _name_import(target: ChainTarget, peer: MeshPeer | None) -> ChainTarget:
+    """Give a target in a cluster peer Consul's name for its cluster, from which Envoy derives the labels of its metrics.
+
+    The target of a prepared query keeps the query's name, wherever the query leads.
+    """
+    domain = peer.trust_domain if peer else "unknown.consul"
+    return replace(target, name=target.name or f"{target.service}.default.{target.peer}.external.{domain}")
+
+
 def _apply_import(destination: Destination) -> Destination:
-    """Give an upstream with `DestinationPeer` the protocol that the peer reports, and Consul's name for its cluster."""
+    """Give an upstream with `DestinationPeer` the protocol that the peer reports."""
     chain = destination.chain
-    for key, (peer, service) in destination.imported.items():
-        target = replace(chain.targets[key], name=f"{key}.{peer.trust_domain}")
-        chain = replace(chain, protocol=service.protocol, targets={key: target})
+    for _, service in destination.imported.values():
+        chain = replace(chain, protocol=service.protocol)
     return replace(destination, chain=chain)
 
 
