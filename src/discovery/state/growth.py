@@ -93,6 +93,10 @@ def find_mark(store: StateStore, command: c.Command[object]) -> Mark:
             return min((_find_operation_mark(store, op) for op in command.request.ops), default=Mark.NEVER)
         case c.AclSet():
             return Mark.LAST if any(_list_acl_additions(store, command)) else Mark.NEVER
+        case c.CoordinateBatch():
+            # Agents use only the default segment, so each node has one row. Other callers can invent segments.
+            keys = ((fold(node), segment) for node, segment, _ in command.updates if segment)
+            return Mark.NEVER if all(key in store.coordinates.table.rows for key in keys) else Mark.DATA
         case c.RestoreChunk():
             # A restore drops the state before it loads the backup, and may be the operator's way out.
             return Mark.NEVER

@@ -70,6 +70,7 @@ MARKS: dict[Mark, dict[str, c.Command]] = {
         "new node in a transaction": txn(node_op("set", "n2")),
         "new instance in a transaction": txn(service_op("set", "n1", "db")),
         "new check in a transaction": txn(check_op("set", "n1", "new")),
+        "new network segment": c.CoordinateBatch([("n1", "new", m.Coordinate())]),
         "prepared query": query(1, "q"),
         "config entry": config_entry("service-defaults", "web"),
     },
@@ -97,6 +98,7 @@ MARKS: dict[Mark, dict[str, c.Command]] = {
         "deleted token": c.AclDelete(tokens=[uuid(1)]),
         "revoked secret": c.AclSet(roles=[AclRole(id=uuid(3), name=f"{REVOCATION_PREFIX}a")]),
         "retired node": c.AclSet(policies=[AclPolicy(id=uuid(3), name=name_retirement_policy(uuid(4)))]),
+        "coordinate": c.CoordinateBatch([("n1", "", m.Coordinate())]),
         "restore": c.RestoreChunk("id", b"data"),
     },
 }
