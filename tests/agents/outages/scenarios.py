@@ -19,6 +19,7 @@ from discovery.cli.init.cluster_files import read_setting
 from discovery.storage.files import LOG_FILE
 from discovery.storage.log import LogStore
 from tests.framework.agents import SERF_PORT, SERVER_PORT, Agent, Cluster, current_back_end
+from tests.framework.faults.low_memory import add_limit_file, set_level
 from tests.framework.faults.unapplied_entries import failing_to_apply
 from tests.framework.operations.acls import call
 from tests.framework.operations.init_command import create_agent, init
@@ -73,6 +74,7 @@ def run_site(directory: Path) -> Iterator[Site]:
     clients = [f"-client={each.name}={each.address}" for each in cluster.clients]
     init(directory, *clients, *(each.address for each in cluster.servers))
     cluster.servers = [create_agent(directory, each.name, each.address) for each in cluster.servers]
+    add_limit_file(*cluster.servers)
     cluster.clients = [create_agent(directory, each.name, each.address) for each in cluster.clients]
     with ExitStack() as cleanup:
         cleanup.callback(cluster.stop)
@@ -186,6 +188,7 @@ OUTAGES: Final[dict[str, Callable[[Site], object]]] = {
     "follower disk hung": lambda site: _hang_disks(site.followers[0]),
     "all server disks hung": lambda site: _hang_disks(*site.servers),
     "all server disks slow": _slow_down_disks,
+    "all servers low on memory": lambda site: set_level(80, *site.servers, token=site.token),
     "leader disk full": lambda site: disk_of(site.leader).fill_nearly(),
     "majority of logs corrupt": _corrupt_logs,
     "follower cannot apply": lambda site: _write_unappliable_entry(site, site.followers[0]),

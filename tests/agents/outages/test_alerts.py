@@ -39,6 +39,7 @@ ALERTS = {
     "all server disks hung": (2, {"RaftNoLeader"}),
     "all server disks slow": (7, {"DiscoveryDiskSlow"}),
     "leader disk full": (2, {"DiscoveryDiskFull"}),
+    "all servers low on memory": (6, {"DiscoveryMemoryLow", "DiscoveryMemoryFull"}),
     "majority of logs corrupt": (1, {"RaftNoLeader"}),
     "follower cannot apply": (6, {"DiscoveryServerUnhealthy"}),
     "no server can apply": (2, {"RaftNoLeader"}),

@@ -36,6 +36,7 @@ FIRST_FINDINGS = {
     "DNS token deleted": {"client": "error tokens: The servers do not know acl.tokens.dns"},
     "state differs": {"client": "error raft: The state of {follower.name} differed"},
     "leader disk full": {"client": "error servers: Server {leader.name}: its disk is almost full"},
+    "all servers low on memory": {"client": "error servers: Server s1, s2, s3: its memory is low"},
     "client disk hung": {"client": HUNG_DISK},
     "client disk full": {"client": "error disk: .* has only 0 MiB free"},
     "all server disks slow": {"client": "error servers: Server s1, s2, s3: its disk is very slow"},
