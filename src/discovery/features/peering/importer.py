@@ -22,6 +22,7 @@ from discovery.model.mesh.service_kinds import CONNECT_PROXY
 from discovery.model.records import CheckServiceNode
 from discovery.server.context import ServerContext
 from discovery.state.containers.tables import Steps
+from discovery.state.growth import Mark
 from discovery.state.lookup import is_uuid
 from discovery.state.store import StateStore
 from discovery.tasks import Pauses, load_module, run_in_steps
@@ -209,6 +210,9 @@ class Importer:
         if self._server.replica.space.is_low and len(known) < len(instances):
             instances = known
             problem = "new instances are left out, because the importing leader has too little disk space"
+        elif not self._server.replica.watermark.allows(Mark.FIRST) and len(known) < len(instances):
+            instances = known
+            problem = "new instances are left out, because the importing servers are low on memory"
         # At the limit, the known instances still get their updates, if these fit.
         for attempt in (instances, known, []):
             growth = yield from imports.predict(name, attempt)
