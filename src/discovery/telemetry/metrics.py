@@ -467,7 +467,7 @@ class Metrics:
         self.memory_limit.read = read_memory_limit
         self.memory_used = self._gauge("runtime.memory_used_bytes", "Memory that counts towards the limit")
         self.memory_used.read = read_resident_bytes
-        self.memory_pressure = self._optional_gauge("runtime.memory_pressure", "Memory marks that a server has reached, 0 to 3")
+        self.memory_pressure = self._gauge("runtime.memory_pressure", "Memory marks that a server has reached, 0 to 3")
         self.list_memory_consumers: Callable[[], Iterable[tuple[str, int]]] = tuple
         text = "Estimated memory of the three largest consumers, while a server is short of memory"
         self._series.append(_Series("runtime.memory_consumer_bytes", "gauge", text, ("consumer",), self._list_consumer_gauges))

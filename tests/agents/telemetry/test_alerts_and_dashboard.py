@@ -52,6 +52,8 @@ def test_series_of_a_service_raise_no_alert(tmp_path: Path) -> None:
         case["input_series"].append({"series": 'up{job="discovery",instance="agent"}', "values": "1+0x60"})
         for check in case["promql_expr_test"]:
             check["exp_samples"] = []
+        for check in case.get("alert_rule_test", ()):
+            check["exp_alerts"] = []
     (tmp_path / "cases.yml").write_text(yaml.safe_dump(cases))
     subprocess.run([str(find("promtool")), "test", "rules", "cases.yml"], cwd=tmp_path, check=True)
 
