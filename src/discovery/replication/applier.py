@@ -149,10 +149,18 @@ class Applier:
             self._on_applied(entry, self._results)
             self._results = []
             self._notify_readers()
+            while self._store.garbage:
+                self._free(self._store.garbage.pop())
             count += 1
             if is_continued or runtime.monotonic() >= deadline:
                 break
         return count
+
+    def _free(self, steps: Iterator[None]) -> None:
+        """Free a dropped table, with one step in each iteration of the event loop."""
+        for _ in steps:
+            asyncio.get_running_loop().call_soon(self._free, steps)
+            return
 
     def _apply_entry(self, entry: Entry, deadline: float) -> bool:
         """Begin or continue to apply an entry, and return whether it is finished."""

@@ -17,7 +17,7 @@ from discovery.model.rpc.datacenter_replication import Origin
 from discovery.model.snapshot_rows import IndexRow, RestoreRow, ScopeRow, ServiceRow, TopicRow
 
 from .acl import AccessControl
-from .catalog.peer_catalogs import PeerTopics
+from .catalog.peer_catalogs import PeerTopics, load_peer_topics, peer_topic
 from .catalog.reads import CatalogReads
 from .catalog.tables import with_status_time
 from .catalog.writes import Catalog
@@ -196,7 +196,7 @@ class Database:
         for ordered in (self.kv.ordered, self.kv.graveyard.keys.ordered, self.kv.graveyard.trees.ordered):
             while ordered.remove_some_under(""):
                 yield
-        for entries in (self.topics.indexes, self.topics.tombstones):
+        for entries in (self.topics.indexes, self.topics.tombstones, *(own.rows for own in self.topics.peers.rows.values())):
             yield from release_dict(entries)
         for state in list(self.features.values()):
             yield from state.release()
@@ -208,6 +208,7 @@ class Database:
         tree_tombstones = self.kv.graveyard.trees.ordered.view()
         topics = self.topics.indexes.copy()
         topic_tombstones = self.topics.tombstones.copy()
+        peers = {name: dict(own.rows) for name, own in sorted(self.topics.peers.rows.items())}
         topics[ALL_KEYS] = self.kv.latest_index
         node_rows = self.catalog.node_rows.view()
         tables = {name: section.capture() for name, section in self.sections().items()}
@@ -219,7 +220,10 @@ class Database:
             self.schema,
             index,
             {
-                "topics": lambda: (TopicRow(topic, topics[topic]) for topic in iterate_sorted(topics)),
+                "topics": lambda: chain(
+                    (TopicRow(topic, topics[topic]) for topic in iterate_sorted(topics)),
+                    (TopicRow(peer_topic(name, key), own[key]) for name, own in peers.items() for key in iterate_sorted(own)),
+                ),
                 "topic_tombstones": lambda: (
                     TopicRow(topic, topic_tombstones[topic]) for topic in iterate_sorted(topic_tombstones)
                 ),
@@ -282,7 +286,7 @@ class SnapshotLoader:
         graveyard = database.kv.graveyard
         return {
             "topics": self._load_topics,
-            "topic_tombstones": lambda rows: database.topics.tombstones.update({row.topic: row.index for row in rows}),
+            "topic_tombstones": self._load_tombstones,
             "kv": database.kv.load,
             "key_tombstones": lambda rows: graveyard.keys.load((row.name, row.index) for row in rows),
             "tree_tombstones": lambda rows: graveyard.trees.load((row.name, row.index) for row in rows),
@@ -294,9 +298,13 @@ class SnapshotLoader:
         }
 
     def _load_topics(self, rows: list[TopicRow]) -> None:
-        topics = {row.topic: row.index for row in rows}
+        topics = {row.topic: row.index for row in load_peer_topics(self.database.topics, rows, is_tombstone=False)}
         self.database.kv.latest_index = topics.pop(ALL_KEYS, self.database.kv.latest_index)
         self.database.topics.indexes.update(topics)
+
+    def _load_tombstones(self, rows: list[TopicRow]) -> None:
+        topics = self.database.topics
+        topics.tombstones.update({row.topic: row.index for row in load_peer_topics(topics, rows, is_tombstone=True)})
 
 
 class SnapshotVerifier(SnapshotLoader):

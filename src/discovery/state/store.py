@@ -201,6 +201,8 @@ class StateStore:
         """
         self.is_restored = False
         """Whether the cluster has applied a full restore. Raft snapshots record it, and backups do not."""
+        self.garbage: list[Iterator[None]] = []
+        """Steps that free the tables that commands have dropped. The caller of `apply_in_steps` runs them, while reads go on."""
         self._restore: _PendingRestore | None = None
         self._set_database(Database(schema, self._changes))
 
@@ -260,6 +262,8 @@ class StateStore:
         results: list[Result] = []
         for _ in self.apply_in_steps(commands, results):
             pass
+        while self.garbage:
+            _run_all(self.garbage.pop())
         return [result.to_response() if isinstance(result, c.TxnOutcome) else result for result in results]
 
     def apply_in_steps(self, commands: Sequence[c.Command[object]], results: list[Result]) -> Iterator[None]:
@@ -315,6 +319,10 @@ class StateStore:
                         changes.topics.append(OBJECTS)
                     if len(changes.journal) > LONG_LIST:
                         yield from changes.release_journal()
+                    if changes.garbage:
+                        self.garbage += changes.garbage
+                        changes.garbage.clear()
+                        changes.journal.clear()
                     yield
             except RequestFailed as error:
                 if changes.recording:

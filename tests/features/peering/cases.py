@@ -71,6 +71,6 @@ FIXED_LOGS: Final = (
             [s.PeeringEnd("west-id"), s.PeeringEnd("east-id", is_deletion=True)],
         ],
         "60406002bcb5a8dcf1c958aef4132deac4e0aea102d99041a39450fd037f19cd",
-        "f396091b54633e667c8b83669de0c8a1a8afac3959054ad1caf8fe9bf2d06c3f",
+        "830f258bc918c82d96d097c3d1480620c508ef19258f51185c35eda20edda8d2",
     ),
 )

@@ -122,13 +122,17 @@ def test_renamed_node_keeps_the_services_that_have_not_arrived_yet(harness: Stor
     assert [read(harness.store, "a", name)[0][0] for name in ("api", "db")] == ["old", "new"]
 
 
-def test_large_import_and_deletion_pause_often_and_leave_nothing(harness: StoreHarness) -> None:
+def test_large_import_pauses_often_and_deletion_visits_no_instances(harness: StoreHarness) -> None:
     store = harness.store
     nodes = store.feature(State).imports.rows["a"].catalog.nodes.rows
     instances = [instance("api", f"n{number}") for number in range(200)]
-    for command in (s.ServiceImport("a", "api", instances), s.PeeringEnd("a", is_deletion=True)):
-        counts = [len(nodes), *(len(nodes) for _ in store.apply_in_steps([command], []))]
-        assert (max(counts), max(abs(one - other) for one, other in pairwise(counts))) == (200, 1)
+    counts = [len(nodes), *(len(nodes) for _ in store.apply_in_steps([s.ServiceImport("a", "api", instances)], []))]
+    assert (max(counts), max(abs(one - other) for one, other in pairwise(counts))) == (200, 1)
+    watch = harness.watch(*store.reads_of("a").check_service_nodes("api").topics)
+    list(store.apply_in_steps([s.PeeringEnd("a", is_deletion=True)], []))
+    assert (watch.fired, read(store, "a", "api"), len(nodes)) == (True, [], 200)
+    store.apply([])
+    assert not nodes
     snapshot = store.capture()
     lasting = {row.topic for row in snapshot.rows("topics")} - {row.topic for row in snapshot.rows("topic_tombstones")}
     assert ([topic for topic in lasting if topic[0] == "peer"], store.usage().large_bytes) == ([], 0)

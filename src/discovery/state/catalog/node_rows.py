@@ -7,6 +7,7 @@ again after one of its rows has changed.
 """
 
 from collections.abc import Iterable
+from typing import Final
 
 import msgspec
 
@@ -31,6 +32,10 @@ class NodeRows(msgspec.Struct, frozen=True, gc=False):
     """The three sequences are tuples, because the garbage collector would visit lists again and again."""
 
 
+_OUTDATED: Final = NodeRows(Node(), (), (), ())
+"""Placeholder for an outdated record, which would keep removed rows in memory until the next list is read."""
+
+
 class NodeRowsCache:
     """Cache with one `NodeRows` for each node, by the node's name in lower case."""
 
@@ -42,16 +47,24 @@ class NodeRowsCache:
         self._records: OrderedMap[NodeRows] = OrderedMap()
         self._outdated: dict[str, None] = {}
         """Nodes whose record is missing or has to be built again."""
-        nodes.observers.append(lambda name, _old, _new: self._mark(name))
+        nodes.observers.append(self._on_node_change)
         services.observers.append(self._on_row_change)
         checks.observers.append(self._on_row_change)
         status_times.observers.append(self._on_row_change)
 
+    def _on_node_change(self, name: str, _old: Node | None, new: Node | None) -> None:
+        self._mark(name)
+        if new is None:
+            self._build(name)
+
     def _on_row_change(self, key: Key, _old: object, _new: object) -> None:
-        self._outdated[key[0]] = None
+        self._mark(key[0])
 
     def _mark(self, name: str) -> None:
-        self._outdated[name] = None
+        if name not in self._outdated:
+            self._outdated[name] = None
+            if name in self._records.rows:
+                self._records.put(name, _OUTDATED)
 
     def build_outdated(self) -> Steps[None]:
         """Rebuild the outdated records, and yield after each, so that the caller can pause.

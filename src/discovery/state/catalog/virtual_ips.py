@@ -42,6 +42,8 @@ class VirtualIpTable(Table[str, VirtualIp]):
 
     def get(self, name: str, peer: str = "") -> QueryResult[VirtualIp | None]:
         key = virtual_ip_key(name, peer)
+        if peer and key not in self.rows:
+            return QueryResult(self._topics.latest_index(VIRTUAL_IPS), None, (virtual_ip_topic(key),))
         return self._topics.read(self.rows.get(key), virtual_ip_topic(key))
 
     def has_changed_tags(self, index: int) -> bool:

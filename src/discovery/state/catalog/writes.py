@@ -494,7 +494,7 @@ class Catalog:
             meta=other.meta if other.meta == service.meta else service.meta,
             ports=other.ports if other.ports == service.ports else service.ports,
             locality=other.locality if other.locality == service.locality else service.locality,
-            weights=_valid_weights(weights),
+            weights=select_weights(weights),
             proxy=NO_PROXY if proxy == NO_PROXY else proxy,
             connect=NO_CONNECT if connect == NO_CONNECT else connect,
         )
@@ -520,7 +520,7 @@ def _build_node(request: RegisterRequest, existing: Node | None) -> Node:
     )
 
 
-def _valid_weights(weights: Weights | None) -> Weights:
+def select_weights(weights: Weights | None) -> Weights:
     """Return `weights`, or the default weights if they do not fit into an SRV record, as Consul does."""
     if weights is None or weights == DEFAULT_WEIGHTS or not (0 < weights.passing <= 0xFFFF and 0 <= weights.warning <= 0xFFFF):
         return DEFAULT_WEIGHTS

@@ -82,8 +82,8 @@ class Changes:
     """
 
     __slots__ = (
-        "_savepoint", "author", "changed_nodes", "failed_checks", "index", "journal", "key_indexes", "keys", "recording",
-        "released_locks", "time", "topics", "transferred_trees", "versions",
+        "_savepoint", "author", "changed_nodes", "failed_checks", "garbage", "index", "journal", "key_indexes", "keys",
+        "recording", "released_locks", "time", "topics", "transferred_trees", "versions",
     )  # fmt: skip
 
     def __init__(self) -> None:
@@ -115,6 +115,8 @@ class Changes:
         """Nodes whose services the current command must still mark as changed."""
         self.released_locks: list[tuple[str, int]] = []
         """Keys that destroyed sessions had locked, with the lock-delay in nanoseconds."""
+        self.garbage: list[Iterator[None]] = []
+        """Steps that free the tables that the current command has dropped. They run after the block, if the command succeeds."""
         self._savepoint = (0, 0, 0)
 
     def begin(self, index: int) -> None:
@@ -146,6 +148,7 @@ class Changes:
                 yield
         self.failed_checks.clear()
         self.changed_nodes.clear()
+        self.garbage.clear()
         topics, keys, released_locks = self._savepoint
         del self.topics[topics:], self.keys[keys:], self.key_indexes[keys:], self.released_locks[released_locks:]
         del self.versions[keys:]
@@ -398,6 +401,8 @@ class Topics:
     def __init__(self, changes: Changes) -> None:
         self.indexes: dict[Topic, int] = {}
         self.tombstones: dict[Topic, int] = {}
+        self.peers: Table[str, Table[Topic, int]] = Table(changes)
+        """Indexes of the topics of each cluster peer's catalog."""
         self._index_undo = _TopicUndo(self.indexes)
         self._tombstone_undo = _TopicUndo(self.tombstones)
         self._changes = changes
@@ -424,6 +429,11 @@ class Topics:
         changes.journal.append((self._tombstone_undo, topic, self.tombstones.get(topic)))
         changes.topics.append(topic)
         self.tombstones[topic] = changes.index
+
+    def forget(self, topic: Topic) -> None:
+        """Delete `topic` without a tombstone. Reads of its missing data must take their index from another topic."""
+        self._changes.journal.append((self._index_undo, topic, self.indexes.pop(topic, None)))
+        self._changes.topics.append(topic)
 
     def allow_reaping(self, topic: Topic) -> None:
         """Turn `topic` into a tombstone with the same index, so that `reap` can remove it later. No watch fires.

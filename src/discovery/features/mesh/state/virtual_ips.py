@@ -107,7 +107,8 @@ class VirtualIps:
         is_changed = len(versions) == 1
         if row is None:
             self.table.remove(name)
-            topics.delete(virtual_ip_topic(name))
+            # A cluster peer could list ever new names, and each would leave a tombstone.
+            (topics.forget if old is not None and old.peer else topics.delete)(virtual_ip_topic(name))
             topics.touch(VIRTUAL_IPS)
         else:
             self.table.put(name, row)

@@ -16,11 +16,11 @@ from discovery.model.mesh.config_entries import WILDCARD
 from discovery.model.mesh.peers import MeshPeer, list_exported_names
 from discovery.model.mesh.service_kinds import TERMINATING_GATEWAY
 from discovery.model.query_results import QueryResult, Topic
-from discovery.model.records import CONSUL_SERVICE, CRITICAL, PASSING, WARNING
+from discovery.model.records import CONSUL_SERVICE
 from discovery.model.snapshot_rows import ServiceRow
-from discovery.state.catalog.peer_catalogs import IMPORTED_NAMES, PEER_STATUS, TRUST_BUNDLES
+from discovery.state.catalog.peer_catalogs import IMPORTED_NAMES, PEER_STATUS, TRUST_BUNDLES, peer_topic
 from discovery.state.catalog.reads import CatalogReads
-from discovery.state.catalog.writes import CHECKS, NODES, SERVICES, Catalog, service_topic, state_topic
+from discovery.state.catalog.writes import SERVICES, Catalog, service_topic
 from discovery.state.config_entries import CONFIG_ENTRIES
 from discovery.state.containers.tables import Index, Steps, Table
 from discovery.state.features import CoreTables, FeatureState, Section, table_section
@@ -66,6 +66,7 @@ class State(FeatureState):
         self.trust_bundles: Table[str, s.TrustBundle] = Table(core.changes)
         self.imported_names: Table[str, s.ImportedNames] = Table(core.changes)
         self.imports: Table[str, Imports] = Table(core.changes)
+        self._verified_nodes: set[int] = set()
 
     # --- Reads --------------------------------------------------------------------------------------------------------
 
@@ -200,7 +201,7 @@ class State(FeatureState):
         self.peerings.put(peering.id, replace(peering, create_index=old.create_index if old else index, modify_index=index))
         self._core.topics.touch(PEERINGS)
         if self.find_last_contact(peering.name) != silent_since:
-            self.imports.rows[peering.name].topics.touch(PEER_STATUS)
+            self.imports.rows[peering.name].topics.touch_status()
 
     def _put_secrets(self, secrets: s.Secrets) -> None:
         self.secrets.put(secrets.id, secrets)
@@ -242,13 +243,15 @@ class State(FeatureState):
             self._put_secrets(secrets := replace(secrets, pending="", active=command.secret))
         return is_same_secret(command.secret, secrets.active)
 
-    def _end(self, command: s.PeeringEnd) -> Steps[None]:
+    def _end(self, command: s.PeeringEnd) -> None:
         peering = self.peerings.rows.get(command.id)
         if peering is None:
             return
         name = peering.name
         imports = self.imports.rows[peering.name]
-        yield from imports.keep_only(())
+        imports.topics.drop()
+        self.changes.garbage.append(imports.catalog.release())
+        self.imports.put(name, Imports(self.changes, self._core.topics, name))
         self.secrets.remove(peering.id)
         self.imported_names.remove(name)
         self._core.topics.touch(IMPORTED_NAMES)
@@ -261,9 +264,7 @@ class State(FeatureState):
         self.peerings.remove(peering.id)
         self.imports.remove(name)
         self._core.topics.touch(PEERINGS)
-        imports.topics.delete(PEER_STATUS)
-        for topic in (NODES, SERVICES, CHECKS, *map(state_topic, (PASSING, WARNING, CRITICAL))):
-            imports.topics.allow_reaping(topic)
+        self._core.topics.allow_reaping(peer_topic(name, PEER_STATUS))
 
     def _import_service(self, command: s.ServiceImport) -> Steps[None]:
         if peering := self.find_open(command.id):
@@ -337,13 +338,31 @@ class State(FeatureState):
         if section not in _CATALOG_SECTIONS:
             super().load(section, rows)
             return
-        for name, group in groupby(rows, lambda row: (row.service if isinstance(row, ServiceRow) else row).peer_name):
-            if (catalog := self.find_catalog(name)) is None:
-                raise ValueError(f'peering "{name}" is missing')
+        for catalog, group in groupby(rows, self._require_catalog):
             if section == "peer_services":
                 catalog.load_services((row.node, row.service) for row in group)
             else:
                 (catalog.load_nodes if section == "peer_nodes" else catalog.load_checks)(group)
+
+    def verify(self, section: str, rows: list[Any]) -> None:
+        if section not in _CATALOG_SECTIONS:
+            super().verify(section, rows)
+            return
+        for row in rows:
+            node = hash((self._require_catalog(row), fold(row.node)))
+            if section == "peer_nodes":
+                self._verified_nodes.add(node)
+            elif node not in self._verified_nodes:
+                raise ValueError(f'node "{row.node}" is missing')
+
+    def _require_catalog(self, row: Any) -> Catalog:
+        name = (row.service if isinstance(row, ServiceRow) else row).peer_name
+        if (catalog := self.find_catalog(name)) is None:
+            raise ValueError(f'peering "{name}" is missing')
+        return catalog
+
+    def estimate_memory(self) -> Mapping[str, int]:
+        return {**super().estimate_memory(), **{f"peer:{name}": each.size_bytes for name, each in self.imports.rows.items()}}
 
     def release(self) -> Iterator[None]:
         while self.imports.rows:
