@@ -11,6 +11,7 @@ from typing import Any, Final, NamedTuple
 
 from tests.framework.agents import Agent, Cluster, running
 from tests.framework.certificates import Authority
+from tests.framework.faults.low_memory import add_limit_file
 from tests.framework.operations.tls import files
 from tests.framework.waiting import until
 
@@ -101,11 +102,13 @@ def establish(acceptor: Side, dialer: Side) -> str:
 
 
 @contextlib.contextmanager
-def run_sides(folder: Path, *names: str, **options: Any) -> Iterator[list[Side]]:
+def run_sides(folder: Path, *names: str, has_limit_file: bool = False, **options: Any) -> Iterator[list[Side]]:
     """Start clusters that are not peered yet, with the `options` of `Side`. No agent may log an internal error."""
     sides = [Side(folder, name, **options) for name in names]
     with contextlib.ExitStack() as stack:
         for side in sides:
+            if has_limit_file:
+                add_limit_file(*side.cluster.agents)
             stack.enter_context(running(side.cluster))
         yield sides
     for side in sides:

@@ -1,9 +1,12 @@
 """A peer that knows its secret, and sends what it likes."""
 
+import gzip
+import json
 import random
 from collections.abc import Iterator
 from contextlib import closing, suppress
 from typing import Any, Final
+from unittest import mock
 
 import pytest
 from msgspec.structs import replace
@@ -23,6 +26,7 @@ from discovery.wire.http2 import frames
 from discovery.wire.protobuf import InvalidMessage
 from tests.agents.security.cost.grpc_client import Connection, pack
 from tests.framework.agents import BackEnd, current_back_end
+from tests.framework.faults import low_memory
 from tests.framework.operations.protobuf_fields import Message, encode_message
 from tests.framework.plugins.tiers import split_cases
 from tests.framework.virtual.agents import run_virtual_agents
@@ -121,7 +125,7 @@ def read_last_index(side: Side) -> int:
 
 @pytest.fixture(scope="module")
 def side(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Side]:
-    with run_sides(tmp_path_factory.mktemp("hostile"), "west", flags=["-grpc-port=8502"]) as (side,):
+    with run_sides(tmp_path_factory.mktemp("hostile"), "west", has_limit_file=True, flags=["-grpc-port=8502"]) as (side,):
         side.register("api")
         yield side
 
@@ -228,15 +232,29 @@ def test_local_service_cannot_have_the_fields_of_an_imported_sidecar(side: Side)
     assert (code, b"Connect.PeerMeta" in text) == (400, True)
 
 
-def test_sidecar_waits_for_the_list_that_names_it(side: Side, peer: Peer) -> None:
-    for names, expected in ((["db"], {}), (["api"], {"n1": "passing"})):
-        assert peer.offer_list() == ""
-        peer.write(wire.encode(wire.Response(wire.SERVICE, "api-sidecar-proxy", encode_service(build_proxy()), "1")))
-        peer.take()
-        assert side.read_health(NAME, "api-sidecar-proxy") == {}
+@pytest.mark.parametrize("position", range(4))
+def test_listed_service_has_the_sidecar_that_was_sent_at_any_time(side: Side, peer: Peer, position: int) -> None:
+    for number, names in enumerate((["db"], ["db", "web"], ["api"], [], ["web"], ["api"])):
         assert peer.offer_list(*names) == ""
+        if number == position:
+            assert peer.offer_service("api-sidecar-proxy", build_proxy()) == ""
         peer.take()
+        expected = {"n1": "passing"} if names == ["api"] and number >= position else {}
         assert side.read_health(NAME, "api-sidecar-proxy") == expected
+        assert "Error" not in side.read_peering(NAME)
+    assert peer.offer_list() + peer.offer_service("api-sidecar-proxy") + peer.offer_list("api") == ""
+    peer.take()
+    assert side.read_health(NAME, "api-sidecar-proxy") == {}
+
+
+def test_unlisted_sidecars_displace_only_older_ones(side: Side, peer: Peer, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(importer, "MAX_KEPT_BYTES", 3000)
+    assert peer.offer_list("db") + peer.offer_service("api-sidecar-proxy", build_proxy()) == ""
+    for number in range(5):
+        assert peer.offer_service(f"{number}-sidecar-proxy", build_proxy()) == ""
+    assert peer.offer_service("db", build("db", tags=["a" * 4000])) + peer.offer_list("api", "db") == ""
+    peer.take()
+    assert (side.read_health(NAME, "db"), side.read_health(NAME, "api-sidecar-proxy")) == ({"n1": "passing"}, {})
 
 
 def test_lists_bundles_and_addresses_are_checked_before_the_log(side: Side, peer: Peer) -> None:
@@ -283,13 +301,15 @@ def test_unchanged_data_is_not_written(side: Side, peer: Peer) -> None:
 
 
 def test_known_instances_stay_current_at_the_limit_of_bytes(side: Side, peer: Peer, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(importer, "MAX_PEER_BYTES", 3000)
+    monkeypatch.setattr(importer, "MAX_PEER_BYTES", 8000)
     assert peer.offer_service("api", build("api")) == ""
     many = [build("api", f"n{number}", "critical") for number in range(10)]
-    assert "at most 3000 bytes" in peer.offer_service("api", *many)
+    assert "at most 8000 bytes" in peer.offer_service("api", *many)
     assert side.read_health(NAME, "api") == {"n1": "critical"}
-    wait_for_error(side, "at most 3000 bytes")
-    assert peer.offer_service("api", build("api", tags=["a" * 3000]))
+    wait_for_error(side, "at most 8000 bytes")
+    assert peer.offer_service("api", build("api", health="warning", tags=["a" * 3000]))
+    assert side.read_health(NAME, "api") == {"n1": "warning"}
+    assert peer.offer_service("api", build("api", port=81, tags=["a" * 3000]))
     assert side.read_health(NAME, "api") == {}
     assert peer.offer_service("api", build("api")) == ""
     until(lambda: "Error" not in side.read_peering(NAME), "the error to end")
@@ -306,19 +326,115 @@ def test_known_instances_stay_current_while_disk_space_is_low(side: Side, peer: 
         assert side.read_health(NAME, "api") == {"n1": "critical"}
         wait_for_error(side, "too little disk space")
     until(lambda: "disk space is sufficient again" in side.agent.log(), "the space to be sufficient")
+    until(lambda: side.read_health(NAME, "api") == {"n1": "critical", "n2": "passing"}, "the postponed instance")
+    until(lambda: "Error" not in side.read_peering(NAME), "the error to end")
+
+
+def test_imports_do_not_grow_while_memory_is_low(side: Side, peer: Peer) -> None:
+    rng = random.Random(0)
+    assert peer.offer_service("api", *(build("api", f"n{number}", tags=["a" * 100]) for number in range(8))) == ""
+    charges: list[int] = []
+    replace_service = Imports.replace_service
+
+    def record_charge(imports: Imports, name: str, instances: list[records.CheckServiceNode]) -> Iterator[None]:
+        charges.append(imports.size_bytes)
+        yield from replace_service(imports, name, instances)
+        charges.append(imports.size_bytes)
+
+    def build_random(node: str, health: str) -> records.CheckServiceNode:
+        instance = build("api", node, health, tags=["a" * rng.randrange(300)])
+        return replace(instance, node=replace(instance.node, meta={"a": "a" * rng.randrange(50)} if rng.random() < 0.3 else None))
+
+    health = side.read_health(NAME, "api")
+    low_memory.set_level(72, side.agent)
+    try:
+        with mock.patch.object(Imports, "replace_service", record_charge):
+            for _ in range(30):
+                nodes = {*(node for node in health if rng.random() < 0.98), f"n{rng.randrange(20)}"}
+                sent = {node: rng.choice(["passing", "warning", "critical"]) for node in sorted(nodes)}
+                peer.offer_service("api", *map(build_random, sent, sent.values()))
+                known, health = sent.keys() & health.keys(), side.read_health(NAME, "api")
+                assert known <= health.keys()
+                assert health.items() <= sent.items()
+        assert len(charges) > 20
+        assert charges == sorted(charges, reverse=True)
+        assert "low on memory" in peer.offer_service("api", *(build("api", f"new{number}") for number in range(30)))
+        assert 0 < len(side.read_health(NAME, "api")) < 30
+    finally:
+        low_memory.set_level(10, side.agent)
+    until(lambda: len(side.read_health(NAME, "api")) == 30, "the postponed instances")
+    until(lambda: "Error" not in side.read_peering(NAME), "the error to end")
+
+
+def build_on_node(name: str, size: int, address: str = "10.6.6.6", **fields: Any) -> records.CheckServiceNode:
+    node = records.Node(node="n1", address=address, meta={str(key): "a" * 1000 for key in range(size)} or None)
+    return replace(build(name, **fields), node=node)
+
+
+@pytest.mark.parametrize("seed", split_cases(short=[0], long=range(1, 4)))
+def test_reply_is_about_as_large_as_the_messages_and_shared_nodes_converge(side: Side, peer: Peer, seed: int) -> None:
+    rng, names, limits = random.Random(seed), ["a", "b", "c"], {}
+    assert peer.offer_list(*names) == ""
+
+    def read(name: str) -> Any:
+        return side.http("GET", f"health/service/{name}?peer={NAME}")
+
+    for name in rng.choices(names, k=30):
+        sizes = rng.choices([0, 0, 2, 5, 30], k=rng.randint(1, 2))
+        sent = [build_on_node(name, rng.choice(sizes), id=f"{name}{number}") for number in range(rng.randrange(8))]
+        peer.offer_service(name, *sent)
+        limits[name] = 2 * len(encode_service(*sent)) + 1500 * len(sent) + 2
+        assert all(len(json.dumps(read(each))) <= limit for each, limit in limits.items())
+    for size, address in ((0, "10.0.0.1"), (40, "10.0.0.1"), (0, "10.0.0.2"), (50, "10.0.0.3")):
+        for name in names:
+            peer.offer_service(name, build_on_node(name, size, address))
+        peer.take(10)
+        nodes = [each["Node"] for name in names for each in read(name)]
+        assert [(node["Address"], len(node["Meta"] or ())) for node in nodes] == [(address, size)] * 3
+        until(lambda: "Error" not in side.read_peering(NAME), "the error to end")
+
+
+def test_repeated_message_restores_a_node_that_another_service_has_changed(side: Side, peer: Peer) -> None:
+    assert peer.offer_list("api", "db") == ""
+    for name, address in (("api", "10.0.0.1"), ("db", "10.0.0.2"), ("api", "10.0.0.1")):
+        assert peer.offer_service(name, build_on_node(name, 0, address)) == ""
+        assert side.http("GET", f"catalog/nodes?peer={NAME}")[0]["Address"] == address
+
+
+def test_only_changed_instances_are_decoded(side: Side, peer: Peer) -> None:
+    instances = [build("api", f"n{number}") for number in range(20, 0, -1)]
     assert peer.offer_service("api", *instances) == ""
-    assert side.read_health(NAME, "api") == {"n1": "critical", "n2": "passing"}
+    with mock.patch.object(wire, "decode_instance", wraps=wire.decode_instance) as decode:
+        assert peer.offer_service("api", build("api", "n20", "critical"), *instances[2:]) == ""
+    assert decode.call_count == 1
+    assert side.read_health(NAME, "api") == {"n20": "critical"} | {each.node.node: "passing" for each in instances[2:]}
+
+
+def test_busy_service_does_not_delay_the_others(side: Side, peer: Peer, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each change of `api` costs about 10 s of the peer's budget."""
+    assert peer.offer_list("api", "db") == ""
+    monkeypatch.setattr(status, "BYTES_PER_SECOND", 10_000)
+    for port in range(1, 61):
+        content = encode_service(build("api", port=port, meta={str(key): "a" * 4000 for key in range(12)}))
+        peer.write(wire.encode(wire.Response(wire.SERVICE, "api", content, "1")))
+        peer.write(wire.encode(wire.Response(wire.SERVICE, "db", encode_service(build("db", port=port)), "1")))
+        peer.take(1)
+        assert side.http("GET", f"health/service/db?peer={NAME}")[0]["Service"]["Port"] >= port - 2
+    until(lambda: side.http("GET", f"health/service/api?peer={NAME}")[0]["Service"]["Port"] == 60, "the last change", 60)
 
 
 def test_flood_of_changes_is_delayed_and_reported(side: Side, peer: Peer, monkeypatch: pytest.MonkeyPatch) -> None:
+    names = [f"s{number}" for number in range(60)]
+    assert peer.offer_list(*names) == ""
+    peer.take(1)
     monkeypatch.setattr(status, "WRITES_PER_SECOND", 1)
     index = read_last_index(side)
-    for port in range(1, 61):
-        peer.write(wire.encode(wire.Response(wire.SERVICE, "api", encode_service(build("api", port=port)), "1")))
+    for name in names:
+        peer.write(wire.encode(wire.Response(wire.SERVICE, name, encode_service(build(name)), "1")))
     peer.take(5)
     assert read_last_index(side) - index <= status.BURST_SECONDS + 5 + 3
     wait_for_error(side, "updates are delayed")
-    until(lambda: side.http("GET", f"health/service/api?peer={NAME}")[0]["Service"]["Port"] == 60, "the last change", 60)
+    until(lambda: side.read_health(NAME, names[-1]), "the last change", 60)
 
 
 @pytest.mark.parametrize("change", ["names", "node"])
@@ -338,10 +454,7 @@ def test_small_message_is_charged_for_all_rows_that_it_changes(
     assert current_back_end().now() - started > 10
 
 
-@pytest.mark.parametrize("is_termination", [False, True])
-def test_large_removal_takes_several_log_entries(
-    side: Side, peer: Peer, monkeypatch: pytest.MonkeyPatch, is_termination: bool
-) -> None:
+def test_large_removal_takes_several_log_entries(side: Side, peer: Peer, monkeypatch: pytest.MonkeyPatch) -> None:
     """All reads wait while a server applies an entry."""
     monkeypatch.setattr(importer, "MAX_REMOVALS", 4)
     names = [f"s{number}" for number in range(8)]
@@ -354,13 +467,9 @@ def test_large_removal_takes_several_log_entries(
 
     peer.take(1)
     before = count_entries()
-    if is_termination:
-        peer.write(wire.encode(wire.Terminated()))
-        assert peer.wait_for_end() is Status.OK
-    else:
-        assert peer.offer_list("s3") == ""
+    assert peer.offer_list("s3") == ""
     assert count_entries() - before >= 4
-    assert list(side.http("GET", f"catalog/services?peer={NAME}")) == ([] if is_termination else ["s3"])
+    assert list(side.http("GET", f"catalog/services?peer={NAME}")) == ["s3"]
 
 
 def test_failed_removal_is_reported_to_the_peer(peer: Peer, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -376,6 +485,13 @@ def test_failed_removal_is_reported_to_the_peer(peer: Peer, monkeypatch: pytest.
     monkeypatch.setattr(importer, "MAX_REMOVALS", 1)
     monkeypatch.setattr(Imports, "replace_service", fail_once)
     assert peer.offer_list() == "the removal failed"
+
+
+def test_former_names_leave_nothing_in_a_snapshot(side: Side, peer: Peer) -> None:
+    assert peer.offer_list("former") + peer.offer_service("former", build("former", "former-node")) == ""
+    until(lambda: side.agent.dns(f"former.virtual.{NAME}.peer.consul").rr, "the virtual IP")
+    assert peer.offer_list("api") == ""
+    until(lambda: b"former" not in gzip.decompress(side.agent.exchange("GET", "/v1/snapshot")[2]), "the name to vanish", 10)
 
 
 def test_service_is_sent_again_if_another_one_may_have_carried_an_old_state_of_its_node(side: Side, peer: Peer) -> None:

@@ -1,9 +1,8 @@
 """The replicated state of peering: secrets, exports, and one catalog for each peer."""
 
 import random
-from collections.abc import Generator
 from itertools import pairwise
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 from msgspec.structs import replace
@@ -14,15 +13,12 @@ from discovery.model.records import CheckServiceNode, Connect, HealthCheck, Node
 from discovery.state.containers.chunks import join_result
 from discovery.state.snapshot import InvalidSnapshot, Snapshot
 from discovery.state.store import StateStore, verify_snapshot
-from discovery.validation.sizes import measure_bytes
 from tests.agents.security.cost.counting import count_work
 from tests.framework.plugins.tiers import split_cases
 from tests.framework.schema import SCHEMA
 from tests.unit.state.store_helpers import StoreHarness, check, config_entry, encode_snapshot, service
 
 from .cases import DIALER, export, instance
-
-T = TypeVar("T")
 
 
 @pytest.fixture
@@ -31,15 +27,6 @@ def harness() -> StoreHarness:
     harness = StoreHarness()
     assert [harness.apply(s.TokenCreation(name, name, None, f"token-{name}")) for name in "ab"] == ["a", "b"]
     return harness
-
-
-def finish(steps: Generator[None, None, T]) -> T:
-    while True:
-        try:
-            next(steps)
-        except StopIteration as end:
-            result: T = end.value
-            return result
 
 
 def summarize(instances: list[CheckServiceNode]) -> list[tuple[Any, ...]]:
@@ -57,7 +44,7 @@ def list_rows(store: StateStore) -> list[Any]:
 
 @pytest.mark.parametrize("seed", split_cases(short=[0], long=range(1, 4)))
 def test_each_catalog_has_the_latest_imports_of_its_peer(harness: StoreHarness, seed: int) -> None:
-    """Also checks the prediction, the size, the watches, and that a restored store continues in the same way."""
+    """Also checks the size, the watches, and that a restored store continues in the same way."""
     rng, store, copy = random.Random(seed), harness.store, StateStore(SCHEMA)
     names = ("api", "db", "db-sidecar-proxy")
     expected: dict[tuple[str, str], list[tuple[Any, ...]]] = {(peer, name): [] for peer in "ab" for name in names}
@@ -76,17 +63,15 @@ def test_each_catalog_has_the_latest_imports_of_its_peer(harness: StoreHarness, 
             nodes = rng.sample(["n1", "n2"], rng.randint(0, 2))
             instances = [instance(name, node, rng.choice(["", "passing", "critical"])) for node in nodes]
             command, expected[peer, name] = s.ServiceImport(peer, name, instances), summarize(instances)
-            growth = finish(imports.predict(name, instances))
             assert harness.apply(command) is None
-            assert (growth is None) == (list_rows(store) == rows) == (expected == before)
+            assert (list_rows(store) == rows) == (expected == before)
         copy.apply([command])
         assert encode_snapshot(copy) == encode_snapshot(store)
         assert {key: read(store, *key) for key in expected} == expected
         assert {key for key in expected if watches[key].fired} == {key for key in expected if expected[key] != before[key]}
         nodes = [node.node for node in join_result(store.reads_of(peer).nodes()).value]
         assert nodes == sorted({row[0] for each in names for row in expected[peer, each]})
-        tables = (imports.catalog.nodes, imports.catalog.services, imports.catalog.checks)
-        assert imports.size_bytes == sum(measure_bytes(row) for table in tables for row in table.rows.values())
+        assert imports.size_bytes == copy.estimate_memory()[f"peer:{peer}"]
     assert read(store, "", "api") == [("n1", 1, ["passing"])]
 
 

@@ -3,11 +3,19 @@
 A peer is not trusted. It can change only its own catalog, list, trust bundle and addresses, and within the limits below and those
 of `status.py`. If only some instances of a service are refused, the others are still imported. Otherwise one invalid instance
 would keep all others at their old health.
+
+Each message about a service replaces the previous one, so only the latest is imported. The stream is read on while messages wait,
+and the services take turns. The latest message is also kept while it may be needed again, because Consul does not repeat it:
+
+- A sidecar can be imported only while its service is listed. Consul sends it once, before or after any such list.
+- Instances that were left out while the imports could not grow are imported when they can.
 """
 
 import asyncio
+import hashlib
 import re
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Mapping
+from contextlib import suppress
 from typing import Final
 
 from msgspec.structs import replace
@@ -21,11 +29,13 @@ from discovery.model.mesh.peers import NEW_TOKEN_ADVICE
 from discovery.model.mesh.service_kinds import CONNECT_PROXY
 from discovery.model.records import CheckServiceNode
 from discovery.server.context import ServerContext
+from discovery.state.catalog.tables import Key
+from discovery.state.catalog.writes import select_weights, service_topic
 from discovery.state.containers.tables import Steps
 from discovery.state.growth import Mark
 from discovery.state.lookup import is_uuid
 from discovery.state.store import StateStore
-from discovery.tasks import Pauses, load_module, run_in_steps
+from discovery.tasks import Pauses, load_module, run_in_steps, runtime
 from discovery.validation.services import validate_address
 from discovery.validation.sizes import MAX_TEXT, describe_excess, measure_bytes
 from discovery.wire.grpc import Status
@@ -33,24 +43,30 @@ from discovery.wire.protobuf import InvalidMessage
 
 from . import schema as s
 from . import wire
+from .admission import NOT_SENT, Admission, Offer, Receipt
 from .exporter import find_trust_domain, summarize_checks
+from .schema import SIDECAR_SUFFIX
 from .state import State
-from .state.imports import Imports, list_allowed
+from .state.imports import Imports, charge_instance, charge_node, list_allowed
 from .status import PeerStatus
 from .token import require_addresses
 
-MAX_PEER_BYTES: Final = 64 * 2**20
-"""Limit for the stored nodes, instances and checks of one peer."""
+MAX_PEER_BYTES: Final = 256 * 2**20
+"""Limit for the memory of one peer's catalog."""
 MAX_SERVICE_BYTES: Final = 8 * 2**20
-"""Limit for the instances of one service, which become one command."""
+"""Limit for the encoded instances of one service, which become one command."""
 MAX_SERVICES: Final = 10_000
 MAX_LIST_BYTES: Final = 2**20
 MAX_BUNDLE_BYTES: Final = 128 * 1024
 MAX_ADDRESSES: Final = 64
 MAX_REMOVALS: Final = 2000
 """Number of instances that one log entry removes, unless one service has more. All reads wait while an entry is applied."""
+MAX_KEPT_BYTES: Final = 32 * 2**20
+"""Limit for the messages that the leader keeps for one peer. Above it, the stream is not read until they are imported."""
 
-_MAX_EARLY_BYTES: Final = 8 * 2**20
+_RETRY_SECONDS: Final = 2.0
+_DECODED_RATIO: Final = 16
+"""Usual ratio of the memory of an instance to its encoded size. An instance with a higher one counts as larger."""
 _PASSING_PROBLEM_SECONDS: Final = 60.0
 """Time for which a message is reported that no later message can correct, such as one for a service outside the list."""
 _MAX_PORT: Final = 65535
@@ -71,38 +87,120 @@ class Importer:
         self._reader = server.reader
         self._allowed: set[str] = set()
         """Services that the peer may send. Until its first list, they are those of the stored one."""
-        self._early: list[wire.Response] = []
-        """Sidecars that wait for the next list. Consul sends the sidecar of a new export before the list that names it."""
-        self._early_bytes = 0
+        self._kept: dict[str, wire.Response] = {}
+        """Latest message about each service, by its name in lower case, if it is due or may become due again."""
+        self._kept_bytes = 0
+        self._due: dict[str, str] = {}
+        """Services whose messages wait for their turn, each with the nonce to acknowledge, if there is one."""
+        self._postponed: dict[str, int] = {}
+        """Services of which a part was left out, each with the room that the catalog had. They are due when that changes."""
+        self._paused_until: dict[str, float] = {}
+        """Monotonic time before which a service gets no turn, so that it leaves a part of the peer's budget to the others."""
+        self._receipts: dict[Key, Receipt] = {}
+        self._indexes: dict[str, int] = {}
+        """Index of each service after its last import. While that stays, an instance with a known digest is not decoded."""
+        self._has_work = asyncio.Event()
+        self._lock = asyncio.Lock()
+        """Lock for planning and writing one change."""
 
     async def start(self) -> None:
         """Read the stored list. Call it before `handle`."""
         names = await self._reader.read(lambda store: store.feature(State).list_imported(self._peering.name))
         self._allowed = await run_in_steps(list_allowed(names))
 
-    async def handle(self, response: wire.Response) -> None:
-        """Apply a response, and acknowledge it. Raises `DiscoveryError` if the log does not take a valid change."""
-        name = response.resource_id
-        size = len(response.content or b"") + len(response.resource_id) + len(response.nonce) + 1024
-        is_early = response.type_url == wire.SERVICE and name.endswith(s.SIDECAR_SUFFIX) and fold(name) not in self._allowed
-        if is_early and (response.content or self._early) and self._early_bytes + size <= _MAX_EARLY_BYTES:
-            self._early.append(response)
-            self._early_bytes += size
-            # With `*`, Consul sends the sidecar of a discovery chain without instances, but does not list its name.
-            text = f"the peer has sent {name!r:.100}, which is not in its list. Export that service by its name instead of *"
-            self._status.set_problem("import", fold(name), text)
-            return
-        await self._apply(response)
-        if response.type_url == wire.SERVICE_LIST:
-            early = self._early
-            self._early = []
-            self._early_bytes = 0
-            pauses = Pauses()
-            for each in early:
-                await self._apply(each)
-                await pauses.pause_if_due()
+    def _explain_no_growth(self) -> str:
+        """Return why the imports may not grow now, or an empty text if they may."""
+        replica = self._server.replica
+        if replica.space.is_low:
+            return "the importing leader has too little disk space"
+        return "" if replica.watermark.allows(Mark.FIRST) else "the importing servers are low on memory"
 
-    async def _apply(self, response: wire.Response) -> None:
+    def _measure_room(self, store: StateStore) -> int:
+        """Return the bytes by which the peer's catalog may grow now."""
+        imports = store.feature(State).imports.rows.get(self._peering.name)
+        return 0 if imports is None or self._explain_no_growth() else max(0, MAX_PEER_BYTES - imports.size_bytes)
+
+    async def handle(self, response: wire.Response) -> None:
+        """Apply a response, or queue it for `run`. Raises `DiscoveryError` if the log does not take a valid change."""
+        name = fold(response.resource_id)
+        is_service = response.type_url == wire.SERVICE and _is_upsert(response)
+        if not is_service or not (name in self._allowed or name.endswith(SIDECAR_SUFFIX)):
+            async with self._lock:
+                self._answer(response.type_url, response.nonce, await self._apply(response))
+            return
+        self._drop(name)
+        if name in self._allowed:
+            if replaced := self._due.get(name):
+                self._answer(wire.SERVICE, replaced)
+            self._due[name] = response.nonce
+            self._has_work.set()
+        else:
+            self._answer(wire.SERVICE, response.nonce)
+            if not response.content:
+                return
+        self._kept[name] = response
+        self._kept_bytes += _measure_kept(response)
+        while self._kept_bytes > MAX_KEPT_BYTES:
+            await self._make_room()
+
+    def _drop(self, name: str) -> None:
+        """Forget the message about a service. A message that replaces it takes over its turn."""
+        self._postponed.pop(name, None)
+        if response := self._kept.pop(name, None):
+            self._kept_bytes -= _measure_kept(response)
+
+    async def _make_room(self) -> None:
+        async with self._lock:
+            if self._due:
+                await self._take_turn(next(iter(self._due)))
+            elif self._kept_bytes > MAX_KEPT_BYTES:
+                self._drop(next(iter(self._kept)))
+
+    async def run(self) -> None:
+        """Import the queued services until the task is cancelled. Raises `DiscoveryError`."""
+        try:
+            await self._take_turns()
+        finally:
+            # The session is part of a reference cycle, so it would keep the messages until a full garbage collection.
+            for table in (self._due, self._postponed, self._kept, self._receipts, self._indexes):
+                table.clear()
+            self._kept_bytes = 0
+
+    async def _take_turns(self) -> None:
+        pauses = Pauses()
+        retry_at = 0.0
+        while True:
+            await pauses.pause_if_due()
+            async with self._lock:
+                self._has_work.clear()
+                if self._postponed and runtime.monotonic() >= retry_at and (room := await self._reader.read(self._measure_room)):
+                    self._due |= {name: "" for name, former in self._postponed.items() if former != room}
+                    retry_at = runtime.monotonic() + _RETRY_SECONDS
+                now = runtime.monotonic()
+                self._paused_until = {name: end for name, end in self._paused_until.items() if end > now}
+                if (ready := next((name for name in self._due if name not in self._paused_until), None)) is not None:
+                    await self._take_turn(ready)
+                    continue
+            delays = [self._paused_until[name] - now for name in self._due] + [_RETRY_SECONDS] * bool(self._postponed)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(min(delays, default=None)):
+                    await self._has_work.wait()
+
+    async def _take_turn(self, name: str) -> None:
+        nonce = self._due.pop(name)
+        response = self._kept[name]
+        self._postponed.pop(name, None)
+        problem = await self._apply(response)
+        if nonce:
+            self._answer(wire.SERVICE, nonce, problem)
+        is_needed = name in self._postponed or (name.endswith(SIDECAR_SUFFIX) and response.content)
+        if name in self._due:
+            self._postponed.pop(name, None)
+        elif not is_needed:
+            self._drop(name)
+
+    async def _apply(self, response: wire.Response) -> str:
+        """Import a response, and return the reason why all or a part of it is rejected."""
         type_url = response.type_url
         name = response.resource_id
         problem = ""
@@ -119,19 +217,24 @@ class Importer:
             self._status.set_problem("import", fold(name), text)
         elif text:
             self._status.set_problem("unexpected", "", text, _PASSING_PROBLEM_SECONDS)
+        return problem
+
+    def _answer(self, type_url: str, nonce: str, problem: str = "") -> None:
         # Consul ends a stream after a request for a type that it does not know.
         if type_url in wire.TYPE_URLS:
             refusal = (Status.INVALID_ARGUMENT.value, problem[:400]) if problem else None
-            self._acknowledge(wire.Request(type_url, response.nonce[:64], error=refusal))
+            self._acknowledge(wire.Request(type_url, nonce[:64], error=refusal))
 
     async def _import(self, response: wire.Response) -> None:
         if response.type_url not in wire.TYPE_URLS:
             raise InvalidRequest(f"the type {response.type_url!r:.100} is unknown")
-        if response.operation != wire.UPSERT or response.content is None or not response.nonce:
+        if not _is_upsert(response) or response.content is None:
             raise InvalidRequest("expected the operation 1, a nonce, and a resource of the type that the response names")
         if response.type_url == wire.SERVICE:
             await self._import_service(response.resource_id, response.content)
-        elif response.type_url == wire.SERVICE_LIST:
+            return
+        await self._status.charge_import(len(response.content))
+        if response.type_url == wire.SERVICE_LIST:
             await self._import_list(response.content)
         elif response.type_url == wire.TRUST_BUNDLE:
             await self._import_trust_bundle(response.content)
@@ -143,20 +246,22 @@ class Importer:
             raise InvalidRequest("the peering has ended")
         return store.feature(State).imports.rows[self._peering.name]
 
-    async def _write(self, command: Command[object], rows: int = 0) -> None:
-        await self._status.spend(writes=1, size=measure_bytes(command), rows=rows)
+    async def _write(self, command: Command[object], rows: int = 0) -> float:
+        """Write a command within the peer's budget, and return the result of `PeerStatus.charge_import`."""
+        cost = await self._status.charge_import(measure_bytes(command), writes=1, rows=rows)
         await self._server.propose(command)
+        return cost
 
     async def terminate(self) -> None:
         """Remove all imports, and mark the peering as ended by the peer. Raises `DiscoveryError`."""
-        await self._remove_in_batches(set())
-        await self._server.propose(s.PeeringEnd(self._peering.id))
+        async with self._lock:
+            await self._server.propose(s.PeeringEnd(self._peering.id))
 
     async def _remove_in_batches(self, kept: set[str]) -> None:
         """Remove the services that are not `kept`, except for a last batch, which the caller's next command removes."""
         batch: list[s.ServiceImport] = []
         count = 0
-        for name, size in await self._reader.read(self._list_removed, kept):
+        for name, size in await self._reader.read_in_steps(self._list_removed, kept):
             if count + size > MAX_REMOVALS:
                 await asyncio.gather(*map(self._server.propose, batch))
                 batch = []
@@ -164,12 +269,15 @@ class Importer:
             batch.append(s.ServiceImport(self._peering.id, name, []))
             count += size
 
-    def _list_removed(self, store: StateStore, kept: set[str]) -> list[tuple[str, int]]:
-        """Return the stored services that are not `kept`, each with its number of instances."""
-        if store.feature(State).find_open(self._peering.id) is None:
-            return []
+    def _list_removed(self, store: StateStore, kept: set[str]) -> Steps[list[tuple[str, int]]]:
+        """Return the stored services that are not `kept`, each with its number of instances, and forget their receipts."""
         stored = self._get_imports(store).catalog.services.by_name
-        return [(name, len(stored[name])) for name in stored if name not in kept]
+        removed = [(name, len(stored[name])) for name in stored if name not in kept]
+        for name, _ in removed:
+            for key in stored[name]:
+                self._receipts.pop(key, None)
+            yield
+        return removed
 
     def _read_stored_names(self, store: StateStore) -> tuple[list[str], list[str]]:
         """Return the peer's stored list, and the services that have instances."""
@@ -183,7 +291,18 @@ class Importer:
         if changed or not allowed.issuperset(stored):
             await self._remove_in_batches(allowed)
             await self._write(s.ListImport(self._peering.id, names), len(changed))
+        for name in list(self._kept):
+            if name not in allowed:
+                if nonce := self._due.pop(name, ""):
+                    self._answer(wire.SERVICE, nonce)
+                self._postponed.pop(name, None)
+                if not name.endswith(SIDECAR_SUFFIX):
+                    self._drop(name)
+            elif name not in self._allowed:
+                self._due[name] = ""
+                self._has_work.set()
         self._allowed = allowed
+        self._indexes = {name: index for name, index in self._indexes.items() if name in allowed}
         for name in self._status.list_subjects("import"):
             if name not in self._allowed:
                 self._status.set_problem("import", name, "")
@@ -192,37 +311,43 @@ class Importer:
 
     async def _import_service(self, name: str, content: bytes) -> None:
         if fold(name) not in self._allowed:
-            # Consul empties the sidecar of a service whose export it removes.
             if content:
                 raise InvalidRequest("the service is not in the list of exported services")
             return
-        command, rows, problem = await self._reader.read_in_steps(self._plan_service, name, content)
-        if command is not None:
-            await self._write(command, rows)
+        cost = await self._status.charge_import(len(content))
+        obstacle = self._explain_no_growth()
+        room = await self._reader.read(self._measure_room)
+        plan, problem = await self._reader.read_in_steps(self._plan_service, name, content, room)
+        cost += await self._status.charge_import(0, rows=plan.rows)
+        if plan.has_changes:
+            cost += await self._write(s.ServiceImport(self._peering.id, name, [each for each, _ in plan.accepted.values()]))
+        for key in plan.stored.keys() - plan.accepted.keys():
+            self._receipts.pop(key, None)
+        self._receipts |= {key: receipt for key, (_, receipt) in plan.accepted.items()}
+        name = fold(name)
+        self._indexes[name] = await self._reader.read(self._get_index, name)
+        if cost:
+            self._paused_until[name] = runtime.monotonic() + 2 * cost
+        if not plan.is_complete:
+            self._postponed[name] = room
+            reason = obstacle or f"a peer may use at most {MAX_PEER_BYTES} bytes, and its services must agree about their nodes"
+            problem = f"new instances or metadata are left out, because {reason}"
         if problem:
             raise InvalidRequest(problem)
 
-    def _plan_service(self, store: StateStore, name: str, content: bytes) -> Steps[tuple[s.ServiceImport | None, int, str]]:
-        """Return the command if anything changes, its cost in rows, and the reason why instances are left out."""
-        imports = self._get_imports(store)
-        instances, problem = yield from select_valid(name, content)
-        known = [each for each in instances if imports.catalog.find_service(each.node.node, each.service.id)]
-        if self._server.replica.space.is_low and len(known) < len(instances):
-            instances = known
-            problem = "new instances are left out, because the importing leader has too little disk space"
-        elif not self._server.replica.watermark.allows(Mark.FIRST) and len(known) < len(instances):
-            instances = known
-            problem = "new instances are left out, because the importing servers are low on memory"
-        # At the limit, the known instances still get their updates, if these fit.
-        for attempt in (instances, known, []):
-            growth = yield from imports.predict(name, attempt)
-            if growth is None:
-                break
-            if growth <= 0 or imports.size_bytes + growth <= MAX_PEER_BYTES:
-                rows = yield from imports.count_on_changed_nodes(attempt)
-                return s.ServiceImport(self._peering.id, name, attempt), rows, problem
-            problem = f"instances are left out, because one peer may store at most {MAX_PEER_BYTES} bytes. Export fewer services"
-        return None, 0, problem
+    def _get_index(self, store: StateStore, name: str) -> int:
+        return self._get_imports(store).topics.get_index(service_topic(fold(name)))
+
+    def _plan_service(self, store: StateStore, name: str, content: bytes, room: int) -> Steps[tuple[Admission, str]]:
+        """Return the decision about a message, and the reason why invalid instances are left out."""
+        is_current = self._indexes.get(fold(name)) == self._get_index(store, name)
+        plan = Admission(self._get_imports(store), name, room, self._receipts)
+        yield from plan.read_stored()
+        receipts = ((key, self._receipts.get(key, NOT_SENT)) for key in plan.stored if is_current)
+        known = {receipt.digest: (key, (plan.stored[key], receipt)) for key, receipt in receipts}
+        offers, problem = yield from select_valid(name, content, known)
+        yield from plan.decide(offers)
+        return plan, problem
 
     async def _import_trust_bundle(self, content: bytes) -> None:
         if len(content) > MAX_BUNDLE_BYTES:
@@ -261,6 +386,15 @@ class Importer:
             await self._write(s.AddressImport(self._peering.id, addresses))
 
 
+def _is_upsert(response: wire.Response) -> bool:
+    return response.operation == wire.UPSERT and response.content is not None and bool(response.nonce)
+
+
+def _measure_kept(response: wire.Response) -> int:
+    """Return the most memory that a kept message takes. A character has up to four bytes, and the name is stored twice."""
+    return len(response.content or b"") + 4 * (2 * len(response.resource_id) + len(response.nonce)) + 512
+
+
 def read_names(content: bytes) -> Generator[None, None, tuple[list[str], str]]:
     """Return the sorted valid names in a list of services, and the reason why others are left out.
 
@@ -281,28 +415,37 @@ def read_names(content: bytes) -> Generator[None, None, tuple[list[str], str]]:
     return sorted(names), problem
 
 
-def select_valid(name: str, content: bytes) -> Generator[None, None, tuple[list[CheckServiceNode], str]]:
+def select_valid(name: str, content: bytes, known: Mapping[bytes, tuple[Key, Offer]]) -> Steps[tuple[dict[Key, Offer], str]]:
     """Return the valid instances in a message for the service `name`, and the reason why others are left out.
 
-    Raises `InvalidMessage` if the message is not a list of instances.
+    `known` has the stored instances by digest. Raises `InvalidMessage` if the message is not a list of instances.
     """
-    found: dict[tuple[str, str], CheckServiceNode] = {}
+    found: dict[Key, Offer] = {}
     size = 0
     problem = ""
     for count, data in enumerate(wire.split_list(content), 1):
         if count > wire.MAX_INSTANCES:
-            return list(found.values()), f"instances are left out, because one service may have at most {wire.MAX_INSTANCES}"
+            return found, f"instances are left out, because one service may have at most {wire.MAX_INSTANCES}"
         yield
+        digest = hashlib.sha256(data).digest()
         try:
-            instance = _validate(name, wire.decode_instance(data))
+            key, offer = known.get(digest) or _decode(name, data, digest)
         except (InvalidMessage, InvalidRequest) as error:
             problem = problem or f"an instance is left out: {error}"
             continue
-        # The catalog copies the tags into the check.
-        if (size := size + measure_bytes((instance, instance.service.tags))) > MAX_SERVICE_BYTES:
-            return list(found.values()), f"instances are left out, because one service may have at most {MAX_SERVICE_BYTES} bytes"
-        found[fold(instance.node.node), fold(instance.service.id)] = instance
-    return list(found.values()), problem
+        if (size := size + offer[1].size_bytes) > MAX_SERVICE_BYTES:
+            return found, f"instances are left out, because one service may have at most {MAX_SERVICE_BYTES} bytes"
+        found[key] = offer
+    return found, problem
+
+
+def _decode(name: str, data: bytes, digest: bytes) -> tuple[Key, Offer]:
+    instance = _validate(name, wire.decode_instance(data))
+    key = (fold(instance.node.node), fold(instance.service.id))
+    memory = charge_node(instance.node) + charge_instance(key, instance.service)
+    # The catalog copies the tags into the check.
+    size = max(measure_bytes((instance, instance.service.tags)), memory // _DECODED_RATIO)
+    return key, (instance, Receipt(size, digest))
 
 
 def _validate(name: str, instance: CheckServiceNode) -> CheckServiceNode:
@@ -320,9 +463,10 @@ def _validate(name: str, instance: CheckServiceNode) -> CheckServiceNode:
     numbers = [service.port, weights.passing, weights.warning, *(each.port for each in (service.tagged_addresses or {}).values())]
     if max(numbers) > _MAX_PORT:
         raise InvalidRequest(f"a port or a weight of {service.id!r:.100} is not between 0 and {_MAX_PORT}")
+    service = replace(service, weights=select_weights(weights))
     if not service.kind:
         service = replace(service, proxy=records.NO_PROXY, connect=records.NO_CONNECT)
-    elif service.kind != CONNECT_PROXY or fold(service.proxy.destination_service_name) + s.SIDECAR_SUFFIX != fold(name):
+    elif service.kind != CONNECT_PROXY or fold(service.proxy.destination_service_name) + SIDECAR_SUFFIX != fold(name):
         raise InvalidRequest(f"{service.id!r:.100} is neither a plain instance nor the sidecar that its name stands for")
     elif not _is_usable(service.connect.peer_meta):
         raise InvalidRequest(f"the sidecar {service.id!r:.100} lacks a valid server name, identity or protocol")

@@ -8,21 +8,39 @@ from discovery.syntax.timestamp import Timestamp
 from discovery.tasks import runtime
 
 MESSAGES_PER_SECOND: Final = 1000
+RECEIVED_BYTES_PER_SECOND: Final = 16 * 2**20
+"""Rates at which the stream of one peer is read. They share one budget."""
 WRITES_PER_SECOND: Final = 100
 BYTES_PER_SECOND: Final = 2**20
-"""Rates for one peer. They share one budget, and the bytes of a message count again if it is written to the log."""
 ROWS_PER_SECOND: Final = 2000
-"""Rate, from the same budget, for work that a write causes beyond its content: virtual IPs, and instances on changed nodes."""
+"""Rates at which the messages of one peer are imported, from a second budget.
+
+The bytes of a message count again if it is written to the log. Rows are the work that a message causes beyond its content:
+virtual IPs, and instances on changed nodes.
+"""
 BURST_SECONDS: Final = 30.0
-"""Time for which a peer can save its budget."""
+"""Time for which a peer can save a budget."""
 
 _MAX_PROBLEMS: Final = 64
 _MAX_PROBLEM_LENGTH: Final = 400
 _THROTTLED_SECONDS: Final = 30.0
 
 
+class _Budget:
+    """Seconds of work that a peer may cause."""
+
+    def __init__(self) -> None:
+        self._busy_until = -math.inf
+
+    def spend(self, seconds: float) -> float:
+        """Subtract `seconds`, and return the rest. It is negative if the peer has to wait."""
+        now = runtime.monotonic()
+        self._busy_until = max(self._busy_until, now - BURST_SECONDS) + seconds
+        return now - self._busy_until
+
+
 class PeerStatus:
-    """Times, problems and budget of one peering."""
+    """Times, problems and budgets of one peering."""
 
     def __init__(self) -> None:
         self.last_heartbeat: Timestamp | None = None
@@ -37,7 +55,8 @@ class PeerStatus:
         self.lock = asyncio.Lock()
         """The running session holds it."""
         self._problems: dict[tuple[str, str], tuple[str, float]] = {}
-        self._busy_until = -math.inf
+        self._reading = _Budget()
+        self._importing = _Budget()
 
     def note_message(self) -> None:
         self.last_receive = Timestamp(runtime.time_ns())
@@ -74,15 +93,24 @@ class PeerStatus:
         texts = [text for text, _ in self._problems.values()]
         return "".join(texts[:1]) + (" (and other problems)" if len(texts) > 1 else "")
 
-    async def spend(self, *, messages: int = 0, writes: int = 0, size: int = 0, rows: int = 0) -> None:
-        """Charge work to the peer, and wait if it has used up its budget. Its stream is not read meanwhile."""
-        now = runtime.monotonic()
-        cost = messages / MESSAGES_PER_SECOND + writes / WRITES_PER_SECOND + size / BYTES_PER_SECOND + rows / ROWS_PER_SECOND
-        self._busy_until = max(self._busy_until, now - BURST_SECONDS) + cost
-        if self._busy_until > now:
+    async def charge_reading(self, messages: int, size: int = 0) -> None:
+        """Charge received messages to the peer, and wait if it has used up that budget."""
+        await self._spend(self._reading, messages / MESSAGES_PER_SECOND + size / RECEIVED_BYTES_PER_SECOND)
+
+    async def charge_import(self, size: int, *, writes: int = 0, rows: int = 0) -> float:
+        """Charge work to the peer, and wait if it has used up that budget.
+
+        Return the cost in seconds if the budget is running out, or else 0.
+        """
+        cost = writes / WRITES_PER_SECOND + size / BYTES_PER_SECOND + rows / ROWS_PER_SECOND
+        return cost if await self._spend(self._importing, cost) < BURST_SECONDS * 2 / 3 else 0.0
+
+    async def _spend(self, budget: _Budget, seconds: float) -> float:
+        if (rest := budget.spend(seconds)) < 0:
             text = (
                 f"the peer sends more than {WRITES_PER_SECOND} changes, {MESSAGES_PER_SECOND} messages or "
                 f"{BYTES_PER_SECOND} bytes per second, or changes too many names or nodes, so its updates are delayed"
             )
-            self.set_problem("rate", "", text, self._busy_until - now + _THROTTLED_SECONDS)
-            await asyncio.sleep(self._busy_until - now)
+            self.set_problem("rate", "", text, _THROTTLED_SECONDS - rest)
+            await asyncio.sleep(-rest)
+        return rest

@@ -68,6 +68,7 @@ class Session:
         self._stream = stream
         self._count_bytes = count_bytes
         self._exporter = Exporter(server, peering, status, self._send_response, self._drain)
+        self._importer = Importer(server, peering, status, self._send)
         self._patience_seconds = DIALER_TIMEOUT_SECONDS
         self._unread_messages = 0
         self.has_contact = False
@@ -85,7 +86,13 @@ class Session:
                 for type_url in wire.TYPE_URLS:
                     if self._peering.is_dialer or type_url != wire.SERVER_ADDRESSES:
                         self._send(wire.Request(type_url, peer_id=self._peering.peer_id))
-                works = (self._wait_for_deletion(), self._receive_all(remote), self._exporter.run(), self._send_heartbeats())
+                works = (
+                    self._wait_for_deletion(),
+                    self._receive_all(remote),
+                    self._importer.run(),
+                    self._exporter.run(),
+                    self._send_heartbeats(),
+                )
                 running = [tasks.spawn(work, expected=(GrpcError, DiscoveryError)) for work in works]
                 await asyncio.wait(running, return_when=asyncio.FIRST_COMPLETED)
                 first = next(task for task in running if task.done())
@@ -141,7 +148,7 @@ class Session:
         with suppress(TimeoutError, GrpcError):
             async with asyncio.timeout(_TERMINATION_SECONDS):
                 while (data := await self._stream.receive()) is not None:
-                    await self._status.spend(messages=1, size=len(data))
+                    await self._status.charge_reading(1, len(data))
                     await pauses.pause_if_due()
 
     async def _receive(self) -> bytes:
@@ -164,12 +171,11 @@ class Session:
         message = await self._receive_message()
         if not isinstance(message, wire.Heartbeat):
             self._patience_seconds = CONSUL_DIALER_TIMEOUT_SECONDS
-        await status.spend(messages=_MESSAGES_PER_SESSION)
+        await status.charge_reading(_MESSAGES_PER_SESSION)
         # Writes of the previous session may still be on their way. They are applied before this one, so that the importer
         # compares with their result.
         await self._server.propose(s.ContactChange(self._peering.id, True, runtime.time_ns(), remote=remote))
-        importer = Importer(self._server, self._peering, status, self._send)
-        await importer.start()
+        await self._importer.start()
         while True:
             match message:
                 case wire.Heartbeat():
@@ -177,9 +183,9 @@ class Session:
                 case wire.Request() if message.type_url in wire.TYPE_URLS:
                     self._exporter.handle(message)
                 case wire.Response():
-                    await importer.handle(message)
+                    await self._importer.handle(message)
                 case wire.Terminated():
-                    await importer.terminate()
+                    await self._importer.terminate()
                     return
                 # Anything else may come from a later release, and is ignored.
             await pauses.pause_if_due()
@@ -189,7 +195,7 @@ class Session:
         data = await self._receive()
         self.has_contact = True
         self._status.note_message()
-        await self._status.spend(messages=1, size=len(data))
+        await self._status.charge_reading(1, len(data))
         try:
             return wire.decode(data)
         except InvalidMessage as error:

@@ -37,7 +37,8 @@ _INSTANCE: Final = records.CheckServiceNode(
 
 
 def _check_instances(content: bytes) -> Iterator[None]:
-    instances, _ = yield from importer.select_valid(_NAME, content)
+    offers, _ = yield from importer.select_valid(_NAME, content, {})
+    instances = [instance for instance, _ in offers.values()]
     assert all(0 <= each.service.port <= 65535 for each in instances)
     msgspec.msgpack.encode(instances)
 

@@ -1,21 +1,27 @@
 """The catalog of one peer: the instances that it has exported to us."""
 
+from collections import Counter
 from collections.abc import Iterable, Sequence
-from functools import partial
-from typing import Any
+from typing import Final
 
-from msgspec.structs import replace
+from msgspec import Struct
+from msgspec.structs import astuple, replace
 
 from discovery.base.identifiers import fold
 from discovery.features.peering.schema import SIDECAR_SUFFIX
-from discovery.model.records import CheckServiceNode
+from discovery.model.records import CheckServiceNode, Node, NodeService
 from discovery.state.catalog.peer_catalogs import PeerTopics
 from discovery.state.catalog.tables import Key
 from discovery.state.catalog.writes import Catalog
-from discovery.state.containers.tables import Changes, Steps, Table, Topics, with_indexes
+from discovery.state.containers.tables import Changes, Steps, Topics
 from discovery.state.coordinate import Coordinates
 from discovery.state.session import Sessions, SessionTable
-from discovery.validation.sizes import measure_bytes
+
+_NODE_BYTES: Final = 900
+_INSTANCE_BYTES: Final = 1500
+_SIDECAR_BYTES: Final = 600
+_NAME_BYTES: Final = 1800
+"""Memory of each kind of object besides its texts, with its entries in indexes, topics and caches. Tests check these figures."""
 
 
 class Imports:
@@ -24,17 +30,22 @@ class Imports:
     def __init__(self, changes: Changes, topics: Topics, peer_name: str) -> None:
         self.topics = own = PeerTopics(topics, peer_name)
         self.catalog = Catalog(changes, own, Sessions(changes, own, SessionTable(changes), ()), Coordinates(changes, own))
-        self._size = [0]
-        for table in self._list_tables():
-            table.observers.append(partial(_count_bytes, self._size))
-
-    def _list_tables(self) -> tuple[Table[Any, Any], ...]:
-        return self.catalog.nodes, self.catalog.services, self.catalog.checks
+        self._charge = _Charge()
+        self.catalog.nodes.observers.append(self._charge.count_node)
+        self.catalog.services.observers.append(self._charge.count_instance)
 
     @property
     def size_bytes(self) -> int:
-        """Encoded size of all nodes, instances and checks."""
-        return self._size[0]
+        """Most memory that the catalog takes. A change of health does not change it."""
+        return self._charge.size_bytes
+
+    def find_instance(self, key: Key) -> CheckServiceNode | None:
+        """Return the stored rows of an instance. This also works while a dropped catalog is being freed."""
+        catalog = self.catalog
+        if (service := catalog.services.rows.get(key)) is None:
+            return None
+        checks = catalog.checks
+        return CheckServiceNode(catalog.nodes.rows[key[0]], service, [checks.rows[each] for each in checks.by_instance[key]])
 
     def replace_service(self, name: str, instances: Sequence[CheckServiceNode]) -> Steps[None]:
         """Replace all instances of a service. Rows that stay the same keep their index. Raises `InvalidRequest`."""
@@ -44,6 +55,10 @@ class Imports:
             node = instance.node.node
             key = (fold(node), fold(instance.service.id or instance.service.service))
             outdated.pop(key, None)
+            # A check can still have a former spelling of its node's name.
+            if instance == self.find_instance(key) and all(check.node == node for check in instance.checks):
+                yield
+                continue
             # The services of a renamed node arrive one by one, so the new name must not remove the old one.
             yield from catalog.put_node(instance.node, by_name=True)
             catalog.put_service(node, instance.service)
@@ -75,50 +90,6 @@ class Imports:
         # The store would otherwise look for these nodes in the local catalog.
         yield from self.catalog.touch_changed_nodes()
 
-    def count_on_changed_nodes(self, instances: Sequence[CheckServiceNode]) -> Steps[int]:
-        """Return the number of stored instances, of any service, whose node `instances` would change."""
-        counts: dict[str, int] = {}
-        for instance in instances:
-            key = fold(instance.node.node)
-            node = replace(instance.node, peer_name=self.topics.peer_name)
-            if (old := self.catalog.nodes.rows.get(key)) is not None and with_indexes(old, 0, 0) != node:
-                counts[key] = len(self.catalog.services.by_node[key])
-            yield
-        return sum(counts.values())
-
-    def predict(self, name: str, instances: Sequence[CheckServiceNode]) -> Steps[int | None]:
-        """Return by how many bytes `replace_service` would grow the catalog, or None if it would change nothing.
-
-        Nothing is changed, so the caller may pause freely. The result does not count the nodes that would be removed. Raises
-        `InvalidRequest` for instances that cannot be stored.
-        """
-        changes = Changes()
-        trial = Imports(changes, Topics(changes), self.topics.peer_name)
-        yield from trial.replace_service(name, instances)
-        growth = 0
-        is_changed = False
-        for new_table, table in zip(trial._list_tables(), self._list_tables(), strict=True):
-            for key, row in new_table.rows.items():
-                old = table.rows.get(key)
-                if old is None or with_indexes(old, 0, 0) != row:
-                    growth = growth + _measure(row) - _measure(old)
-                    is_changed = True
-                yield
-        services = self.catalog.services
-        checks = self.catalog.checks
-        for key in tuple(services.by_name[fold(name)]):
-            removed: list[object] = [] if key in trial.catalog.services.rows else [services.rows.get(key)]
-            removed += (checks.rows.get(each) for each in checks.by_instance[key] if each not in trial.catalog.checks.rows)
-            if removed:
-                growth = growth - sum(map(_measure, removed))
-                is_changed = True
-            elif any(each not in trial.catalog.checks.rows for each in checks.by_instance[key[0], ""]):
-                is_changed = True
-            yield
-        yield from changes.release_journal()
-        yield from trial.catalog.release()
-        return growth if is_changed else None
-
 
 def list_allowed(names: Iterable[str]) -> Steps[set[str]]:
     """Return the services, in lower case, that a peer with this list may send: those of the list, and their sidecars."""
@@ -129,9 +100,58 @@ def list_allowed(names: Iterable[str]) -> Steps[set[str]]:
     return allowed
 
 
-def _measure(row: object) -> int:
-    return 0 if row is None else measure_bytes(row)
+class _Charge:
+    """Sum of the charges for the nodes, the instances, and each spelling of a service's name."""
+
+    def __init__(self) -> None:
+        self.size_bytes = 0
+        self._names: Counter[str] = Counter()
+
+    def count_node(self, _name: str, old: Node | None, new: Node | None) -> None:
+        self.size_bytes += charge_node(new) - charge_node(old)
+
+    def count_instance(self, key: Key, old: NodeService | None, new: NodeService | None) -> None:
+        self.size_bytes += charge_instance(key, new) - charge_instance(key, old)
+        if new is not None:
+            if new.service not in self._names:
+                self.size_bytes += charge_name(new.service)
+            self._names[new.service] += 1
+        if old is not None:
+            self._names[old.service] -= 1
+            if not self._names[old.service]:
+                del self._names[old.service]
+                self.size_bytes -= charge_name(old.service)
 
 
-def _count_bytes(size: list[int], _key: object, old: object, new: object) -> None:
-    size[0] += _measure(new) - _measure(old)
+def charge_node(node: Node | None) -> int:
+    """Return the most memory that a node takes. Here and below, the factors count the copies of a text in keys and topics."""
+    if node is None:
+        return 0
+    return _NODE_BYTES + _measure(replace(node, peer_name="")) + 6 * _measure(fold(node.node)) + 2 * _measure(node.id)
+
+
+def charge_instance(key: Key, service: NodeService | None) -> int:
+    """Return the most memory that an instance takes. This includes one check, so that health needs no further memory."""
+    if service is None:
+        return 0
+    copies = 5 * _measure(key[0]) + 7 * _measure(key[1]) + _measure(service.service) + _measure(service.tags)
+    return _INSTANCE_BYTES + _SIDECAR_BYTES * bool(service.kind) + _measure(replace(service, peer_name="")) + copies
+
+
+def charge_name(name: str) -> int:
+    """Return the most memory that a service takes besides its instances."""
+    return _NAME_BYTES + 14 * _measure(fold(name))
+
+
+def _measure(value: object) -> int:
+    """Return the most memory that the texts, lists and maps in a value take."""
+    if not value:
+        return 0
+    if isinstance(value, str):
+        # One character can widen all others, and an encoder attaches the UTF-8 form. Memory is allocated in units of 16 bytes.
+        return (64 + len(value) if value.isascii() else 112 + 4 * len(value) + len(value.encode())) & ~15
+    if isinstance(value, list):
+        return 64 + 32 * len(value) + sum(map(_measure, value))
+    if isinstance(value, dict):
+        return 160 + 48 * len(value) + sum(map(_measure, (*value, *value.values())))
+    return 48 + sum(map(_measure, filter(None, astuple(value)))) if isinstance(value, Struct) else 0

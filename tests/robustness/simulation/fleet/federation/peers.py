@@ -6,6 +6,7 @@ imports. Each instance says where it comes from, so one that has crossed without
 
 import asyncio
 import contextlib
+import dataclasses
 import math
 import random
 from functools import partial
@@ -301,7 +302,9 @@ class Peers(Part):
         fleet, machine = self.fleet, self.fleet.pick(rng)
         if not self._is_connected or not (token := self._invite(machine)):
             return False
-        messages = [_forge_list(["a"]), *(_forge("a", port=number + 1) for number in range(_FLOOD_WRITES))]
+        # Changes of one service would replace each other.
+        names = [f"flood{number}" for number in range(_FLOOD_WRITES)]
+        messages = [_forge_list(names), *map(_forge, names)]
 
         async def flood(token: Token) -> float:
             started, errors = fleet.now(), await _send_as_peer(token, messages)
@@ -475,19 +478,20 @@ async def _exchange(call: ClientCall, messages: list[wire.Response]) -> list[str
     """Subscribe to the services, and send `messages`. Fail if the acceptor sends anything but the service for this peer."""
     # The server takes large messages only after it has admitted the stream.
     await call.receive()
-    sent: list[wire.StreamMessage] = [wire.Request(wire.SERVICE), wire.Request(wire.SERVICE_LIST), *messages]
+    sent: list[wire.StreamMessage] = [wire.Request(wire.SERVICE), wire.Request(wire.SERVICE_LIST)]
+    sent += (dataclasses.replace(message, nonce=str(number)) for number, message in enumerate(messages))
     for message in sent:
         call.send(wire.encode(message))
-    errors, has_service = list[str](), False
+    errors, has_service = dict[int, str](), False
     while (data := await call.receive()) is not None:
         match reply := wire.decode(data):
             case wire.Request() if reply.nonce:
-                errors.append(reply.error[1] if reply.error else "")
+                errors[int(reply.nonce)] = reply.error[1] if reply.error else ""
             case wire.Response():
                 has_service |= reply.resource_id == _LENT
                 _check_disclosure(reply)
         if has_service and len(errors) == len(messages):
-            return errors
+            return [errors[number] for number in range(len(messages))]
     return "the server has ended the stream"
 
 

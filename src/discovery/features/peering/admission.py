@@ -1,0 +1,150 @@
+"""The leader's decision about which parts of a peer's message about a service are stored.
+
+Health and removals always are. Everything else must pass two rules:
+
+- The catalog grows only by the bytes that it has room for.
+- A reply repeats a node in each of its instances. So a node may not be larger than any of these instances was when the peer sent
+  it, with its own copy of the node. A peer sends all services of a changed node again, and the last of them brings the change.
+
+If a change fails them, the stored rows stay and get the new health, unless the instance has moved to another address.
+"""
+
+from collections import Counter
+from collections.abc import Mapping
+from typing import Final, NamedTuple, TypeVar
+
+from msgspec.structs import replace
+
+from discovery.base.identifiers import fold
+from discovery.model.records import CheckServiceNode, Node, NodeService
+from discovery.state.catalog.tables import Key
+from discovery.state.containers.tables import Steps
+from discovery.validation.sizes import measure_bytes
+
+from .state.imports import Imports, charge_instance, charge_name, charge_node
+
+Row = TypeVar("Row", Node, NodeService)
+
+
+class Receipt(NamedTuple):
+    """Description of an instance as the peer has last sent it."""
+
+    size_bytes: int
+    digest: bytes = b""
+    """Digest of its encoded form. It is empty if the stored rows differ from that form."""
+
+
+NOT_SENT: Final = Receipt(1024)
+"""Receipt of a stored instance that the current stream has not sent yet."""
+
+Offer = tuple[CheckServiceNode, Receipt]
+
+
+class Admission:
+    """Decision about one message. `room` is the number of bytes by which the catalog may grow."""
+
+    def __init__(self, imports: Imports, name: str, room: int, receipts: Mapping[Key, Receipt]) -> None:
+        self._imports = imports
+        self._catalog = imports.catalog
+        self._room = room
+        self._receipts = receipts
+        self._new_names: set[str] = set()
+        self.stored: dict[Key, CheckServiceNode] = {}
+        self.accepted: dict[Key, Offer] = {}
+        self.is_complete = True
+        """Whether all offers are accepted as they are."""
+        self.rows = 0
+        """Number of stored instances, of any service, whose node the message tries to change."""
+        self._keys = tuple(self._catalog.services.by_name[fold(name)])
+
+    def read_stored(self) -> Steps[None]:
+        """Fill `stored` with the instances of the service. Run it before `decide`."""
+        for key in self._keys:
+            if instance := self._imports.find_instance(key):
+                self.stored[key] = instance
+            yield
+
+    def decide(self, offers: Mapping[Key, Offer]) -> Steps[None]:
+        """Fill `accepted`. An unchanged instance has its stored rows there."""
+        nodes = {key[0]: instance.node for key, (instance, _) in offers.items()}
+        yield from self._refund([key for key in self.stored if key not in offers], nodes)
+        chosen: dict[str, Node | None] = {}
+        for key, (sent, receipt) in offers.items():
+            if key[0] not in chosen:
+                chosen[key[0]] = self._choose_node(key[0], nodes[key[0]], offers)
+            node = chosen[key[0]]
+            if sent is self.stored.get(key) and sent.node is node:
+                self.accepted[key] = sent, receipt
+            elif node is not None and node.address == sent.node.address and measure_bytes(node) <= receipt.size_bytes:
+                self._admit(key, sent, receipt, node)
+            else:
+                self.is_complete = False
+            yield
+
+    def _refund(self, removed: list[Key], kept_nodes: Mapping[str, Node]) -> Steps[None]:
+        counts: Counter[str] = Counter()
+        for key in removed:
+            self._room += charge_instance(key, self.stored[key].service)
+            counts[key[0]] += 1
+            if key[0] not in kept_nodes and counts[key[0]] == len(self._catalog.services.by_node[key[0]]):
+                self._room += charge_node(self.stored[key].node)
+            yield
+
+    def _take_room(self, growth: int) -> bool:
+        """Return whether there is room. A negative growth adds none, because its instance may still be left out."""
+        if fits := growth <= self._room:
+            self._room -= max(0, growth)
+        return fits
+
+    def _choose_node(self, name: str, sent: Node, offers: Mapping[Key, Offer]) -> Node | None:
+        old = self._catalog.nodes.rows.get(name)
+        if old is not None and (sent is old or _is_same(sent, old)):
+            return old
+        keys = self._catalog.services.by_node[name]
+        self.rows += len(keys)
+        size = measure_bytes(sent)
+        receipts = (offers[key][1] if key in offers else self._receipts.get(key, NOT_SENT) for key in keys)
+        is_inflated = size > measure_bytes(old) and any(size > each.size_bytes for each in receipts)
+        return sent if not is_inflated and self._take_room(charge_node(sent) - charge_node(old)) else old
+
+    def _admit(self, key: Key, sent: CheckServiceNode, receipt: Receipt, node: Node) -> None:
+        old = self.stored.get(key)
+        service = sent.service
+        is_whole = _is_same(sent.node, node)
+        if old and _is_same(service, old.service):
+            service = old.service
+        else:
+            is_new_name = service.service not in self._catalog.services.tag_counts and service.service not in self._new_names
+            growth = charge_instance(key, service) - charge_instance(key, old.service if old else None)
+            if self._take_room(growth + is_new_name * charge_name(service.service)):
+                self._new_names.add(service.service)
+            elif old and _locate(old) == _locate(sent):
+                service = old.service
+                is_whole = False
+            else:
+                self.is_complete = False
+                return
+        self.is_complete &= is_whole
+        instance = CheckServiceNode(node, service, sent.checks)
+        if old and node is old.node and service is old.service and _list_health(sent) == _list_health(old):
+            instance = old
+        self.accepted[key] = instance, receipt if is_whole else Receipt(receipt.size_bytes)
+
+    @property
+    def has_changes(self) -> bool:
+        accepted = self.accepted
+        return len(accepted) != len(self.stored) or any(each is not self.stored.get(key) for key, (each, _) in accepted.items())
+
+
+def _is_same(one: Row, other: Row) -> bool:
+    return replace(one, create_index=other.create_index, modify_index=other.modify_index, peer_name=other.peer_name) == other
+
+
+def _list_health(instance: CheckServiceNode) -> list[tuple[str, str]]:
+    return [(check.status, check.notes) for check in instance.checks]
+
+
+def _locate(instance: CheckServiceNode) -> tuple[object, ...]:
+    """Return the fields of the service that say how to connect to an instance."""
+    service = instance.service
+    return service.address, service.port, service.socket_path, service.connect
