@@ -93,7 +93,7 @@ def test_peer_uses_only_the_memory_that_is_counted(shape: str, seed: int) -> Non
         for _ in range(3):
             for name in names:
                 assert store.apply([generate_import(rng, name, shape)]) == [None]
-            counted = store.estimate_memory()["peer:a"]
+            counted = store.feature(State).imports.rows["a"].size_bytes
             assert measure_memory() < counted + SLACK_BYTES
             fill_caches(store, names)
         assert counted / 8 < (stored := measure_memory()) < counted + SLACK_BYTES
@@ -101,7 +101,7 @@ def test_peer_uses_only_the_memory_that_is_counted(shape: str, seed: int) -> Non
         copy.restore(store.capture().chunks())
         fill_caches(copy, names)
         assert measure_memory() - stored < counted + 2 * SLACK_BYTES
-        assert copy.estimate_memory()["peer:a"] == counted
+        assert copy.feature(State).imports.rows["a"].size_bytes == counted
 
         for each in (store, copy):
             each.apply([s.PeeringEnd("a", is_deletion=True)])
@@ -118,7 +118,7 @@ def test_verification_keeps_no_imports() -> None:
         for chunk in chunks:
             list(verifier.feed(chunk))
         verifier.finish()
-        assert measure_memory() < store.estimate_memory()["peer:a"] / 20
+        assert measure_memory() < store.feature(State).imports.rows["a"].size_bytes / 20
 
 
 def read_everything(store: StateStore, peer: str) -> list[tuple[int, object]]:

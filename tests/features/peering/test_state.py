@@ -71,7 +71,7 @@ def test_each_catalog_has_the_latest_imports_of_its_peer(harness: StoreHarness, 
         assert {key for key in expected if watches[key].fired} == {key for key in expected if expected[key] != before[key]}
         nodes = [node.node for node in join_result(store.reads_of(peer).nodes()).value]
         assert nodes == sorted({row[0] for each in names for row in expected[peer, each]})
-        assert imports.size_bytes == copy.estimate_memory()[f"peer:{peer}"]
+        assert imports.size_bytes // 2 == copy.estimate_memory()[f"peer:{peer}"]
     assert read(store, "", "api") == [("n1", 1, ["passing"])]
 
 

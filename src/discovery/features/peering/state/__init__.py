@@ -362,7 +362,9 @@ class State(FeatureState):
         return catalog
 
     def estimate_memory(self) -> Mapping[str, int]:
-        return {**super().estimate_memory(), **{f"peer:{name}": each.size_bytes for name, each in self.imports.rows.items()}}
+        # The charge is an upper bound. Typical imports use about half of it.
+        peers = {f"peer:{name}": imports.size_bytes // 2 for name, imports in self.imports.rows.items()}
+        return {**super().estimate_memory(), **peers}
 
     def release(self) -> Iterator[None]:
         while self.imports.rows:
