@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from discovery.features.peering import schema as s
 from discovery.features.peering.exporter import summarize_checks
+from discovery.features.peering.state import State
 from discovery.model.records import CheckServiceNode, Connect, HealthCheck, Node, NodeService, PeerMeta, Proxy, Weights
 from discovery.state.containers.chunks import join_chunks
 from discovery.state.database import SnapshotVerifier
