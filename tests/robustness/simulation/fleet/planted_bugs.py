@@ -35,6 +35,7 @@ from discovery.replication.replica import Replica
 from discovery.server.execution import lock_delays
 from discovery.server.leader.access import AccessDuty
 from discovery.server.leader.acl_replication import AclReplicator
+from discovery.server.leader.autopilot import Autopilot
 from discovery.server.leader.primary import Primary
 from discovery.server.leader.reconcile_members import Reconciler
 from discovery.server.leader.session_timers import SessionTimers
@@ -47,7 +48,6 @@ from discovery.storage.files import LargeFile
 from discovery.storage.log import LogStore
 from discovery.syntax.filters import evaluation
 from discovery.tasks import runtime
-from discovery.telemetry import Metrics
 
 _CREATE_RAFT: Final = Raft.__init__
 _ADD_SERVICE: Final = services.LocalState.add_service
@@ -200,7 +200,7 @@ BUGS: Final[dict[str, dict[tuple[object, str], object]]] = {
     "tree-leaves-no-tombstones": {(Graveyard, "add_tree"): lambda graveyard, prefix, keys: iter(())},
     "lock-delay-too-short": {(lock_delays, "MAX_DELAY"): 0.5},
     "renewal-keeps-old-timer": {(SessionTimers, "renew"): _start_timer_once},
-    "follower-reports-unhealthy": {(Metrics, "_leader_gauge"): Metrics._gauge},
+    "follower-reports-unhealthy": {(Autopilot, "_read_gauge"): lambda autopilot, observed: observed},
     "etcd-reads-own-copy": {(ServerBackend, "barrier"): _pass_barrier_once},
     "etcd-lease-keeps-moved-key": {(Keyspace, "add"): _keep_key_at_old_lease},
     "log-not-synced": {(LogStore, "_configure"): _sync_only_at_checkpoints},
