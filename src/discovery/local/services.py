@@ -432,7 +432,8 @@ class LocalState:
     ) -> None:
         previous = self._registry.checks.get(spec.check_id)
         if previous is not None and previous.spec == spec and previous.source == source:
-            if isinstance(previous.runner, TtlCheck):
+            # A registration shows that the application runs. A reload does not.
+            if isinstance(previous.runner, TtlCheck) and source == REMOTE and not restored:
                 previous.runner.start()
             return
         if source == REMOTE and not restored:

@@ -30,6 +30,20 @@ def test_expired_ttl_check_is_critical_until_next_update() -> None:
     simulate(scenario())
 
 
+def test_registration_restarts_the_ttl_but_a_reload_does_not() -> None:
+    async def scenario() -> None:
+        local = start_local_state(None)
+        ttl = Duration.from_seconds(10)
+        for _ in range(2):
+            local.reload_definitions([], [CheckSpec(name="file", ttl=ttl, status="passing")])
+            local.add_check(CheckSpec(name="api", ttl=ttl, status="passing"))
+            await asyncio.sleep(6)
+        assert statuses(local) == {"file": ("critical", "TTL expired"), "api": ("passing", "")}
+        await local.close()
+
+    simulate(scenario())
+
+
 def test_ttl_output_is_truncated() -> None:
     async def scenario() -> None:
         local = start_local_state(None)
