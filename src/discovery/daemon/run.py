@@ -54,6 +54,9 @@ def run_agent(schema: Schema, sources: Sources, loaded: LoadedConfig, *, is_stan
 
     `is_standby` means that a Consul agent still owns the node during a migration.
     """
+    # This must precede the logs, whose thread would get a heap of its own that never shrinks.
+    if loaded.options.server and not loaded.options.dev_mode:
+        configure_heap()
     redact = Redactor(loaded.secrets)
     try:
         logs = Logs(settings.log_options(loaded.options), redact=redact)
@@ -67,8 +70,6 @@ def run_agent(schema: Schema, sources: Sources, loaded: LoadedConfig, *, is_stan
     if os.path.expanduser("~") == "~":
         os.environ["HOME"] = "/"
     configure_collector()
-    if loaded.options.server and not loaded.options.dev_mode:
-        configure_heap()
     try:
         return uvloop.run(_Process(schema, sources, loaded, logs, os._exit).run(is_standby=is_standby), loop_factory=EventLoop)
     except Exception:
