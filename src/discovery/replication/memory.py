@@ -27,6 +27,7 @@ import asyncio
 import logging
 import math
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from typing import Final, NamedTuple
 
 from discovery.base.errors import LowMemory, NoLeader
@@ -57,12 +58,14 @@ _PEAK_PERCENT_PER_SECOND: Final = 0.5
 """Rate at which the level follows growth that no write explains, such as the result of a large read."""
 _MAX_BYTES_PER_LOG_BYTE: Final = 32
 """Memory that one byte of a command may explain. Small rows need about ten times their size, with indexes."""
+_UNMEASURED_PERCENT: Final = 5
+"""Growth that commands may explain before the next measurement is due."""
 _NEAR_BYTES: Final = 256 << 20
 """Distance to the first mark that fast writers can cover between two idle ticks."""
 _NEAR_SECONDS: Final = 0.1
 _LIMIT_SECONDS: Final = 10.0
 _PAUSE_FACTOR: Final = 50
-"""Pause after an inspection of the allocators or a release of their pages, as a multiple of the time that it took."""
+"""Pause after an inspection of the allocators or a release of their pages, as a multiple of its CPU time."""
 
 
 class MemoryUse(NamedTuple):
@@ -102,11 +105,12 @@ class MemoryMonitor:
         self.others: dict[str, MemoryUse] = {}
         """Memory of the server's other processes that hold replicated data, by name. They share the limit."""
         self.written_bytes = 0.0
-        """Size of the commands that were applied since the last measurement."""
+        """Size of the commands that were proposed or applied since the last measurement."""
         self.on_measured: list[Callable[[], None]] = []
         self.consumers: list[Callable[[], Mapping[str, int]]] = []
         """Functions that estimate the bytes of some consumers of memory, by name."""
         self._level = Level()
+        self._is_due = asyncio.Event()
         self._inspected = MemoryUse()
         self._next_inspection = self._next_release = self._next_limit = 0.0
         self._measured_at = runtime.monotonic()
@@ -123,6 +127,12 @@ class MemoryMonitor:
     @property
     def total(self) -> MemoryUse:
         return MemoryUse(*map(sum, zip(self.own, *self.others.values(), strict=True)))
+
+    def record_write(self, size: int) -> None:
+        """Count commands of `size` bytes, and measure early if they could take the server past a mark."""
+        self.written_bytes += size
+        if self.written_bytes * _MAX_BYTES_PER_LOG_BYTE * 100 >= _UNMEASURED_PERCENT * self.limit_bytes:
+            self._is_due.set()
 
     def exchange(self, name: str, use: MemoryUse) -> MemoryUse:
         """Record the memory of another process of this server, and return that of all processes except that one."""
@@ -150,7 +160,10 @@ class MemoryMonitor:
         while True:
             await self._measure()
             if self.total.resident_bytes + _NEAR_BYTES > self.limit_bytes * Mark.FIRST / 100:
-                await asyncio.sleep(_NEAR_SECONDS)
+                self._is_due.clear()
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(_NEAR_SECONDS):
+                        await self._is_due.wait()
             else:
                 await sleep_until_tick()
 
@@ -165,9 +178,8 @@ class MemoryMonitor:
                 self._level.restart()
             self._next_limit = now + _LIMIT_SECONDS
         self._read_use()
-        if self._is_at_ceiling() and now >= self._next_release:
-            await asyncio.to_thread(process_memory.release_free_memory, is_urgent=True)
-            self._next_release = now + (runtime.monotonic() - now) * _PAUSE_FACTOR
+        if self.total.resident_bytes * 100 >= Mark.LAST * self.limit_bytes and now >= self._next_release:
+            self._next_release = now + await asyncio.to_thread(_release_free_memory) * _PAUSE_FACTOR
             self._read_use()
         pressure = self.pressure
         self._level.update(
@@ -190,9 +202,10 @@ class MemoryMonitor:
             # An inspection visits all pools of the allocators, which is not worth it far below the marks.
             self._next_inspection = 0.0
             return
-        if (started := runtime.monotonic()) >= self._next_inspection:
+        if (now := runtime.monotonic()) >= self._next_inspection:
+            started = runtime.thread_time()
             self._inspected = MemoryUse(process_memory.measure_used_bytes(), resident)
-            self._next_inspection = started + (runtime.monotonic() - started) * _PAUSE_FACTOR
+            self._next_inspection = now + (runtime.thread_time() - started) * _PAUSE_FACTOR
         growth = max(0, resident - self._inspected.resident_bytes)
         self.own = MemoryUse(min(resident, self._inspected.used_bytes + growth), resident)
 
@@ -209,6 +222,13 @@ class MemoryMonitor:
         largest = ", ".join(f"{name} {format_size(size)}" for name, size in self.list_largest_consumers())
         level = logging.WARNING if self.percent < Mark.DATA else logging.ERROR
         self._log.log(level, f"{EFFECTS[self.pressure]}; {action}", extra=fields(**values, largest=largest))
+
+
+def _release_free_memory() -> float:
+    """Return the C allocator's free pages to the system, and return the CPU time of that in seconds."""
+    started = runtime.thread_time()
+    process_memory.release_free_memory(is_urgent=True)
+    return runtime.thread_time() - started
 
 
 class Watermark:

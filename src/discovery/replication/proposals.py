@@ -65,7 +65,7 @@ class _Block(msgspec.Struct):
 class Proposals:
     """Commands that are not applied yet. All methods must be called on the event loop."""
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, metrics: Metrics, on_added: Callable[[int], None]) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop, metrics: Metrics, on_added: Sequence[Callable[[int], None]]) -> None:
         self._loop = loop
         self._metrics = metrics
         self._on_added = on_added
@@ -99,7 +99,8 @@ class Proposals:
         future = self._loop.create_future()
         self._waiting.append(_Proposal(encoded, size, is_group, future))
         self._waiting_bytes += size
-        self._on_added(size)
+        for record in self._on_added:
+            record(size)
         return future
 
     def measure_bytes(self) -> int:

@@ -187,7 +187,7 @@ class Replica:
         self.watermark = Watermark(raft, store, memory, self.handover.find_successor_with_memory)
         self.compaction = Compaction(raft=raft, log_store=log_store, writer=self._writer, space=space, guard=self._guarded)
         self.delays = LeaderDelays(metrics.loop_delays)
-        self._proposals = Proposals(self._loop, metrics, space.record_proposal)
+        self._proposals = Proposals(self._loop, metrics, (space.record_proposal, memory.record_write))
         self.barriers = ReadBarriers(raft, metrics, self._schedule)
         space.measure_proposals = self._proposals.measure_bytes
         self._reads = BackgroundTasks()
@@ -682,7 +682,7 @@ class Replica:
 
     def _on_applied(self, entry: Entry, results: list[Result]) -> None:
         self.compaction.record_applied(len(results), len(entry.data))
-        self.watermark.monitor.written_bytes += len(entry.data)
+        self.watermark.monitor.record_write(len(entry.data))
         if entry.kind is EntryKind.COMMAND:
             self._proposals.applied(entry, results)
         elif entry.kind is EntryKind.CONFIGURATION:

@@ -21,7 +21,7 @@ from tests.unit.raft.rig import as_leader, raft
 async def test_only_full_blocks_exceed_the_usual_limit(size: int, count: int, blocks: int) -> None:
     leader = as_leader(raft())
     before = leader.last_index
-    proposals = Proposals(asyncio.get_running_loop(), Metrics(), on_added=lambda size: None)
+    proposals = Proposals(asyncio.get_running_loop(), Metrics(), on_added=())
     for _ in range(count):
         proposals.add(c.KV("set", "key", bytes(size)))
         proposals.propose_to(leader)
