@@ -9,6 +9,7 @@ from discovery.model.records import DirEntry
 from discovery.model.rpc import methods
 from discovery.model.rpc.requests import KVSRequest
 from discovery.server.leader import duties
+from discovery.state.growth import Mark
 from tests.framework.server_rig import Node, start_cluster
 from tests.framework.virtual.event_loop import in_virtual_time
 from tests.framework.waiting import wait_until
@@ -40,6 +41,19 @@ async def test_new_leader_reaps_tombstones_of_earlier_terms(tmp_path: Path, monk
         assert store.has_tombstones(deleted)
         await asyncio.sleep(duties.TOMBSTONE_TTL / 2)
         assert not store.has_tombstones(deleted)
+
+
+@in_virtual_time
+async def test_tombstones_are_reaped_early_only_while_memory_is_low(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(duties, "TOMBSTONE_GRANULARITY", 30.0)
+    async with start_cluster(tmp_path, 1) as cluster:
+        leader = await cluster.leader()
+        await write_and_delete(leader, "key")
+        store = leader.server.store
+        await asyncio.sleep(70)
+        assert store.has_tombstones(store.index)
+        monkeypatch.setattr(leader.server.replica.watermark, "allows", lambda mark: mark > Mark.FIRST)
+        await wait_until(lambda: not store.has_tombstones(store.index), "the removal of the tombstone", 10, pause_seconds=0.5)
 
 
 async def test_followers_forget_deletions_of_keys_that_exist_again(tmp_path: Path) -> None:

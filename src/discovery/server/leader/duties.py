@@ -13,6 +13,7 @@ from discovery.model.records import Session
 from discovery.model.rpc import requests as r
 from discovery.model.server_members import Member
 from discovery.replication.replica import Replica
+from discovery.state.growth import Mark
 from discovery.state.store import StateStore
 from discovery.tasks import BackgroundTasks, keep_running, runtime
 from discovery.telemetry import Metrics
@@ -27,6 +28,9 @@ from .session_timers import SessionTimers
 RECONCILE_INTERVAL: Final = 60.0
 TOMBSTONE_TTL: Final = 15 * 60.0
 TOMBSTONE_GRANULARITY: Final = 30.0
+_MEMORY_CHECKS: Final = 6
+_LOW_MEMORY_TOMBSTONE_TTL: Final = 4.0
+"""Time for which tombstones remain while memory is low. With long names, they use as much memory as the deleted rows did."""
 SESSION_PAUSE: Final = 0.2
 """Seconds for which changes of sessions are collected before the timers are updated."""
 RETRY_PAUSE: Final = 1.0
@@ -82,7 +86,7 @@ class LeaderTasks:
             await asyncio.sleep(RETRY_PAUSE)
 
     async def reap_tombstones(self) -> None:
-        """Delete tombstones, the records of deleted keys, after 15 minutes.
+        """Delete tombstones, the records of deleted keys, after 15 minutes, or within seconds while memory is low.
 
         A tombstone gives blocking queries on a prefix a new index after a deletion. Only the leader proposes their deletion, but
         every server runs this task, for two reasons:
@@ -98,14 +102,22 @@ class LeaderTasks:
         while True:
             index = await self._reader.read(lambda store: store.index)
             history.append((runtime.monotonic(), index))
-            await asyncio.sleep(TOMBSTONE_GRANULARITY)
+            ttl = await self._wait_for_tombstones()
             expired = 0
-            while history and history[0][0] <= runtime.monotonic() - TOMBSTONE_TTL:
+            while history and history[0][0] <= runtime.monotonic() - ttl:
                 _, expired = history.popleft()
             if await self._reader.read(StateStore.has_tombstones, expired) and self._replica.leader_ready:
                 started = runtime.monotonic()
                 await propose(self._replica, c.ReapTombstones(expired))
                 self._metrics.leader_reap_tombstones.observe(runtime.monotonic() - started)
+
+    async def _wait_for_tombstones(self) -> float:
+        """Wait until it is time to look for old tombstones, and return the age in seconds from which they are deleted."""
+        for _ in range(_MEMORY_CHECKS):
+            await asyncio.sleep(TOMBSTONE_GRANULARITY / _MEMORY_CHECKS)
+            if not self._replica.watermark.allows(Mark.FIRST):
+                return _LOW_MEMORY_TOMBSTONE_TTL
+        return TOMBSTONE_TTL
 
 
 class LeaderDuties(LeaderTasks):
