@@ -213,9 +213,10 @@ class AccessControl:
             if fold(rule.auth_method) == key:
                 self._remove(self.binding_rules, (rule.id,), BINDING_RULES)
             yield
-        for position, token in enumerate(list(self.tokens.rows.values())):
-            if token.auth_method and fold(token.auth_method) == key:
-                self._delete_token(token.accessor)
+        # A list of the rows would keep the deleted ones in memory.
+        for position, accessor in enumerate(list(self.tokens.rows)):
+            if (name := self.tokens.rows[accessor].auth_method) and fold(name) == key:
+                self._delete_token(accessor)
             if position & _STEP_MASK == _STEP_MASK:
                 yield
         self._remove(self.auth_methods, (key,), AUTH_METHODS)

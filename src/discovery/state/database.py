@@ -4,7 +4,7 @@ import copy
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import cached_property, partial
-from itertools import chain
+from itertools import chain, starmap
 from typing import Any, Final, TypeVar, cast
 
 from msgspec.structs import replace
@@ -24,13 +24,15 @@ from .catalog.writes import Catalog
 from .config_entries import ConfigEntries
 from .containers.ordered_map import OrderedMap
 from .containers.sampling import ROW_OVERHEAD_BYTES, estimate_rows
-from .containers.tables import Changes, Steps, Table, Topics, release_dict
+from .containers.tables import Changes, Steps, Table, Topics, release_dict, with_shared_index
+from .containers.utf8_copies import allocate_utf8_copies
+from .containers.value_pool import ValuePool
 from .coordinate import Coordinates
 from .features import CoreTables, FeatureState, Section, import_state, table_section
 from .kv import KVStore
 from .prepared_queries import PreparedQueries
 from .session import Sessions, SessionTable
-from .snapshot import InvalidSnapshot, Releasable, Snapshot, SnapshotReader, iterate_sorted
+from .snapshot import InvalidSnapshot, Releasable, Snapshot, SnapshotReader, SortedCopy
 from .watches import PREFIX
 
 S = TypeVar("S", bound=FeatureState)
@@ -206,10 +208,9 @@ class Database:
         entries = self.kv.ordered.view()
         key_tombstones = self.kv.graveyard.keys.ordered.view()
         tree_tombstones = self.kv.graveyard.trees.ordered.view()
-        topics = self.topics.indexes.copy()
-        topic_tombstones = self.topics.tombstones.copy()
-        peers = {name: dict(own.rows) for name, own in sorted(self.topics.peers.rows.items())}
-        topics[ALL_KEYS] = self.kv.latest_index
+        topics = SortedCopy(self.topics.indexes, {ALL_KEYS: self.kv.latest_index})
+        topic_tombstones = SortedCopy(self.topics.tombstones)
+        peers = {name: SortedCopy(own.rows) for name, own in sorted(self.topics.peers.rows.items())}
         node_rows = self.catalog.node_rows.view()
         tables = {name: section.capture() for name, section in self.sections().items()}
         views: list[Releasable] = [entries, key_tombstones, tree_tombstones, node_rows]
@@ -221,12 +222,10 @@ class Database:
             index,
             {
                 "topics": lambda: chain(
-                    (TopicRow(topic, topics[topic]) for topic in iterate_sorted(topics)),
-                    (TopicRow(peer_topic(name, key), own[key]) for name, own in peers.items() for key in iterate_sorted(own)),
+                    starmap(TopicRow, topics.items()),
+                    (TopicRow(peer_topic(name, key), index) for name, own in peers.items() for key, index in own.items()),
                 ),
-                "topic_tombstones": lambda: (
-                    TopicRow(topic, topic_tombstones[topic]) for topic in iterate_sorted(topic_tombstones)
-                ),
+                "topic_tombstones": lambda: starmap(TopicRow, topic_tombstones.items()),
                 "kv": entries.rows,
                 "key_tombstones": lambda: (IndexRow(*item) for item in key_tombstones.items()),
                 "tree_tombstones": lambda: (IndexRow(*item) for item in tree_tombstones.items()),
@@ -250,6 +249,7 @@ class SnapshotLoader:
         """Chunks of a restore that was unfinished when the snapshot was taken. Only old snapshots have them."""
         self.scopes: list[ScopeRow] = []
         """Description of the data that a partial snapshot replaces. The list is empty for a full snapshot."""
+        self._pool = ValuePool()
         # A reference cycle would keep the database in memory. So the functions of the sections are not stored either.
         self._reader = SnapshotReader(schema, partial(SnapshotLoader._load_rows, weakref.proxy(self)))
 
@@ -270,12 +270,31 @@ class SnapshotLoader:
 
     def _load_rows(self, section: str, rows: list[Any]) -> None:
         try:
+            rows = self._prepare_rows(section, rows)
             if load := self._make_section_loaders().get(section):
                 load(rows)
             else:
                 self._load_feature_rows(section, rows)
         except (ArithmeticError, AttributeError, LookupError, TypeError, ValueError) as error:
             raise InvalidSnapshot(f"{section}: {error}") from None
+
+    def _prepare_rows(self, section: str, rows: list[Any]) -> list[Any]:
+        """Return the rows in a form that uses about as much memory as they did in the store that wrote them."""
+        share_fields = self._pool.share_fields
+        match section:
+            case "topics" | "topic_tombstones":
+                rows = [TopicRow(tuple(map(self._pool.share, row.topic)), row.index) for row in rows]
+            case "nodes":
+                share_fields(rows, "node")
+            case "services":
+                share_fields((row.service for row in rows), "id", "service", "tags", "meta", "ports", "locality")
+            case "checks":
+                share_fields(rows, "service_name", "service_tags")
+            case "sessions":
+                share_fields(rows, "id", "node", "behavior")
+                rows = list(map(with_shared_index, rows))
+        allocate_utf8_copies(rows)
+        return rows
 
     def _load_feature_rows(self, section: str, rows: list[Any]) -> None:
         self.database.find_owner(section).load(section, rows)
@@ -290,9 +309,10 @@ class SnapshotLoader:
             "kv": database.kv.load,
             "key_tombstones": lambda rows: graveyard.keys.load((row.name, row.index) for row in rows),
             "tree_tombstones": lambda rows: graveyard.trees.load((row.name, row.index) for row in rows),
-            "services": lambda rows: catalog.load_services((row.node, row.service) for row in rows),
-            "checks": catalog.load_checks,
             **{name: section.load for name, section in database.sections().items()},
+            "nodes": lambda rows: catalog.load_nodes(rows, self._pool.fold),
+            "services": lambda rows: catalog.load_services(((row.node, row.service) for row in rows), self._pool.fold),
+            "checks": lambda rows: catalog.load_checks(rows, self._pool.fold),
             "restore": self.restore.extend,
             "scope": self.scopes.extend,
         }
@@ -339,6 +359,9 @@ class SnapshotVerifier(SnapshotLoader):
             "services": self._check_nodes,
             "checks": self._check_nodes,
         }
+
+    def _prepare_rows(self, section: str, rows: list[Any]) -> list[Any]:
+        return rows
 
     def _load_feature_rows(self, section: str, rows: list[Any]) -> None:
         self.database.find_owner(section).verify(section, rows)

@@ -15,7 +15,7 @@ from .containers.sampling import estimate_rows
 from .containers.tables import Changes, Table, Topics
 from .kv import KVStore
 from .session import Sessions
-from .snapshot import Releasable, Rows, iterate_sorted
+from .snapshot import Releasable, Rows, SortedCopy
 
 
 class Section(NamedTuple):
@@ -32,8 +32,8 @@ class Section(NamedTuple):
 
     def capture(self) -> Rows:
         """Copy the current rows, and return a function that yields the copied rows, sorted by key. Any thread may call it."""
-        rows = dict(self.table.rows)
-        return lambda: (rows[key] for key in iterate_sorted(rows))
+        rows = SortedCopy(self.table.rows)
+        return lambda: (row for _, row in rows.items())
 
 
 def table_section(table: Table[Any, Any], key: Callable[[Any], object]) -> Section:

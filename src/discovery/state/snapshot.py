@@ -17,8 +17,10 @@ In a backup, further snapshots may follow the footer. They have data that is sto
 """
 
 import struct
+from array import array
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from heapq import merge
+from itertools import chain
 from typing import Any, Final, Protocol
 
 import msgpack
@@ -170,6 +172,24 @@ def iterate_sorted(keys: Iterable[Any]) -> Iterator[Any]:
     all_keys = list(keys)
     batches = [sorted(all_keys[start : start + _SORT_BATCH]) for start in range(0, len(all_keys), _SORT_BATCH)]
     return iter(batches[0]) if len(batches) == 1 else merge(*batches)
+
+
+class SortedCopy:
+    """Copy of the items of mappings that have no key in common. It needs a third of the memory of a dict with sorted keys."""
+
+    def __init__(self, *mappings: Mapping[Any, Any]) -> None:
+        self._keys = list(chain.from_iterable(mappings))
+        self._values = list(chain.from_iterable(each.values() for each in mappings))
+
+    def items(self) -> Iterator[tuple[Any, Any]]:
+        """Iterate over the items in the order of their keys. Sorts in batches, like `iterate_sorted`."""
+        keys = self._keys
+        values = self._values
+        batches = []
+        for start in range(0, len(keys), _SORT_BATCH):
+            positions = array("I", sorted(range(start, min(start + _SORT_BATCH, len(keys))), key=keys.__getitem__))
+            batches.append((keys[position], values[position]) for position in positions)
+        return merge(*batches)
 
 
 def read_rows(schema: Schema, chunks: Iterable[bytes]) -> Iterator[tuple[str, list[Any]]]:

@@ -40,7 +40,7 @@ The store is not thread-safe, except where a method says so. Where to find what:
 from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Sequence
 from contextlib import closing
 from types import GeneratorType
-from typing import Any, Final, TypeVar
+from typing import Any, Final, TypeVar, cast
 
 import msgspec
 
@@ -66,6 +66,7 @@ from .catalog.reads import CatalogReads
 from .catalog.writes import CHECKS, NODES, SERVICES, Catalog
 from .change_feed import BATCH_SIZE, OBJECTS, ChangeBatch, ChangeFeed, Restore, to_change, watched_topics
 from .containers.tables import START, Changes, Steps, Table
+from .containers.utf8_copies import allocate_utf8_copies
 from .database import ALL_KEYS, Database, SnapshotLoader, SnapshotVerifier
 from .features import FeatureState, import_state
 from .snapshot import InvalidSnapshot, Snapshot, limit_frames, split_snapshots
@@ -73,6 +74,7 @@ from .txn import Txn, apply_txn
 from .watches import Watches
 
 S = TypeVar("S", bound=FeatureState)
+T = TypeVar("T")
 
 Result = object
 """Result of a command: the value that its handler returns, or the `RequestFailed` that the handler raises."""
@@ -92,6 +94,9 @@ _MAX_COMPRESSED_ROW_BYTES: Final = 128 << 20
 _MAX_CHECKS: Final = 100
 """Maximum number of checks in a registration that is compared with the catalog, which cannot pause."""
 _NO_TOPICS: Final = ()
+_DELETIONS: Final = frozenset((c.AclDelete, c.Deregister, c.ReapTombstones, c.SessionChange))
+"""Commands that can delete any number of rows, and that are never rejected after their first change."""
+_LONG_JOURNAL: Final = 2 * LONG_LIST
 _WITHOUT_OBJECTS: Final = frozenset({c.Register, c.RegisterMany, c.Deregister, c.Txn, c.CoordinateBatch})
 """Frequent commands that change no named objects, unless they end a session.
 
@@ -257,7 +262,7 @@ class StateStore:
 
         A command that is refused has a `RequestFailed` as its result. If this method itself raises an exception, do not apply
         further commands, because the state may differ from that of the other servers. The state is then the one before the
-        command that raised.
+        command that raised, unless that was a large deletion.
         """
         results: list[Result] = []
         for _ in self.apply_in_steps(commands, results):
@@ -278,13 +283,15 @@ class StateStore:
         keys_in_feed = 0
         for command in commands:
             self.index += 1
+            if type(command) is not c.KV or not command.key.isascii():
+                allocate_utf8_copies(command)
             try:
                 if type(command) is c.KV:
                     changes.index = self.index
                     changes.recording = False
                     changes.author = command.author
                     success = self._apply_kv(command)
-                    results.append(success if type(success) is bool else (yield from success))
+                    results.append(success if type(success) is bool else (yield from self._free_meanwhile(success)))
                     if self.index & _KV_STEP_MASK == 0:
                         yield
                 elif type(command) in self.schema.without_journal:
@@ -305,9 +312,9 @@ class StateStore:
                     changes.author = getattr(command, "author", None)
                     result = (self._handlers.get(type(command)) or self._add_handler(type(command)))(command)
                     if isinstance(result, Generator):
-                        result = yield from result
+                        result = yield from (self._free_meanwhile(result) if type(command) in _DELETIONS else result)
                     if changes.failed_checks:
-                        yield from self.catalog.destroy_ended_sessions()
+                        yield from self._free_meanwhile(self.catalog.destroy_ended_sessions())
                     if changes.changed_nodes:
                         yield from self.catalog.touch_changed_nodes()
                     results.append(result)
@@ -337,6 +344,32 @@ class StateStore:
                 raise
         self._add_keys_to_feed(keys_in_feed)
         yield from self._fire_watches()
+
+    def _free_meanwhile(self, deletion: Steps[T]) -> Steps[T]:
+        """Run steps that cannot be rejected any more. If they delete many rows, give up the undo, and free the rows meanwhile.
+
+        Otherwise a deletion could need more memory than its rows did, on a server that is already short of it.
+        """
+        changes = self._changes
+        # The feed needs all changes of the catalog at once.
+        catalog_tables = (self.catalog.nodes, self.catalog.services, self.catalog.checks)
+        kept = 0
+        while True:
+            try:
+                next(deletion)
+            except StopIteration as end:
+                return cast(T, end.value)
+            yield
+            if len(changes.journal) > kept + _LONG_JOURNAL:
+                changes.recording = False
+                # The last entry shows the command that it has changed something.
+                entries = changes.journal[kept:-1]
+                if (yield from self.feed.add_objects(self.index, entries, changes.author)):
+                    changes.topics.append(OBJECTS)
+                changes.journal[kept:-1] = [entry for entry in entries if entry[0] in catalog_tables]
+                kept = len(changes.journal) - 1
+            if len(changes.versions) > LONG_LIST and not changes.recording:
+                yield from self.feed.versions.add(changes.versions)
 
     def recover(self, survivors: Collection[str]) -> Iterator[None]:
         """Let each feature adapt its state after a recovery from a lost majority, in steps. The state index does not rise.
@@ -388,7 +421,9 @@ class StateStore:
         errors: list[TxnError] = []
         for number, request in enumerate(command.requests):
             try:
-                yield from self.catalog.register(c.decode_registration(request))
+                registration = c.decode_registration(request)
+                allocate_utf8_copies(registration)
+                yield from self.catalog.register(registration)
                 yield from self.catalog.destroy_ended_sessions()
             except RequestFailed as error:
                 errors.append(TxnError(op_index=number, what=error.text))

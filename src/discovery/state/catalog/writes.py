@@ -6,7 +6,7 @@ watch on one service does not fire for another one. Sources: Consul's catalog do
 were observed on Consul 1.8.7.
 """
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from sys import intern
 from typing import Final
 
@@ -459,24 +459,25 @@ class Catalog:
         yield from self.summaries.release()
         yield from release_dict(self.health_cache)
 
-    def load_nodes(self, nodes: Iterable[Node]) -> None:
-        self.nodes.load({fold(node.node): with_shared_index(node) for node in nodes})
+    def load_nodes(self, nodes: Iterable[Node], to_key: Callable[[str], str] = fold) -> None:
+        """Load the nodes of a snapshot. `to_key` returns the same text as `fold`, but may reuse an existing object."""
+        self.nodes.load({to_key(node.node): with_shared_index(node) for node in nodes})
 
-    def load_services(self, services: Iterable[tuple[str, NodeService]]) -> None:
+    def load_services(self, services: Iterable[tuple[str, NodeService]], to_key: Callable[[str], str] = fold) -> None:
         """Load the service instances of a snapshot, given as pairs of node name and instance.
 
         Raises `ValueError` for a missing node.
         """
         for node_name, service in services:
-            node = fold(self.require_node(node_name).node)
-            self.services.load({(node, fold(service.id)): with_shared_index(self._intern_service(service, None))})
+            node = to_key(self.require_node(node_name).node)
+            self.services.load({(node, to_key(service.id)): with_shared_index(self._intern_service(service, None))})
 
-    def load_checks(self, checks: Iterable[HealthCheck]) -> None:
+    def load_checks(self, checks: Iterable[HealthCheck], to_key: Callable[[str], str] = fold) -> None:
         """Load the checks of a snapshot. Raises `ValueError` if the node of a check is not in the catalog."""
         for check in checks:
             node = self.require_node(check.node).node
             service = self.find_service(node, check.service_id) if check.service_id else None
-            key = (fold(node), fold(check.check_id))
+            key = (to_key(node), to_key(check.check_id))
             if check.status_changed_at:
                 self.status_times.load({key: intern(check.status_changed_at)})
             self.checks.load({key: with_shared_index(_intern_check(check, node, service))})

@@ -23,6 +23,7 @@ from discovery.model.query_results import QueryResult, Topic
 from discovery.model.records import DirEntry
 
 from .large_dict import LargeDict
+from .utf8_copies import allocate_utf8_copies
 
 K = TypeVar("K", bound=Hashable)
 R = TypeVar("R")
@@ -97,7 +98,7 @@ class Changes:
         self.recording = True
         """Whether the current command writes the undo journal.
 
-        A single KV operation does not, because it fails before any change.
+        A single KV operation does not, because it fails before any change. A large deletion stops writing it.
         """
         self.topics: list[Topic] = []
         """Topics that the current block changed."""
@@ -106,7 +107,7 @@ class Changes:
         self.key_indexes: list[int] = []
         """State index of each change in `keys`."""
         self.versions: list[KeyChange] = []
-        """Old and new entry for each change in `keys`."""
+        """Old and new entry for each change in `keys` that the change feed does not have yet."""
         self.transferred_trees: list[tuple[int, str]] = []
         """State index and prefix for each move of keys to or from another Raft group in the current block."""
         self.failed_checks: dict[tuple[str, str], None] = {}
@@ -117,7 +118,7 @@ class Changes:
         """Keys that destroyed sessions had locked, with the lock-delay in nanoseconds."""
         self.garbage: list[Iterator[None]] = []
         """Steps that free the tables that the current command has dropped. They run after the block, if the command succeeds."""
-        self._savepoint = (0, 0, 0)
+        self._savepoint = (0, 0, 0, 0)
 
     def begin(self, index: int) -> None:
         self.index = index
@@ -125,7 +126,7 @@ class Changes:
         self.journal.clear()
         self.failed_checks.clear()
         self.changed_nodes.clear()
-        self._savepoint = (len(self.topics), len(self.keys), len(self.released_locks))
+        self._savepoint = (len(self.topics), len(self.keys), len(self.versions), len(self.released_locks))
 
     def release_journal(self) -> Iterator[None]:
         """Free the undo journal in steps, after a successful command that changed many rows."""
@@ -149,9 +150,9 @@ class Changes:
         self.failed_checks.clear()
         self.changed_nodes.clear()
         self.garbage.clear()
-        topics, keys, released_locks = self._savepoint
+        topics, keys, versions, released_locks = self._savepoint
         del self.topics[topics:], self.keys[keys:], self.key_indexes[keys:], self.released_locks[released_locks:]
-        del self.versions[keys:]
+        del self.versions[versions:]
 
 
 _NO_KEYS: Final[tuple[Any, ...]] = ()
@@ -419,8 +420,11 @@ class Topics:
             indexes[topic] = index
             changes.journal.append((self._index_undo, topic, old))
             changes.topics.append(topic)
-            if old is None and topic in self.tombstones:
-                changes.journal.append((self._tombstone_undo, topic, self.tombstones.pop(topic)))
+            if old is None:
+                # Its names may be new strings in lower case.
+                allocate_utf8_copies(topic)
+                if topic in self.tombstones:
+                    changes.journal.append((self._tombstone_undo, topic, self.tombstones.pop(topic)))
 
     def delete(self, topic: Topic) -> None:
         """Record that the current command deletes the data of `topic`."""
@@ -428,6 +432,7 @@ class Topics:
         changes.journal.append((self._index_undo, topic, self.indexes.pop(topic, None)))
         changes.journal.append((self._tombstone_undo, topic, self.tombstones.get(topic)))
         changes.topics.append(topic)
+        allocate_utf8_copies(topic)
         self.tombstones[topic] = changes.index
 
     def forget(self, topic: Topic) -> None:
