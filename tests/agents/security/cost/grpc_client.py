@@ -3,6 +3,7 @@
 import gzip
 import socket
 from collections import defaultdict
+from collections.abc import Iterator
 from contextlib import suppress
 from itertools import count
 from typing import Final
@@ -102,3 +103,11 @@ def pack(message: bytes) -> bytes:
     is_long = len(message) + MESSAGE_PREFIX.size > frames.DEFAULT_FRAME_BYTES
     data = gzip.compress(message, 3) if is_long else message
     return MESSAGE_PREFIX.pack(is_long, len(data)) + data
+
+
+def take_messages(data: bytearray) -> Iterator[bytes]:
+    """Remove the complete messages from the data of a stream, and yield them."""
+    while len(data) >= MESSAGE_PREFIX.size and len(data) >= (end := MESSAGE_PREFIX.size + MESSAGE_PREFIX.unpack_from(data)[1]):
+        message = bytes(data[MESSAGE_PREFIX.size : end])
+        del data[:end]
+        yield message
