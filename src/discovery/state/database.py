@@ -162,6 +162,9 @@ class Database:
         sizes["keys"] = self.kv.size + len(self.kv.rows) * ROW_OVERHEAD_BYTES
         sizes["services"] = estimate_rows(self.catalog.services.rows)
         sizes["checks"] = estimate_rows(self.catalog.checks.rows)
+        graveyard = self.kv.graveyard
+        names = (graveyard.keys.ordered.rows, graveyard.trees.ordered.rows, self.topics.tombstones)
+        sizes["tombstones"] = sum(estimate_rows(each, by_keys=True) for each in names)
         for state in self.features.values():
             sizes |= state.estimate_memory()
         return sizes

@@ -44,7 +44,7 @@ async def test_new_leader_reaps_tombstones_of_earlier_terms(tmp_path: Path, monk
 
 
 @in_virtual_time
-async def test_tombstones_are_reaped_early_only_while_memory_is_low(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_tombstones_are_reaped_early_only_to_free_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(duties, "TOMBSTONE_GRANULARITY", 30.0)
     async with start_cluster(tmp_path, 1) as cluster:
         leader = await cluster.leader()
@@ -53,6 +53,9 @@ async def test_tombstones_are_reaped_early_only_while_memory_is_low(tmp_path: Pa
         await asyncio.sleep(70)
         assert store.has_tombstones(store.index)
         monkeypatch.setattr(leader.server.replica.watermark, "allows", lambda mark: mark > Mark.FIRST)
+        await asyncio.sleep(70)
+        assert store.has_tombstones(store.index)
+        monkeypatch.setattr(duties, "_LARGE_TOMBSTONES_FRACTION", 200 / leader.server.memory.limit_bytes)
         await wait_until(lambda: not store.has_tombstones(store.index), "the removal of the tombstone", 10, pause_seconds=0.5)
 
 

@@ -31,6 +31,8 @@ TOMBSTONE_GRANULARITY: Final = 30.0
 _MEMORY_CHECKS: Final = 6
 _LOW_MEMORY_TOMBSTONE_TTL: Final = 4.0
 """Time for which tombstones remain while memory is low. With long names, they use as much memory as the deleted rows did."""
+_LARGE_TOMBSTONES_FRACTION: Final = 0.02
+"""Fraction of the memory limit from which that applies. Less is not worth it, because a slow client could miss a deletion."""
 SESSION_PAUSE: Final = 0.2
 """Seconds for which changes of sessions are collected before the timers are updated."""
 RETRY_PAUSE: Final = 1.0
@@ -86,7 +88,7 @@ class LeaderTasks:
             await asyncio.sleep(RETRY_PAUSE)
 
     async def reap_tombstones(self) -> None:
-        """Delete tombstones, the records of deleted keys, after 15 minutes, or within seconds while memory is low.
+        """Delete tombstones, the records of deleted keys, after 15 minutes, or within seconds if their memory is needed.
 
         A tombstone gives blocking queries on a prefix a new index after a deletion. Only the leader proposes their deletion, but
         every server runs this task, for two reasons:
@@ -113,10 +115,13 @@ class LeaderTasks:
 
     async def _wait_for_tombstones(self) -> float:
         """Wait until it is time to look for old tombstones, and return the age in seconds from which they are deleted."""
+        watermark = self._replica.watermark
         for _ in range(_MEMORY_CHECKS):
             await asyncio.sleep(TOMBSTONE_GRANULARITY / _MEMORY_CHECKS)
-            if not self._replica.watermark.allows(Mark.FIRST):
-                return _LOW_MEMORY_TOMBSTONE_TTL
+            if not watermark.allows(Mark.FIRST):
+                sizes = await self._reader.read(StateStore.estimate_memory)
+                if sizes["tombstones"] > watermark.monitor.limit_bytes * _LARGE_TOMBSTONES_FRACTION:
+                    return _LOW_MEMORY_TOMBSTONE_TTL
         return TOMBSTONE_TTL
 
 

@@ -19,8 +19,8 @@ def estimate_items(items: Collection[object]) -> int:
     return sum(map(measure_bytes, sample)) * len(items) // len(sample) if sample else 0
 
 
-def estimate_rows(rows: Mapping[Any, Any]) -> int:
-    """Return the approximate memory of a table's rows in bytes."""
+def estimate_rows(rows: Mapping[Any, Any], *, by_keys: bool = False) -> int:
+    """Return the approximate memory of a table's rows in bytes. Set `by_keys` if the content is in the keys."""
     # The hash distributes the rows, so one part represents all.
     part = max(rows.parts, key=len) if isinstance(rows, LargeDict) else rows
-    return len(rows) * (ROW_OVERHEAD_BYTES + estimate_items(part.values()) // max(1, len(part)))
+    return len(rows) * (ROW_OVERHEAD_BYTES + estimate_items(part if by_keys else part.values()) // max(1, len(part)))
