@@ -41,6 +41,8 @@ from discovery.tasks import runtime
 from discovery.tasks.ticks import sleep_until_tick
 from discovery.telemetry import fields, process_memory
 
+from .proposals import MAX_BLOCK_BYTES
+
 MARKS: Final = (Mark.FIRST, Mark.DATA, Mark.LAST)
 EFFECTS: Final = (
     "memory is sufficient again, all writes are accepted",
@@ -60,6 +62,8 @@ _MAX_BYTES_PER_LOG_BYTE: Final = 32
 """Memory that one byte of a command may explain. Small rows need about ten times their size, with indexes."""
 _UNMEASURED_PERCENT: Final = 5
 """Growth that commands may explain before the next measurement is due."""
+_COPIES_IN_FLIGHT: Final = 4
+"""Copies of a command that exist until it is applied: in its block, in frames for followers, in the log's writer, and decoded."""
 _NEAR_BYTES: Final = 256 << 20
 """Distance to the first mark that fast writers can cover between two idle ticks."""
 _NEAR_SECONDS: Final = 0.1
@@ -235,9 +239,21 @@ class Watermark:
     """Level of memory by which the leader of one Raft group admits commands.
 
     `has_successor` returns whether the leader is about to transfer its leadership to a server with more memory.
+    `measure_proposals` returns the bytes of the commands that it has accepted but not applied.
     """
 
-    def __init__(self, raft: Raft, store: StateStore, monitor: MemoryMonitor, has_successor: Callable[[], object]) -> None:
+    def __init__(
+        self,
+        raft: Raft,
+        store: StateStore,
+        monitor: MemoryMonitor,
+        *,
+        has_successor: Callable[[], object],
+        measure_proposals: Callable[[], int],
+    ) -> None:
+        self._measure_proposals = measure_proposals
+        self._spare_bytes = 0.0
+        """Size of the further commands that the leader can have in flight."""
         self._raft = raft
         self._store = store
         self.monitor = monitor
@@ -255,7 +271,18 @@ class Watermark:
             for peer, progress in raft.progress.items()
             if peer in voters and progress.last_contact >= heard_after and not progress.is_rebuilding
         ]
-        self.percent = max([self.monitor.percent, *sorted(levels)[: majority(len(voters)) - 1]])
+        free_bytes = self.monitor.limit_bytes * _CEILING_PERCENT / 100 - self.monitor.total.used_bytes
+        in_flight_bytes = self._measure_proposals()
+        self._spare_bytes = free_bytes / _COPIES_IN_FLIGHT - in_flight_bytes
+        # Many writers at once could otherwise exhaust the memory before the next measurement.
+        burst = Mark.DATA if self._spare_bytes < 0 and in_flight_bytes > MAX_BLOCK_BYTES else 0
+        self.percent = max([self.monitor.percent, burst, *sorted(levels)[: majority(len(voters)) - 1]])
+
+    def record_proposal(self, size: int) -> None:
+        self.monitor.record_write(size)
+        self._spare_bytes -= size
+        if self._spare_bytes < 0 and self.percent < Mark.DATA:
+            self.update()
 
     def allows(self, mark: Mark) -> bool:
         return self.percent < mark

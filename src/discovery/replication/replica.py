@@ -184,10 +184,16 @@ class Replica:
         self.changes = ConfigurationChanges(raft, self._schedule)
         self.followers = Followers(metrics, raft, self.timings.heartbeat_interval)
         self.handover = Handover(raft, space, memory, self.freshness.find_condition, hooks.may_lead, log)
-        self.watermark = Watermark(raft, store, memory, self.handover.find_successor_with_memory)
+        self.watermark = Watermark(
+            raft,
+            store,
+            memory,
+            has_successor=self.handover.find_successor_with_memory,
+            measure_proposals=lambda: self._proposals.measure_bytes(),
+        )
         self.compaction = Compaction(raft=raft, log_store=log_store, writer=self._writer, space=space, guard=self._guarded)
         self.delays = LeaderDelays(metrics.loop_delays)
-        self._proposals = Proposals(self._loop, metrics, (space.record_proposal, memory.record_write))
+        self._proposals = Proposals(self._loop, metrics, (space.record_proposal, self.watermark.record_proposal))
         self.barriers = ReadBarriers(raft, metrics, self._schedule)
         space.measure_proposals = self._proposals.measure_bytes
         self._reads = BackgroundTasks()

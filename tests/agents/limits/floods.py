@@ -29,7 +29,7 @@ from tests.framework.waiting import until
 Request = tuple[str, str, object]
 """Method, path below `/v1/`, and body."""
 
-_CONNECTIONS: Final = 8
+_CONNECTIONS: Final = 32
 _WIDE: Final = "\N{WATER WAVE}"
 """Character that makes Python store each character of its string in four bytes."""
 _UMLAUT: Final = "ä"
@@ -100,7 +100,13 @@ class WriteFlood(Flood):
         return send(self.cluster.leader(), [self.create_request()], self.record)
 
     def fill(self) -> None:
-        assert not send(self.cluster.leader(), iter(self.create_request, None), self.record)
+        # The memory of the requests themselves can cause a rejection before the data has reached the mark.
+        while not send(self.cluster.leader(), iter(self.create_request, None), self.record) and self._is_below_marks():
+            pass
+
+    def _is_below_marks(self) -> bool:
+        """Return whether the servers still accept writes that arrive one by one."""
+        return all(self.add() for _ in range(8))
 
 
 class LargeValues(WriteFlood):
