@@ -394,6 +394,23 @@ def test_reply_is_about_as_large_as_the_messages_and_shared_nodes_converge(side:
         until(lambda: "Error" not in side.read_peering(NAME), "the error to end")
 
 
+@pytest.mark.parametrize("memory_level", [10, 72])
+def test_instances_follow_the_address_of_their_node_while_its_metadata_waits(side: Side, peer: Peer, memory_level: int) -> None:
+    names = ["a", "b", "c"]
+    assert peer.offer_list(*names) == ""
+    for name in names:
+        assert peer.offer_service(name, build_on_node(name, 0, "10.0.0.1")) == ""
+    low_memory.set_level(memory_level, side.agent)
+    try:
+        for name in names:
+            peer.offer_service(name, build_on_node(name, 2, "10.0.0.2"))
+            assert [each["Address"] for each in side.http("GET", f"catalog/service/{name}?peer={NAME}")] == ["10.0.0.2"]
+    finally:
+        low_memory.set_level(10, side.agent)
+    until(lambda: side.http("GET", f"catalog/nodes?peer={NAME}")[0]["Meta"], "the metadata")
+    until(lambda: "Error" not in side.read_peering(NAME), "the error to end")
+
+
 def test_repeated_message_restores_a_node_that_another_service_has_changed(side: Side, peer: Peer) -> None:
     assert peer.offer_list("api", "db") == ""
     for name, address in (("api", "10.0.0.1"), ("db", "10.0.0.2"), ("api", "10.0.0.1")):

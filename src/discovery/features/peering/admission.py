@@ -102,10 +102,14 @@ class Admission:
             return old
         keys = self._catalog.services.by_node[name]
         self.rows += len(keys)
-        size = measure_bytes(sent)
-        receipts = (offers[key][1] if key in offers else self._receipts.get(key, NOT_SENT) for key in keys)
-        is_inflated = size > measure_bytes(old) and any(size > each.size_bytes for each in receipts)
-        return sent if not is_inflated and self._take_room(charge_node(sent) - charge_node(old)) else old
+        # Without the new address, the instances of the node would be left out. So only the metadata waits, if that is enough.
+        for node in (sent,) if old is None else (sent, replace(sent, meta=old.meta)):
+            size = measure_bytes(node)
+            receipts = (offers[key][1] if key in offers else self._receipts.get(key, NOT_SENT) for key in keys)
+            is_inflated = size > measure_bytes(old) and any(size > each.size_bytes for each in receipts)
+            if not is_inflated and self._take_room(charge_node(node) - charge_node(old)):
+                return old if old is not None and _is_same(node, old) else node
+        return old
 
     def _admit(self, key: Key, sent: CheckServiceNode, receipt: Receipt, node: Node) -> None:
         old = self.stored.get(key)
