@@ -528,6 +528,20 @@ def test_service_is_sent_again_if_another_one_may_have_carried_an_old_state_of_i
     assert "small" in [each.resource_id for each in responses]
 
 
+def test_end_of_an_export_withdraws_its_sidecar(side: Side, peer: Peer) -> None:
+    """The importer would otherwise store the outdated sidecar and its node when the service is listed again."""
+    side.register("gateway", "mesh", Kind="mesh-gateway")
+    side.register("native", "mesh", Connect={"Native": True})
+    side.export(NAME, "native")
+    peer.write(wire.encode(wire.Request(wire.SERVICE)))
+    latest = {each.resource_id: each.content for each in peer.take_responses()}
+    assert latest["native-sidecar-proxy"]
+    side.export(NAME)
+    latest |= {each.resource_id: each.content for each in peer.take_responses()}
+    side.http("PUT", "catalog/deregister", {"Node": "mesh"})
+    assert latest["native-sidecar-proxy"] == b""
+
+
 def test_slow_reader_gets_the_latest_state_and_nothing_that_is_no_longer_exported(side: Side, peer: Peer) -> None:
     side.export(NAME, "big", "secret")
     for type_url in (wire.SERVICE, wire.SERVICE_LIST):

@@ -255,6 +255,7 @@ class Exporter:
         if old_gateways != self._gateways:
             changed |= sidecars.keys()
         old = self._services
+        withdrawn = self._sidecars.keys() - sidecars.keys() - listed.keys()
         pauses = Pauses()
         self._services = {}
         self._names = set(listed)
@@ -270,6 +271,9 @@ class Exporter:
         for resource in [each for each in old if each not in self._services]:
             if watch := self._watches.pop(resource, None):
                 watch.cancel()
+            # The importer keeps the sidecar of an unlisted service, and would use it when the service is listed again.
+            if fold(resource[1]) in withdrawn:
+                self._respond(resource, b"")
             self._outdated.pop(resource, None)
             self._forget_response(resource)
             for source in ("export", "refused"):
