@@ -440,6 +440,35 @@ def test_busy_service_does_not_delay_the_others(side: Side, peer: Peer, monkeypa
     until(lambda: side.http("GET", f"health/service/api?peer={NAME}")[0]["Service"]["Port"] == 60, "the last change", 60)
 
 
+@pytest.mark.parametrize("newer_id", ["db", "api"], ids=["node", "instance"])
+def test_delayed_message_does_not_undo_a_later_one(
+    side: Side, peer: Peer, monkeypatch: pytest.MonkeyPatch, newer_id: str
+) -> None:
+    """`db` overtakes `api`, and changes their node or takes over its instance."""
+    assert peer.offer_list("api", "db") == ""
+    with monkeypatch.context() as patch:
+        patch.setattr(status, "WRITES_PER_SECOND", 1 / 15)
+        assert peer.offer_service("api", build_on_node("api", 0, "10.0.0.1")) == ""
+    delayed = encode_service(build_on_node("api", 0, "10.0.0.1", health="critical"))
+    peer.write(wire.encode(wire.Response(wire.SERVICE, "api", delayed, "1")))
+    assert peer.offer_service("db", build_on_node("db", 0, "10.0.0.2", id=newer_id)) == ""
+    assert "critical" not in side.read_health(NAME, "api").values()
+    peer.take(40)
+    assert side.read_health(NAME, "api") == ({"n1": "critical"} if newer_id == "db" else {})
+    assert peer.offer_service("api") == ""
+    assert [each["Address"] for each in side.http("GET", f"catalog/service/db?peer={NAME}")] == ["10.0.0.2"]
+
+
+def test_node_grows_if_the_last_of_its_services_was_overtaken(side: Side, peer: Peer, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert peer.offer_list("api", "db") + peer.offer_service("db", build_on_node("db", 0)) == ""
+    with monkeypatch.context() as patch:
+        patch.setattr(status, "WRITES_PER_SECOND", 1 / 15)
+        assert peer.offer_service("api", build_on_node("api", 0)) == ""
+    peer.write(wire.encode(wire.Response(wire.SERVICE, "api", encode_service(build_on_node("api", 2)), "1")))
+    assert "left out" in peer.offer_service("db", build_on_node("db", 2))
+    until(lambda: side.http("GET", f"catalog/nodes?peer={NAME}")[0]["Meta"], "the metadata", 60)
+
+
 def test_flood_of_changes_is_delayed_and_reported(side: Side, peer: Peer, monkeypatch: pytest.MonkeyPatch) -> None:
     names = [f"s{number}" for number in range(60)]
     assert peer.offer_list(*names) == ""

@@ -7,10 +7,12 @@ Health and removals always are. Everything else must pass two rules:
   it, with its own copy of the node. A peer sends all services of a changed node again, and the last of them brings the change.
 
 If a change fails them, the stored rows stay and get the new health, unless the instance has moved to another address.
+
+Messages can overtake each other. One that is late leaves the nodes and instances of the later ones unchanged.
 """
 
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Final, NamedTuple, TypeVar
 
 from msgspec.structs import replace
@@ -41,18 +43,27 @@ Offer = tuple[CheckServiceNode, Receipt]
 
 
 class Admission:
-    """Decision about one message. `room` is the number of bytes by which the catalog may grow."""
+    """Decision about one message. `room` is the number of bytes by which the catalog may grow.
 
-    def __init__(self, imports: Imports, name: str, room: int, receipts: Mapping[Key, Receipt]) -> None:
+    `is_newer` returns whether the stored instances of a service are from a later message than this one.
+    """
+
+    def __init__(
+        self, imports: Imports, name: str, room: int, receipts: Mapping[Key, Receipt], is_newer: Callable[[str], bool]
+    ) -> None:
         self._imports = imports
         self._catalog = imports.catalog
         self._room = room
         self._receipts = receipts
+        self._is_newer = is_newer
+        self._newer_nodes: set[str] = set()
         self._new_names: set[str] = set()
         self.stored: dict[Key, CheckServiceNode] = {}
         self.accepted: dict[Key, Offer] = {}
         self.is_complete = True
         """Whether all offers are accepted as they are."""
+        self.awaits_others = False
+        """Whether other instances on a node have prevented its change. That can end without a change of the room."""
         self.rows = 0
         """Number of stored instances, of any service, whose node the message tries to change."""
         self._keys = tuple(self._catalog.services.by_name[fold(name)])
@@ -75,11 +86,19 @@ class Admission:
             node = chosen[key[0]]
             if sent is self.stored.get(key) and sent.node is node:
                 self.accepted[key] = sent, receipt
-            elif node is not None and node.address == sent.node.address and measure_bytes(node) <= receipt.size_bytes:
+            elif node is not None and self._may_store(key, sent, node) and measure_bytes(node) <= receipt.size_bytes:
                 self._admit(key, sent, receipt, node)
             else:
                 self.is_complete = False
             yield
+
+    def _has_newer(self, key: Key) -> bool:
+        service = self._catalog.services.rows.get(key)
+        return service is not None and self._is_newer(service.service)
+
+    def _may_store(self, key: Key, sent: CheckServiceNode, node: Node) -> bool:
+        """Return whether `node` has the instance's current address, and no later message has moved it to another service."""
+        return (node.address == sent.node.address or key[0] in self._newer_nodes) and not self._has_newer(key)
 
     def _refund(self, removed: list[Key], kept_nodes: Mapping[str, Node]) -> Steps[None]:
         counts: Counter[str] = Counter()
@@ -102,11 +121,16 @@ class Admission:
             return old
         keys = self._catalog.services.by_node[name]
         self.rows += len(keys)
+        if any(map(self._has_newer, keys)):
+            self.awaits_others = True
+            self._newer_nodes.add(name)
+            return old
         # Without the new address, the instances of the node would be left out. So only the metadata waits, if that is enough.
         for node in (sent,) if old is None else (sent, replace(sent, meta=old.meta)):
             size = measure_bytes(node)
             receipts = (offers[key][1] if key in offers else self._receipts.get(key, NOT_SENT) for key in keys)
             is_inflated = size > measure_bytes(old) and any(size > each.size_bytes for each in receipts)
+            self.awaits_others |= is_inflated
             if not is_inflated and self._take_room(charge_node(node) - charge_node(old)):
                 return old if old is not None and _is_same(node, old) else node
         return old

@@ -13,6 +13,7 @@ and the services take turns. The latest message is also kept while it may be nee
 
 import asyncio
 import hashlib
+import itertools
 import re
 from collections.abc import Callable, Generator, Mapping
 from contextlib import suppress
@@ -90,10 +91,14 @@ class Importer:
         self._kept: dict[str, wire.Response] = {}
         """Latest message about each service, by its name in lower case, if it is due or may become due again."""
         self._kept_bytes = 0
+        self._counter = itertools.count(1)
+        self._kept_numbers: dict[str, int] = {}
+        self._imported_numbers: dict[str, int] = {}
+        """Positions in the stream of each service's kept message, and of its last imported one."""
         self._due: dict[str, str] = {}
         """Services whose messages wait for their turn, each with the nonce to acknowledge, if there is one."""
         self._postponed: dict[str, int] = {}
-        """Services of which a part was left out, each with the room that the catalog had. They are due when that changes."""
+        """Services of which a part was left out, each with a room that is too small. They are due at any other room above 0."""
         self._paused_until: dict[str, float] = {}
         """Monotonic time before which a service gets no turn, so that it leaves a part of the peer's budget to the others."""
         self._receipts: dict[Key, Receipt] = {}
@@ -139,6 +144,7 @@ class Importer:
             if not response.content:
                 return
         self._kept[name] = response
+        self._kept_numbers[name] = next(self._counter)
         self._kept_bytes += _measure_kept(response)
         while self._kept_bytes > MAX_KEPT_BYTES:
             await self._make_room()
@@ -148,6 +154,7 @@ class Importer:
         self._postponed.pop(name, None)
         if response := self._kept.pop(name, None):
             self._kept_bytes -= _measure_kept(response)
+            del self._kept_numbers[name]
 
     async def _make_room(self) -> None:
         async with self._lock:
@@ -164,6 +171,8 @@ class Importer:
             # The session is part of a reference cycle, so it would keep the messages until a full garbage collection.
             for table in (self._due, self._postponed, self._kept, self._receipts, self._indexes):
                 table.clear()
+            self._kept_numbers.clear()
+            self._imported_numbers.clear()
             self._kept_bytes = 0
 
     async def _take_turns(self) -> None:
@@ -303,6 +312,7 @@ class Importer:
                 self._has_work.set()
         self._allowed = allowed
         self._indexes = {name: index for name, index in self._indexes.items() if name in allowed}
+        self._imported_numbers = {name: number for name, number in self._imported_numbers.items() if name in allowed}
         for name in self._status.list_subjects("import"):
             if name not in self._allowed:
                 self._status.set_problem("import", name, "")
@@ -314,10 +324,11 @@ class Importer:
             if content:
                 raise InvalidRequest("the service is not in the list of exported services")
             return
+        number = self._kept_numbers[fold(name)]
         cost = await self._status.charge_import(len(content))
         obstacle = self._explain_no_growth()
         room = await self._reader.read(self._measure_room)
-        plan, problem = await self._reader.read_in_steps(self._plan_service, name, content, room)
+        plan, problem = await self._reader.read_in_steps(self._plan_service, name, content, room, number)
         cost += await self._status.charge_import(0, rows=plan.rows)
         if plan.has_changes:
             cost += await self._write(s.ServiceImport(self._peering.id, name, [each for each, _ in plan.accepted.values()]))
@@ -325,11 +336,12 @@ class Importer:
             self._receipts.pop(key, None)
         self._receipts |= {key: receipt for key, (_, receipt) in plan.accepted.items()}
         name = fold(name)
+        self._imported_numbers[name] = number
         self._indexes[name] = await self._reader.read(self._get_index, name)
         if cost:
             self._paused_until[name] = runtime.monotonic() + 2 * cost
         if not plan.is_complete:
-            self._postponed[name] = room
+            self._postponed[name] = 0 if plan.awaits_others else room
             reason = obstacle or f"a peer may use at most {MAX_PEER_BYTES} bytes, and its services must agree about their nodes"
             problem = f"new instances or metadata are left out, because {reason}"
         if problem:
@@ -338,10 +350,14 @@ class Importer:
     def _get_index(self, store: StateStore, name: str) -> int:
         return self._get_imports(store).topics.get_index(service_topic(fold(name)))
 
-    def _plan_service(self, store: StateStore, name: str, content: bytes, room: int) -> Steps[tuple[Admission, str]]:
+    def _plan_service(self, store: StateStore, name: str, content: bytes, room: int, number: int) -> Steps[tuple[Admission, str]]:
         """Return the decision about a message, and the reason why invalid instances are left out."""
+
+        def is_newer(service: str) -> bool:
+            return self._imported_numbers.get(fold(service), 0) > number
+
         is_current = self._indexes.get(fold(name)) == self._get_index(store, name)
-        plan = Admission(self._get_imports(store), name, room, self._receipts)
+        plan = Admission(self._get_imports(store), name, room, self._receipts, is_newer)
         yield from plan.read_stored()
         receipts = ((key, self._receipts.get(key, NOT_SENT)) for key in plan.stored if is_current)
         known = {receipt.digest: (key, (plan.stored[key], receipt)) for key, receipt in receipts}
