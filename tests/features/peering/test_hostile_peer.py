@@ -394,6 +394,23 @@ def test_reply_is_about_as_large_as_the_messages_and_shared_nodes_converge(side:
         until(lambda: "Error" not in side.read_peering(NAME), "the error to end")
 
 
+@pytest.mark.parametrize("memory_level", [10, 72])
+def test_instances_follow_the_address_of_their_node_while_its_metadata_waits(side: Side, peer: Peer, memory_level: int) -> None:
+    names = ["a", "b", "c"]
+    assert peer.offer_list(*names) == ""
+    for name in names:
+        assert peer.offer_service(name, build_on_node(name, 0, "10.0.0.1")) == ""
+    low_memory.set_level(memory_level, side.agent)
+    try:
+        for name in names:
+            peer.offer_service(name, build_on_node(name, 2, "10.0.0.2"))
+            assert [each["Address"] for each in side.http("GET", f"catalog/service/{name}?peer={NAME}")] == ["10.0.0.2"]
+    finally:
+        low_memory.set_level(10, side.agent)
+    until(lambda: side.http("GET", f"catalog/nodes?peer={NAME}")[0]["Meta"], "the metadata")
+    until(lambda: "Error" not in side.read_peering(NAME), "the error to end")
+
+
 def test_repeated_message_restores_a_node_that_another_service_has_changed(side: Side, peer: Peer) -> None:
     assert peer.offer_list("api", "db") == ""
     for name, address in (("api", "10.0.0.1"), ("db", "10.0.0.2"), ("api", "10.0.0.1")):
@@ -421,6 +438,35 @@ def test_busy_service_does_not_delay_the_others(side: Side, peer: Peer, monkeypa
         peer.take(1)
         assert side.http("GET", f"health/service/db?peer={NAME}")[0]["Service"]["Port"] >= port - 2
     until(lambda: side.http("GET", f"health/service/api?peer={NAME}")[0]["Service"]["Port"] == 60, "the last change", 60)
+
+
+@pytest.mark.parametrize("newer_id", ["db", "api"], ids=["node", "instance"])
+def test_delayed_message_does_not_undo_a_later_one(
+    side: Side, peer: Peer, monkeypatch: pytest.MonkeyPatch, newer_id: str
+) -> None:
+    """`db` overtakes `api`, and changes their node or takes over its instance."""
+    assert peer.offer_list("api", "db") == ""
+    with monkeypatch.context() as patch:
+        patch.setattr(status, "WRITES_PER_SECOND", 1 / 15)
+        assert peer.offer_service("api", build_on_node("api", 0, "10.0.0.1")) == ""
+    delayed = encode_service(build_on_node("api", 0, "10.0.0.1", health="critical"))
+    peer.write(wire.encode(wire.Response(wire.SERVICE, "api", delayed, "1")))
+    assert peer.offer_service("db", build_on_node("db", 0, "10.0.0.2", id=newer_id)) == ""
+    assert "critical" not in side.read_health(NAME, "api").values()
+    peer.take(40)
+    assert side.read_health(NAME, "api") == ({"n1": "critical"} if newer_id == "db" else {})
+    assert peer.offer_service("api") == ""
+    assert [each["Address"] for each in side.http("GET", f"catalog/service/db?peer={NAME}")] == ["10.0.0.2"]
+
+
+def test_node_grows_if_the_last_of_its_services_was_overtaken(side: Side, peer: Peer, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert peer.offer_list("api", "db") + peer.offer_service("db", build_on_node("db", 0)) == ""
+    with monkeypatch.context() as patch:
+        patch.setattr(status, "WRITES_PER_SECOND", 1 / 15)
+        assert peer.offer_service("api", build_on_node("api", 0)) == ""
+    peer.write(wire.encode(wire.Response(wire.SERVICE, "api", encode_service(build_on_node("api", 2)), "1")))
+    assert "left out" in peer.offer_service("db", build_on_node("db", 2))
+    until(lambda: side.http("GET", f"catalog/nodes?peer={NAME}")[0]["Meta"], "the metadata", 60)
 
 
 def test_flood_of_changes_is_delayed_and_reported(side: Side, peer: Peer, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -509,6 +555,20 @@ def test_service_is_sent_again_if_another_one_may_have_carried_an_old_state_of_i
     responses = peer.take_responses() + peer.take_responses()
     side.http("PUT", "catalog/deregister", {"Node": "shared"})
     assert "small" in [each.resource_id for each in responses]
+
+
+def test_end_of_an_export_withdraws_its_sidecar(side: Side, peer: Peer) -> None:
+    """The importer would otherwise store the outdated sidecar and its node when the service is listed again."""
+    side.register("gateway", "mesh", Kind="mesh-gateway")
+    side.register("native", "mesh", Connect={"Native": True})
+    side.export(NAME, "native")
+    peer.write(wire.encode(wire.Request(wire.SERVICE)))
+    latest = {each.resource_id: each.content for each in peer.take_responses()}
+    assert latest["native-sidecar-proxy"]
+    side.export(NAME)
+    latest |= {each.resource_id: each.content for each in peer.take_responses()}
+    side.http("PUT", "catalog/deregister", {"Node": "mesh"})
+    assert latest["native-sidecar-proxy"] == b""
 
 
 def test_slow_reader_gets_the_latest_state_and_nothing_that_is_no_longer_exported(side: Side, peer: Peer) -> None:
