@@ -147,7 +147,7 @@ def _find_operation_mark(store: StateStore, op: TxnOp) -> Mark:
         entry = op.kv.dir_ent
         return _find_key_mark(store, op.kv.verb, entry.key, entry.value, entry.flags)
     if op.node is not None and op.node.verb in _GROWING_OPERATIONS:
-        return _compare_sizes(store.catalog.find_node(op.node.node.node), op.node.node)
+        return _compare_rows(store.catalog.find_node(op.node.node.node), op.node.node)
     if op.service is not None and op.service.verb in _GROWING_OPERATIONS:
         return _find_service_mark(store, op.service.node, op.service.service)
     if op.check is not None and op.check.verb in _GROWING_OPERATIONS:
@@ -169,18 +169,14 @@ def _find_key_mark(store: StateStore, op: str, key: str, value: bytes | None, fl
 
 def _find_service_mark(store: StateStore, node: str, service: NodeService) -> Mark:
     service = replace(with_defaults(service), weights=service.weights or DEFAULT_WEIGHTS)
-    stored = store.catalog.find_service(node, service.id)
-    is_same = stored is not None and with_indexes(stored, 0, 0) == with_indexes(service, 0, 0)
-    return Mark.NEVER if is_same else _compare_sizes(stored, service)
+    return _compare_rows(store.catalog.find_service(node, service.id), service)
 
 
 def _find_check_mark(store: StateStore, node: str, check: HealthCheck) -> Mark:
     stored = store.catalog.find_check(node, check.check_id)
     if stored is None:
         return Mark.LAST if is_reserved(check.check_id) else Mark.DATA
-    new = _extract_definition(check)
-    old = _extract_definition(stored)
-    return Mark.NEVER if new == old else _compare_sizes(old, new)
+    return _compare_rows(_extract_definition(stored), _extract_definition(check))
 
 
 def _extract_definition(check: HealthCheck) -> HealthCheck:
@@ -196,6 +192,11 @@ def _extract_definition(check: HealthCheck) -> HealthCheck:
         type=check.type or find_check_type(check.definition),
         service_tags=check.service_tags or None,
     )
+
+
+def _compare_rows(stored: _Row | None, new: _Row) -> Mark:
+    is_same = stored is not None and with_indexes(stored, 0, 0) == with_indexes(new, 0, 0)
+    return Mark.NEVER if is_same else _compare_sizes(stored, new)
 
 
 def _compare_sizes(stored: _Row | None, new: _Row) -> Mark:

@@ -7,7 +7,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from discovery.base.errors import RequestFailed
+from discovery.base.errors import LowMemory, RequestFailed
 from discovery.config.options import KubernetesSync
 from discovery.features.kubernetes_sync.mirror import Mirror
 from discovery.features.kubernetes_sync.objects import EndpointSlice, Service
@@ -18,6 +18,7 @@ from discovery.model.rpc import methods
 from discovery.model.rpc import requests as r
 from discovery.model.rpc.delegate import Delegate
 from discovery.state.containers.chunks import join_chunks
+from discovery.state.growth import find_mark
 from discovery.state.store import StateStore
 from discovery.telemetry import Metrics
 from tests.framework.features.kubernetes.manifests import KINDS, FakeApi, Kubernetes, endpoint, endpoints, node, service
@@ -34,6 +35,7 @@ class Catalog:
     def __init__(self, seed: int = 0) -> None:
         self.store, self.rng = StateStore(SCHEMA), random.Random(seed)
         self.failure_rate = 0.0
+        self.memory_percent = 0
         self.transactions = 0
         self.tasks: list[asyncio.Future[Any]] = []
 
@@ -44,6 +46,8 @@ class Catalog:
             reply = r.IndexedNodeServiceList(node_services=self.store.catalog_reads.node_service_list(request.node).value)
         elif method is methods.INTERNAL_SERVICE_SUMMARIES:
             reply = r.IndexedServiceSummaries(services=join_chunks(self.store.catalog_reads.service_summaries().value))
+        elif self.memory_percent >= (mark := find_mark(self.store, c.Txn(request))):
+            raise LowMemory(self.memory_percent, mark)
         else:
             self.transactions += 1
             reply = self.store.apply([c.Txn(request, "")])[0]
@@ -116,6 +120,20 @@ async def test_deletion_before_a_compaction_is_noticed_without_a_warning(caplog:
     cluster.compact()
     await asyncio.sleep(2)
     assert (catalog.read(), caplog.text) == (set(), "")
+
+
+@pytest.mark.parametrize("percent", [80, 90])
+@in_virtual_time
+async def test_dead_pod_is_removed_while_memory_is_low(percent: int, caplog: pytest.LogCaptureFixture) -> None:
+    cluster, _, catalog = await start_with_one_pod()
+    catalog.memory_percent = percent
+    cluster.apply(endpoints("web", ["10.1.0.2"]))
+    await asyncio.sleep(2)
+    assert catalog.read() == set()
+    assert "not enough memory" in str(vars(caplog.records[0]))
+    catalog.memory_percent = 0
+    await asyncio.sleep(SETTLED_SECONDS)
+    assert catalog.read() == {"web-shop 10.1.0.2"}
 
 
 @in_virtual_time

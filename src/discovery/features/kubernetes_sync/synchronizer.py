@@ -297,8 +297,14 @@ class Synchronizer:
             # The first operation creates the node, or makes sure that it is still ours.
             ops = [r.TxnOp(node=r.TxnNodeOp("cas", node))]
             ops += [r.TxnOp(service=r.TxnServiceOp(write.verb, node.node, write.instance)) for write in writes]
-            reply = await self._delegate.call(methods.TXN_APPLY, r.TxnRequest(ops=ops, **self._options))
-            errors = {error.op_index: error.what for error in reply.errors or ()}
+            try:
+                reply = await self._delegate.call(methods.TXN_APPLY, r.TxnRequest(ops=ops, **self._options))
+                errors = {error.op_index: error.what for error in reply.errors or ()}
+            except DiscoveryError as failure:
+                # Servers that are short of memory still accept the removals.
+                errors = {number: failure.text for number, write in enumerate(writes, 1) if write.verb == "cas"}
+                if failure.kind is not ErrorKind.LOW_MEMORY or not errors:
+                    raise
             if not errors:
                 self._record(writes, reply.results or [])
                 return
