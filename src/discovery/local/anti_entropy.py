@@ -150,10 +150,10 @@ class Syncer:
         self._rng = rng
         self._wall = wall_clock
         self._on_synced_while_failed = on_synced_while_failed
-        self._refused: dict[tuple[str, ...], Update] = {}
+        self._refused: dict[tuple[str, ...], tuple[Update, Outcome]] = {}
         """Updates that the servers have refused since the last full sync. The key identifies the updated record and the token."""
-        self._registered: set[tuple[str, str]] = set()
-        """Kind and folded ID of the services and checks that this agent had at its start, or has registered since."""
+        self._registered: set[str] = set()
+        """Folded IDs of the services that this agent had at its start, or has registered since."""
         self._errors: list[DiscoveryError] = []
         """Errors of the running push, except refusals by ACLs."""
         self._deferrals: FoldedDict[asyncio.TimerHandle] = FoldedDict()
@@ -190,7 +190,7 @@ class Syncer:
         for key, entry in self._local.service_entries.items():
             if not self._local.is_refused(key):
                 self._order.tokens_of_services[key] = self._order.choose_token(entry)
-        self._registered = self._list_local_names()
+        self._registered = self._list_local_ids()
         self._local.on_change(self._on_change)
         self._task = start_task(keep_running(self._run))
         _log.info("started state syncer", extra=fields(services=len(self._local.service_entries)))
@@ -360,7 +360,7 @@ class Syncer:
         # Reset the time first: a full sync that is requested during this one has to read the catalog again.
         self._full_sync_at = math.inf
         self._refused.clear()
-        self._registered &= self._list_local_names()
+        self._registered &= self._list_local_ids()
         try:
             # A server without a first leader refuses a stale read, but holds any other read until the election.
             view, failed_at = await self._read_catalog(allow_stale=self._synced_once.is_set())
@@ -554,7 +554,7 @@ class Syncer:
                 elif isinstance(step, Withdrawn):
                     _log.warning(
                         "service was withdrawn from the catalog, because the servers do not accept its update; "
-                        "see the previous error, and register it again with a valid token",
+                        "the previous error says whether it needs a valid token or more memory on the servers",
                         extra=fields(service=step.service_id),
                     )
                 else:
@@ -568,7 +568,8 @@ class Syncer:
         if service is not None:
             if outcome is Outcome.UNKNOWN:
                 self._local.tag_overrides.record_unconfirmed(service, defined)
-            self._local.set_refused(service.id, outcome is Outcome.REFUSED and service.id not in self._order.tokens_of_services)
+            is_rejected = outcome in (Outcome.REFUSED, Outcome.POSTPONED)
+            self._local.set_refused(service.id, is_rejected and service.id not in self._order.tokens_of_services)
         for check_id in self._order.record(update, outcome):
             self._cancel_deferral(check_id)
         return outcome
@@ -609,8 +610,8 @@ class Syncer:
         is_registration = isinstance(request, RegisterRequest)
         values = {subject.lower(): key}
         action = "registration" if is_registration else "deregistration"
-        if self._refused.get((action, subject, key, request.token)) == request:
-            return Outcome.REFUSED
+        if (earlier := self._refused.get((action, subject, key, request.token))) and earlier[0] == request:
+            return earlier[1]
         try:
             if isinstance(request, RegisterRequest):
                 await self._register(self._add_author(request))
@@ -619,16 +620,16 @@ class Syncer:
         except DiscoveryError as error:
             if is_lasting_refusal(error):
                 denied.inc()
-                self._refused[action, subject, key, request.token] = request
+                self._refused[action, subject, key, request.token] = (request, Outcome.REFUSED)
                 setting = self._name_token_setting(request, subject, key)
                 _log.warning(f"{subject} {action} blocked by ACLs", extra=fields(**values, setting=setting, error=error.text))
                 return Outcome.REFUSED
             if error.kind is ErrorKind.LOW_MEMORY:
                 # An unknown outcome would delay the updates of the services that the catalog already has.
-                self._refused[action, subject, key, request.token] = request
+                self._refused[action, subject, key, request.token] = (request, Outcome.POSTPONED)
                 self._schedule_full_sync(_MAX_RETRY_SECONDS)
                 _log.warning(f"{subject} {action} rejected by the servers, will retry", extra=fields(**values, error=error.text))
-                return Outcome.REFUSED
+                return Outcome.POSTPONED
             if is_registration or error.kind is not ErrorKind.NOT_REGISTERED:
                 self._errors.append(error)
                 self._late_updates_until = asyncio.get_running_loop().time() + _LATE_UPDATE_SECONDS
@@ -640,24 +641,21 @@ class Syncer:
         return Outcome.ACCEPTED
 
     async def _register(self, request: RegisterRequest) -> None:
-        """Call `Catalog.Register`. If the servers are short of memory, tell them whether the catalog has had these records."""
-        names = {("check", fold(check.check_id)) for check in list_checks(request)}
-        if request.service is not None:
-            names.add(("service", fold(request.service.id)))
+        """Call `Catalog.Register`. If the servers are short of memory, tell them unless the request has a new service.
+
+        A new check does not count as new data, because an instance is withdrawn if the servers reject its failing check.
+        """
+        service_ids = {fold(request.service.id)} if request.service is not None else set()
         try:
             await self._delegate.call(methods.CATALOG_REGISTER, request)
         except DiscoveryError as error:
-            # An instance must be able to return even if it has another check now.
-            needed = {("service", fold(request.service.id))} if request.service is not None else names
-            if error.kind is not ErrorKind.LOW_MEMORY or not needed <= self._registered:
+            if error.kind is not ErrorKind.LOW_MEMORY or not service_ids <= self._registered:
                 raise
             await self._delegate.call(methods.CATALOG_REGISTER, msgspec.structs.replace(request, is_returning=True))
-        self._registered |= names
+        self._registered |= service_ids
 
-    def _list_local_names(self) -> set[tuple[str, str]]:
-        local = self._local
-        services = {("service", fold(key)) for key in local.service_entries if not local.is_refused(key)}
-        return services | {("check", fold(key)) for key in local.check_entries}
+    def _list_local_ids(self) -> set[str]:
+        return {fold(key) for key in self._local.service_entries if not self._local.is_refused(key)}
 
     def _name_token_setting(self, request: Update, subject: str, key: str) -> str:
         """Return where the token of an update comes from. `subject` and `key` are those of `_describe`."""

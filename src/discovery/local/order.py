@@ -5,8 +5,8 @@ wrong order, they would send clients to an instance that the agent knows to be f
 
 Terms:
 
-- An *update* is one call of `Catalog.Register` or `Catalog.Deregister`. Its *outcome* is accepted, refused (by ACLs, or for low
-  memory) or unknown (any other error, after which the update may or may not have taken effect).
+- An *update* is one call of `Catalog.Register` or `Catalog.Deregister`. Its *outcome* is accepted, refused (by ACLs),
+  postponed (for low memory) or unknown (any other error, after which the update may or may not have taken effect).
 - The *view* is what the agent believes the catalog has for its node (`diff.CatalogView`).
 - A *push* sends the updates for all differences between the local state and the view. A *full sync* first reads the view again.
 - To *withdraw* an instance is to deregister it from the catalog although the agent still has it.
@@ -60,10 +60,11 @@ recovery of the node's checks, which could make the copy look healthy. This limi
 
 
 class Outcome(enum.Enum):
-    """Result of an update. ACLs and low memory cause `REFUSED`. After another error, the update may have taken effect."""
+    """Result of an update. ACLs cause `REFUSED`, and low memory `POSTPONED`. After another error, it may have taken effect."""
 
     ACCEPTED = enum.auto()
     REFUSED = enum.auto()
+    POSTPONED = enum.auto()
     UNKNOWN = enum.auto()
 
 
@@ -168,7 +169,7 @@ class SyncOrder:
             outcomes.append(outcome)
         if isinstance(update, DeregisterRequest):
             return self._record_removal(update) if is_accepted else []
-        if outcome is Outcome.REFUSED:
+        if outcome in (Outcome.REFUSED, Outcome.POSTPONED):
             return []
         if update.service is not None:
             view.services[update.service.id] = update.service if is_accepted else None
@@ -329,11 +330,24 @@ class SyncOrder:
             are_accepted = True
             for own_token, checks in by_token.items():
                 are_accepted &= (yield self._create_registration(own_token, None, checks)) is Outcome.ACCEPTED
+            if Outcome.POSTPONED in outcomes:
+                yield from self._update_statuses(service_id)
         remote = self.view.services.get(service_id)
         if (remote == service and are_accepted) or self._may_be_outage(outcomes):
             return
         if self._hides_failure(service_id) or diff.is_other_instance(service, remote or previous):
             yield from self._withdraw(service_id, may_return=remote == service)
+
+    def _update_statuses(self, service_id: str) -> Steps[None]:
+        """Send each changed status of the checks alone, because servers that are short of memory accept only that."""
+        checks = self.view.checks
+        entries = self._list_entries(service_id)
+        for entry in sorted(entries, key=lambda each: diff.is_recovery(each.check, checks.get(each.check.check_id))):
+            remote = checks.get(entry.check.check_id)
+            if remote is None or remote.status == entry.check.status:
+                continue
+            if not (diff.is_recovery(entry.check, remote) and self._is_misleading(service_id)):
+                yield self._create_registration(self.choose_token(entry), None, [entry.check])
 
     def _withdraw(self, service_id: str, *, may_return: bool) -> Steps[None]:
         """Deregister an instance whose update was not accepted, but only if this agent has registered it.

@@ -54,9 +54,9 @@ def is_rejected(agent: Agent, path: str, body: object = None) -> bool:
     return bool(status == 503)
 
 
-def register(client: Agent, name: str) -> None:
+def register(client: Agent, name: str, **changes: object) -> None:
     check = {"CheckID": name, "TTL": "1h", "Status": "passing"}
-    succeed(client, "PUT", "agent/service/register", {"Name": name, "Port": 80, "Check": check})
+    succeed(client, "PUT", "agent/service/register", {"Name": name, "Port": 80, "Check": check, **changes})
 
 
 def resolves(cluster: Cluster, name: str) -> bool:
@@ -152,6 +152,37 @@ def test_rejected_services_do_not_delay_other_updates(cluster: Cluster) -> None:
     assert REJECTED in client.log()
     set_level(50, *cluster.servers)
     until(lambda: resolves(cluster, "new-69"), "the next sync", 35)
+
+
+@pytest.mark.parametrize("level", [80, 90])
+@pytest.mark.parametrize("change", ["tag", "check"])
+def test_rejected_change_of_a_service_does_not_stop_its_health_updates(cluster: Cluster, level: int, change: str) -> None:
+    (client,) = cluster.clients
+    set_level(level, *cluster.servers)
+    if change == "tag":
+        register(client, "web", Tags=["new"])
+    else:
+        succeed(client, "PUT", "agent/check/register", {"Name": "z", "ServiceID": "web", "TTL": "1h", "Status": "passing"})
+    fail_and_recover(cluster)
+    assert "withdrawn" not in client.log()
+
+
+@pytest.mark.parametrize("service_id", ["web", ""])
+def test_new_failing_check_does_not_deregister_the_instance(cluster: Cluster, service_id: str) -> None:
+    (client,) = cluster.clients
+    set_level(80, *cluster.servers)
+    succeed(client, "PUT", "agent/check/register", {"Name": "new", "ServiceID": service_id, "TTL": "1h"})
+    until(lambda: not resolves(cluster, "web"), "the failure", 3)
+    assert "withdrawn" not in client.log()
+
+
+def test_recovery_does_not_reveal_the_previous_port(cluster: Cluster) -> None:
+    (client,) = cluster.clients
+    succeed(client, "PUT", "agent/check/fail/web")
+    set_level(90, *cluster.servers)
+    register(client, "web", Port=81)
+    succeed(client, "PUT", "agent/check/pass/web")
+    until(lambda: not succeed(client, "GET", "catalog/service/web"), "the withdrawal", 3)
 
 
 @pytest.mark.parametrize("event", ["leave", "deregistration"])
