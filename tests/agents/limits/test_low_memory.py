@@ -185,6 +185,21 @@ def test_recovery_does_not_reveal_the_previous_port(cluster: Cluster) -> None:
     until(lambda: not succeed(client, "GET", "catalog/service/web"), "the withdrawal", 3)
 
 
+def test_new_leader_accepts_revocations_although_it_must_create_a_token(cluster: Cluster) -> None:
+    (client,) = cluster.clients
+    token = succeed(client, "PUT", "acl/token", {})["AccessorID"]
+    set_level(90, *cluster.servers)
+    secret = "5f0c1f0e-7b55-4b6c-9d0e-3c7f3b1a2d44"
+    for server in cluster.servers:
+        server.kill()
+        server.flags += (f'-hcl=acl {{ tokens {{ initial_management = "{secret}" }} }}',)
+    for server in cluster.servers:
+        server.start()
+    until(lambda: call(client, "DELETE", f"acl/token/{token}")[0] == 200, "the revocation", 30)
+    assert client.http("GET", f"/v1/acl/token/self?token={secret}")["SecretID"] == secret
+    assert is_rejected(client, "acl/token", {})
+
+
 @pytest.mark.parametrize("event", ["leave", "deregistration"])
 def test_agent_returns_with_only_the_services_that_it_had(cluster: Cluster, event: str) -> None:
     (client,) = cluster.clients
