@@ -110,8 +110,13 @@ class LocalState:
         data_dir: Path | None,
         rng: random.Random,
         wall_clock: Callable[[], float] = runtime.time,
+        require_memory: Callable[[], None] = lambda: None,
     ) -> None:
-        """Create the folders in the data directory. Raises `OSError`."""
+        """Create the folders in the data directory. Raises `OSError`.
+
+        `require_memory` raises if this agent has no memory for new or changed definitions from the API.
+        """
+        self._require_memory = require_memory
         self._settings = settings
         self._delegate = delegate
         self._rng = rng
@@ -263,6 +268,8 @@ class LocalState:
             stored = self.registration(new.id)
             refuse_added(list_protections(find_service_gaps(new)), list_protections(find_service_gaps(stored)))
         require_free_ids([service.spec for service in prepared], checks, self._registry.services, self._registry.checks)
+        if any(self.registration(new.id) != new for new in services) or not all(map(self._has_check, checks)):
+            self._require_memory()
         for service in prepared:
             self._register(service)
             self._registered_at[service.service_id] = self._wall()
@@ -420,12 +427,18 @@ class LocalState:
         prepared = prepare_check(spec, REMOTE, self._settings, self._registry.services)
         refuse_mistakes(prepared)
         require_free_ids([], [prepared], self._registry.services, self._registry.checks)
+        if not self._has_check(prepared):
+            self._require_memory()
         is_new = prepared.check_id not in self._registry.checks
         self._put_check(prepared, REMOTE, unset_duration=_ZERO_DURATION)
         if is_new and service is not None:
             self._save_service(service.as_registered)
         _log_unusable([], [prepared])
         return list(find_check_warnings(prepared, self._settings.check_output_max_size))
+
+    def _has_check(self, spec: CheckSpec) -> bool:
+        entry = self._registry.checks.get(spec.check_id)
+        return entry is not None and entry.spec == spec
 
     def _put_check(
         self, spec: CheckSpec, source: str, *, restored: bool = False, save: bool = True, unset_duration: str = ""

@@ -185,6 +185,19 @@ def test_recovery_does_not_reveal_the_previous_port(cluster: Cluster) -> None:
     until(lambda: not succeed(client, "GET", "catalog/service/web"), "the withdrawal", 3)
 
 
+def test_agent_of_a_server_rejects_new_registrations_above_the_last_mark(cluster: Cluster) -> None:
+    server = cluster.leader()
+    register(server, "old")
+    set_level(90, *cluster.servers)
+    check = {"Name": "new", "ServiceID": "old", "TTL": "1h"}
+    assert is_rejected(server, "agent/service/register", {"Name": "new"})
+    assert is_rejected(server, "agent/service/register", {"Name": "old", "Port": 80, "Tags": ["new"]})
+    assert is_rejected(server, "agent/service/register", {"Name": "old", "Port": 80, "Check": {"CheckID": "new", "TTL": "1h"}})
+    assert is_rejected(server, "agent/check/register", check)
+    register(server, "old")
+    succeed(server, "PUT", "agent/service/deregister/old")
+
+
 def test_new_leader_accepts_revocations_although_it_must_create_a_token(cluster: Cluster) -> None:
     (client,) = cluster.clients
     token = succeed(client, "PUT", "acl/token", {})["AccessorID"]
