@@ -563,6 +563,8 @@ class StateStore:
     def _drop_large_tables(self) -> Steps[None]:
         """Free the large tables of the current state, so that the old and the new state are not both in memory."""
         self.drops += 1
+        # The feed refers to the latest rows, which may be most of the state.
+        self.feed.reset(self.index)
         dropped = self._database
         self._set_database(dropped.copy_small_tables(self._changes))
         yield from dropped.release()

@@ -458,7 +458,8 @@ def fill_large_tables(store: StateStore, kind: str) -> None:
 
 @pytest.mark.parametrize("kind", ["large keys", "small keys", "instances", "etcd"])
 @pytest.mark.parametrize("through_log", [False, True], ids=["snapshot", "restore"])
-def test_replacement_never_holds_two_states(kind: str, through_log: bool) -> None:
+@pytest.mark.parametrize("is_written", [False, True], ids=["loaded", "written"])
+def test_replacement_never_holds_two_states(kind: str, through_log: bool, is_written: bool) -> None:
     source = StateStore(SCHEMA)
     fill_large_tables(source, kind)
     data = encode_snapshot(source)
@@ -466,7 +467,10 @@ def test_replacement_never_holds_two_states(kind: str, through_log: bool) -> Non
     chunks = [command.data for command in commands]
     tracemalloc.start()
     try:
-        store = restore_store(chunks)
+        store = StateStore(SCHEMA) if is_written else restore_store(chunks)
+        if is_written:
+            # The change feed refers to the rows too.
+            fill_large_tables(store, kind)
         size, _ = tracemalloc.get_traced_memory()
         tracemalloc.reset_peak()
         if through_log:
