@@ -33,10 +33,11 @@ async def test_low_memory_rejects_keys_before_leases_and_never_deletions(tmp_pat
         server = cluster.nodes[0].server
         backend = await server.context.load_feature(install)
         await write(backend, o.Put(b"a"), o.LeaseGrant(1, 600))
-        for percent, rejected in ((75, [True, False, False]), (85, [True, True, True])):
+        for percent, rejected in ((75, [True, False, False, False]), (85, [True, True, True, True])):
             with mock.patch.object(MemoryMonitor, "percent", percent):
                 server.replica.watermark.update()
-                results = await write(backend, o.Put(b"b"), o.Put(b"lock", lease=1), o.LeaseGrant(percent, 600))
+                role = o.RoleAdd(f"role-{percent}")
+                results = await write(backend, o.Put(b"b"), o.Put(b"lock", lease=1), o.LeaseGrant(percent, 600), role)
                 assert [each == errors.LOW_MEMORY for each in results] == rejected
                 others = await write(backend, o.DeleteRange(b"a"), o.Compact(backend.store.revision))
                 assert list(map(type, others)) == [o.DeleteResult, o.Done]

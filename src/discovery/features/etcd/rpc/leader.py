@@ -279,4 +279,5 @@ def _find_mark(operation: o.Operation) -> Mark:
     """Return the memory mark of an operation. Leases and their keys are etcd's sessions and locks."""
     if any(isinstance(each, o.Put) and not (each.lease or each.ignore_lease) for each in iterate_operations(operation)):
         return Mark.DATA
-    return Mark.LAST if needs_space(operation) else Mark.NEVER
+    is_grant = isinstance(operation, o.UserAdd | o.UserGrantRole | o.RoleAdd | o.RoleGrantPermission)
+    return Mark.LAST if is_grant or needs_space(operation) else Mark.NEVER
