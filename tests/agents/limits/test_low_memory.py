@@ -243,8 +243,11 @@ def test_doctor_and_log_name_the_largest_consumers(cluster: Cluster) -> None:
     server = cluster.leader()
     succeed(server, "PUT", "kv/large", "x" * 400_000)
     set_level(80, *cluster.servers)
+    register(server, "new")
     with on_machine_of(server):
-        finding = examine(server, f"-token={MANAGEMENT}")["error memory"]
+        findings = examine(server, f"-token={MANAGEMENT}")
+    finding = findings["error memory"]
+    assert '"rejected by the servers"' in findings["error services"]
     assert "writes that add data are rejected" in finding
     assert "keys (39" in finding
     assert "keys 39" in server.log()

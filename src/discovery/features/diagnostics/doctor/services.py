@@ -52,12 +52,12 @@ def _check_registrations(target: Target) -> Findings:
         time.sleep(_SYNC_SECONDS)
         missing = _find_missing(target, node, missing & _list_local(target))
         outdated = _find_outdated(target, node, outdated)
-    action = 'The log of the agent has the reason, after "failed to sync changes".'
+    action = 'The log of the agent has the reason, after "rejected by the servers" or "failed to sync changes".'
     if target.has_acls:
         action = (
             "Give each service a token with service:write: register it again with one, or, for a file, set its token or "
             "acl.tokens.config_file_service_registration, and reload. "
-            'The log of the agent has the reason, after "blocked by ACLs" or "failed to sync changes".'
+            'The log of the agent has the reason, after "blocked by ACLs", "rejected by the servers" or "failed to sync changes".'
         )
     if missing:
         yield Finding(Level.ERROR, f"Services of this agent are not in the catalog: {format_names(missing)}.", action)
