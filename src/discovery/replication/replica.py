@@ -329,12 +329,14 @@ class Replica:
         self._schedule()
         return waiter
 
-    def propose_group(self, commands: Sequence[c.Command[c.R]]) -> "asyncio.Future[list[c.R | RequestFailed]]":
+    def propose_group(
+        self, commands: Sequence[c.Command[c.R]], mark: Mark | None = None
+    ) -> "asyncio.Future[list[c.R | RequestFailed]]":
         """Propose several commands together in one log entry. If the call raises, no command was proposed.
 
         The commands must not need a capability, because this method does not check capabilities.
         """
-        waiter = self._add_group(commands)
+        waiter = self._add_group(commands, mark)
         self._schedule()
         return waiter
 
@@ -351,14 +353,16 @@ class Replica:
             self._schedule()
         return waiter
 
-    def _add_group(self, commands: Sequence[c.Command[c.R]]) -> "asyncio.Future[list[c.R | RequestFailed]]":
+    def _add_group(
+        self, commands: Sequence[c.Command[c.R]], mark: Mark | None = None
+    ) -> "asyncio.Future[list[c.R | RequestFailed]]":
         if not self.is_leader:
             raise NoLeader
         if self.space.is_low or self.space.is_full:
             for command in commands:
                 self._check_space(command)
         if self.watermark.percent >= Mark.DATA:
-            commands = [self.watermark.admit(command) for command in commands]
+            commands = [self.watermark.admit(command, mark) for command in commands]
         return self._proposals.add_group(commands)
 
     def check_proposal(self, command: c.Command[object], mark: Mark | None = None) -> None:

@@ -2,6 +2,7 @@
 
 import signal
 from collections.abc import Iterator
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
@@ -237,6 +238,32 @@ def test_failed_node_leaves_dns_above_the_last_mark(cluster: Cluster) -> None:
     until(lambda: not resolves(cluster, "web"), "the failure", 60)
     succeed(client.start().ready(), "PUT", "agent/check/pass/web")
     until(lambda: resolves(cluster, "web"), "the return", 60)
+
+
+def test_secondary_datacenter_copies_a_new_denial_above_the_last_mark(tmp_path: Path) -> None:
+    flags = ("-server", "-bootstrap", ACL, '-hcl=primary_datacenter = "dc1"')
+    replication = f'-hcl=acl {{ enable_token_replication = true tokens {{ replication = "{MANAGEMENT}" }} }}'
+    primary = Agent(tmp_path, "p", *flags)
+    secondary = Agent(tmp_path, "s", *flags, replication, "-datacenter=dc2", f"-retry-join-wan={primary.address}")
+    add_limit_file(secondary)
+
+    def create_policy(access: str) -> Any:
+        return {
+            "ID": succeed(primary, "PUT", "acl/policy", {"Name": access, "Rules": f'key "a" {{ policy = "{access}" }}'})["ID"]
+        }
+
+    with ExitStack() as stack:
+        for server in (primary, secondary):
+            stack.callback(server.kill)
+            server.start().ready()
+        until(lambda: call(primary, "PUT", "kv/a")[0] == 200, "the management token")
+        policies = [create_policy("read")]
+        token = succeed(primary, "PUT", "acl/token", {"Policies": policies})
+        until(lambda: call(secondary, "GET", "kv/a", token=token["SecretID"])[0] == 404, "the copy of the token")
+        set_level(90, secondary)
+        role = succeed(primary, "PUT", "acl/role", {"Name": "denied", "Policies": [create_policy("deny")]})
+        succeed(primary, "PUT", f"acl/token/{token['AccessorID']}", {"Policies": policies, "Roles": [{"ID": role["ID"]}]})
+        until(lambda: call(secondary, "GET", "kv/a", token=token["SecretID"])[0] == 403, "the denial")
 
 
 def test_doctor_and_log_name_the_largest_consumers(cluster: Cluster) -> None:

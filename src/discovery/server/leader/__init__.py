@@ -24,7 +24,7 @@ async def propose(replica: Replica, command: Command[R], mark: Mark | None = Non
     return result
 
 
-async def propose_groups(replica: Replica, groups: Sequence[Sequence[Command[object]]]) -> list[str]:
+async def propose_groups(replica: Replica, groups: Sequence[Sequence[Command[object]]], mark: Mark | None = None) -> list[str]:
     """Execute groups of commands in order, and return the errors of refused commands. Later commands run despite a refusal.
 
     Each group is in one log entry, so no reader and no later leader sees only a part of it. If all groups fit into one entry,
@@ -37,11 +37,11 @@ async def propose_groups(replica: Replica, groups: Sequence[Sequence[Command[obj
     # A command that cannot be encoded, or for which there is no space, must not hold back the other groups.
     with suppress(ValueError, OverflowError, RequestFailed):
         if commands and len(encode_block(commands)) <= MAX_BLOCK_BYTES:
-            proposed = [replica.propose_group(commands)]
+            proposed = [replica.propose_group(commands, mark)]
             groups = []
     for group in groups:
         try:
-            proposed.append(replica.propose_group(group))
+            proposed.append(replica.propose_group(group, mark))
         except RequestFailed as error:
             errors.append(error.text)
     results = await asyncio.gather(*proposed)
