@@ -2,6 +2,7 @@
 
 import signal
 from collections.abc import Iterator
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
@@ -54,9 +55,9 @@ def is_rejected(agent: Agent, path: str, body: object = None) -> bool:
     return bool(status == 503)
 
 
-def register(client: Agent, name: str) -> None:
+def register(client: Agent, name: str, **changes: object) -> None:
     check = {"CheckID": name, "TTL": "1h", "Status": "passing"}
-    succeed(client, "PUT", "agent/service/register", {"Name": name, "Port": 80, "Check": check})
+    succeed(client, "PUT", "agent/service/register", {"Name": name, "Port": 80, "Check": check, **changes})
 
 
 def resolves(cluster: Cluster, name: str) -> bool:
@@ -154,6 +155,65 @@ def test_rejected_services_do_not_delay_other_updates(cluster: Cluster) -> None:
     until(lambda: resolves(cluster, "new-69"), "the next sync", 35)
 
 
+@pytest.mark.parametrize("level", [80, 90])
+@pytest.mark.parametrize("change", ["tag", "check"])
+def test_rejected_change_of_a_service_does_not_stop_its_health_updates(cluster: Cluster, level: int, change: str) -> None:
+    (client,) = cluster.clients
+    set_level(level, *cluster.servers)
+    if change == "tag":
+        register(client, "web", Tags=["new"])
+    else:
+        succeed(client, "PUT", "agent/check/register", {"Name": "z", "ServiceID": "web", "TTL": "1h", "Status": "passing"})
+    fail_and_recover(cluster)
+    assert "withdrawn" not in client.log()
+
+
+@pytest.mark.parametrize("service_id", ["web", ""])
+def test_new_failing_check_does_not_deregister_the_instance(cluster: Cluster, service_id: str) -> None:
+    (client,) = cluster.clients
+    set_level(80, *cluster.servers)
+    succeed(client, "PUT", "agent/check/register", {"Name": "new", "ServiceID": service_id, "TTL": "1h"})
+    until(lambda: not resolves(cluster, "web"), "the failure", 3)
+    assert "withdrawn" not in client.log()
+
+
+def test_recovery_does_not_reveal_the_previous_port(cluster: Cluster) -> None:
+    (client,) = cluster.clients
+    succeed(client, "PUT", "agent/check/fail/web")
+    set_level(90, *cluster.servers)
+    register(client, "web", Port=81)
+    succeed(client, "PUT", "agent/check/pass/web")
+    until(lambda: not succeed(client, "GET", "catalog/service/web"), "the withdrawal", 3)
+
+
+def test_agent_of_a_server_rejects_new_registrations_above_the_last_mark(cluster: Cluster) -> None:
+    server = cluster.leader()
+    register(server, "old")
+    set_level(90, *cluster.servers)
+    check = {"Name": "new", "ServiceID": "old", "TTL": "1h"}
+    assert is_rejected(server, "agent/service/register", {"Name": "new"})
+    assert is_rejected(server, "agent/service/register", {"Name": "old", "Port": 80, "Tags": ["new"]})
+    assert is_rejected(server, "agent/service/register", {"Name": "old", "Port": 80, "Check": {"CheckID": "new", "TTL": "1h"}})
+    assert is_rejected(server, "agent/check/register", check)
+    register(server, "old")
+    succeed(server, "PUT", "agent/service/deregister/old")
+
+
+def test_new_leader_accepts_revocations_although_it_must_create_a_token(cluster: Cluster) -> None:
+    (client,) = cluster.clients
+    token = succeed(client, "PUT", "acl/token", {})["AccessorID"]
+    set_level(90, *cluster.servers)
+    secret = "5f0c1f0e-7b55-4b6c-9d0e-3c7f3b1a2d44"
+    for server in cluster.servers:
+        server.kill()
+        server.flags += (f'-hcl=acl {{ tokens {{ initial_management = "{secret}" }} }}',)
+    for server in cluster.servers:
+        server.start()
+    until(lambda: call(client, "DELETE", f"acl/token/{token}")[0] == 200, "the revocation", 30)
+    assert client.http("GET", f"/v1/acl/token/self?token={secret}")["SecretID"] == secret
+    assert is_rejected(client, "acl/token", {})
+
+
 @pytest.mark.parametrize("event", ["leave", "deregistration"])
 def test_agent_returns_with_only_the_services_that_it_had(cluster: Cluster, event: str) -> None:
     (client,) = cluster.clients
@@ -180,12 +240,41 @@ def test_failed_node_leaves_dns_above_the_last_mark(cluster: Cluster) -> None:
     until(lambda: resolves(cluster, "web"), "the return", 60)
 
 
+def test_secondary_datacenter_copies_a_new_denial_above_the_last_mark(tmp_path: Path) -> None:
+    flags = ("-server", "-bootstrap", ACL, '-hcl=primary_datacenter = "dc1"')
+    replication = f'-hcl=acl {{ enable_token_replication = true tokens {{ replication = "{MANAGEMENT}" }} }}'
+    primary = Agent(tmp_path, "p", *flags)
+    secondary = Agent(tmp_path, "s", *flags, replication, "-datacenter=dc2", f"-retry-join-wan={primary.address}")
+    add_limit_file(secondary)
+
+    def create_policy(access: str) -> Any:
+        return {
+            "ID": succeed(primary, "PUT", "acl/policy", {"Name": access, "Rules": f'key "a" {{ policy = "{access}" }}'})["ID"]
+        }
+
+    with ExitStack() as stack:
+        for server in (primary, secondary):
+            stack.callback(server.kill)
+            server.start().ready()
+        until(lambda: call(primary, "PUT", "kv/a")[0] == 200, "the management token")
+        policies = [create_policy("read")]
+        token = succeed(primary, "PUT", "acl/token", {"Policies": policies})
+        until(lambda: call(secondary, "GET", "kv/a", token=token["SecretID"])[0] == 404, "the copy of the token")
+        set_level(90, secondary)
+        role = succeed(primary, "PUT", "acl/role", {"Name": "denied", "Policies": [create_policy("deny")]})
+        succeed(primary, "PUT", f"acl/token/{token['AccessorID']}", {"Policies": policies, "Roles": [{"ID": role["ID"]}]})
+        until(lambda: call(secondary, "GET", "kv/a", token=token["SecretID"])[0] == 403, "the denial")
+
+
 def test_doctor_and_log_name_the_largest_consumers(cluster: Cluster) -> None:
     server = cluster.leader()
     succeed(server, "PUT", "kv/large", "x" * 400_000)
     set_level(80, *cluster.servers)
+    register(server, "new")
     with on_machine_of(server):
-        finding = examine(server, f"-token={MANAGEMENT}")["error memory"]
+        findings = examine(server, f"-token={MANAGEMENT}")
+    finding = findings["error memory"]
+    assert '"rejected by the servers"' in findings["error services"]
     assert "writes that add data are rejected" in finding
     assert "keys (39" in finding
     assert "keys 39" in server.log()
