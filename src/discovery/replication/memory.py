@@ -55,6 +55,11 @@ AMPLE_PERCENT: Final = 60
 """Level below which a server has clearly more free memory than one at `Mark.DATA`."""
 
 _CEILING_PERCENT: Final = 92
+_AMPLE_CEILING_PERCENT: Final = 96
+"""Ceiling while the used memory is below `AMPLE_PERCENT`. Snapshots and new rows then mostly reuse free pages.
+
+It is higher so that a server whose pages stay fragmented after it has reached the usual ceiling accepts writes again.
+"""
 _HYSTERESIS_PERCENT: Final = 2
 _PEAK_PERCENT_PER_SECOND: Final = 0.5
 """Rate at which the level follows growth that no write explains, such as the result of a large read."""
@@ -156,7 +161,17 @@ class MemoryMonitor:
             raise LowMemory(self.percent, Mark.LAST)
 
     def _is_at_ceiling(self) -> bool:
-        return self.total.resident_bytes * 100 >= _CEILING_PERCENT * self.limit_bytes
+        used, resident = self.total
+        ceiling = _AMPLE_CEILING_PERCENT if used * 100 < AMPLE_PERCENT * self.limit_bytes else _CEILING_PERCENT
+        return resident * 100 >= ceiling * self.limit_bytes
+
+    @property
+    def free_bytes(self) -> float:
+        """Memory that large objects can take before the server is at its ceiling."""
+        used, resident = self.total
+        # From the last mark on, the C allocator has returned its free pages, so large objects cannot reuse the rest.
+        taken = resident if resident * 100 >= Mark.LAST * self.limit_bytes else used
+        return self.limit_bytes * _CEILING_PERCENT / 100 - taken
 
     def list_largest_consumers(self) -> list[tuple[str, int]]:
         """Return the names and estimated bytes of the three largest consumers, the largest first."""
@@ -186,10 +201,10 @@ class MemoryMonitor:
                 self.limit_bytes = limit_bytes
                 self._level.restart()
             self._next_limit = now + _LIMIT_SECONDS
-        self._read_use()
+        self.refresh()
         if self.total.resident_bytes * 100 >= Mark.LAST * self.limit_bytes and now >= self._next_release:
             self._next_release = now + await asyncio.to_thread(_release_free_memory) * _PAUSE_FACTOR
-            self._read_use()
+            self.refresh()
         pressure = self.pressure
         self._level.update(
             self.total.used_bytes * 100 / self.limit_bytes,
@@ -204,7 +219,8 @@ class MemoryMonitor:
         for notify in self.on_measured:
             notify()
 
-    def _read_use(self) -> None:
+    def refresh(self) -> None:
+        """Measure the memory of this process now, for `has_reached`. The level does not change."""
         resident = process_memory.read_resident_bytes()
         self.own = MemoryUse(resident, resident)
         if not self.has_reached(AMPLE_PERCENT):
@@ -276,9 +292,8 @@ class Watermark:
             for peer, progress in raft.progress.items()
             if peer in voters and progress.last_contact >= heard_after and not progress.is_rebuilding
         ]
-        free_bytes = self.monitor.limit_bytes * _CEILING_PERCENT / 100 - self.monitor.total.used_bytes
         in_flight_bytes = self._measure_proposals()
-        self._spare_bytes = free_bytes / _COPIES_IN_FLIGHT - in_flight_bytes
+        self._spare_bytes = self.monitor.free_bytes / _COPIES_IN_FLIGHT - in_flight_bytes
         # Many writers at once could otherwise exhaust the memory before the next measurement.
         burst = Mark.DATA if self._spare_bytes < 0 and in_flight_bytes > MAX_BLOCK_BYTES else 0
         self.percent = max([self.monitor.percent, burst, *sorted(levels)[: majority(len(voters)) - 1]])

@@ -68,14 +68,23 @@ async def measure(monitor: MemoryMonitor) -> int:
 
 @pytest.mark.parametrize(
     ("used", "resident", "pinned", "pressure"),
-    [(69, 90, 90, 0), (70, 70, 70, 1), (75, 80, 80, 2), (85, 90, 90, 3), (30, 95, 50, 0), (30, 95, 95, 3)],
+    [
+        (69, 90, 90, 0),
+        (70, 70, 70, 1),
+        (75, 80, 80, 2),
+        (85, 90, 90, 3),
+        (65, 93, 70, 0),
+        (65, 93, 93, 3),
+        (30, 95, 95, 0),
+        (30, 97, 97, 3),
+    ],
 )
 async def test_pressure_follows_the_used_memory_below_the_ceiling(
     process: SimpleNamespace, caplog: pytest.LogCaptureFixture, used: int, resident: int, pinned: int, pressure: int
 ) -> None:
     vars(process).update(used=used, resident=resident, pinned=pinned)
     assert await measure(MemoryMonitor("", logging.getLogger("test"))) == pressure
-    assert ("restart this server" in caplog.text) == (pinned == 95)
+    assert ("restart this server" in caplog.text) == (pressure == 3 and used < 70)
 
 
 async def test_processes_of_a_server_share_its_limit(process: SimpleNamespace) -> None:
