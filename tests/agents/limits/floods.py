@@ -251,6 +251,8 @@ class XdsStreams(Flood):
         return not results
 
     def add(self) -> bool:
+        # Repeated attempts would otherwise reach the limit of connections.
+        self.clean()
         return all(self._open(server, self._proxies[:1]) for server in self.cluster.servers)
 
     def fill(self) -> None:

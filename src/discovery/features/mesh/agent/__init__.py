@@ -42,11 +42,8 @@ async def run(agent: AgentContext) -> AsyncIterator[None]:
         nonlocal catalog, shedder
         try:
             await load_module("discovery.features.mesh.xds.server")
-            from discovery.features.mesh.xds import reads, sources
+            from discovery.features.mesh.xds import reads, shedding, sources
             from discovery.features.mesh.xds.server import XdsServer, serve
-
-            await load_module("discovery.features.mesh.xds.shedding")
-            from discovery.features.mesh.xds import shedding
         except ModuleNotFoundError as error:
             raise GrpcError(Status.UNIMPLEMENTED, FEATURE.describe_missing_library(error)) from None
         if agent.server and not catalog:
@@ -72,6 +69,7 @@ async def run(agent: AgentContext) -> AsyncIterator[None]:
             query_counts=query_counts,
             stream_counts=stream_counts,
             lookups=agent.lookups,
+            shedder=shedder,
         )
         with nullcontext() if shedder is None else shedder.admit(stream):
             if is_proxyless:

@@ -47,6 +47,7 @@ from .messages import (
 )
 from .queries import QuerySet, SharedQueries
 from .reads import Caller, DnsRules
+from .shedding import StreamShedder
 from .sources import CatalogSource, CatalogStreams, LocalSource, Source, counting
 from .subscriptions import Subscriptions
 from .turns import build_in_thread, charge_to_xds, wait_for_turn
@@ -87,6 +88,8 @@ class XdsServer(NamedTuple):
     stream_counts: Counter[Hashable]
     """Number of authorized streams, by the node and ID of their proxy."""
     lookups: LookupCounter | None
+    shedder: StreamShedder | None
+    """None on a client agent."""
 
 
 async def serve(server: XdsServer, stream: Call) -> None:
@@ -276,6 +279,8 @@ class _Session:
         return self._service.kind in (TERMINATING, MESH_GATEWAY)
 
     async def _update(self, caller: Caller, identity: Identity, *, may_wait: bool) -> None:
+        if self._server.shedder is not None and not self._stream.has_responded:
+            self._server.shedder.require_memory()
         self._queries.mark_unused()
         collector = Collector(self._queries, caller, identity.authorizer, self._service, access=self._server.access)
         if self._uses is not None:

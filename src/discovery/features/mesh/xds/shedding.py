@@ -45,12 +45,20 @@ class StreamShedder:
         memory.on_measured.append(self._shed)
         memory.consumers.append(lambda: {"xds_streams": len(self._streams) * _STREAM_BYTES + len(queries) * _QUERY_BYTES})
 
-    @contextmanager
-    def admit(self, stream: Call) -> Iterator[None]:
-        """Track a stream until the context ends. Raises `GrpcError`."""
+    def require_memory(self) -> None:
+        """Raise `GrpcError` unless there is memory for a new stream.
+
+        This measures again, because hundreds of streams can allocate their memory within one iteration of the event loop.
+        """
+        self._memory.refresh()
         if self._memory.has_reached(Mark.FIRST):
             _log.warning("xDS stream rejected, because memory is low; add servers or give them more memory")
             raise GrpcError(Status.RESOURCE_EXHAUSTED, _REASON)
+
+    @contextmanager
+    def admit(self, stream: Call) -> Iterator[None]:
+        """Track a stream until the context ends. Raises `GrpcError`."""
+        self.require_memory()
         self._streams.add(stream)
         try:
             yield
