@@ -7,7 +7,7 @@ These functions only look up single rows, so they may run while an entry is half
 """
 
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from enum import IntEnum
 from typing import Final, TypeVar, cast
 
@@ -36,7 +36,7 @@ from discovery.validation.sizes import measure_bytes
 
 from .catalog.services import with_defaults
 from .containers.tables import with_indexes
-from .store import StateStore
+from .store import LONG_LIST, StateStore
 
 _Row = TypeVar("_Row", Node, NodeService, HealthCheck)
 
@@ -44,6 +44,8 @@ _GROWING_OPERATIONS: Final = ("set", "cas", "lock")
 """Operations on keys, nodes, services and checks that add data, or replace it by other data of any size."""
 _STATUSES: Final = (PASSING, WARNING, CRITICAL)
 _SHORT_OUTPUT_LENGTH: Final = 64
+_UNDO_BYTES_PER_KEY: Final = 500
+_UNDO_BYTES_PER_ROW: Final = 1000
 
 
 class Mark(IntEnum):
@@ -114,6 +116,20 @@ def find_registration_mark(store: StateStore, request: RegisterRequest) -> Mark:
     if request.service is not None:
         marks.append(_find_service_mark(store, request.node, request.service))
     return min(marks, default=Mark.NEVER)
+
+
+def estimate_undo_bytes(store: StateStore, ops: Iterable[TxnOp]) -> int:
+    """Return roughly the memory that a transaction needs so that it can undo its large deletions. 0 if it has none."""
+    keys = rows = 0
+    for op in ops:
+        if op.kv is not None and op.kv.verb == "delete-tree":
+            keys += store.kv.ordered.estimate_count(op.kv.dir_ent.key)
+        elif op.node is not None and op.node.verb.startswith("delete"):
+            node = fold(op.node.node.node)
+            rows += sum(
+                len(table.by_node[node]) for table in (store.catalog.services, store.catalog.checks, store.sessions.table)
+            )
+    return keys * _UNDO_BYTES_PER_KEY + rows * _UNDO_BYTES_PER_ROW if keys + rows >= LONG_LIST else 0
 
 
 def shorten_outputs(store: StateStore, command: c.Command[c.R]) -> c.Command[c.R]:

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from discovery.state import growth
 from tests.framework.agents import SEEDS, Agent, BackEnd, Cluster, running
 from tests.framework.command_line import run_in_process
 from tests.framework.faults.low_memory import add_limit_file, set_level
@@ -107,6 +108,19 @@ def test_each_mark_rejects_more_and_writes_resume(cluster: Cluster, tmp_path: Pa
 
     set_level(50, *cluster.servers)
     until(lambda: not is_rejected(client, "kv/new"), "writes to resume", 3)
+
+
+def test_transaction_that_cannot_be_undone_in_memory_is_rejected(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    (client,) = cluster.clients
+    for batch in range(80):
+        succeed(client, "PUT", "txn", [{"KV": {"Verb": "set", "Key": f"tree/{batch}/{each}"}} for each in range(64)])
+    monkeypatch.setattr(growth, "_UNDO_BYTES_PER_KEY", 100_000)
+    set_level(74, *cluster.servers)
+    assert not is_rejected(client, "txn", [{"KV": {"Verb": "delete-tree", "Key": "tree/0/"}}])
+    status, reply = call(client, "PUT", "txn", [{"KV": {"Verb": "delete-tree", "Key": "tree/"}}])
+    assert (status, "kv delete -recurse" in reply) == (503, True)
+    assert client.get("tree/1/1", f"&token={MANAGEMENT}") == b""
+    assert succeed(client, "DELETE", "kv/tree/?recurse") is True
 
 
 def test_leader_considers_only_the_voters_of_a_quorum(cluster: Cluster) -> None:

@@ -14,7 +14,7 @@ from discovery.model.acl import REVOCATION_PREFIX, AclPolicy, AclRole, TokenRow
 from discovery.model.retired_nodes import name_retirement_policy
 from discovery.model.rpc import requests as r
 from discovery.model.semaphores import SEMAPHORE_FLAGS
-from discovery.state.growth import Mark, find_mark, shorten_outputs
+from discovery.state.growth import Mark, estimate_undo_bytes, find_mark, shorten_outputs
 from discovery.state.store import StateStore, verify_snapshot
 from discovery.validation.sizes import measure_bytes
 
@@ -145,6 +145,25 @@ def test_health_update_above_the_last_mark_adds_no_data(field: str, stored: m.He
     assert measure_bytes(list(harness.store.catalog.checks.rows.values())) < before + 100
     if field == "output":
         assert harness.statuses("n1")[stored.check_id] == m.CRITICAL
+
+
+@pytest.mark.parametrize(
+    ("create", "deletion"),
+    [(lambda number: c.KV("set", f"a/{number}"), kv_op("delete-tree", "a/")), (session, node_op("delete", "n1"))],
+    ids=["tree", "node"],
+)
+def test_estimate_covers_the_memory_for_undoing_a_deletion(create: Callable[[int], c.Command], deletion: r.TxnOp) -> None:
+    store = create_harness().store
+    assert estimate_undo_bytes(store, [deletion]) == 0
+    store.apply([create(number) for number in range(10_000)])
+    estimate = estimate_undo_bytes(store, [deletion])
+    tracemalloc.start()
+    try:
+        store.apply([txn(deletion)])
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert estimate / 3 < peak_bytes < estimate
 
 
 LARGE_ROWS: dict[str, Callable[[int], c.Command]] = {

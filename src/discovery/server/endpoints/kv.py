@@ -19,7 +19,7 @@ from typing import Final, Protocol, TypeVar
 
 from msgspec.structs import replace
 
-from discovery.base.errors import InvalidRequest, TooLarge
+from discovery.base.errors import InvalidRequest, LowMemory, RequestFailed, TooLarge
 from discovery.base.identifiers import fold
 from discovery.model import commands as c
 from discovery.model.authors import Author
@@ -35,6 +35,7 @@ from discovery.server.context import GroupContext
 from discovery.server.execution.sizes import check_repeated_reads
 from discovery.server.execution.store_reads import LongRead
 from discovery.server.leader.admission import judge_operation
+from discovery.state.growth import estimate_undo_bytes
 from discovery.state.store import StateStore
 from discovery.state.txn import is_read
 from discovery.tasks import join_in_steps
@@ -225,6 +226,13 @@ async def _write_transaction(server: GroupContext, prepare: Prepare, request: r.
     ops = [op if op.service is None else _without_server_fields(op, op.service) for op in request.ops]
     if any(op.kv is not None and op.kv.verb == "lock" for op in ops):
         await server.dispatcher.wait_until_readable()
+    # Other deletions free their rows as they go. This one would kill all servers, and again when they replay the log.
+    if await server.reader.read(estimate_undo_bytes, ops) > max(0, server.replica.watermark.monitor.free_bytes):
+        raise RequestFailed(
+            "not enough memory for a transaction that deletes this much data. Delete the data without a transaction, "
+            'for example with "discovery kv delete -recurse"',
+            status=LowMemory.status,
+        )
     command = await prepare(c.Txn(replace(request, token="", ops=ops), current_time(), is_admitted=True))
     if errors := await server.reader.read(_find_errors, server, ops, isinstance(command, c.Txn)):
         return r.TxnResponse(errors=errors)

@@ -261,9 +261,13 @@ class OrderedMap(Generic[R]):
 
     def is_large(self, prefix: str, min_rows: int) -> bool:
         """Return whether at least `min_rows` keys start with `prefix`. The result is only a fast estimate."""
+        return self.estimate_count(prefix) >= min_rows
+
+    def estimate_count(self, prefix: str) -> int:
+        """Return roughly how many keys start with `prefix`, without visiting them."""
         stop = prefix_end(prefix)
         last = len(self._runs) if stop is None else bisect_left(self._last_keys, stop)
-        return (last - bisect_left(self._last_keys, prefix)) * _RUN_SIZE >= min_rows
+        return (last - bisect_left(self._last_keys, prefix)) * _RUN_SIZE
 
     def rows_under(self, prefix: str) -> list[R]:
         return cast(list[R], self.rows.get_all(self.keys_under(prefix)))
