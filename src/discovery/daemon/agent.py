@@ -286,7 +286,7 @@ class Agent:
             self.delegate,
             data_dir=data_dir,
             rng=self.rng,
-            require_memory=self.server.memory.require_room if self.server is not None else lambda: None,
+            require_memory=self.server.memory.require_memory if self.server is not None else lambda: None,
         )
         self.events = UserEvents(options.node_name, lambda: self.local.services().values())
         self.syncer = self._create_syncer()

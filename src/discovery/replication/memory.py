@@ -155,7 +155,7 @@ class MemoryMonitor:
         """Return whether the last measurement has reached a level, even if that is only a short peak."""
         return self.total.used_bytes * 100 >= percent * self.limit_bytes or self._is_at_ceiling()
 
-    def require_room(self) -> None:
+    def require_memory(self) -> None:
         """Raise `LowMemory` from the last mark on. Call it before storing data that does not go through the log."""
         if self.percent >= Mark.LAST:
             raise LowMemory(self.percent, Mark.LAST)

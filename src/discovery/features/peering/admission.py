@@ -2,7 +2,7 @@
 
 Health and removals always are. Everything else must pass two rules:
 
-- The catalog grows only by the bytes that it has room for.
+- The catalog grows only within its share of memory, and not at all while the servers are low on memory or disk space.
 - A reply repeats a node in each of its instances. So a node may not be larger than any of these instances was when the peer sent
   it, with its own copy of the node. A peer sends all services of a changed node again, and the last of them brings the change.
 
@@ -43,17 +43,17 @@ Offer = tuple[CheckServiceNode, Receipt]
 
 
 class Admission:
-    """Decision about one message. `room` is the number of bytes by which the catalog may grow.
+    """Decision about one message. `free_bytes` is the number of bytes by which the catalog may grow.
 
     `is_newer` returns whether the stored instances of a service are from a later message than this one.
     """
 
     def __init__(
-        self, imports: Imports, name: str, room: int, receipts: Mapping[Key, Receipt], is_newer: Callable[[str], bool]
+        self, imports: Imports, name: str, free_bytes: int, receipts: Mapping[Key, Receipt], is_newer: Callable[[str], bool]
     ) -> None:
         self._imports = imports
         self._catalog = imports.catalog
-        self._room = room
+        self._free_bytes = free_bytes
         self._receipts = receipts
         self._is_newer = is_newer
         self._newer_nodes: set[str] = set()
@@ -63,7 +63,7 @@ class Admission:
         self.is_complete = True
         """Whether all offers are accepted as they are."""
         self.awaits_others = False
-        """Whether other instances on a node have prevented its change. That can end without a change of the room."""
+        """Whether other instances on a node have prevented its change. That can end while the free bytes stay the same."""
         self.rows = 0
         """Number of stored instances, of any service, whose node the message tries to change."""
         self._keys = tuple(self._catalog.services.by_name[fold(name)])
@@ -103,16 +103,16 @@ class Admission:
     def _refund(self, removed: list[Key], kept_nodes: Mapping[str, Node]) -> Steps[None]:
         counts: Counter[str] = Counter()
         for key in removed:
-            self._room += charge_instance(key, self.stored[key].service)
+            self._free_bytes += charge_instance(key, self.stored[key].service)
             counts[key[0]] += 1
             if key[0] not in kept_nodes and counts[key[0]] == len(self._catalog.services.by_node[key[0]]):
-                self._room += charge_node(self.stored[key].node)
+                self._free_bytes += charge_node(self.stored[key].node)
             yield
 
-    def _take_room(self, growth: int) -> bool:
-        """Return whether there is room. A negative growth adds none, because its instance may still be left out."""
-        if fits := growth <= self._room:
-            self._room -= max(0, growth)
+    def _reserve(self, growth: int) -> bool:
+        """Take `growth` bytes, and return whether they were free. A negative growth frees none, because its instance may still be left out."""
+        if fits := growth <= self._free_bytes:
+            self._free_bytes -= max(0, growth)
         return fits
 
     def _choose_node(self, name: str, sent: Node, offers: Mapping[Key, Offer]) -> Node | None:
@@ -131,7 +131,7 @@ class Admission:
             receipts = (offers[key][1] if key in offers else self._receipts.get(key, NOT_SENT) for key in keys)
             is_inflated = size > measure_bytes(old) and any(size > each.size_bytes for each in receipts)
             self.awaits_others |= is_inflated
-            if not is_inflated and self._take_room(charge_node(node) - charge_node(old)):
+            if not is_inflated and self._reserve(charge_node(node) - charge_node(old)):
                 return old if old is not None and _is_same(node, old) else node
         return old
 
@@ -144,7 +144,7 @@ class Admission:
         else:
             is_new_name = service.service not in self._catalog.services.tag_counts and service.service not in self._new_names
             growth = charge_instance(key, service) - charge_instance(key, old.service if old else None)
-            if self._take_room(growth + is_new_name * charge_name(service.service)):
+            if self._reserve(growth + is_new_name * charge_name(service.service)):
                 self._new_names.add(service.service)
             elif old and _locate(old) == _locate(sent):
                 service = old.service

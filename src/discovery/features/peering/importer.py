@@ -98,7 +98,7 @@ class Importer:
         self._due: dict[str, str] = {}
         """Services whose messages wait for their turn, each with the nonce to acknowledge, if there is one."""
         self._postponed: dict[str, int] = {}
-        """Services of which a part was left out, each with a room that is too small. They are due at any other room above 0."""
+        """Partly imported services, each with the free bytes that were too few. They are due when that figure changes."""
         self._paused_until: dict[str, float] = {}
         """Monotonic time before which a service gets no turn, so that it leaves a part of the peer's budget to the others."""
         self._receipts: dict[Key, Receipt] = {}
@@ -120,7 +120,7 @@ class Importer:
             return "the importing leader has too little disk space"
         return "" if replica.watermark.allows(Mark.FIRST) else "the importing servers are low on memory"
 
-    def _measure_room(self, store: StateStore) -> int:
+    def _measure_free_bytes(self, store: StateStore) -> int:
         """Return the bytes by which the peer's catalog may grow now."""
         imports = store.feature(State).imports.rows.get(self._peering.name)
         return 0 if imports is None or self._explain_no_growth() else max(0, MAX_PEER_BYTES - imports.size_bytes)
@@ -147,7 +147,7 @@ class Importer:
         self._kept_numbers[name] = next(self._counter)
         self._kept_bytes += _measure_kept(response)
         while self._kept_bytes > MAX_KEPT_BYTES:
-            await self._make_room()
+            await self._shorten_queue()
 
     def _drop(self, name: str) -> None:
         """Forget the message about a service. A message that replaces it takes over its turn."""
@@ -156,7 +156,7 @@ class Importer:
             self._kept_bytes -= _measure_kept(response)
             del self._kept_numbers[name]
 
-    async def _make_room(self) -> None:
+    async def _shorten_queue(self) -> None:
         async with self._lock:
             if self._due:
                 await self._take_turn(next(iter(self._due)))
@@ -182,8 +182,9 @@ class Importer:
             await pauses.pause_if_due()
             async with self._lock:
                 self._has_work.clear()
-                if self._postponed and runtime.monotonic() >= retry_at and (room := await self._reader.read(self._measure_room)):
-                    self._due |= {name: "" for name, former in self._postponed.items() if former != room}
+                is_retry_due = self._postponed and runtime.monotonic() >= retry_at
+                if is_retry_due and (free_bytes := await self._reader.read(self._measure_free_bytes)):
+                    self._due |= {name: "" for name, former in self._postponed.items() if former != free_bytes}
                     retry_at = runtime.monotonic() + _RETRY_SECONDS
                 now = runtime.monotonic()
                 self._paused_until = {name: end for name, end in self._paused_until.items() if end > now}
@@ -327,8 +328,8 @@ class Importer:
         number = self._kept_numbers[fold(name)]
         cost = await self._status.charge_import(len(content))
         obstacle = self._explain_no_growth()
-        room = await self._reader.read(self._measure_room)
-        plan, problem = await self._reader.read_in_steps(self._plan_service, name, content, room, number)
+        free_bytes = await self._reader.read(self._measure_free_bytes)
+        plan, problem = await self._reader.read_in_steps(self._plan_service, name, content, free_bytes, number)
         cost += await self._status.charge_import(0, rows=plan.rows)
         if plan.has_changes:
             cost += await self._write(s.ServiceImport(self._peering.id, name, [each for each, _ in plan.accepted.values()]))
@@ -341,7 +342,7 @@ class Importer:
         if cost:
             self._paused_until[name] = runtime.monotonic() + 2 * cost
         if not plan.is_complete:
-            self._postponed[name] = 0 if plan.awaits_others else room
+            self._postponed[name] = 0 if plan.awaits_others else free_bytes
             reason = obstacle or f"a peer may use at most {MAX_PEER_BYTES} bytes, and its services must agree about their nodes"
             problem = f"new instances or metadata are left out, because {reason}"
         if problem:
@@ -350,14 +351,16 @@ class Importer:
     def _get_index(self, store: StateStore, name: str) -> int:
         return self._get_imports(store).topics.get_index(service_topic(fold(name)))
 
-    def _plan_service(self, store: StateStore, name: str, content: bytes, room: int, number: int) -> Steps[tuple[Admission, str]]:
+    def _plan_service(
+        self, store: StateStore, name: str, content: bytes, free_bytes: int, number: int
+    ) -> Steps[tuple[Admission, str]]:
         """Return the decision about a message, and the reason why invalid instances are left out."""
 
         def is_newer(service: str) -> bool:
             return self._imported_numbers.get(fold(service), 0) > number
 
         is_current = self._indexes.get(fold(name)) == self._get_index(store, name)
-        plan = Admission(self._get_imports(store), name, room, self._receipts, is_newer)
+        plan = Admission(self._get_imports(store), name, free_bytes, self._receipts, is_newer)
         yield from plan.read_stored()
         receipts = ((key, self._receipts.get(key, NOT_SENT)) for key in plan.stored if is_current)
         known = {receipt.digest: (key, (plan.stored[key], receipt)) for key, receipt in receipts}
