@@ -110,7 +110,7 @@ class Admission:
             yield
 
     def _reserve(self, growth: int) -> bool:
-        """Take `growth` bytes, and return whether they were free. A negative growth frees none, because its instance may still be left out."""
+        """Take `growth` bytes if they are free. A negative growth frees none, because its instance may still be left out."""
         if fits := growth <= self._free_bytes:
             self._free_bytes -= max(0, growth)
         return fits
