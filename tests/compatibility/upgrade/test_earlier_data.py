@@ -76,6 +76,10 @@ def wait_for_advised_line(server: Agent) -> None:
     until(lambda: re.search(r'(?m)^(?!.*range=).*[^"]snapshot taken', server.log()), "a snapshot of the main group")
 
 
+def read_raft_index(server: Agent, name: str) -> int:
+    return int(server.http("GET", "/v1/agent/self")["Stats"]["raft"][name])
+
+
 # The data directories of the later releases are loaded below, with all kinds of data.
 @pytest.mark.parametrize("recording", split_cases(short=RECORDINGS[:1], long=RECORDINGS[1:]), ids=lambda folder: folder.name)
 def test_data_directory_is_refused_until_the_advised_snapshot(server: Agent, previous: Release, recording: Path) -> None:
@@ -115,8 +119,14 @@ def test_backup_is_restored(server: Agent, recording: Path) -> None:
 def test_data_directories_with_all_kinds_of_data_are_loaded(tmp_path: Path, previous: Release, recording: Path) -> None:
     unpack_data_dirs(recording / DATA_DIR.name, tmp_path)
     with complete_data.run_servers(previous, tmp_path, recording, *ADVISED_FLAGS) as cluster:
-        for server in cluster.servers:
-            wait_for_advised_line(server)
+        # A snapshot during the replay of the log lacks the later old entries. So the guide says to write a key first.
+        old_index = read_raft_index(cluster.leader(), "last_log_index")
+        cluster.leader().http("DELETE", "/v1/kv/missing")
+
+        def have_snapshots() -> bool:
+            return all(read_raft_index(server, "last_snapshot_index") >= old_index for server in cluster.servers)
+
+        until(have_snapshots, "snapshots with all old entries")
     with complete_data.run_servers(CURRENT, tmp_path, recording) as cluster:
         verify(cluster.servers[0], recording, local=True)
 
