@@ -346,7 +346,7 @@ def test_agent_warns_about_each_field_that_a_check_does_not_use(agent: Agent) ->
 
 @effect_of("definition", "Shell ScriptArgs DockerContainerID OSService TTL AliasNode AliasService")
 @effect_of("catalog-check", "Interval Timeout ServiceName")
-@effect_of("registration", "Token SwitchedBy ReceivedBy")
+@effect_of("registration", "Token SwitchedBy ReceivedBy IsReturning")
 def test_catalog_warns_about_each_field_that_it_does_not_use(agent: Agent) -> None:
     cases: list[tuple[str, Json]] = [(name, {name: "1s"}) for name in ("Interval", "Timeout", "ServiceName")]
     cases += [(f"Definition.{name}", {"Definition": each}) for name, each in list_cases(IGNORED_BY_ALL, IGNORED_BY_CATALOG)]
@@ -357,6 +357,7 @@ def test_catalog_warns_about_each_field_that_it_does_not_use(agent: Agent) -> No
         assert write(agent, path, body).startswith("Weights has no effect")
     for name in ("Token", "SwitchedBy", "ReceivedBy"):
         assert write(agent, CATALOG, NODE | {name: "a"}).startswith(f"{name} has no effect")
+    assert write(agent, CATALOG, NODE | {"IsReturning": True}).startswith("IsReturning has no effect")
     assert "external-node" in write(agent, CATALOG, NODE | {"NodeMeta": {}, "Check": {"Name": "c", "Definition": TCP}})
 
 

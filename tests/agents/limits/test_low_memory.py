@@ -86,6 +86,7 @@ def test_each_mark_rejects_more_and_writes_resume(cluster: Cluster, tmp_path: Pa
     external = {"Node": "external", "Address": "10.0.0.9"}
     assert is_rejected(client, "kv/new")
     assert is_rejected(client, "catalog/register", external)
+    assert is_rejected(client, "catalog/register", external | {"IsReturning": True})
     assert is_rejected(client, "txn", [{"KV": {"Verb": "set", "Key": "new"}}])
     assert call(client, "POST", "query", {"Name": "q", "Service": {"Service": "web"}})[0] == 503
     assert not is_rejected(client, "session/create")

@@ -61,7 +61,8 @@ _deregister_body: Final = Decoder(DeregisterBody)
 async def register(context: RequestContext) -> Reply:
     body = await context.decode_body(_register_body, to_catalog=True)
     context.require_addressable(body.node, body.service.service if body.service else "")
-    request = msgspec.structs.replace(body, datacenter=body.datacenter or context.datacenter, token=context.token, switched_by="")
+    datacenter = body.datacenter or context.datacenter
+    request = msgspec.structs.replace(body, datacenter=datacenter, token=context.token, switched_by="", is_returning=False)
     await context.call(methods.CATALOG_REGISTER, request)
     context.warn(find_service_gaps(body.service))
     context.warn(find_catalog_warnings(body))

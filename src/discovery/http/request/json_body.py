@@ -127,7 +127,7 @@ CATALOG_RULES: Final[Mapping[type, FieldRules]] = {
 """Decoding rules for writes to the catalog. Some fields are ignored because clients copy them from an agent's responses."""
 _DROPPED_FIELDS: Final = {
     **dict.fromkeys(("interval", "timeout"), "set it in the Definition of the check"),
-    **dict.fromkeys(("switchedby", "receivedby"), "only agents set it"),
+    **dict.fromkeys(("switchedby", "receivedby", "isreturning"), "only agents set it"),
     "token": "send the token in the header X-Consul-Token",
 }
 
