@@ -302,8 +302,8 @@ class Peers(Part):
         fleet, machine = self.fleet, self.fleet.pick(rng)
         if not self._is_connected or not (token := self._invite(machine)):
             return False
-        # Changes of one service would replace each other.
-        names = [f"flood{number}" for number in range(_FLOOD_WRITES)]
+        # Changes of one service would replace each other, and the services of an earlier flood would change nothing.
+        names = [f"flood{fleet.now():.0f}-{number}" for number in range(_FLOOD_WRITES)]
         messages = [_forge_list(names), *map(_forge, names)]
 
         async def flood(token: Token) -> float:
