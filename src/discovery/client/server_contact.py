@@ -4,7 +4,8 @@ Gossip can fail while RPC works, for example after a wrong firewall rule. A lead
 clients would stop using their servers. A server is *lost* while this agent's gossip lists it as suspect or failed.
 
 The rule: a client pings each lost server once a second, with a *liveness report* that has its agent token. Only these servers can
-have lost the client in turn, so a healthy cluster has no such traffic.
+have lost the client in turn, so a healthy cluster has no such traffic. If two lost servers answer, the fault probably affects all
+servers, and the client reports to the others too: one of them could declare it failed before the client suspects that server.
 
 1. The leader's gossip port is blocked. Within seconds, the clients suspect the leader, and start to report to it.
 2. The leader's gossip declares the clients failed. Their nodes stay healthy, because the leader has their reports.
@@ -96,8 +97,9 @@ class ServerContact:
             self._expects_servers_at = runtime.monotonic() + _JOIN_SECONDS
         while True:
             await sleep_until_tick(_INTERVAL_SECONDS)
+            reports_to_all = sum(each.is_accepted and self._is_lost(each.server) for each in self._contacts.values()) > 1
             for contact in self._contacts.values():
-                if not self._is_lost(contact.server) and runtime.monotonic() >= contact.report_until:
+                if not (reports_to_all or self._is_lost(contact.server) or runtime.monotonic() < contact.report_until):
                     contact.is_accepted = False
                 elif contact.ping is None or contact.ping.done():
                     contact.ping = self.tasks.spawn(self._report(contact))
