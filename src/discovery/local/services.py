@@ -112,7 +112,7 @@ class LocalState:
         wall_clock: Callable[[], float] = runtime.time,
         require_memory: Callable[[], None] = lambda: None,
     ) -> None:
-        """Create the folders in the data directory. Raises `OSError`.
+        """Create the subdirectories of the data directory. Raises `OSError`.
 
         `require_memory` raises if this agent has no memory for new or changed definitions from the API.
         """

@@ -102,9 +102,9 @@ def establish(acceptor: Side, dialer: Side) -> str:
 
 
 @contextlib.contextmanager
-def run_sides(folder: Path, *names: str, has_limit_file: bool = False, **options: Any) -> Iterator[list[Side]]:
+def run_sides(directory: Path, *names: str, has_limit_file: bool = False, **options: Any) -> Iterator[list[Side]]:
     """Start clusters that are not peered yet, with the `options` of `Side`. No agent may log an internal error."""
-    sides = [Side(folder, name, **options) for name in names]
+    sides = [Side(directory, name, **options) for name in names]
     with contextlib.ExitStack() as stack:
         for side in sides:
             if has_limit_file:
@@ -118,8 +118,8 @@ def run_sides(folder: Path, *names: str, has_limit_file: bool = False, **options
 
 
 @contextlib.contextmanager
-def run_peered(folder: Path, **options: Any) -> Iterator[Pair]:
+def run_peered(directory: Path, **options: Any) -> Iterator[Pair]:
     """Start `west` and `east` with the `options` of `Side`, and peer them."""
-    with run_sides(folder, "west", "east", **options) as (west, east):
+    with run_sides(directory, "west", "east", **options) as (west, east):
         establish(west, east)
         yield Pair(west, east)

@@ -76,7 +76,7 @@ def create_gateway() -> dict[str, object]:
 
 def list_answers(virtual_ips: Mapping[str, Mapping[str, list[str]]]) -> dict[str, Callable[..., object]]:
     """Return the result of each function in `reads`, for its arguments after the caller."""
-    denial = Intention(source_name="thief", source_peer="bad", destination_name="web", action="deny")
+    denial = Intention(source_name="attacker", source_peer="bad", destination_name="web", action="deny")
     intentions = Intentions([convert_intention(denial)], peers=list(PEERS.values()), has_peers=True)
     ingress = {"Kind": INGRESS, "Name": "gateway", "Listeners": LISTENERS}
     return {
@@ -162,7 +162,7 @@ def test_failed_peer_reads_affect_only_the_routes_to_that_peer(kind: str) -> Non
     healthy, _ = collect(kind, {})
     assert healthy is not None
     assert all(host in json.dumps(healthy.endpoints) for host in HOSTS.values())
-    assert ("thief" in json.dumps(select_inbound(healthy))) == (PROXIES[kind].kind == SIDECAR)
+    assert ("attacker" in json.dumps(select_inbound(healthy))) == (PROXIES[kind].kind == SIDECAR)
     for faults in generate_faults():
         resources, is_complete = collect(kind, faults)
         assert resources is not None, faults
