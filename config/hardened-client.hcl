@@ -1,4 +1,4 @@
-# Client agent for the servers of hardened.hcl. docs/security.md explains the threats and the settings.
+# Client agent for the servers of hardened.hcl. docs/operations/security-model.md explains the threats and the settings.
 # Use a certificate of "discovery tls cert create -client", and the gossip key of the servers.
 # Start:          discovery agent -config-dir /etc/discovery
 # Use and write:  discovery services register -http-addr unix:///run/discovery/http.sock web.hcl

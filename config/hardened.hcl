@@ -1,4 +1,4 @@
-# One of three servers in a network that untrusted machines can reach. docs/security.md explains the threats and the settings.
+# One of three servers in a network that untrusted machines can reach. docs/operations/security-model.md explains the threats and the settings.
 # Create the certificates with "discovery tls", and the gossip key with "discovery keygen".
 # Start each server:  discovery agent -config-dir /etc/discovery
 # Check the cluster:  discovery members -http-addr unix:///run/discovery/http.sock

@@ -1,4 +1,4 @@
-# Three servers and a client agent on one machine, with TLS, access control and encrypted gossip. See docs/install.md.
+# Three servers and a client agent on one machine, with TLS, access control and encrypted gossip. See docs/start/install.md.
 # Their folders are those of:  discovery init server-1 server-2 server-3
 name: discovery
 

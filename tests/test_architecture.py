@@ -1,4 +1,4 @@
-"""Rules of docs/architecture.md that import-linter cannot express. pyproject.toml declares the layers."""
+"""Rules of docs/contributing/architecture.md that import-linter cannot express. pyproject.toml declares the layers."""
 
 import ast
 import io

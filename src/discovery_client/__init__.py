@@ -1,4 +1,4 @@
-"""Library for Python services that use an agent: that of discovery, or Consul's. See docs/python-client.md.
+"""Library for Python services that use an agent: that of discovery, or Consul's. See docs/guides/python.md.
 
 It uses only the HTTP API, and imports nothing of the agent.
 """

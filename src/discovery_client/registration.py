@@ -43,7 +43,7 @@ if hasattr(os, "register_at_fork"):
 
 @dataclass(frozen=True)
 class Service:
-    """Definition of an instance. docs/python-client.md describes the fields. Raises `ValueError` for an invalid one."""
+    """Definition of an instance. docs/guides/python.md describes the fields. Raises `ValueError` for an invalid one."""
 
     name: str
     port: int

@@ -1,5 +1,5 @@
 # The settings of the agents, their certificates and their tokens come from a Job that runs "discovery init".
-# See docs/kubernetes.md.
+# See docs/kubernetes/helm.md.
 
 image:
   repository: discovery
@@ -93,7 +93,7 @@ clients:
   extraVolumes: []
   extraVolumeMounts: []
 
-# A further client agent that registers the Services of Kubernetes in the catalog. See docs/kubernetes-services.md.
+# A further client agent that registers the Services of Kubernetes in the catalog. See docs/kubernetes/service-sync.md.
 sync:
   enabled: false
   # Node of the catalog that has the instances. Each Kubernetes cluster needs its own.
@@ -131,7 +131,7 @@ ui:
   # false: the HTTPS port accepts callers without a certificate, such as an ingress controller. They still need a token.
   requireClientCertificate: true
 
-# Whether Consul's chart can use the servers as its external servers. See docs/consul-k8s.md.
+# Whether Consul's chart can use the servers as its external servers. See docs/kubernetes/consul-k8s.md.
 consulK8s:
   # Opens port 8503 for gRPC with TLS. That port and HTTPS then accept callers without a certificate. They still need a token.
   enabled: false

@@ -50,7 +50,7 @@ class TooLarge(DiscoveryError):
     status = 413
 
 
-NEWER_FORMAT_ADVICE = "use the release that wrote it, or a later one (docs/upgrading.md)"
+NEWER_FORMAT_ADVICE = "use the release that wrote it, or a later one (docs/operations/upgrade.md)"
 
 
 class NewerFormat(RequestFailed):

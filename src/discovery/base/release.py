@@ -11,4 +11,4 @@ RELEASE_TAG: Final = "release"
 PREVIOUS_RELEASE: Final = (0, 5)
 """Major and minor version of the oldest release whose agents may run beside this one."""
 
-UPGRADE_ADVICE: Final = "first upgrade all agents to {}.{}, see docs/upgrading.md".format(*PREVIOUS_RELEASE)
+UPGRADE_ADVICE: Final = "first upgrade all agents to {}.{}, see docs/operations/upgrade.md".format(*PREVIOUS_RELEASE)

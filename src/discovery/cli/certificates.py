@@ -143,7 +143,7 @@ def sign_certificate(
     if (end := authority.certificate.not_valid_after_utc) <= runtime.now():
         raise CommandError(
             f"The authority expired on {end:%Y-%m-%d}, so agents would refuse its certificates. "
-            'See "Recover from expired certificates" in docs/credentials.md.'
+            'See "Recover from expired certificates" in docs/operations/rotate-credentials.md.'
         )
     _check_constraints(authority.certificate, names)
     issuer_key = x509.AuthorityKeyIdentifier.from_issuer_public_key(

@@ -22,7 +22,7 @@ from .errors import StartFailed, opening
 _log = logging.getLogger(__name__)
 _limited_log = RateLimitedLog(_log)
 
-_ADVICE: Final = 'To move the cluster, run "discovery migrate consul", see docs/coming-from-consul.md'
+_ADVICE: Final = 'To move the cluster, run "discovery migrate consul", see docs/start/migrate-from-consul.md'
 _FOUND: Final = "found a Consul server in this datacenter, but Consul and discovery servers cannot form one cluster"
 _BOLT_FILES: Final = ("raft/raft.db", "raft/wal/wal-meta.db")
 """BoltDB files of Consul's log stores `boltdb` and `wal`."""

@@ -1,6 +1,6 @@
 """The optional features. They may import the core, which imports none of them. `model/feature.py` shows how to write one.
 
-Ranges also need hooks in the core, which docs/architecture-details.md lists.
+Ranges also need hooks in the core, which docs/contributing/architecture.md lists.
 """
 
 from typing import Final

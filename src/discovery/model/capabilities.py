@@ -17,7 +17,7 @@ For example, a release adds the capability `leases`:
 A *disposable* capability has only data that the cluster can afford to lose. Old servers skip its commands and sections, so using
 it does not prevent a rollback.
 
-`tests/compatibility/upgrade` fails if an addition has no capability, and `docs/changing-formats.md` has the rules. Gossip tags,
+`tests/compatibility/upgrade` fails if an addition has no capability, and `docs/contributing/formats.md` has the rules. Gossip tags,
 snapshots and messages for operators call a capability a "feature".
 """
 

@@ -15,7 +15,7 @@ from discovery.model import commands as c
 OLD_ENTRY_ADVICE: Final = (
     "was written before release 0.5.0, and this release cannot apply it. Run 0.5.0 on each server with"
     " -hcl='raft_snapshot_threshold = 1 raft_trailing_logs = 1' until it logs \"snapshot taken\","
-    " then remove these settings and upgrade (docs/upgrading.md)"
+    " then remove these settings and upgrade (docs/operations/upgrade.md)"
 )
 """End of an error message that begins with the entry."""
 

@@ -1,4 +1,4 @@
-"""Real agents for the tests of other projects. See docs/python-tests.md.
+"""Real agents for the tests of other projects. See docs/guides/python.md.
 
 Pytest imports this package in every run, so it uses only the standard library. The agent runs in a process of its own.
 """

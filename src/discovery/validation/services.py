@@ -110,7 +110,7 @@ def validate_mesh_service(kind: str, port: int, proxy: Proxy, connect: Connect, 
 def find_service_mistakes(service: NodeService) -> Iterator[str]:
     """Yield an error for each setting that would make connections fail, reach the wrong service, or go unlogged.
 
-    Agents and the leader both call this function, so it is the place for a new rule (docs/changing-formats.md).
+    Agents and the leader both call this function, so it is the place for a new rule (docs/contributing/formats.md).
     Call it only for new registrations. Earlier releases accepted such settings, so stored services may have them.
     """
     if service.connect.native and not (service.port or service.ports or service.socket_path):

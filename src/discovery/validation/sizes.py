@@ -1,4 +1,4 @@
-"""Size limits for each text, list and map in a request. docs/limits.md lists them.
+"""Size limits for each text, list and map in a request. docs/reference/limits.md lists them.
 
 A limit for the whole request is not enough, because the server multiplies some fields with others. It processes the name of a
 node with each of the node's checks, and the tags of a query with each instance. A request of 500 KB could have a node name of 250

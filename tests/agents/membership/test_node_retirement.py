@@ -1,4 +1,4 @@
-"""`init -retire` and the renaming of a node as in docs/agents.md, with the files of `init`: TLS, ACLs and a gossip key."""
+"""`init -retire` and the renaming of a node as in docs/operations/agents.md, with the files of `init`: TLS, ACLs and a gossip key."""
 
 import contextlib
 import json

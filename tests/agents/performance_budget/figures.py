@@ -11,7 +11,7 @@ _MAX_GROWTH_PERCENT: Final = Figures(calls=2, messages=0, bytes=10, syncs=0)
 _MAX_IDLE_GROWTH_PERCENT: Final = Figures(calls=10, messages=10, bytes=10, syncs=0)
 """Limits for `idle_minute`, whose counts depend on timers with random periods."""
 _HEADING: Final = (
-    "# Work of all agents for one operation. `scripts/dev/budget --write` writes this file (docs/testing.md#budget)."
+    "# Work of all agents for one operation. `scripts/dev/budget --write` writes this file (docs/contributing/testing.md#budget)."
 )
 
 

@@ -67,5 +67,5 @@ def run_server(folder: Path, kind: str = "discovery") -> Iterator[Server]:
 
 def read_examples(heading: str) -> list[str]:
     """Return the Python code in a section of the library's page."""
-    section = (DOCS / "python-client.md").read_text().split(f"\n## {heading}\n")[1].split("\n## ")[0]
+    section = (DOCS / "guides/python.md").read_text().split(f"\n## {heading}\n")[1].split("\n## ")[0]
     return re.findall(r"(?s)```python\n(.*?)```", section)

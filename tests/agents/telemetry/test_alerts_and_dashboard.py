@@ -61,7 +61,7 @@ def test_series_of_a_service_raise_no_alert(tmp_path: Path) -> None:
 def test_each_alert_is_tested_and_documented() -> None:
     names = {rule["alert"] for rule in RULES}
     assert names == {test["name"] for test in yaml.safe_load((FOLDER / "alert-tests.yml").read_text())["tests"]}
-    assert names <= set(re.findall(r"`(\w+)`", (FOLDER.parent / "docs/monitoring.md").read_text()))
+    assert names <= set(re.findall(r"`(\w+)`", (FOLDER.parent / "docs/operations/monitoring.md").read_text()))
 
 
 @pytest.fixture
@@ -72,7 +72,7 @@ def prometheus(tmp_path: Path) -> Iterator[str]:
     cluster = Cluster(tmp_path, 1, clients=1, flags=[f"-hcl={settings}"])
     cluster.clients[0].flags += ("-hcl=telemetry { disable_hostname = true }",)
     job, _ = yaml.safe_load((FOLDER / "prometheus.yml").read_text())["scrape_configs"]
-    # These agents use plain HTTP without tokens. The test of docs/running-a-cluster.md uses the whole job.
+    # These agents use plain HTTP without tokens. The test of docs/operations/deploy.md uses the whole job.
     del job["scheme"], job["authorization"], job["tls_config"]
     job |= {"scrape_interval": "1s", "static_configs": [{"targets": [f"{each.address}:{HTTP_PORT}" for each in cluster.agents]}]}
     (tmp_path / "prometheus.yml").write_text(yaml.safe_dump({"scrape_configs": [job]}))

@@ -23,7 +23,7 @@ CONDITIONAL = {
 
 
 def list_documented_names() -> set[str]:
-    section = (DOCS / "monitoring.md").read_text().split("## Metrics to watch")[1].split("\n## ")[0]
+    section = (DOCS / "operations/monitoring.md").read_text().split("## Metrics to watch")[1].split("\n## ")[0]
     names = set(re.findall(r"`((?:consul|raft|process)_\w+)[`{]", section))
     for page in ("backups.md", "certificates.md", "mesh-certificates.md"):
         names |= {re.sub(r"[.-]", "_", name) for name in re.findall(r"`(consul\.[\w.-]+)`", (DOCS / page).read_text())}

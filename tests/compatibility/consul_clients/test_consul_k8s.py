@@ -1,4 +1,4 @@
-"""consul-k8s 1.8.0 against our agent: its catalog sync, and its own tests. docs/testing.md describes the two variables."""
+"""consul-k8s 1.8.0 against our agent: its catalog sync, and its own tests. docs/contributing/testing.md describes the two variables."""
 
 import json
 import os

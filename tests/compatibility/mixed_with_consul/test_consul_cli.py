@@ -120,7 +120,7 @@ def test_snapshot_restores_the_saved_state(consul: CommandLine) -> None:
     consul("kv", "put", "kept", "before")
     assert consul("snapshot", "save", "backup.snap").startswith("Saved and verified snapshot to index ")
     status, inspected = consul.run("snapshot", "inspect", "backup.snap")
-    # Later releases decode the state, which `docs/backups.md` warns about.
+    # Later releases decode the state, which `docs/operations/backups.md` warns about.
     assert status == (0 if IS_OLD else 1)
     assert re.search(r"^Index +[1-9]" if IS_OLD else "^Error extracting snapshot data", inspected, re.MULTILINE)
     consul("kv", "put", "kept", "after")

@@ -13,7 +13,7 @@ from tests.framework.waiting import until
 
 pytestmark = needs("consul")
 
-ADVICE = '"discovery migrate consul", see docs/coming-from-consul.md'
+ADVICE = '"discovery migrate consul", see docs/start/migrate-from-consul.md'
 
 
 @pytest.fixture(scope="module")

@@ -1,4 +1,4 @@
-"""The rules of docs/changing-formats.md: changes since the previous release, and data of later ones."""
+"""The rules of docs/contributing/formats.md: changes since the previous release, and data of later ones."""
 
 import json
 import logging

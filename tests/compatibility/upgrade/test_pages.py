@@ -1,4 +1,4 @@
-"""What docs/upgrading.md and the changelog tell operators."""
+"""What docs/operations/upgrade.md and the changelog tell operators."""
 
 import re
 
@@ -8,7 +8,7 @@ from tests.release.docs.pages import DOCS
 
 
 def test_page_names_each_feature_that_ends_the_rollback() -> None:
-    section = (DOCS / "upgrading.md").read_text().split("### Features that end the rollback\n")[1].split("\n#")[0]
+    section = (DOCS / "operations/upgrade.md").read_text().split("### Features that end the rollback\n")[1].split("\n#")[0]
     listed = dict(re.findall(r"(?m)^\| `(\w+)` \| (\d+) \|", section))
     lasting = {name: each for name, each in SCHEMA.capabilities.items() if not each.disposable}
     assert listed.keys() == lasting.keys()

@@ -15,7 +15,7 @@ from tests.framework.waiting import until
 from tests.release.docs.pages import DOCS
 
 ACL = '-hcl=acl { enabled = true default_policy = "deny" tokens { initial_management = "root" default = "root" } }'
-RULES = re.findall(r"```hcl\n(node .*?)```", (DOCS / "kubernetes-services.md").read_text(), re.DOTALL)[0]
+RULES = re.findall(r"```hcl\n(node .*?)```", (DOCS / "kubernetes/service-sync.md").read_text(), re.DOTALL)[0]
 
 
 def create_token(agent: Agent, path: Path, name: str, rules: str) -> str:

@@ -13,7 +13,7 @@ from discovery.features.ranges.logic.freshness import CHECK_SECONDS, GRACE_SECON
 PEERS = [Address(f"s{number}") for number in range(3)]
 STEP_SECONDS = CHECK_SECONDS / 4
 BOUND_SECONDS = 5.0
-"""Bound that docs/ranges.md states."""
+"""Bound that docs/advanced/ranges.md states."""
 
 offsets = st.tuples(*[st.integers(0, 3)] * len(PEERS))
 seconds = st.integers(0, 160).map(lambda steps: steps * STEP_SECONDS)

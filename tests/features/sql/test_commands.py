@@ -60,7 +60,7 @@ def test_query_returns_rows(address: str, statement: str, rows: list) -> None:
 @pytest.mark.parametrize("table", TABLES)
 def test_table_has_the_documented_columns(table: str) -> None:
     columns = ", ".join(f"`{column.name}`" for column in TABLES[table].columns)
-    assert f"| `{table}` | {columns} |" in (ROOT / "docs/sql.md").read_text()
+    assert f"| `{table}` | {columns} |" in (ROOT / "docs/advanced/sql.md").read_text()
 
 
 def test_status_times_are_shown_only_on_request(agent: Agent, address: str) -> None:

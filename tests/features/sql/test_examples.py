@@ -1,4 +1,4 @@
-"""The queries of `docs/sql-queries.md` and of the Grafana dashboard, on the data of an outage.
+"""The queries of `docs/advanced/sql-queries.md` and of the Grafana dashboard, on the data of an outage.
 
 The key `config/web` changes 120 minutes before the test. Two minutes later, `web` fails on `app1`, and recovers after three
 more. It fails again for ten minutes, one hour before the test. The node `db1` has been down for 30 minutes.

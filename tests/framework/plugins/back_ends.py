@@ -37,7 +37,7 @@ _STARTERS: Final = (agents.Agent, agents.Cluster, agents.run_agent)
 
 def _refuse_start(_back_end: BackEnd, agent: agents.Agent) -> NoReturn:
     pytest.fail(
-        f"the test starts {agent.name} as a real process without a reason. Use virtual time (docs/testing.md), "
+        f"the test starts {agent.name} as a real process without a reason. Use virtual time (docs/contributing/testing.md), "
         f"or add `pytest.mark.processes(REASON)` with one of {REASONS}"
     )
 

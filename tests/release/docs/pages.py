@@ -15,11 +15,11 @@ from tests.framework.network import can_create_namespaces
 from tests.framework.paths import ROOT
 
 DOCS = ROOT / "docs"
-CLUSTER_PAGE = DOCS / "running-a-cluster.md"
-CREDENTIALS_PAGE = DOCS / "credentials.md"
-DATACENTERS_PAGE = DOCS / "datacenters.md"
-PEERING_PAGE = DOCS / "peering.md"
-RECOVERY_PAGE = DOCS / "recovery.md"
+CLUSTER_PAGE = DOCS / "operations/deploy.md"
+CREDENTIALS_PAGE = DOCS / "operations/rotate-credentials.md"
+DATACENTERS_PAGE = DOCS / "operations/federation.md"
+PEERING_PAGE = DOCS / "operations/peering.md"
+RECOVERY_PAGE = DOCS / "operations/disaster-recovery.md"
 RECOVERY_SECTION = "Recover from expired certificates"
 """Section of `CREDENTIALS_PAGE` that needs expired certificates, so only `test_twelve_years.py` runs it."""
 CONTINUATIONS = {

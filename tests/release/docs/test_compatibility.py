@@ -1,4 +1,4 @@
-"""What docs/compatibility.md lists as missing does not exist. The tests find these claims by their wording."""
+"""What docs/reference/compatibility.md lists as missing does not exist. The tests find these claims by their wording."""
 
 import re
 from collections.abc import Iterator
@@ -14,7 +14,7 @@ from .pages import DOCS
 
 ROWS: Final = [
     (cells[0], cells[-1])
-    for line in (DOCS / "compatibility.md").read_text().splitlines()
+    for line in (DOCS / "reference/compatibility.md").read_text().splitlines()
     if line.startswith("| ") and (cells := line.strip("| ").split(" | "))
 ]
 """Subject and exceptions of each row."""

@@ -1,4 +1,4 @@
-"""The commands of docs/credentials.md, on the cluster of docs/running-a-cluster.md, while an application uses it."""
+"""The commands of docs/operations/rotate-credentials.md, on the cluster of docs/operations/deploy.md, while an application uses it."""
 
 import shlex
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""The commands of docs/datacenters.md, on the cluster that docs/running-a-cluster.md sets up.
+"""The commands of docs/operations/federation.md, on the cluster that docs/operations/deploy.md sets up.
 
 The machines run the source tree, because `test_running_a_cluster.py` tests the installation.
 """

@@ -1,4 +1,4 @@
-"""Each difference from Consul that a program can notice has a reason that the rule of `docs/divergences.md` allows."""
+"""Each difference from Consul that a program can notice has a reason that the rule of `docs/reference/compatibility.md` allows."""
 
 import re
 
@@ -17,7 +17,7 @@ def has_reason(row: str) -> bool:
 
 
 def test_each_noticeable_difference_has_a_reason() -> None:
-    introduction, first_section, *_ = (DOCS / "divergences.md").read_text().split("\n## ")
+    introduction, first_section, *_ = (DOCS / "reference/compatibility.md").read_text().split("\n## ")
     rows = re.findall(r"(?m)^\|(?!---| subject \|).*", first_section)
     assert "\n|" not in introduction
     assert rows

@@ -48,7 +48,7 @@ def find_figures(line: str) -> set[str]:
 
 
 def test_benchmarks_page_is_a_short_excerpt_of_the_full_results() -> None:
-    page = (DOCS / "benchmarks.md").read_text()
+    page = (DOCS / "reference/benchmarks.md").read_text()
     assert len(re.findall(r"\S*\w\S*", page)) <= 1100
     recorded = list(map(find_figures, FULL_RESULTS.splitlines()))
     for line in page.splitlines():

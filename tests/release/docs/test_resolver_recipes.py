@@ -1,4 +1,4 @@
-"""The recipes of docs/dns.md, in front of a server with the files of `init`, whose ACLs deny by default.
+"""The recipes of docs/guides/dns.md, in front of a server with the files of `init`, whose ACLs deny by default.
 
 Each recipe runs on a machine with its own system folders, where the resolver starts as Debian's service starts it.
 """
@@ -85,8 +85,8 @@ def test_recipes_let_curl_reach_a_service_by_its_name(tmp_path: Path) -> None:
     if missing := [program for program, path in paths.items() if path is None]:
         # pip cannot install a resolver. `.ci/run` provides all three, and fails on this skip.
         pytest.skip(f"{missing[0]} is not installed")
-    call = read_recipe(DOCS / "dns.md", "Call a service by its name")
-    recipes = [(program, read_recipe(DOCS / "dns.md", f"Forward DNS with {program}") + call) for program in paths]
+    call = read_recipe(DOCS / "guides/dns.md", "Call a service by its name")
+    recipes = [(program, read_recipe(DOCS / "guides/dns.md", f"Forward DNS with {program}") + call) for program in paths]
     recipes.append(("systemd-resolved", read_recipe(CLUSTER_PAGE, "Connect the resolver")))
     with network(1) as hosts:
         upstream = [*hosts.prefix(0), str(paths["dnsmasq"]), "--conf-file=/dev/null", "--pid-file=", "--no-resolv"]

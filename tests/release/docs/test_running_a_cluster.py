@@ -1,6 +1,6 @@
 """The commands of the operator's pages, one after the other on the same cluster, from fresh machines to a restored backup.
 
-docs/running-a-cluster.md gives the order. The test follows its links to the pages on the web interface, monitoring, backups,
+docs/operations/deploy.md gives the order. The test follows its links to the pages on the web interface, monitoring, backups,
 credentials and disaster recovery.
 
 Each machine has its own network, host name and system folders. The folder `machine` has replacements for ssh, scp and systemctl.

@@ -69,7 +69,7 @@ def list_missing_code(text: str) -> Iterator[str]:
 
 
 def is_key_or_module(name: str) -> bool:
-    return f"`{name}`" in (DOCS / "configuration.md").read_text() or is_module_or_member(name)
+    return f"`{name}`" in (DOCS / "reference/configuration.md").read_text() or is_module_or_member(name)
 
 
 def list_missing_pages(text: str, page: Path | None = None) -> Iterator[str]:
@@ -109,7 +109,7 @@ def test_name_of_missing_code_is_found(name: str) -> None:
 
 @pytest.mark.parametrize("name", ["missing.md", "architecture.md#missing"])
 def test_name_of_missing_page_is_found(name: str) -> None:
-    assert list(list_missing_pages(f"See docs/{name} and docs/architecture.md#features.")) == [name]
+    assert list(list_missing_pages(f"See docs/{name} and docs/contributing/architecture.md#features.")) == [name]
     assert list(list_missing_pages(f"See [this]({name}) and [that](#terms).", DOCS / "index.md")) == [name]
 
 
@@ -117,7 +117,7 @@ def test_name_of_missing_page_is_found(name: str) -> None:
 def test_runbook_repeats_the_functions_that_it_calls(runbook: Path) -> None:
     """An operator follows that page months after the set-up, in a new shell."""
     commands = read_commands(runbook.read_text())
-    for page in (CLUSTER_PAGE, DOCS / "ui.md"):
+    for page in (CLUSTER_PAGE, DOCS / "guides/web-ui.md"):
         for function in re.finditer(r"(?ms)^(\w+)\(\) \{$.*?^\}$", read_commands(page.read_text())):
             if re.search(rf"(?<![\w-]){function[1]}\b", commands):
                 assert function[0] in commands

@@ -1,4 +1,4 @@
-"""Twelve years in the life of the cluster of docs/running-a-cluster.md, with the mesh and `auto_encrypt`.
+"""Twelve years in the life of the cluster of docs/operations/deploy.md, with the mesh and `auto_encrypt`.
 
 Each `discovery` process runs with libfaketime, which adds the seconds in one file to its clocks. The test increases that number
 to jump to shortly before each deadline, and past it. The monotonic clock jumps together with the calendar, so each timer fires
@@ -250,7 +250,7 @@ def read_procedures() -> str:
     sections = read_sections(CREDENTIALS_PAGE)
     new_authority, renew, rest = sections[RECOVERY_SECTION].partition("discovery tls cert renew")
     # The last command of that section calls a service of its own page.
-    rotation = read_sections(DOCS / "mesh.md")["Rotate the root certificate"].partition("curl")[0]
+    rotation = read_sections(DOCS / "mesh/overview.md")["Rotate the root certificate"].partition("curl")[0]
     functions = {
         "renew_certificates": sections["Renew certificates"],
         "renew_authority": sections["Change the authority"],

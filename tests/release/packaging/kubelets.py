@@ -27,7 +27,7 @@ PROGRAMS = (
 CHART = PACKAGING / "helm/discovery"
 NODES = ("node1", "node2", "node3")
 REPOSITORY, TAG = "your-registry.example/discovery", "your-version"
-"""Name of the image on all nodes. It is the example of docs/kubernetes.md, so that the commands there run unchanged."""
+"""Name of the image on all nodes. It is the example of docs/kubernetes/helm.md, so that the commands there run unchanged."""
 WAIT_SECONDS = 300
 """Limit for what must succeed. Many programs share the machine in these tests."""
 _FREE_VOLUMES = 8

@@ -1,4 +1,4 @@
-"""The Debian package and its unit on a machine with systemd: the steps of docs/install.md, and power failures."""
+"""The Debian package and its unit on a machine with systemd: the steps of docs/start/install.md, and power failures."""
 
 import itertools
 import json
@@ -18,7 +18,7 @@ from tests.framework.paths import ROOT
 from .kubelets import wait_for
 from .machines import ADDRESS, WAIT_SECONDS, Machine, create_disk, prepare_system, run_machine
 
-INSTALL_PAGE = (ROOT / "docs/install.md").read_text()
+INSTALL_PAGE = (ROOT / "docs/start/install.md").read_text()
 SETTINGS = {"addresses": {"http": "0.0.0.0"}, "enable_local_script_checks": True}
 """Additions to the configuration of `init`. The test sends its requests from outside the machine."""
 FREQUENT_SNAPSHOTS = {
@@ -155,7 +155,7 @@ def wait_for_name(machine: Machine, name: str, address: str) -> None:
 
 def test_service_resolves_reloads_and_survives_crash_reboot_and_removal(server: Machine) -> None:
     store_data(server)
-    server.run(read_block((ROOT / "docs/dns.md").read_text(), "Forward DNS with systemd-resolved"))
+    server.run(read_block((ROOT / "docs/guides/dns.md").read_text(), "Forward DNS with systemd-resolved"))
     wait_for_name(server, "web.service.consul", "192.0.2.7")
 
     process = read_unit(server, "MainPID")

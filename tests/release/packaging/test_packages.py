@@ -1,4 +1,4 @@
-"""The files of `scripts/release`, installed as docs/install.md describes. All tests share one build and one Debian system."""
+"""The files of `scripts/release`, installed as docs/start/install.md describes. All tests share one build and one Debian system."""
 
 import asyncio
 import json

@@ -1,1 +1,1 @@
-"""Coverage-guided fuzzing of all parsers that receive data from other machines. See docs/testing.md."""
+"""Coverage-guided fuzzing of all parsers that receive data from other machines. See docs/contributing/testing.md."""

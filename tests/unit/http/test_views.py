@@ -35,7 +35,7 @@ def test_views_have_all_fields_of_their_records(record: type[Record], view: type
 
 
 def test_other_forms_of_a_service_have_all_its_fields() -> None:
-    """A new field must reach each form, or be named here. "Add a field" in docs/changing-formats.md lists the places."""
+    """A new field must reach each form, or be named here. "Add a field" in docs/contributing/formats.md lists the places."""
     stored = set(NodeService.__struct_fields__) - {"locally_registered_as_sidecar"}
     assert stored - set(AgentService.__struct_fields__) == {"create_index", "modify_index", "peer_name"}
     renamed = {

@@ -1,6 +1,6 @@
 """Fixed logs with every type of command always give the same bytes, as blocks and as snapshots.
 
-Change the digests only as docs/changing-formats.md says. `LOG` keeps the commands that features had before they got their own
+Change the digests only as docs/contributing/formats.md says. `LOG` keeps the commands that features had before they got their own
 schemas. Newer ones are in `FIXED_LOGS` of their feature (`tests/features/cases.py`).
 """
 

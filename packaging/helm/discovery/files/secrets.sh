@@ -14,7 +14,7 @@ tls_secrets=("$SERVER_SECRET-tls" "$CLIENT_SECRET-tls" "$RELEASE-operator-tls" "
 
 # The Job does not try again after this exit code.
 refuse() {
-    echo "$* Nothing was changed. To continue, run \"helm upgrade --install\". See \"Uninstall\" in docs/kubernetes.md." >&2
+    echo "$* Nothing was changed. To continue, run \"helm upgrade --install\". See \"Uninstall\" in docs/kubernetes/helm.md." >&2
     exit 3
 }
 

@@ -19,7 +19,7 @@ if [ "$ROLE" = server ]; then
     if [ -e "$root/serf" ] && ! fits "$root" && ! is_upgraded; then
         echo "This volume has the data of a cluster whose gossip key is not the one in the secret. Nothing was changed." \
             "To keep the data, restore the secrets of that cluster, or after a rotation put the current key into the secrets." \
-            "To start an empty cluster, delete the volumes of all servers. See \"Uninstall\" in docs/kubernetes.md." >&2
+            "To start an empty cluster, delete the volumes of all servers. See \"Uninstall\" in docs/kubernetes/helm.md." >&2
         exit 1
     fi
 else

@@ -36,7 +36,7 @@ def advise_repair(names: list[str], *, has_majority: bool) -> str:
     """Return what an operator should do about the servers that differ."""
     if not has_majority:
         return (
-            "No majority of the voters has the same state. Start all servers and compare again, or see docs/troubleshooting.md."
+            "No majority of the voters has the same state. Start all servers and compare again, or see docs/operations/troubleshooting.md."
         )
     return (
         f'Run "discovery operator state repair {names[0]}". The cluster then loses what only that server has, '

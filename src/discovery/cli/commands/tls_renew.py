@@ -120,7 +120,7 @@ def _read_certificate(path: str) -> x509.Certificate:
     except ValueError:
         raise CommandError(f"{path} is not a PEM certificate") from None
     if is_authority(certificate):
-        raise CommandError(f"{path} is an authority. docs/credentials.md explains how to replace it.")
+        raise CommandError(f"{path} is an authority. docs/operations/rotate-credentials.md explains how to replace it.")
     return certificate
 
 

@@ -52,7 +52,7 @@ class Comparison:
             if ": tls: " in error.problem:
                 self.differences.append(
                     f"The servers and {Path(tls.cert).parent} do not accept each other's certificates. One has expired, or they"
-                    " have different authorities. See docs/credentials.md."
+                    " have different authorities. See docs/operations/rotate-credentials.md."
                 )
             raise
         endpoint = client.endpoint.move_to((client.endpoint.servers or [client.endpoint.authority])[0])
@@ -65,7 +65,7 @@ class Comparison:
                 raise
             self.differences.append(
                 f"The certificate of {endpoint.host} is not from the authority in {authority_file}, so new hosts cannot join."
-                " Finish the change of the authority (docs/credentials.md), or restore that file and its key."
+                " Finish the change of the authority (docs/operations/rotate-credentials.md), or restore that file and its key."
             )
 
     def compare_tokens(self, client: Client, copies: Mapping[str, Sequence[str]]) -> None:

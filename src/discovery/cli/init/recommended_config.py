@@ -1,7 +1,7 @@
 """The recommended configuration for production.
 
 `discovery init` writes these texts, also for the Helm chart. Tests compare them with `config/`, `monitoring/prometheus.yml`
-and the recipes in `docs/dns.md`.
+and the recipes in `docs/guides/dns.md`.
 """
 
 import json

@@ -59,7 +59,7 @@ def replace_tokens(
         elif token in INITIAL_POLICIES:
             create_token(client, *INITIAL_POLICIES[token], SecretID=secrets[secret])
         else:
-            raise CommandError(f"The cluster does not know the management token in {RECORD_FILE}. See docs/credentials.md.")
+            raise CommandError(f"The cluster does not know the management token in {RECORD_FILE}. See docs/operations/rotate-credentials.md.")
     return Replacement(_rewrite_files(secrets), accessors)
 
 

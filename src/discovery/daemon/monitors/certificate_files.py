@@ -34,7 +34,7 @@ Normally, the agent has renewed the certificate before then.
 
 _RENEW_ISSUED: Final = "see the warnings about its renewal in this log; replace a root with PUT /v1/connect/ca/configuration"
 _RENEW: Final = 'renew it with "discovery tls cert renew", the agent uses the new one at once'
-_REPLACE: Final = "replace the authority as docs/credentials.md describes, which takes several steps"
+_REPLACE: Final = "replace the authority as docs/operations/rotate-credentials.md describes, which takes several steps"
 
 
 class Expiry(msgspec.Struct, frozen=True):

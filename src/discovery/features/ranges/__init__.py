@@ -1,4 +1,4 @@
-"""Ranges: Raft groups of their own for parts of the KV store. docs/architecture-details.md lists their hooks in the core."""
+"""Ranges: Raft groups of their own for parts of the KV store. docs/contributing/architecture.md lists their hooks in the core."""
 
 from typing import Any, Final
 

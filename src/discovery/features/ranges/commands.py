@@ -28,7 +28,7 @@ _CONFIRMATION: Final = "yes"
 _UNKNOWN: Final = "unknown"
 _ROLLBACK_NOTICE: Final = (
     "This is the first range of the cluster. The servers can no longer be rolled back to a release without ranges, not even "
-    'after "range delete". Going back needs a backup from before this command (docs/upgrading.md).'
+    'after "range delete". Going back needs a backup from before this command (docs/operations/upgrade.md).'
 )
 _NUMBERS: Final = {"replicas": "Replicas", "depth": "Depth"}
 _SIZES: Final = {"max-size": "MaxSize", "split-size": "SplitSize"}

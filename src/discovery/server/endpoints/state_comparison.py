@@ -281,7 +281,7 @@ def select_for_repair(comparison: StateComparison, name_or_id: str) -> ComparedS
     if not comparison.has_majority:
         raise InvalidRequest(
             f"server {target.node} is not repaired, because no majority of the voters has the same state. Start all servers and "
-            "try again, or see docs/troubleshooting.md"
+            "try again, or see docs/operations/troubleshooting.md"
         )
     return target
 

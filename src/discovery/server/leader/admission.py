@@ -1,7 +1,7 @@
 """Rules for the services that users register. The leader checks them before the log, and the store checks none.
 
 Single and bulk registrations call `judge_registration`, and transactions call `judge_operation`, before they write anything.
-docs/changing-formats.md shows how to change a rule.
+docs/contributing/formats.md shows how to change a rule.
 
 Each rule looks at one service alone, so two writes at the same moment cannot break it together. The limits that add up several
 rows count the writes in progress (`server.execution.sizes.RepeatedData`).

@@ -172,7 +172,7 @@ def test_renew_refuses_an_expired_authority(
 @pytest.mark.parametrize(
     ("path", "text"),
     [
-        ("client/tls/ca.pem", "client/tls/ca.pem is an authority. docs/credentials.md explains how to replace it."),
+        ("client/tls/ca.pem", "client/tls/ca.pem is an authority. docs/operations/rotate-credentials.md explains how to replace it."),
         ("client/tls/agent-key.pem", "client/tls/agent-key.pem is not a PEM certificate"),
         ("nosuch", "Error reading the certificate: open nosuch: no such file or directory"),
     ],

@@ -1,4 +1,4 @@
-"""Tests of `init`. The test of docs/running-a-cluster.md runs a cluster with its files."""
+"""Tests of `init`. The test of docs/operations/deploy.md runs a cluster with its files."""
 
 import errno
 import json

@@ -1,6 +1,6 @@
 """A control plane of Kubernetes moves from etcd to our servers, and is restored from a backup.
 
-The commands are the blocks with the language `bash` of docs/coming-from-etcd.md. KUBERNETES_OBJECTS selects the long form.
+The commands are the blocks with the language `bash` of docs/etcd/migrate.md. KUBERNETES_OBJECTS selects the long form.
 """
 
 import contextlib
@@ -58,7 +58,7 @@ class ControlPlane(NamedTuple):
 
 @pytest.fixture
 def commands() -> Commands:
-    return Commands(*re.findall(r"^```bash\n(.*?)^```$", (DOCS / "coming-from-etcd.md").read_text(), re.MULTILINE | re.DOTALL))
+    return Commands(*re.findall(r"^```bash\n(.*?)^```$", (DOCS / "etcd/migrate.md").read_text(), re.MULTILINE | re.DOTALL))
 
 
 @contextlib.contextmanager

@@ -1,4 +1,4 @@
-"""The return to a real Consul server, by the steps in `docs/coming-from-consul.md`."""
+"""The return to a real Consul server, by the steps in `docs/start/migrate-from-consul.md`."""
 
 import contextlib
 import io
@@ -130,7 +130,7 @@ def test_consul_accepts_the_exported_settings_of_logins_and_of_the_authority(tmp
 
 def read_steps() -> dict[int, list[str]]:
     """Return the commands of the page by the number of their step."""
-    section = (DOCS / "coming-from-consul.md").read_text().partition("\n## Return to Consul\n")[2].partition("\n### ")[0]
+    section = (DOCS / "start/migrate-from-consul.md").read_text().partition("\n## Return to Consul\n")[2].partition("\n### ")[0]
     steps = re.split(r"(?m)^\d\. ", section)
     return {
         number: found for number, text in enumerate(steps) if (found := re.findall(r"(?m)^    ((?:discovery|consul) .*)", text))

@@ -70,7 +70,7 @@ def test_empty_result_of_callers_comes_with_what_the_table_covers(own_agent: Sql
 
 
 def test_documented_query_finds_the_service_without_callers(own_agent: SqlAgent) -> None:
-    page = (ROOT / "docs/sql.md").read_text()
+    page = (ROOT / "docs/advanced/sql.md").read_text()
     [query] = re.findall(r"```sql\n([^`]*FROM callers[^`]*)```", page)
     for name in ("Asked", "unasked"):
         own_agent.http("PUT", "/v1/agent/service/register", {"Name": name})

@@ -61,7 +61,7 @@ def installation(tmp_path_factory: pytest.TempPathFactory) -> Installation:
     (work / "packaging").symlink_to(PACKAGING)
     (work / "other.json").write_text(json.dumps(OTHER_VALUES))
     # These blocks need an API server. The test of all pages has none, and runs only blocks with the language "sh".
-    commands = read_commands((DOCS / "kubernetes.md").read_text().replace("```bash", "```sh"))
+    commands = read_commands((DOCS / "kubernetes/helm.md").read_text().replace("```bash", "```sh"))
     commands += f"""
         cd
         kubectl create namespace other

@@ -19,7 +19,7 @@ from tests.release.packaging.kubelets import REPOSITORY, Kubernetes, Namespace
 
 from .charts import MACHINES, render
 
-PAGE = (DOCS / "kubernetes-services.md").read_text()
+PAGE = (DOCS / "kubernetes/service-sync.md").read_text()
 DNS_ADDRESS = "127.0.0.48"
 
 

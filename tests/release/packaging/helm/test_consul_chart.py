@@ -1,6 +1,6 @@
-"""Consul's Helm chart on one kubelet, with the values of docs/consul-k8s.md and one of our servers as a process.
+"""Consul's Helm chart on one kubelet, with the values of docs/kubernetes/consul-k8s.md and one of our servers as a process.
 
-docs/testing.md describes the variables with the paths of the chart and the programs.
+docs/contributing/testing.md describes the variables with the paths of the chart and the programs.
 """
 
 import json
@@ -28,7 +28,7 @@ IMAGE = "localhost/consul-k8s:test"
 
 def read_block(language: str, word: str) -> str:
     """Return the first block of the page that has this language and contains this word."""
-    blocks: list[str] = re.findall(rf"(?s)```{language}\n(.*?)```", (DOCS / "consul-k8s.md").read_text())
+    blocks: list[str] = re.findall(rf"(?s)```{language}\n(.*?)```", (DOCS / "kubernetes/consul-k8s.md").read_text())
     return next(block for block in blocks if word in block)
 
 

@@ -1,4 +1,4 @@
-"""The commands of docs/kubernetes.md on three kubelets, and the cluster that they install."""
+"""The commands of docs/kubernetes/helm.md on three kubelets, and the cluster that they install."""
 
 import json
 import re
@@ -15,7 +15,7 @@ from tests.release.packaging.kubelets import NODES, REPOSITORY, TAG, WAIT_SECOND
 
 pytestmark = pytest.mark.long
 
-PAGE = (DOCS / "kubernetes.md").read_text()
+PAGE = (DOCS / "kubernetes/helm.md").read_text()
 SERVERS, CLIENTS = "app.kubernetes.io/component=server", "app.kubernetes.io/component=client"
 
 

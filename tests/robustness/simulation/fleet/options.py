@@ -28,7 +28,7 @@ _LOCAL_PATH: Final = "/v1/agent/metrics"
 _MANAGEMENT: Final = {"Policies": [{"Name": "global-management"}]}
 _TOKEN_TTL_SECONDS: Final = 5
 _HOLD_SECONDS: Final = 7
-"""Further time after which the query that confirms a token ends without a reply (docs/access-control-reference.md)."""
+"""Further time after which the query that confirms a token ends without a reply (docs/reference/acl-rules.md)."""
 _STALE_TTL_SECONDS: Final = 5
 _LIFETIME_SECONDS: Final = 60
 """Shortest time after which a token can expire."""

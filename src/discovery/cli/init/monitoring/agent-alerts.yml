@@ -1,4 +1,4 @@
-# Prometheus alerts for the scrape job "discovery". Load raft-alerts.yml too. See docs/monitoring.md.
+# Prometheus alerts for the scrape job "discovery". Load raft-alerts.yml too. See docs/operations/monitoring.md.
 # Every selector names that job, because a scraped service can export any metric.
 # Most gauges are selected by patterns, because their names contain the host unless telemetry.disable_hostname is set.
 # Prometheus need not scrape clients: they announce lasting problems in gossip, and the servers export members_problems.

@@ -19,7 +19,7 @@ from .target import REPAIR_DISK, OtherNodeError, Target
 
 _ACTION: Final = (
     "Give both agents certificates of the same authority, and that authority in ca_file. "
-    'See "Failed connections" in docs/certificates.md.'
+    'See "Failed connections" in docs/operations/tls.md.'
 )
 
 
@@ -118,7 +118,7 @@ def check_certificates(target: Target) -> Findings:
         try:
             files += read_certificates(target.config).files
         except ConfigError as error:
-            yield Finding(Level.ERROR, str(error), "Correct the file or its permissions; see docs/certificates.md.")
+            yield Finding(Level.ERROR, str(error), "Correct the file or its permissions; see docs/operations/tls.md.")
             return
     yield from (_rate_certificate(expiry) for file in files for expiry in read_expiry(Path(file)))
     yield from check_handshakes(target)
@@ -151,7 +151,7 @@ def _rate_days_left(file: str, subject: str, days_left: float) -> Finding:
     text = describe_validity(f"{file} ({subject})", days_left)
     if days_left > (0 if file == "auto_encrypt" else WARNING_DAYS):
         return Finding(Level.OK, text)
-    return Finding(Level.WARNING if days_left > 0 else Level.ERROR, text, "Renew it as docs/credentials.md describes.")
+    return Finding(Level.WARNING if days_left > 0 else Level.ERROR, text, "Renew it as docs/operations/rotate-credentials.md describes.")
 
 
 def _rate_mesh_root(seconds_left: float) -> Finding:
@@ -159,7 +159,7 @@ def _rate_mesh_root(seconds_left: float) -> Finding:
     text = describe_validity("The root of the mesh", days_left)
     if days_left > WARNING_DAYS:
         return Finding(Level.OK, text)
-    action = 'Rotate it in the primary datacenter. See "Rotate the root certificate" in docs/mesh.md.'
+    action = 'Rotate it in the primary datacenter. See "Rotate the root certificate" in docs/mesh/overview.md.'
     return Finding(Level.WARNING if days_left > 0 else Level.ERROR, text, action)
 
 

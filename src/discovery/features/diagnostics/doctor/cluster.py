@@ -60,7 +60,7 @@ def _check_releases(target: Target) -> Findings:
             names.setdefault(member.build or "unknown", []).append(member.name)
     if len(names) > 1:
         releases = "; ".join(f"{build} on {format_names(names[build])}" for build in sorted(names))
-        action = "Finish the upgrade (docs/upgrading.md) or the migration. A number alone is a release of Consul."
+        action = "Finish the upgrade (docs/operations/upgrade.md) or the migration. A number alone is a release of Consul."
         yield Finding(Level.WARNING, f"The members run different releases: {releases}.", action)
 
 
@@ -77,7 +77,7 @@ def check_servers(target: Target) -> Findings:
             action = "Run this command on that server to see the largest consumers. Then delete data, or add memory."
             yield Finding(Level.ERROR, f"Server {SUBJECTS}: {ack.problem}.", action, server.name)
         elif ack.problem:
-            action = 'Check the disk and the log there, and see "A server is not current" in docs/troubleshooting.md.'
+            action = 'Check the disk and the log there, and see "A server is not current" in docs/operations/troubleshooting.md.'
             yield Finding(Level.ERROR, f"Server {SUBJECTS}: {ack.problem}.", action, server.name)
         else:
             yield Finding(Level.OK, f"No disk or Raft log problem is reported by {SUBJECTS}.", subject=server.name)
@@ -132,7 +132,7 @@ def _check_commits(target: Target) -> Findings:
 def _check_health(health: dict[str, Any]) -> Findings:
     servers = health["Servers"] or []
     for problem in describe_problems(health):
-        yield Finding(Level.ERROR, problem, "Read the log of that server, and see docs/troubleshooting.md.")
+        yield Finding(Level.ERROR, problem, "Read the log of that server, and see docs/operations/troubleshooting.md.")
     for server in servers:
         if not (server["Healthy"] or server.get("Problem")):
             # Like Consul, the API reports a missing contact as a negative duration.
@@ -162,7 +162,7 @@ def _check_replication(target: Target) -> Findings:
     for each in report["Replications"]:
         if has_problem(each):
             text = f"Replication from {primary} is up to {lag} s behind for {SUBJECTS}: {each['Error'] or 'no reply'}."
-            action = f"Check the connection to the servers of {primary}, and acl.tokens.replication (docs/troubleshooting.md)."
+            action = f"Check the connection to the servers of {primary}, and acl.tokens.replication (docs/operations/troubleshooting.md)."
             yield Finding(Level.WARNING, text, action, each["Kind"], is_failure=True)
         else:
             yield Finding(Level.OK, f"Replication from {primary} works for {SUBJECTS}.", subject=each["Kind"])

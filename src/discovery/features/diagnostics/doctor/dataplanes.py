@@ -18,7 +18,7 @@ from .target import Target
 _STREAM_GAUGES: Final = ("xds.server.streams", "xds.server.stream_limit")
 _HIGH_SHARE: Final = 0.8
 _PAUSE_SECONDS_PER_STREAM: Final = 0.003
-"""Time that each stream adds to a full garbage collection. Source: docs/sizing.md."""
+"""Time that each stream adds to a full garbage collection. Source: docs/operations/capacity-planning.md."""
 _SET_PORT: Final = "Set ports.grpc_tls to the same port on all servers, and restart them one by one."
 
 

@@ -31,7 +31,7 @@ _LARGE_PING_BYTES: Final = 10_000
 """More than a jumbo frame."""
 _MAX_FAILED_PEERS: Final = 5
 """Number of failed members of a pool that get a ping."""
-_REPAIR_KEYS: Final = 'See "The gossip keys differ" in docs/troubleshooting.md.'
+_REPAIR_KEYS: Final = 'See "The gossip keys differ" in docs/operations/troubleshooting.md.'
 _UPDATE_OR_REPAIR: Final = f"After a key rotation, update encrypt. If encrypt is right, the stored keys are not. {_REPAIR_KEYS}"
 
 
@@ -57,7 +57,7 @@ def _check_times(stats: dict[str, Any]) -> Findings:
                 Level.WARNING,
                 f"A member of the {pool} pool has sent the Lamport time {time}, which only a forged message can cause. "
                 "Events, leaves and keyring operations may not pass between that member and this agent.",
-                'See "Gossip has times that are too high" in docs/troubleshooting.md.',
+                'See "Gossip has times that are too high" in docs/operations/troubleshooting.md.',
             )
 
 

@@ -97,4 +97,4 @@ def _check_gateway(services: list[dict[str, Any]], exported: set[str]) -> Findin
         return
     for name in exported & {fold(name) for each in services for name in each.get("ProxyFor") or ()}:
         text = f"Proxies of peers cannot call these exported services, because no mesh gateway is visible: {SUBJECTS}."
-        yield Finding(Level.WARNING, text, "Run a mesh gateway that the peers can reach (docs/peering.md).", name)
+        yield Finding(Level.WARNING, text, "Run a mesh gateway that the peers can reach (docs/operations/peering.md).", name)

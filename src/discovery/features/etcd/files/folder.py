@@ -20,7 +20,7 @@ _FIRST_TERM: Final = 1
 """Term of the entries that create a cluster. An etcd that accepts writes has a later one."""
 _ADVICE: Final = (
     'Move the running cluster with "discovery migrate etcd", or save it with "etcdctl snapshot save" and '
-    'fill an empty directory with "etcdutl snapshot restore" (see docs/etcd.md)'
+    'fill an empty directory with "etcdutl snapshot restore" (see docs/etcd/overview.md)'
 )
 
 

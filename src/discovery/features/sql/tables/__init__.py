@@ -1,4 +1,4 @@
-"""Tables of the database: their columns, and their content for each token. `docs/sql.md` lists them for users."""
+"""Tables of the database: their columns, and their content for each token. `docs/advanced/sql.md` lists them for users."""
 
 from .definitions import TABLES, describe_tables
 from .instance import Instance

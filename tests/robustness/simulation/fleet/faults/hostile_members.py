@@ -2,12 +2,12 @@
 
 They invent and copy names, IDs, addresses and tags, and may pass the connections to their server port on to a real server.
 They also send Serf's events, queries and intents, with any Lamport time. Once they are gone, a new agent must be able to join.
-The checks leave out only what `docs/security.md` lists:
+The checks leave out only what `docs/operations/security-model.md` lists:
 
 - A member can report others as failed or left, and take the name of an agent that is down. So after a fault of a real agent,
   a node may be missing until the hostile members are gone. Its services still never get another address.
 - A member can lower the features of a server that is down, with its name, ID and address.
-- A query can change the keys of an agent. `recover` then does what `docs/troubleshooting.md` says.
+- A query can change the keys of an agent. `recover` then does what `docs/operations/troubleshooting.md` says.
 """
 
 import asyncio

@@ -175,7 +175,7 @@ class Datacenters(Operators):
 
     @fault(1.5)
     def promote_datacenter(self, rng: random.Random) -> bool:
-        """Follow docs/datacenters.md, but do not wait between the restarts. The former primary returns as an empty secondary."""
+        """Follow docs/operations/federation.md, but do not wait between the restarts. The former primary returns as an empty secondary."""
         fleet, former = self.fleet, self.fleet.primary
         name = rng.choice([each for each in NAMES if each != former])
         if not fleet.replicates_tokens or name in self.empty:

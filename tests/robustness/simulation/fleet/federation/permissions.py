@@ -101,7 +101,7 @@ class Rights(Watchers):
             self._rollbacks, self._revoked_at = count, dict.fromkeys(self._revoked_at, math.inf)
 
     def _find_delay(self, *, is_cached_remotely: bool) -> float:
-        """Return the time for which docs/access-control-reference.md lets a revoked right work."""
+        """Return the time for which docs/reference/acl-rules.md lets a revoked right work."""
         of_tokens = 0 if self.fleet.replicates_tokens else 2 * self.fleet.token_ttl_seconds
         return _REVOCATION_SECONDS + of_tokens + (_REMOTE_CACHE_SECONDS if is_cached_remotely else 0)
 
@@ -273,7 +273,7 @@ class Rights(Watchers):
 
     @operation(4)
     def watch_with_token(self, rng: random.Random) -> None:
-        """Watch services. docs/http-api.md says that a change of a token that is not copied does not end the query."""
+        """Watch services. docs/reference/http-api.md says that a change of a token that is not copied does not end the query."""
         fleet, machine, secret = self.fleet, rng.choice(self.fleet.machines), rng.choice(self._secrets)
         datacenter = rng.choice(NAMES) if fleet.replicates_tokens else fleet.primary
         path, mode = self._choose_path(rng, datacenter), rng.choice(_MODES)

@@ -319,7 +319,7 @@ class Catalog(Background):
     async def _read(self, path: str, view: View) -> int:
         """Check the current rows of a view. Return its index, or 0 without a response."""
         machine = self.fleet.pick(self.rng)
-        # A client agent may answer other requests from its view of a service (docs/http-api.md).
+        # A client agent may answer other requests from its view of a service (docs/reference/http-api.md).
         mode = self.rng.choice(["", "consistent"]) if machine.is_server else "consistent"
         if (response := await self._get(machine, path + mode, 3)) is None:
             return 0

@@ -278,7 +278,7 @@ class Clients(Background):
 
     async def _look_up(self, directory: Directory, machine: Machine, query: str) -> Request:
         request = self._add_request(directory, [Verb("lookup", "")], query)
-        # A client agent may answer from its view of the service (docs/http-api.md).
+        # A client agent may answer from its view of the service (docs/reference/http-api.md).
         request.is_stale |= not (machine.is_server or query == "consistent")
 
         def decode(response: Response) -> list[Shown]:

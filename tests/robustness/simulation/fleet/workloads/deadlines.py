@@ -8,7 +8,7 @@ An answer is judged if `Fleet.list_connected` has its agent:
   down for as long.
 - It lacks the instance of a dead machine.
 
-docs/checks.md states the same promise.
+docs/guides/health-checks.md states the same promise.
 """
 
 import asyncio

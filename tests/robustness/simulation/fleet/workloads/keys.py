@@ -38,7 +38,7 @@ class LockOperation:
             case "acquire":
                 return holder in (None, self.session) and self.session not in destroyed, (self.session, destroyed)
             case "release":
-                # A range frees a lock shortly after the end of its session (docs/ranges.md), so the holder may be faster.
+                # A range frees a lock shortly after the end of its session (docs/advanced/ranges.md), so the holder may be faster.
                 is_late = self.is_ranged and holder is None and self.session in destroyed
                 return holder == self.session or is_late, (None, destroyed)
             case "destroy":

@@ -1,4 +1,4 @@
-"""Tokens and policies. A revoked token must stop working within the times of docs/access-control-reference.md."""
+"""Tokens and policies. A revoked token must stop working within the times of docs/reference/acl-rules.md."""
 
 import asyncio
 import random
