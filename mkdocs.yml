@@ -32,6 +32,7 @@ extra_css: [site.css]
 markdown_extensions:
   - attr_list
   - pymdownx.highlight
+  - pymdownx.quotes: {callouts: true}
   - pymdownx.superfences
   - toc: {permalink: true, toc_depth: 3}
 exclude_docs: configuration-keys.yml
@@ -39,7 +40,6 @@ hooks:
   - scripts/support/docs_hooks/entry_reference.py
   - scripts/support/docs_hooks/http_reference.py
   - scripts/support/docs_hooks/repository_files.py
-  - scripts/support/docs_hooks/link_titles.py
   - scripts/support/docs_hooks/search_order.py
 validation:
   omitted_files: warn
@@ -50,98 +50,95 @@ validation:
 nav:
   - Start:
       - Overview: index.md
-      - getting-started.md
-      - install.md
-      - coming-from-consul.md
-      - coming-from-etcd.md
-      - benchmarks.md
+      - start/quickstart.md
+      - start/install.md
+      - start/migrate-from-consul.md
+      - start/project-status.md
+  - Concepts:
+      - concepts/how-it-works.md
+      - concepts/health-and-failure-detection.md
+      - concepts/consistency-and-outages.md
   - Guides:
-      - Services:
-          - services.md
-          - checks.md
-          - dns.md
-          - prepared-queries.md
-          - grpc.md
-          - external-services.md
-          - panic-threshold.md
-          - keys.md
-          - watches.md
-          - prometheus.md
-          - history.md
-          - callers.md
-      - Python:
-          - python-client.md
-          - python-tests.md
-      - Mesh:
-          - mesh.md
-          - config-entries.md
-          - envoy.md
-          - gateways.md
-          - transparent-proxy.md
-          - mesh-certificates.md
-          - vault.md
-      - Other interfaces:
-          - ui.md
-          - etcd.md
-          - sql.md
-          - sql-queries.md
+      - guides/services.md
+      - guides/health-checks.md
+      - guides/dns.md
+      - guides/prepared-queries.md
+      - guides/external-services.md
+      - guides/kv.md
+      - guides/locks.md
+      - guides/watches.md
+      - guides/rolling-restart.md
+      - guides/database-primary.md
+      - guides/load-balancers.md
+      - guides/prometheus.md
+      - guides/callers.md
+      - guides/history.md
+      - guides/python.md
+      - guides/web-ui.md
   - Operations:
-      - Set up:
-          - running-a-cluster.md
-          - deployment-tools.md
-          - datacenters.md
-          - peering.md
-          - kubernetes.md
-          - kubernetes-services.md
-          - consul-k8s.md
-          - sizing.md
-          - read-replicas.md
-          - joining.md
-          - cloud-join.md
-      - Secure:
-          - security.md
-          - limits.md
-          - certificates.md
-          - credentials.md
-          - access-control.md
-          - single-sign-on.md
-      - Maintain:
-          - agents.md
-          - monitoring.md
-          - backups.md
-          - ranges.md
-          - upgrading.md
-          - troubleshooting.md
-          - outages.md
-          - recovery.md
+      - operations/deploy.md
+      - operations/capacity-planning.md
+      - operations/automation.md
+      - operations/servers.md
+      - operations/agents.md
+      - operations/monitoring.md
+      - operations/backups.md
+      - operations/upgrade.md
+      - operations/troubleshooting.md
+      - operations/disaster-recovery.md
+      - operations/acls.md
+      - operations/sso.md
+      - operations/tls.md
+      - operations/rotate-credentials.md
+      - operations/security-model.md
+      - operations/federation.md
+      - operations/peering.md
+  - Service mesh:
+      - mesh/overview.md
+      - mesh/envoy.md
+      - mesh/config-entries.md
+      - mesh/gateways.md
+      - mesh/transparent-proxy.md
+      - mesh/grpc.md
+      - mesh/ca.md
+      - mesh/vault.md
+  - Kubernetes:
+      - kubernetes/helm.md
+      - kubernetes/service-sync.md
+      - kubernetes/consul-k8s.md
+  - etcd:
+      - etcd/overview.md
+      - etcd/migrate.md
+      - etcd/compatibility.md
+  - Advanced:
+      - advanced/sql.md
+      - advanced/sql-queries.md
+      - advanced/ranges.md
   - Reference:
-      - configuration.md
-      - checks-reference.md
-      - install-reference.md
-      - compatibility.md
-      - divergences.md
-      - dns-reference.md
-      - access-control-reference.md
-      - datacenters-reference.md
-      - troubleshooting-reference.md
-      - dataplane-reference.md
-      - etcd-reference.md
-      - HTTP:
-          - http-reference.md
-          - http-api.md
-          - http/agent.md
-          - http/catalog.md
-          - http/kv.md
-          - http/query.md
-          - http/events.md
-          - http/acl.md
-          - http/mesh.md
-          - http/peering.md
-          - http/operator.md
-          - http/internal.md
-  - Internals:
-      - architecture.md
-      - architecture-details.md
-      - changing-formats.md
-      - ui-api.md
-      - testing.md
+      - reference/cli.md
+      - reference/configuration.md
+      - reference/service-definition.md
+      - reference/dns.md
+      - reference/acl-rules.md
+      - reference/metrics.md
+      - reference/alerts.md
+      - reference/limits.md
+      - reference/compatibility.md
+      - reference/benchmarks.md
+      - reference/http-api.md
+      - HTTP endpoints:
+          - reference/http/index.md
+          - reference/http/agent.md
+          - reference/http/catalog.md
+          - reference/http/kv.md
+          - reference/http/query.md
+          - reference/http/events.md
+          - reference/http/acl.md
+          - reference/http/mesh.md
+          - reference/http/peering.md
+          - reference/http/operator.md
+          - reference/http/internal.md
+  - Contributing:
+      - contributing/architecture.md
+      - contributing/formats.md
+      - contributing/testing.md

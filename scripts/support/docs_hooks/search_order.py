@@ -6,7 +6,7 @@ from mkdocs.config.defaults import MkDocsConfig
 from mkdocs.structure.pages import Page
 
 _LOW_WEIGHT = 0.1
-_LOW_SECTIONS = {"HTTP", "Internals"}
+_LOW_SECTIONS = {"HTTP endpoints", "Contributing"}
 """Sections of the navigation in mkdocs.yml. Their many short headings would otherwise match almost every query."""
 _IGNORE_STOP_WORDS = r"""
 {
