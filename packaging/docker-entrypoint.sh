@@ -1,5 +1,5 @@
 #!/bin/sh
-# Entry point of the container image. It has the interface of Consul's image, which docs/start/install.md describes.
+# Entry point of the container image. It accepts the same commands and variables as Consul's image.
 set -eu
 
 data_dir=${CONSUL_DATA_DIR:-/consul/data}

@@ -62,7 +62,9 @@ def project(podman: Podman) -> Iterator[Project]:
     project = Project(podman, podman.enclosure.folder / "project")
     project.folder.mkdir()
     shutil.copy(PACKAGING / "compose.yaml", project.folder)
-    (commands,) = re.findall(r"(?s)### Compose.*?```text\n(.*?)docker compose up --wait\n```", (DOCS / "start/install.md").read_text())
+    (commands,) = re.findall(
+        r"(?s)### Docker Compose.*?```bash\n(.*?)docker compose up --wait\n```", (DOCS / "start/install.md").read_text()
+    )
     # The operator is not root.
     script = f"id() {{ echo {USER}; }}\n{commands}chown -R {USER}:{USER} ."
     podman.enclosure.run("sh", "-ec", script, folder=project.folder)

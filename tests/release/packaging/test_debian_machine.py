@@ -19,6 +19,7 @@ from .kubelets import wait_for
 from .machines import ADDRESS, WAIT_SECONDS, Machine, create_disk, prepare_system, run_machine
 
 INSTALL_PAGE = (ROOT / "docs/start/install.md").read_text()
+UNIT = (ROOT / "packaging/discovery.service").read_text()
 SETTINGS = {"addresses": {"http": "0.0.0.0"}, "enable_local_script_checks": True}
 """Additions to the configuration of `init`. The test sends its requests from outside the machine."""
 FREQUENT_SNAPSHOTS = {
@@ -28,18 +29,18 @@ FREQUENT_SNAPSHOTS = {
     "backup": {"interval": "5s"},
 }
 SCRIPTS = {
-    "Write to another folder": "touch /mnt/backups/file",
+    "Write to another directory": "touch /mnt/backups/file",
     "Listen on a port below 1024": "perl -MIO::Socket::INET -e 'IO::Socket::INET->new(LocalPort => 54, Listen => 1) or die $!'",
-    "Run `ping`": "ping -c 1 127.0.0.1",
-    "Read files or check the free space": "cat /home/file",
-    "Use files or sockets of other programs": "cat /tmp/file",
+    "Run ping": "ping -c 1 127.0.0.1",
+    "Read /home": "cat /home/file",
+    "Use the shared /tmp": "cat /tmp/file",
     "Use a device": "head -c 1 /dev/shared-disk",
     # 159 is the number of adjtimex.
-    "Read the state of the clock": "perl -e '$state = chr(0) x 512; syscall(159, $state) >= 0 or die $!'",
-    "Use the socket of Docker": "cat /srv/docker-file",
+    "Read the clock status": "perl -e '$state = chr(0) x 512; syscall(159, $state) >= 0 or die $!'",
+    "Use the Docker socket": "cat /srv/docker-file",
     "Run `sudo`": "sudo -n true",
 }
-"""A command that the unit forbids, for each row of the table "Allow more". The key is the beginning of the row."""
+"""A command that the sandbox blocks, for each override that the comments of the unit list, and for sudo."""
 SCRIPT_FILES = """
 install -d -o discovery /mnt/backups
 touch /home/file /tmp/file
@@ -96,7 +97,7 @@ def install_server(machine: Machine, folder: str) -> None:
     assert read_unit(machine, "ActiveState") == "inactive"
     machine.run(f"discovery init {ADDRESS}")
     configure(machine, "test", SETTINGS)
-    machine.run(read_block(INSTALL_PAGE, "Start the agent as a service").replace("10.0.0.11", ADDRESS))
+    machine.run(read_block(INSTALL_PAGE, "Run as a systemd service").replace("10.0.0.1", ADDRESS))
     wait_for_leader(machine)
 
 
@@ -187,9 +188,9 @@ def test_script_checks_need_the_documented_lines(server: Machine) -> None:
         results = {need: json.loads(server.request("PUT", f"/v1/agent/check/run/{ids[need]}")) for need in SCRIPTS}
         return {need: result["Output"] for need, result in results.items() if result["Status"] != "passing"}
 
-    table = INSTALL_PAGE.partition("| need | lines |\n|---|---|\n")[2].partition("\n\n")[0]
-    rows = re.findall(r"(?m)^\| (.*) \| (.*) \|$", table)
-    assert all(row.startswith(need) for need, (row, _) in zip(SCRIPTS, rows, strict=True))
+    overrides = dict(re.findall(r"(?m)^#   (.*): +(.*)$", UNIT))
+    assert [*overrides, "Run `sudo`"] == list(SCRIPTS)
+    assert overrides["Write to another directory"] in read_block(INSTALL_PAGE, "Sandbox permissions")
     ids = {need: f"script-{number}" for number, need in enumerate(SCRIPTS)}
     checks = [{"name": ids[need], "args": ["sh", "-c", script], "interval": "1h"} for need, script in SCRIPTS.items()]
     server.run(SCRIPT_FILES)
@@ -197,12 +198,12 @@ def test_script_checks_need_the_documented_lines(server: Machine) -> None:
     override_unit(server)
     assert list_failures().keys() == SCRIPTS.keys()
 
-    lines = [line for _, cell in rows for line in re.findall(r"`(.*?)`", cell)]
+    lines = [line for override in overrides.values() for line in override.split(" and ")]
     override_unit(server, *lines)
     failures = list_failures()
     assert failures.keys() == {"Run `sudo`"}, failures
 
-    [(first, last)] = re.findall(r"delete the lines from `(\w+)` to `(\w+)`", INSTALL_PAGE)
+    [(first, last)] = re.findall(r"delete the lines from (\w+) to (\w+)", UNIT)
     server.run(f"sed '/^{first}=/,/^{last}=/d' /lib/systemd/system/discovery.service >/etc/systemd/system/discovery.service")
     override_unit(server)
     failures = list_failures()
