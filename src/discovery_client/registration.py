@@ -43,22 +43,31 @@ if hasattr(os, "register_at_fork"):
 
 @dataclass(frozen=True)
 class Service:
-    """Definition of an instance. docs/guides/python.md describes the fields. Raises `ValueError` for an invalid one."""
+    """Definition of an instance. Raises `ValueError` for an invalid one."""
 
     name: str
     port: int
+    """Port that callers connect to."""
     _: KW_ONLY
     address: str = ""
+    """Address that callers connect to. Default: the node's address, or the process's own if the agent is remote."""
     id: str = ""
+    """Instance ID. Default: `NAME-HOST-PORT`."""
     tags: Sequence[str] = ()
     meta: Mapping[str, str] = field(default_factory=dict)
     weight: int = 1
     https: bool = False
+    """Whether the health check uses TLS."""
     health_path: str = ""
+    """Path of the application's own health endpoint. By default, the library answers the check."""
     check: Mapping[str, Any] = field(default_factory=dict)
+    """Overrides for the check definition, such as `{"Interval": "1s"}`."""
     drain_seconds: float = 3.0
+    """Time between deregistration and the server's shutdown."""
     handle_signals: bool = True
+    """Whether to intercept SIGTERM and SIGINT. If false, the instance is deregistered after shutdown, without a drain."""
     enabled: bool = True
+    """Whether to register the instance."""
     client: Client = field(default_factory=Client)
 
     def __post_init__(self) -> None:

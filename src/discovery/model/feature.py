@@ -13,7 +13,7 @@ A feature is a folder in `features/`. Its modules have the same names in every f
 | `client.py`   | `run(client)`, a task that may set a `KeyRouter`          | by client agents, while a server has `client_tag` |
 | `validation.py` | defaults, errors and warnings (`config/features.py`)    | if one of its `keys` is set                       |
 | `commands.py` | commands of the program                                   | when called                                       |
-| `static/`     | its pages of the web interface (docs/guides/web-ui.md)               | by the browser, on demand                         |
+| `static/`     | its pages of the web UI                                   | by the browser, on demand                         |
 """
 
 from collections.abc import Callable, Iterable, Mapping

@@ -81,8 +81,8 @@ async def test_short_examples_of_the_page_work(server: Server, monkeypatch: pyte
     monkeypatch.setenv("CONSUL_HTTP_ADDR", server.address)
     monkeypatch.setenv("CONSUL_HTTP_TOKEN", TOKEN)
     examples = dict[str, Any]()
-    keys = ("Read settings from keys", "Write keys", "Watch keys and services")
-    for heading in (*keys, "Look up the address of a service", "Hold a lock", "Call any other endpoint"):
+    keys = ("Read settings from the KV store", "Update a key atomically", "Watch keys and services")
+    for heading in (*keys, "Look up a service address", "Hold a lock", "Call any other endpoint"):
         for code in read_examples(heading):
             exec(code, examples)
     assert (examples["color"], examples["workers"], examples["settings"]) == ("blue", 4, {"color": "blue"})

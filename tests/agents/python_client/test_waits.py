@@ -166,7 +166,7 @@ def test_live_settings_of_the_page_follow_changes(server: Server, monkeypatch: p
     monkeypatch.setenv("CONSUL_HTTP_ADDR", server.address)
     monkeypatch.setenv("CONSUL_HTTP_TOKEN", TOKEN)
     example = dict[str, Any]()
-    exec(read_examples("Keep settings current")[0], example)
+    exec(read_examples("Reload settings without a restart")[0], example)
     with closing(example["settings"]):
         assert example["get_page_size"]() == 20
         server.http("PUT", "/v1/kv/shop/page_size", b"50")

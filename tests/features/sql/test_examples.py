@@ -79,23 +79,23 @@ DATA: Mapping[str, tuple[str, Sequence[Sequence[object]]]] = {
 }
 
 PAGE_RESULTS = {
-    "What failed most often in the last twelve hours?": [("app1", "web", "http", 2), ("db1", None, "serfHealth", 1)],
-    "What changed just before the last failure of a service?": [
+    "Which checks are flapping?": [("app1", "web", "http", 2), ("db1", None, "serfHealth", 1)],
+    "What changed before an outage?": [
         (lasting(5), "app1/web", "modified"),
         (lasting(1), "config/db", "modified"),
         (lasting(0), "app1/http", "critical"),
     ],
-    "What was this setting before?": [
+    "What was a key's previous value?": [
         (ago(120), "modified", "workers=4", "workers=40"),
         (ago(500), "created", None, "workers=4"),
     ],
     "How long did failures last?": [("db", 1, ANY), ("web", 2, lasting(10))],
-    "What is critical now, since when, and why?": [("db", "db1", "Serf", ago(30), "failed")],
-    "Which services have all their passing instances in one zone?": [("api", "b", 1)],
-    "Which services fail if this node stops?": [("api",)],
-    "How far has a deployment come?": [("1", 1, 1), ("2", 2, 1)],
+    "What is failing right now?": [("db", "db1", "Serf", ago(30), "failed")],
+    "Which services run in only one zone?": [("api", "b", 1)],
+    "Is it safe to restart this node?": [("api",)],
+    "How far along is a deployment?": [("1", 1, 1), ("2", 2, 1)],
     "Which nodes hold locks?": [("service/web/leader", "app1", "web leader")],
-    "What takes the most space in the key-value store?": [("config", 2, "30 kB"), ("service", 2, "4 bytes")],
+    "What is using space in the KV store?": [("config", 2, "30 kB"), ("service", 2, "4 bytes")],
 }
 
 

@@ -129,7 +129,7 @@ def test_variable_lists_removed_service_without_checks(tables: Tables) -> None:
 
 
 def test_guide_shows_the_restored_value_as_the_newest(tables: Tables) -> None:
-    assert [row[1:] for row in tables.query(PAGE["What was this setting before?"])] == [
+    assert [row[1:] for row in tables.query(PAGE["What was a key's previous value?"])] == [
         ("found", "after-backup", "before-backup"),
         ("modified", "before-backup", "after-backup"),
         ("created", None, "before-backup"),
@@ -138,7 +138,7 @@ def test_guide_shows_the_restored_value_as_the_newest(tables: Tables) -> None:
 
 def test_guide_counts_failures_of_nodes_for_their_services(tables: Tables) -> None:
     assert tables.query(PAGE["How long did failures last?"]) == [("db", 2, lasting(20)), ("web", 5, lasting(18))]
-    assert tables.query(PAGE["What changed just before the last failure of a service?"]) == [
+    assert tables.query(PAGE["What changed before an outage?"]) == [
         (lasting(5), "db1/_node_maintenance", "critical"),
         (lasting(2), "db1/_node_maintenance", "deleted"),
         (lasting(1), "intention web => db", "created"),

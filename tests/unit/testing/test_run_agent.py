@@ -77,7 +77,8 @@ def test_start_timeout_removes_files(tmp_path: Path) -> None:
 
 
 def test_documented_examples_pass_with_plugin_of_entry_point(tmp_path: Path) -> None:
-    examples = re.findall(r"(?s)```python\n(.*?)```", (ROOT / "docs/guides/python.md").read_text())
+    section = (ROOT / "docs/guides/python.md").read_text().split("\n## Test with pytest\n")[1].split("\n## ")[0]
+    examples = re.findall(r"(?s)```python\n(.*?)```", section)
     (tmp_path / "test_examples.py").write_text("\n".join(examples))
     plugin = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["entry-points"]["pytest11"]["discovery"]
     environment = {**os.environ, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}

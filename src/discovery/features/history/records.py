@@ -44,7 +44,7 @@ DELETED: Final = "deleted"
 
 
 class Reason(StrEnum):
-    """Cause of a gap. `docs/guides/history.md` explains each."""
+    """Cause of a gap. `docs/guides/history.md` explains the common ones."""
 
     AGENT_DOWN = "agent_down"
     NO_SERVERS = "no_servers"

@@ -1,7 +1,7 @@
 """Serving of the web interface: the files in the folders `static/` of all features, or those of `ui_dir`.
 
 Addresses mirror the folders, so a relative import means the same on disk and in the browser. A feature declares its pages in
-`static/manifest.json`, which docs/guides/web-ui.md describes.
+`static/manifest.json`.
 """
 
 import asyncio

@@ -1,6 +1,6 @@
 """A control plane of Kubernetes moves from etcd to our servers, and is restored from a backup.
 
-The commands are the blocks with the language `bash` of docs/etcd/migrate.md. KUBERNETES_OBJECTS selects the long form.
+The commands are the `bash` blocks for kubeadm in docs/etcd/migrate.md. KUBERNETES_OBJECTS selects the long form.
 """
 
 import contextlib
@@ -58,7 +58,9 @@ class ControlPlane(NamedTuple):
 
 @pytest.fixture
 def commands() -> Commands:
-    return Commands(*re.findall(r"^```bash\n(.*?)^```$", (DOCS / "etcd/migrate.md").read_text(), re.MULTILINE | re.DOTALL))
+    sections = (DOCS / "etcd/migrate.md").read_text().split("\n## ")
+    text = "\n".join(section for section in sections if "kubeadm" in section)
+    return Commands(*re.findall(r"(?ms)^```bash\n(.*?)^```$", text))
 
 
 @contextlib.contextmanager
