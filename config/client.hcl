@@ -1,7 +1,7 @@
 # Do not edit: "discovery init" replaces this file. Your settings belong in site.hcl, which overrides it.
 # Client agent for a machine that runs services. It registers them, and forwards requests to the servers.
 # Start:  discovery agent -config-dir /etc/discovery
-# Local programs use localhost: HTTP on port 8500, DNS on port 8600.
+# Local applications use localhost: HTTP on port 8500, DNS on port 8600.
 
 datacenter = "dc1"
 domain     = "consul"
@@ -11,7 +11,7 @@ retry_join = ["10.0.0.11", "10.0.0.12", "10.0.0.13"]
 # Address for other agents. A template selects the private address of the machine.
 bind_addr = "{{ GetPrivateIP }}"
 
-# All TLS connections need a certificate of the cluster's authority on both sides.
+# All TLS connections need a certificate from the cluster's CA on both sides.
 tls {
   defaults {
     ca_file                = "/etc/discovery/tls/ca.pem"
@@ -40,7 +40,7 @@ callers {
   enabled = true
 }
 
-# Allow script checks, but only if they are defined in the files of this folder.
+# Allow script checks, but only if they are defined in the files of this directory.
 enable_local_script_checks = true
 
 # Keep the services of this machine in the catalog while the agent restarts. To remove the machine for good, see "init -retire".

@@ -1,4 +1,4 @@
-# Addition to server.hcl: etcd's API on port 2379, for clients with a certificate of your authority.
+# Addition to server.hcl: etcd's API on port 2379, for clients with a certificate of your CA.
 # Start each server with: discovery agent -config-file server.hcl -config-file etcd.hcl
 # Try it with: etcdctl --endpoints https://SERVER:2379 --cacert ca.pem --cert client.pem --key client-key.pem put a 1
 # The certificate must contain the address of the server. See docs/etcd/overview.md.

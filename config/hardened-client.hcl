@@ -17,7 +17,7 @@ verify_incoming        = true
 verify_outgoing        = true
 verify_server_hostname = true
 
-# Local programs read from port 8500. Only those with permission for the socket file may write.
+# Local applications read from port 8500. Only those with permission for the socket file may write.
 addresses {
   http = "127.0.0.1 unix:///run/discovery/http.sock"
 }

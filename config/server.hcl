@@ -1,7 +1,7 @@
 # Do not edit: "discovery init" replaces this file. Your settings belong in site.hcl, which overrides it.
-# Server. The servers replicate the catalog and the key-value store, and work while a majority of them runs.
+# Server. The servers replicate the catalog and the KV store, and need a quorum to work.
 # Start:  discovery agent -config-dir /etc/discovery
-# Local programs use localhost: HTTP on port 8500, DNS on port 8600.
+# Local applications use localhost: HTTP on port 8500, DNS on port 8600.
 
 datacenter = "dc1"
 domain     = "consul"
@@ -11,7 +11,7 @@ retry_join = ["10.0.0.11", "10.0.0.12", "10.0.0.13"]
 # Address for other agents. A template selects the private address of the machine.
 bind_addr = "{{ GetPrivateIP }}"
 
-# All TLS connections need a certificate of the cluster's authority on both sides.
+# All TLS connections need a certificate from the cluster's CA on both sides.
 tls {
   defaults {
     ca_file                = "/etc/discovery/tls/ca.pem"

@@ -1,4 +1,4 @@
-# Grafana's data source for history-dashboard.json. Put this file into Grafana's folder provisioning/datasources.
+# Grafana's data source for history-dashboard.json. Put this file into Grafana's directory provisioning/datasources.
 apiVersion: 1
 datasources:
   - name: discovery

@@ -2,8 +2,8 @@
 
     bill_of_materials.py WORK_FOLDER OUTPUT_FILE
 
-scripts/release runs it in the environment of PyInstaller. The lists in PyInstaller's work folder name the origin of each
-collected file, which the finished folder does not show. A file of unknown origin fails the build.
+scripts/release runs it in the environment of PyInstaller. The lists in PyInstaller's work directory name the origin of each
+collected file, which the finished directory does not show. A file of unknown origin fails the build.
 """
 
 import ast
@@ -48,7 +48,7 @@ def describe_generic(name: str, version: str, description: str) -> Component:
 
 
 def list_sources(work: Path) -> Iterator[Path]:
-    """Yield the original of each file in the folder and each module in the program, unless PyInstaller generates it."""
+    """Yield the original of each file in the directory and each module in the program, unless PyInstaller generates it."""
     for table, position in (("COLLECT", 0), ("PYZ", 1), ("PKG", 2)):
         for _, source, _ in ast.literal_eval((work / f"{table}-00.toc").read_text())[position]:
             # Options, links and namespace packages have no original.
@@ -106,7 +106,7 @@ def describe_web_libraries() -> Iterator[Component]:
                 name for name in locked[""]["dependencies"] if name.split("/")[-1] == file.name.removesuffix("-license.txt")
             ]
             scope, _, base = name.rpartition("/")
-            yield describe(PackageURL("npm", scope, base, locked[f"node_modules/{name}"]["version"]), "Part of the web interface")
+            yield describe(PackageURL("npm", scope, base, locked[f"node_modules/{name}"]["version"]), "Part of the web UI")
 
 
 def describe_contents(work: Path) -> Iterator[Component]:

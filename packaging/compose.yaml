@@ -1,5 +1,5 @@
 # Three servers and a client agent on one machine, with TLS, access control and encrypted gossip. See docs/start/install.md.
-# Their folders are those of:  discovery init server-1 server-2 server-3
+# Their directories are those of:  discovery init server-1 server-2 server-3
 name: discovery
 
 x-agent: &agent
@@ -9,7 +9,7 @@ x-agent: &agent
   command: [agent]
   restart: unless-stopped
   stop_grace_period: 1m
-  # The image declares this folder as a volume. Without a mount, each new container would leave an unused one behind.
+  # The image declares this directory as a volume. Without a mount, each new container would leave an unused one behind.
   tmpfs: [/consul/data]
   environment:
     CONSUL_CONFIG_DIR: /etc/discovery

@@ -10,7 +10,7 @@ from tests.framework.paths import SOURCE
 
 RISKY_STEP = re.compile(
     r"""["`](discovery[ ])?(operator[ ]recover|range[ ]recover|operator[ ]state[ ]repair|snapshot[ ]restore(?![ ]-(only|key)))
-    | \b(delete|remove|empty)([ ](an|the|its|this|their|all|in))*[ ](data_dir|data[ ]director|folder[ ]raft|raft\.db)
+    | \b(delete|remove|empty)([ ](an|the|its|this|their|all|in))*[ ](data_dir|data[ ]director|directory[ ]raft|raft\.db)
     | \bmove\b[^.;:]{0,40}\baway\b
     | \brestore\b[^.;:]{0,20}\bbackup
     | \bwith[ ]"?(discovery[ ])?force-leave""",
@@ -57,7 +57,7 @@ def find_silent_advice(source: str) -> Iterator[str]:
     [
         "delete the data directory",
         "start it with an empty data_dir",
-        "move the folder {name} away",
+        "move the directory {name} away",
         'if the servers are lost for good, run "discovery range recover -all"',
         "Restore it from a backup",
     ],

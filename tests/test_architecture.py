@@ -378,7 +378,7 @@ def test_search_in_text_of_error_is_found(source: str) -> None:
 
 
 TYPED_READERS = ("features.mesh.envoy", "features.mesh.xds")
-"""Packages that read configuration entries only as records, so that mypy finds a misspelled field."""
+"""Packages that read config entries only as records, so that mypy finds a misspelled field."""
 CAPITALIZED_COLLECTIONS = {"match.http.methods"}
 """HTTP methods. The opaque `Config` maps need no exception: `get_setting` takes keys in lower case."""
 

@@ -2,8 +2,8 @@
 
 Each system has one server and one client agent with ten services, and all of them run until the end. The systems are idle or
 run checks during the same seconds, and take turns at the other work, so that a busy machine slows them equally. Times are
-processor time of the client agent and its scripts, or of the command. Steps:
-  idle         processor time, wake-ups (context switches of all threads) and memory
+CPU time of the client agent and its scripts, or of the command. Steps:
+  idle         CPU time, wake-ups (context switches of all threads) and memory
   checks       all of the steps http, tcp, https and script: one run of a check whose interval is one second. HTTPS uses
                X25519 for the key exchange, and does not verify the certificate.
   requests     one request on a new connection, and a registration with its deregistration
@@ -91,7 +91,7 @@ def call(agent: Agent, method: str, path: str, body: object = None) -> Any:
 
 
 def read_cpu_us(agent: Agent) -> float:
-    """Return the processor time of an agent and of its scripts that have ended."""
+    """Return the CPU time of an agent and of its scripts that have ended."""
     fields = Path(f"/proc/{get_pid(agent)}/stat").read_text().rpartition(")")[2].split()
     return (read_cpu_seconds(get_pid(agent)) + (int(fields[13]) + int(fields[14])) / os.sysconf("SC_CLK_TCK")) * 1e6
 

@@ -79,7 +79,7 @@ def create_parser(description: str | None, peers: Sequence[str] = ("consul",), r
     parser.add_argument("--commit", metavar="REV", help="Earlier commit of discovery to compare with, instead of the peers.")
     parser.add_argument("--rounds", type=int, default=rounds, help="Number of rounds, which alternate between the systems.")
     parser.add_argument("--json", type=Path, help="File for the medians.")
-    parser.add_argument("--keep", type=Path, help="Folder for the logs of the agents.")
+    parser.add_argument("--keep", type=Path, help="Directory for the logs of the agents.")
     return parser
 
 
@@ -144,7 +144,7 @@ class Comparison:
 
     @contextlib.contextmanager
     def open_run(self, column: str, number: int = 1) -> Iterator[Run]:
-        """Yield a run with a temporary folder. `number` is its round."""
+        """Yield a run with a temporary directory. `number` is its round."""
         options, system = self._options, "discovery" if column == EARLIER else column
         with tempfile.TemporaryDirectory(prefix=f"bench-{column}-") as name:
             try:

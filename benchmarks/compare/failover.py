@@ -2,7 +2,7 @@
 
 Three servers run at `raft_multiplier = 1`, in a network namespace of their own. That needs root, or `unshare --map-root-user`
 before the command. A write without a response is repeated after 0.1 s, which limits the error of a figure. Steps:
-  killed       the leader's process ends by SIGKILL, so its machine closes the connections and refuses new ones
+  killed       the leader's process ends by SIGKILL, so its machine closes the connections and rejects new ones
   unreachable  the leader's machine stops: all packets to and from its address are dropped, and its connections stay open
   paused       a follower is paused for five seconds, which must not cause an election
 """

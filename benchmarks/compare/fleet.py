@@ -1,4 +1,4 @@
-"""Measures processor time and memory in a large datacenter: three servers, one real client agent and thousands of simulated ones.
+"""Measures CPU time and memory in a large datacenter: three servers, one real client agent and thousands of simulated ones.
 
 Steps:
   agent    the client agent when idle, and with 20 services that have an HTTP check every 10 s
@@ -72,7 +72,7 @@ class HealthyService(http.server.BaseHTTPRequestHandler):
 
 
 class CpuMeter:
-    """Processor time of some agents since the creation of the meter."""
+    """CPU time of some agents since the creation of the meter."""
 
     def __init__(self, *agents: Agent) -> None:
         self._agents, self._before = agents, sum_cpu_seconds(agents)
@@ -266,7 +266,7 @@ class Steps:
 
         label, pool, client, meter = f"{size} members", self._pool, self._client, CpuMeter(leader)
         while pool.size < size:
-            # discovery refuses a pool that is more than four times as large as its own.
+            # discovery rejects a pool that is more than four times as large as its own.
             self._start(pool.grow(min(size, max(1000, 3 * pool.size)))).result()
             pool.real_agents = [*self._servers.running, client]
             for agent in pool.real_agents:

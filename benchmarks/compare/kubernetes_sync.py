@@ -2,7 +2,7 @@
 
     scripts/bench kubernetes_sync [--services 1000] [--endpoints 10]
 
-`kube-apiserver` must be in PATH. One server has the catalog, and a client agent synchronizes. Each row has the processor
+`kube-apiserver` must be in PATH. One server has the catalog, and a client agent synchronizes. Each row has the CPU
 time of both, the memory of the client agent, and the instances that it has written. A start includes that of the process.
 """
 

@@ -5,7 +5,7 @@ The data is that of varied_load, and a writer changes checks and keys all the ti
 flood: one address sends one kind of expensive request to the leader, on 190 connections (the default limit is 200). Another
        address makes a DNS lookup, a health lookup, a TTL update, a session renewal and a write there, ten times a second each.
        The floods whose names begin with agent_ go to a client agent, and the other address asks both it and the leader.
-cost:  processor time of all servers for one request of each kind, on 8 connections.
+cost:  CPU time of all servers for one request of each kind, on 8 connections.
 """
 
 import contextlib

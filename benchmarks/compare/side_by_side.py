@@ -1,6 +1,6 @@
 """Sends the same few requests again and again to three servers of Consul, etcd and discovery. Needs wrk and dnsperf.
 
-Prints the medians of rate, p99 and processor time per request. The last job, `failover`, kills the leader.
+Prints the medians of rate, p99 and CPU time per request. The last job, `failover`, kills the leader.
 """
 
 import time

@@ -1,6 +1,6 @@
 """Calls of thousands of simulated client agents in one process, over yamux or HTTP.
 
-Replies are counted and not decoded, so that the simulation leaves the processor to the servers.
+Replies are counted and not decoded, so that the simulation leaves the CPU to the servers.
 """
 
 import asyncio

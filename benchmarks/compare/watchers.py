@@ -9,7 +9,7 @@ checks of their own, and one in a hundred queries the list of all services. Figu
   delivered   milliseconds from a change of the service until its last watcher has received the whole response
   re-armed    milliseconds until the server has accepted the next query of all of them
   delayed     longest duration of another request during the change, milliseconds
-  CPU         processor time of the server for one change, its responses and the next queries, milliseconds
+  CPU         CPU time of the server for one change, its responses and the next queries, milliseconds
   reads       reads of the server's store for one change, the next queries and the other requests meanwhile
   memory      memory of the server for each watcher, KiB, and what remains after all have disconnected
 """
@@ -100,7 +100,7 @@ class Server:
         return float(found[1]) if found is not None else 0.0
 
     def cpu(self) -> float:
-        """Return the processor time since the start, in seconds."""
+        """Return the CPU time since the start, in seconds."""
         return read_cpu_seconds(get_pid(self._agent))
 
     def memory(self) -> float:

@@ -10,7 +10,7 @@ address and connection. Each calls three services, and the service `shared`, who
 5. A policy is written that no token has. Then the servers run a full garbage collection.
 6. All streams close at once.
 
-Processor times are the sum over the servers, without what they use when idle. A pause is the longest of any server, and 0 if it
+CPU times are the sum over the servers, without what they use when idle. A pause is the longest of any server, and 0 if it
 is below 20 ms (`benchmarks/support/timed_agent.py`).
 The run fails if there is an election. Consul is not measured, but `--commit` compares with an earlier commit.
 """

@@ -78,7 +78,7 @@ def measure_answers(servers: Servers, fleet: Fleet) -> None:
             assert status == 200, body
         cpu_ms = (sum_cpu_seconds([server]) - before) / REPETITIONS * 1e3
         print(
-            f"answer, {name}: median {statistics.median(times):.0f} ms, slowest {max(times):.0f} ms, {cpu_ms:.0f} ms of processor"
+            f"answer, {name}: median {statistics.median(times):.0f} ms, slowest {max(times):.0f} ms, {cpu_ms:.0f} ms of CPU"
             f" time, {body.count(b'NodeDatacenter')} callers, {body.count(b'Reason')} agents lacking"
         )
     print(f"after the answers: {read_mebibytes(server, 'VmRSS'):.1f} MiB, peak {read_mebibytes(server, 'VmHWM'):.1f} MiB")
@@ -103,7 +103,7 @@ def measure(folder: Path, args: argparse.Namespace, *, is_enabled: bool) -> None
         cleanup.callback(lambda: run(pool.close()))
         cleanup.callback(lambda: run(fleet.close()))
         while pool.size < args.agents:
-            # A server refuses a pool that is more than four times as large as its own.
+            # A server rejects a pool that is more than four times as large as its own.
             run(pool.grow(min(args.agents, max(1000, 3 * pool.size))))
             pool.real_agents = list(servers.all)
             for server in servers.all:

@@ -6,7 +6,7 @@ The programs alternate in each round, each time with a new cluster, and ratios r
 one call in progress, for a random one of 10,000 keys. A failed call ends the benchmark. CPU counts all three servers.
 The load generators are:
 
-    grpc      a minimal gRPC client, which leaves most of the processor to the servers
+    grpc      a minimal gRPC client, which leaves most of the CPU to the servers
     client    etcd's Go client
     gateway   wrk with the JSON gateway; it connects to only one server
 """
@@ -73,7 +73,7 @@ class Generators:
             return parse_report(run("wrk", self._duration, *flags, url, "--", case.method, folder=self._folder))
         flags = [f"--clients={CONNECTIONS}", f"--keys={len(KEYS)}", f"--value={VALUE}", f"--method={case.method}"]
         flags += [f"--light={case.generator == 'grpc'}", self._duration]
-        # One thread, like wrk, and rare garbage collection leave more of the processor to the servers.
+        # One thread, like wrk, and rare garbage collection leave more of the CPU to the servers.
         calls, rate, p99 = run(self._folder / "load", *flags, endpoints, GOMAXPROCS="1", GOGC="800").split()
         return Load(int(calls), float(rate), float(p99))
 

@@ -8,7 +8,7 @@ other. A TCP check connects to the service every second. Every round has three f
 
   service   the process of the service is killed (SIGKILL), its agent keeps running
   agent     the agent of the service is killed (SIGKILL)
-  machine   the agent is stopped (SIGSTOP), like on a machine that hangs: connections are neither answered nor refused
+  machine   the agent is stopped (SIGSTOP), like on a machine that hangs: connections are neither answered nor rejected
 
 HTTP on a server, DNS on a server and DNS on another client are polled every 5 ms. Medians and worst cases are printed.
 """

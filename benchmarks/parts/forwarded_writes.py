@@ -44,7 +44,7 @@ class Result(NamedTuple):
     per_second: float
     p99_ms: float
     processor_us: float
-    """Processor time of the measured servers for one request."""
+    """CPU time of the measured servers for one request."""
 
     def format(self) -> str:
         return f"{self.per_second:8,.0f}/s  p99 {self.p99_ms:6.1f} ms  CPU {self.processor_us:6.1f} us"

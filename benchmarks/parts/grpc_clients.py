@@ -79,7 +79,7 @@ async def measure(mesh: Mesh, group: asyncio.TaskGroup, clients: int, token_coun
     memory, processor = read_proc_figure(pid, "status", "VmRSS"), read_cpu_seconds(pid)
     tasks = [group.create_task(follow(mesh.agent.address, tokens[n % token_count], updates)) for n in range(clients - 1)]
     await wait_for_all()
-    print(f"| processor time to connect, s | {read_cpu_seconds(pid) - processor:.1f} |")
+    print(f"| CPU time to connect, s | {read_cpu_seconds(pid) - processor:.1f} |")
     client = GrpcClient(mesh, GRPCIO, *flags)
     client.expect("web", *(f"web-{number}" for number in range(INSTANCES)))
     processor = read_cpu_seconds(pid)
@@ -94,7 +94,7 @@ async def measure(mesh: Mesh, group: asyncio.TaskGroup, clients: int, token_coun
         await wait_for_all()
         durations.append(1000 * (time.monotonic() - started))
         await asyncio.sleep(1)
-    print(f"| processor time for one change, ms | {1000 * (read_cpu_seconds(pid) - processor) / (2 * CHANGES):.0f} |")
+    print(f"| CPU time for one change, ms | {1000 * (read_cpu_seconds(pid) - processor) / (2 * CHANGES):.0f} |")
     print(f"| failed check to last call, median and longest, ms | {statistics.median(delays):.0f}, {max(delays):.0f} |")
     print(f"| change to last client, median, ms | {statistics.median(durations):.0f} |")
     print(f"| added memory, MiB | {(read_proc_figure(pid, 'status', 'VmRSS') - memory) / 1024:.0f} |")

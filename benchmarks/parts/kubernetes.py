@@ -1,4 +1,4 @@
-"""Compares the processor time of three of our servers and three of etcd under Kubernetes' API server.
+"""Compares the CPU time of three of our servers and three of etcd under Kubernetes' API server.
 
     python -m benchmarks.parts.kubernetes etcd=PROGRAM [NAME=PROGRAM_OF_ANOTHER_ETCD ...]
 

@@ -5,11 +5,11 @@
 
 Starts servers that record their long callbacks (`traced_agent`), fills them through the API, and sends each kind of read and
 write to the leader and to a follower. Prints the longest callback of each step, and the ten longest of all with the request that
-caused them. Only processor time counts, so other programs on the machine do not change the result. No callback should take more
+caused them. Only CPU time counts, so other programs on the machine do not change the result. No callback should take more
 than 50 ms: Raft shares the loop, and its lease is 500 ms.
 
---folder keeps the data. The next run with the same folder starts from it. --only runs the steps whose name contains TEXT, and
---stacks names the functions that took the time, which makes all callbacks slower. --acl enables access control lists, and
+--folder keeps the data. The next run with the same directory starts from it. --only runs the steps whose name contains TEXT, and
+--stacks names the functions that took the time, which makes all callbacks slower. --acl enables ACLs, and
 adds reads with a token that may see only a part of the data.
 """
 

@@ -135,7 +135,7 @@ def main() -> None:
     args = parser.parse_args()
     consul = find("consul")
     if consul is None or find("wrk") is None:
-        sys.exit("consul and wrk must be in PATH, or in the folder that PEERS names")
+        sys.exit("consul and wrk must be in PATH, or in the directory that PEERS names")
     with tempfile.TemporaryDirectory() as folder, contextlib.ExitStack() as stack:
         pairs = [Pair(stack, Path(folder), "consul", [consul]), Pair(stack, Path(folder), "discovery", DISCOVERY)]
         for pair in pairs:

@@ -1,6 +1,6 @@
 """Measures ranges beside a control without them, through a client agent. `reads` and `unranged` need `wrk`.
 
-Processor time is given for each kind of process, in percent of one core or per request. The agents have the default timeouts,
+CPU time is given for each kind of process, in percent of one core or per request. The agents have the default timeouts,
 and each server has one range process.
 """
 
@@ -46,7 +46,7 @@ end
 
 
 class Usage(NamedTuple):
-    """Processor time in seconds during a load. `main` and `ranges` have that of each server's two kinds of processes."""
+    """CPU time in seconds during a load. `main` and `ranges` have that of each server's two kinds of processes."""
 
     load: Load
     main: list[float]
@@ -184,7 +184,7 @@ def run_latency(options: argparse.Namespace) -> None:
 
 
 def run_reads(options: argparse.Namespace) -> None:
-    """Compare the servers' processor time for reads through the client agent with that for reads at the main leader."""
+    """Compare the servers' CPU time for reads through the client agent with that for reads at the main leader."""
     with start_cluster() as cluster:
         create_ranges(cluster, ["ranged/"])
         for prefix in ("plain/", "ranged/"):
@@ -240,7 +240,7 @@ def find_largest_share(cluster: RangeCluster) -> float:
 
 
 def run_scaling(options: argparse.Namespace) -> None:
-    """Measure the share of the data and the processor time of the busiest server, for several numbers of servers."""
+    """Measure the share of the data and the CPU time of the busiest server, for several numbers of servers."""
     tenants, first = list_tenants(options.ranges), 0.0
     for size in options.servers:
         with start_cluster(size) as cluster:
@@ -300,7 +300,7 @@ def run_splits(options: argparse.Namespace) -> None:
 
 
 def run_unranged(options: argparse.Namespace) -> None:
-    """Compare the processor time without a ranged prefix with that of another program, such as an older release."""
+    """Compare the CPU time without a ranged prefix with that of another program, such as an older release."""
     costs: dict[str, dict[str, list[float]]] = {}
     for _ in range(options.rounds):
         for name, program in (("other", options.other), ("own", "")):
@@ -314,7 +314,7 @@ def run_unranged(options: argparse.Namespace) -> None:
                         costs.setdefault(label, {}).setdefault(name, []).append(cost * 1e6)
     for label, series in costs.items():
         other, own = map(statistics.median, series.values())
-        print(f"CPU of that agent, {label}: {own:.1f} us, other program {other:.1f} us, {own / other:.2f}x")
+        print(f"CPU of that agent, {label}: {own:.1f} us, other application {other:.1f} us, {own / other:.2f}x")
 
 
 def main() -> None:

@@ -3,7 +3,7 @@
     python -m benchmarks.parts.ranges_move [--keys 500000] [--writers 16] [--pause 0.02] [--size 64] [--stacks]
 
 Prints for each move its duration, the failed requests, the longest write, and the longest callbacks of the servers and their
-range processes in processor time (`traced_agent`). Then checks all keys. --pause 0 makes a flood. Exits with 1 if a request has
+range processes in CPU time (`traced_agent`). Then checks all keys. --pause 0 makes a flood. Exits with 1 if a request has
 failed or a write is lost. The goals are at most 1 s for a write, and 50 ms for a callback.
 """
 

@@ -62,7 +62,7 @@ def measure_query(what: str, agent: Agent, connection: psycopg.Connection[Any], 
     started = read_cpu_seconds(pid)
     for _ in range(REPETITIONS):
         connection.execute(query.encode()).fetchall()
-    report(what, (read_cpu_seconds(pid) - started) / REPETITIONS * 1000, "ms of processor time", goal_ms)
+    report(what, (read_cpu_seconds(pid) - started) / REPETITIONS * 1000, "ms of CPU time", goal_ms)
 
 
 def report_memory(agent: Agent) -> None:
@@ -132,7 +132,7 @@ def measure_catalog(folder: Path, args: argparse.Namespace) -> None:
                 rows = connection.execute("SELECT count(*) FROM instances WHERE service <> 'consul'").fetchall()
             assert rows == [(args.instances,)]
             for name, pid in pids.items():
-                report(f"  {name}", read_cpu_seconds(pid) - started[name], "s of processor time")
+                report(f"  {name}", read_cpu_seconds(pid) - started[name], "s of CPU time")
             measure_query("filter by service", agent, connection, FILTER, 20)
             measure_query("grouping", agent, connection, GROUPING, 50)
             measure_query("table services", agent, connection, "SELECT * FROM services", None)

@@ -1,6 +1,6 @@
 """Measures the time until `agent -dev` answers its first write, and the duration of `kv get`.
 
-Prints medians and ranges of the elapsed time and the processor time. Compile the sources first (`python -m compileall src`),
+Prints medians and ranges of the elapsed time and the CPU time. Compile the sources first (`python -m compileall src`),
 as pip does.
 """
 
@@ -31,7 +31,7 @@ def try_write(address: str) -> bool:
 
 
 def measure_command(command: list[str]) -> tuple[float, float]:
-    """Return the elapsed time and the processor time in seconds."""
+    """Return the elapsed time and the CPU time in seconds."""
     before, started = resource.getrusage(resource.RUSAGE_CHILDREN), time.monotonic()
     subprocess.run(command, stdout=subprocess.DEVNULL, check=True)
     after = resource.getrusage(resource.RUSAGE_CHILDREN)

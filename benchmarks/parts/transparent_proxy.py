@@ -56,7 +56,7 @@ def measure(mesh: Mesh, upstreams: int) -> None:
     until(
         lambda: count_healthy(mesh, r"s\d") == upstreams and count_updates(mesh)["routes"] >= upstreams // 2, "all upstreams", 300
     )
-    print(f"| processor time to load them, s | {read_cpu_seconds(pid) - processor:.1f} |")
+    print(f"| CPU time to load them, s | {read_cpu_seconds(pid) - processor:.1f} |")
     time.sleep(IDLE_SECONDS)
     processor = read_cpu_seconds(pid)
     time.sleep(IDLE_SECONDS)
@@ -68,7 +68,7 @@ def measure(mesh: Mesh, upstreams: int) -> None:
         until(lambda: not count_healthy(mesh, f"s{number}.default"), "the change")  # noqa: B023
         delays.append(1000 * (time.monotonic() - started))
         time.sleep(1.5)
-    print(f"| processor time for a change of one instance, ms | {1000 * (read_cpu_seconds(pid) - processor) / CHANGES:.0f} |")
+    print(f"| CPU time for a change of one instance, ms | {1000 * (read_cpu_seconds(pid) - processor) / CHANGES:.0f} |")
     print(f"| until Envoy shows it, median, ms | {statistics.median(delays):.0f} |")
     sent = ", ".join(f"{(count - before[kind]) / CHANGES:g} {kind}" for kind, count in count_updates(mesh).items())
     print(f"| resources sent for it | {sent} |")
@@ -80,7 +80,7 @@ def main() -> None:
     parser.add_argument("--upstreams", type=int, default=1000)
     args = parser.parse_args()
     if find("envoy") is None:
-        sys.exit("envoy must be in PATH, or in the folder that PEERS names")
+        sys.exit("envoy must be in PATH, or in the directory that PEERS names")
     with (
         tempfile.TemporaryDirectory() as folder,
         running(Cluster(Path(folder), 1, clients=1, flags=(ACL, "-grpc-port=8502"))) as cluster,

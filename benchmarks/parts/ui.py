@@ -1,4 +1,4 @@
-"""Measures the Services page of the web interface in Chromium, beside Consul's page.
+"""Measures the Services page of the web UI in Chromium, beside Consul's page.
 
     python -m benchmarks.parts.ui [--services 10000] [--instances 40000] [--pages 100] [--history-rows 0] [--consul PROGRAM]
 

@@ -62,7 +62,7 @@ def draw_charts() -> dict[str, str]:
     return {
         "hardened.svg": _draw("Responses per second with TLS and ACLs (more is better)", hardened[:5]),
         "varied-load.svg": _draw("Responses per second without TLS and ACLs (more is better)", varied),
-        "fleet.svg": _draw("Processor time with client agents (less is better)", fleet),
+        "fleet.svg": _draw("CPU time with client agents (less is better)", fleet),
         "delays.svg": _draw("Delays (less is better)", delays),
     }
 

@@ -31,7 +31,7 @@ def parse_report(report: str) -> Load:
 
 
 def read_cpu_seconds(pid: int) -> float:
-    """Return the processor time of a process, more exactly than /proc has it. Raises `OSError` if it has ended."""
+    """Return the CPU time of a process, more exactly than /proc has it. Raises `OSError` if it has ended."""
     # This is the clock that `clock_getcpuclockid` returns on Linux.
     return time.clock_gettime((~pid << 3) | 2)
 

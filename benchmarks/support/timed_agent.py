@@ -1,4 +1,4 @@
-"""Agent that records the long pauses of its event loop, in processor time, which other programs do not lengthen.
+"""Agent that records the long pauses of its event loop, in CPU time, which other programs do not lengthen.
 
     python -m benchmarks.support.timed_agent agent ... -data-dir=DIRECTORY
 

@@ -3,7 +3,7 @@
     CALLBACK_TRACE=FILE [CALLBACK_STACKS=1] python -m benchmarks.support.traced_agent agent ...
 
 The agent runs on asyncio's event loop instead of uvloop, because only that one can be observed from Python. Like uvloop, it
-accepts one connection in each iteration. Each callback that takes more than `MIN_SECONDS` of processor time becomes one line of
+accepts one connection in each iteration. Each callback that takes more than `MIN_SECONDS` of CPU time becomes one line of
 JSON in FILE. With CALLBACK_STACKS, a thread samples the stack of the event loop, and the line names the most frequent functions.
 This makes all callbacks slower.
 """

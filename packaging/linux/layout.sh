@@ -10,7 +10,7 @@ write() {
     install -D -m 644 /dev/stdin "$1"
 }
 
-# Put the folder of PyInstaller and the other files below a root. The distributions differ in the folders for units and for zsh.
+# Put the directory of PyInstaller and the other files below a root. The distributions differ in the directories for units and for zsh.
 #
 #   lay_out FOLDER ROOT UNIT_FOLDER ZSH_FOLDER
 lay_out() {

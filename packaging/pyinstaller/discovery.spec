@@ -29,7 +29,7 @@ def list_files() -> list[metadata.PackagePath]:
 
 
 def is_needed(target: str) -> bool:
-    """Return whether the folder gets a data file."""
+    """Return whether the directory gets a data file."""
     match Path(target).parts:
         case ("botocore", "data", service, _, *_):
             return service in AWS_SERVICES
@@ -39,7 +39,7 @@ def is_needed(target: str) -> bool:
 # The analysis creates millions of syntax tree nodes, which the collector would visit again and again.
 gc.disable()
 
-# Of the extra `mesh`, the folder gets only the imported messages. Protobuf loads its implementation by name.
+# Of the extra `mesh`, the directory gets only the imported messages. Protobuf loads its implementation by name.
 modules = ["bcrypt", "google._upb._message", *collect_submodules("google.protobuf.internal")]
 # sqlglot loads its dialects by name, and DuckDB's C extension imports modules of its package and of Python.
 modules += collect_submodules("sqlglot") + collect_submodules("duckdb", lambda name: "experimental" not in name)

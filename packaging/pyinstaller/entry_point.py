@@ -7,7 +7,7 @@ import sys
 from discovery.__main__ import main
 
 AUTHORITY_FILES = ("/etc/pki/ca-trust/extracted/pem/tls-ca-bundle.pem", "/etc/ssl/ca-bundle.pem")
-"""The public certificate authorities of Fedora and RHEL, and of SUSE."""
+"""The public CAs of Fedora and RHEL, and of SUSE."""
 
 
 def restore_environment() -> None:
@@ -21,7 +21,7 @@ def restore_environment() -> None:
 
 
 def select_authorities() -> None:
-    """Use the system's certificate authorities. Our copy of OpenSSL looks for them only where Debian has them."""
+    """Use the system's CAs. Our copy of OpenSSL looks for them only where Debian has them."""
     is_selected = "SSL_CERT_FILE" in os.environ or "SSL_CERT_DIR" in os.environ
     if not is_selected and (file := next(filter(os.path.isfile, AUTHORITY_FILES), None)):
         os.environ["SSL_CERT_FILE"] = file

@@ -24,7 +24,7 @@ Recommends: ca-certificates
 %install
 cp -a --link %{_topdir}/files/. %{buildroot}
 
-# The folders for configuration and data are not listed, because each upgrade would reset their owners and modes.
+# The directories for configuration and data are not listed, because each upgrade would reset their owners and modes.
 %files
 %defattr(-,root,root,-)
 %config(noreplace) /etc/discovery/00-defaults.hcl

@@ -1,4 +1,4 @@
-"""Demonstration of a protected cluster: three servers and a client with mutual TLS, gossip encryption and access control lists.
+"""Demonstration of a protected cluster: three servers and a client with mTLS, gossip encryption and ACLs.
 
 It uses the files of `discovery init`. All processes end with the demonstration.
 """
@@ -16,7 +16,7 @@ from demo import CLIENT, HTTP_PORT, SERVERS, agent, resolve, run, say, until
 
 
 def configure(folder: Path, host: str) -> str:
-    """Let the configuration of a host use folders of the demonstration. Return the flag that reads it."""
+    """Let the configuration of a host use directories of the demonstration. Return the flag that reads it."""
     for file in (folder / host).glob("*.hcl"):
         file.write_text(file.read_text().replace("/etc/discovery", str(folder / host)).replace("/var/lib/discovery", str(folder)))
     return f"-config-dir={folder / host}"
@@ -44,8 +44,8 @@ def demo(folder: Path, stack: ExitStack) -> None:
     token = (folder / "operator/management.token").read_text().strip()
     until("the client agent", lambda: put(CLIENT, "/v1/kv/greeting", "hello", token) == 200)
     subprocess.run([*init, "-create-tokens"], cwd=folder, stdout=subprocess.DEVNULL, check=True)
-    until("a refusal", lambda: put(CLIENT, "/v1/kv/greeting", "", "") == 403)
-    say("the client agent writes a key with a token, and refuses that without one")
+    until("a rejection", lambda: put(CLIENT, "/v1/kv/greeting", "", "") == 403)
+    say("the client agent writes a key with a token, and rejects that without one")
     service = {"Name": "web", "Port": 8080, "Address": CLIENT}
     until("the registration", lambda: put(CLIENT, "/v1/agent/service/register", service, token) == 200)
     answer = until("web.service.consul", lambda: resolve(CLIENT, "web.service.consul", "A"))

@@ -1,4 +1,4 @@
-"""Entry point of the program `discovery`, which combines the core with all features. No other core module imports them."""
+"""Entry point of the `discovery` binary, which combines the core with all features. No other core module imports them."""
 
 import atexit
 import gc
@@ -26,7 +26,7 @@ def load_schema() -> "Schema":
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run a command and return the exit code. By default, `arguments` are those of the process.
 
-    If the program was started under the name `etcd`, it runs the command `etcd`.
+    If the binary was started under the name `etcd`, it runs the command `etcd`.
     """
     if sys.platform == "win32":
         print("discovery does not run on Windows; use WSL 2 or a Linux container instead.", file=sys.stderr)
@@ -36,7 +36,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         # Collections during the imports and at the exit find almost nothing. An agent sets its own thresholds later.
         gc.set_threshold(200_000)
         atexit.register(gc.freeze)
-    # Imported here, because it uses signals that Windows lacks.
+    # Imported here, because it uses signals that Windows does not have.
     from discovery.cli.main import run_program
 
     return run_program(load_schema, arguments)

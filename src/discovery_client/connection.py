@@ -1,7 +1,7 @@
 """Requests to the HTTP API of an agent.
 
-The token in a file can be replaced at any time, even during a blocking query. So a read or a refusal counts only if its token is
-still the current one. Otherwise the request is repeated. All requests of the library pass through this rule.
+The token in a file can be replaced at any time, even during a blocking query. So a read or a rejection counts only if its token
+is still the current one. Otherwise the request is repeated. All requests of the library pass through this rule.
 """
 
 import logging
@@ -30,7 +30,7 @@ _DEFAULT_TIMEOUT_SECONDS: Final = 10.0
 _IDLE_SECONDS: Final = 30.0
 _MAX_ATTEMPTS: Final = 3
 _START_SECONDS: Final = 15.0
-"""Time after an outage in which Consul may refuse a valid token, because it has not loaded its tokens yet."""
+"""Time after an outage in which Consul may reject a valid token, because it has not loaded its tokens yet."""
 _REPLACEMENT_SECONDS: Final = 15.0
 """Time for which waits retry with an unknown token from a file. The file may follow late, or be ahead of a server."""
 _NO_RESPONSE: Final = (httpcore.NetworkError, httpcore.TimeoutException, httpcore.RemoteProtocolError, OSError)
@@ -140,7 +140,7 @@ class Connection:
         for repeats_left in reversed(range(_MAX_ATTEMPTS)):
             target = self._url.path.rstrip("/") + quote(path) + (f"?{urlencode(query)}" if query else "")
             response = await self._send(method, target, headers | ({"X-Consul-Token": token} if token else {}), data, timeout)
-            # A list is not refused: it leaves out what the former token may no longer read.
+            # A list is not rejected: it leaves out what the former token may no longer read.
             may_repeat = repeats_left and (method == "GET" or response.status == 403)
             if not may_repeat or (current := self.read_token()) == token:
                 break
@@ -234,7 +234,7 @@ def _create_tls_context() -> ssl.SSLContext:
     for file in Path(directory).iterdir() if (directory := get("CONSUL_CAPATH")) else ():
         if file.is_file():
             context.load_verify_locations(file)
-    # Python 3.13 sets this flag, which refuses certificates that Consul's own clients accept.
+    # Python 3.13 sets this flag, which rejects certificates that Consul's own clients accept.
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT
     if certificate := get("CONSUL_CLIENT_CERT"):
         context.load_cert_chain(certificate, get("CONSUL_CLIENT_KEY") or None)

@@ -22,11 +22,11 @@ class ApiError(AgentError):
 
 
 class PermissionDenied(ApiError):
-    """Response with status 403: the token is unknown or lacks a permission."""
+    """Response with status 403: the token is unknown or is missing a permission."""
 
 
 class TokenInTransition(PermissionDenied):
-    """Refusal of a token that is probably being replaced."""
+    """Rejection of a token that is probably being replaced."""
 
 
 class ClientClosed(AgentError):

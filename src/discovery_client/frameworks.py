@@ -42,7 +42,7 @@ class RegistrationMiddleware:
             self._registration.has_served = True
         elif not self._has_warned and service.is_enabled():
             self._has_warned = True
-            log.warning("%s is not registered, because the server sent no lifespan event: turn them on", service.instance_id)
+            log.warning("%s is not registered, because the server sent no lifespan event: enable them", service.instance_id)
         if scope["type"] == "http" and scope["path"].endswith(service.builtin_health_path):
             await send({"type": "http.response.start", "status": 200, "headers": [(b"content-length", b"0")]})
             await send({"type": "http.response.body"})

@@ -15,7 +15,7 @@ from .watches import ErrorHandler, get_items, read, watch
 T = TypeVar("T")
 
 _ANY_KEY: Final = "_"
-"""Key that stands for the top folder, which cannot be read as a key."""
+"""Key that stands for the top directory, which cannot be read as a key."""
 
 
 @dataclass(frozen=True)
@@ -77,9 +77,9 @@ class AsyncKeys:
         return _parse_entries(await self._list(prefix, datacenter))
 
     async def get_settings(self, folder: str, *, datacenter: str = "") -> dict[str, str]:
-        """Return the values below `folder` as text, by their keys without the folder. Keys that end with `/` are left out.
+        """Return the values below `folder` as text, by their keys without the directory. Keys that end with `/` are left out.
 
-        Raises `PermissionDenied` if there is none and the token may not read the folder.
+        Raises `PermissionDenied` if there is none and the token may not read the directory.
         """
         prefix = _to_folder(folder)
         return _parse_settings(prefix, await self._list(prefix, datacenter))
@@ -136,7 +136,7 @@ class AsyncKeys:
     async def _report_hidden_keys(self, prefix: str, datacenter: str, response: Response) -> None:
         """Raise `PermissionDenied` for an empty list of a prefix that the token may not read. Log a warning if it is not empty.
 
-        The agent refuses no list, and tells only requests with a token that it has left out keys. It does refuse a single key.
+        The agent rejects no list, and tells only requests with a token that it has left out keys. It does reject a single key.
         """
         path = _to_prefix_path(prefix)
         has_token = bool(self._connection.read_token())

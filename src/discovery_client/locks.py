@@ -97,7 +97,7 @@ class HeldLock:
 
 
 class SingleUse:
-    """Context manager that refuses a second entry, also as a decorator. Two blocks with one session would both hold the key."""
+    """Context manager that rejects a second entry, also as a decorator. Two blocks with one session would both hold the key."""
 
     def __init__(self, inner: AbstractAsyncContextManager[HeldLock]) -> None:
         self._inner = inner
@@ -337,7 +337,7 @@ class Contender:
         except ApiError as error:
             # Consul reports this mistake with status 500, which would be retried forever.
             if "Invalid Session TTL" in error.text:
-                raise ValueError(f"the servers refuse the ttl: {error.text}") from error
+                raise ValueError(f"the servers reject the ttl: {error.text}") from error
             raise
         self._renewed_at = started_at
 

@@ -46,7 +46,9 @@ def watch_query(connection: Connection, name: str, datacenter: str, on_error: Er
         except ApiError as error:
             if is_temporary(error):
                 return
-            connection.warn_once(path, f"is used in its order, without weights, because the token lacks query:read: {error.text}")
+            connection.warn_once(
+                path, f"is used in its order, without weights, because the token does not have query:read: {error.text}"
+            )
         else:
             if not (results := _get_results(path, response)):
                 return

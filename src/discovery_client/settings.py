@@ -1,4 +1,4 @@
-"""Settings that follow a folder of the KV store."""
+"""Settings that follow a directory of the KV store."""
 
 import os
 import threading
@@ -51,7 +51,7 @@ class LiveSettings(Mapping[str, str]):
         return self._read().values()
 
     def close(self) -> None:
-        """Stop following the folder. The last values stay."""
+        """Stop following the directory. The last values stay."""
         self._is_closed = True
         if self._process_id == os.getpid():
             self._job.cancel()

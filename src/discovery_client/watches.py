@@ -55,7 +55,7 @@ def watch(
     extract: Callable[[str, Response], list[Any]] = get_items,
     poll_seconds: float = 0,
 ) -> AsyncGenerator[T, None]:
-    """Yield each different result of `parse`, until the client is closed. `verify` can refuse a response with an `AgentError`.
+    """Yield each different result of `parse`, until the client is closed. `verify` can reject a response with an `AgentError`.
 
     With `may_start_stale`, the first result may come from a server without a leader. Raises `TimeoutError` after `timeout`
     seconds without a new result, and `AgentError` if a retry would not help. `poll_seconds` is the pause between the requests to

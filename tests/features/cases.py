@@ -31,7 +31,7 @@ INSTANCE: Final = ("node:read:n1", "service:read:web")
 
 
 class Case(msgspec.Struct, frozen=True):
-    """Request that needs `permissions`. Without them, it is refused or, with `field`, this field of the reply is empty.
+    """Request that needs `permissions`. Without them, it is rejected or, with `field`, this field of the reply is empty.
 
     `{session}` and similar texts in the request stand for the ids of the objects that the test creates.
     """

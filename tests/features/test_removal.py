@@ -26,7 +26,7 @@ from discovery.__main__ import main
 
 names = sys.argv.pop(1).split(",")
 discovery.features.FEATURES = tuple(feature for feature in discovery.features.FEATURES if feature.name not in names)
-# An import of anything in their folders fails from now on.
+# An import of anything in their directories fails from now on.
 for name in names:
     sys.modules[f"discovery.features.{name}"].__path__ = []
 sys.exit(main())
@@ -82,7 +82,7 @@ def load_without(name: str, text: str) -> LoadedConfig:
 )
 def test_key_of_a_missing_feature_causes_a_warning(name: str, text: str) -> None:
     (warning,) = set(load_without(name, text).warnings) - set(load_without("", text).warnings)
-    assert f'has no effect: this program was built without the feature "{name}" (flags-1.hcl:' in warning
+    assert f'has no effect: this binary was built without the feature "{name}" (flags-1.hcl:' in warning
 
 
 def test_key_that_turns_a_missing_feature_off_causes_no_warning() -> None:
@@ -91,18 +91,18 @@ def test_key_that_turns_a_missing_feature_off_causes_no_warning() -> None:
 
 @pytest.mark.parametrize("text", ['auto_encrypt { tls = true } ca_file = "/ca.pem"', 'default_intention_policy = "deny"'])
 def test_protection_of_a_missing_feature_is_refused(text: str) -> None:
-    with pytest.raises(ConfigError, match='''can't be granted: this program was built without the feature "mesh"'''):
+    with pytest.raises(ConfigError, match='''can't be granted: this binary was built without the feature "mesh"'''):
         load_without("mesh", text)
 
 
 @pytest.mark.parametrize("key", ["exchange_gossip_keys", "require_member_add", "verify_peer_address"])
 def test_protection_of_etcd_is_refused_without_the_feature(key: str) -> None:
-    with pytest.raises(ConfigError, match=f'''{key} can't be granted: this program was built without the feature "etcd"'''):
+    with pytest.raises(ConfigError, match=f'''{key} can't be granted: this binary was built without the feature "etcd"'''):
         load_without("etcd", f"server = true etcd {{ enabled = true {key} = true }}")
 
 
 def test_file_of_etcd_is_refused_without_the_feature() -> None:
-    with pytest.raises(ConfigError, match='''yml can't be read: this program was built without the feature "etcd"'''):
+    with pytest.raises(ConfigError, match='''yml can't be read: this binary was built without the feature "etcd"'''):
         load([], Sources(etcd_file="etcd.yml"))
 
 
@@ -117,5 +117,5 @@ async def test_missing_library_is_named_with_its_extra(tmp_path: Path, monkeypat
     (tmp_path / "incomplete" / "agent.py").write_text("import absent_library")
     monkeypatch.syspath_prepend(tmp_path)
     features = EnabledFeatures([Feature("incomplete", is_enabled=lambda _: True, extra="vault")])
-    with pytest.raises(StartFailed, match=r"lacks the module absent_library, install it with: .* -m pip install 'hvac"):
+    with pytest.raises(StartFailed, match=r"does not have the module absent_library, install it with: .* -m pip install 'hvac"):
         await features.load(load_options())

@@ -114,7 +114,7 @@ def _has_synced(log: str) -> bool:
     """Return whether an agent has put into the catalog what the servers accept from it, or does not log that."""
     if "started state syncer: services=" not in log or "first sync with the catalog finished" in log:
         return True
-    # One refusal may precede the creation of the agent's token. After two, the test does not want the agent to sync.
+    # One rejection may precede the creation of the agent's token. After two, the test does not want the agent to sync.
     failures = re.findall(r"failed to sync changes.*", log)
     return sum("No cluster leader" not in line and "No known Consul servers" not in line for line in failures) >= 2
 
@@ -224,7 +224,7 @@ class Agent:
         3. The management token of its configuration works, and the leader has registered the node.
         4. The agent has synced its node and its configured services, as far as the servers accept them.
 
-        Steps 2 and 3 need plain HTTP, and with access control lists step 3 needs that token. Step 4 needs the level `info` and
+        Steps 2 and 3 need plain HTTP, and with ACLs step 3 needs that token. Step 4 needs the level `info` and
         the current release. The other steps still apply if one cannot be observed.
         """
         try:

@@ -1,4 +1,4 @@
-"""Certificate authority for tests."""
+"""CA for tests."""
 
 import datetime
 import ipaddress
@@ -17,7 +17,7 @@ def _to_pem(key: ec.EllipticCurvePrivateKey) -> str:
 
 
 class Authority:
-    """Certificate authority that writes its certificates and their keys to a directory.
+    """CA that writes its certificates and their keys to a directory.
 
     With a `parent` it is an intermediate one, and the files that it issues end with its chain.
     """

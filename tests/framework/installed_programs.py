@@ -11,7 +11,7 @@ import pytest
 
 
 def find(program: str) -> str | None:
-    """Return the path of a program, or None. Search PATH, the folder in PEERS, and the one that `get-peers` installs to.
+    """Return the path of a program, or None. Search PATH, the directory in PEERS, and the one that `get-peers` installs to.
 
     The variable CONSUL_PROGRAM selects a release of Consul by its path.
     """
@@ -36,5 +36,5 @@ def read_consul_release() -> tuple[int, ...]:
 
 def needs(program: str) -> pytest.MarkDecorator:
     """Return a mark that skips a test if the program is not installed."""
-    reason = f"{program} is neither in PATH nor in the folder that PEERS names"
+    reason = f"{program} is neither in PATH nor in the directory that PEERS names"
     return pytest.mark.skipif(find(program) is None, reason=reason)

@@ -236,7 +236,7 @@ class Node:
 class Cluster:
     """Servers that share a gossip pool. `options`, except `tls`, are passed to the `ServerOptions` of each.
 
-    `connect_ca` has the initial settings of the certificate authority. None: there is none.
+    `connect_ca` has the initial settings of the CA. None: there is none.
     """
 
     def __init__(self, folder: Path, *, seed: int = 1, connect_ca: dict[str, Any] | None = None, **options: Any) -> None:

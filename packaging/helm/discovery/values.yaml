@@ -25,8 +25,8 @@ secrets:
 servers:
   # 3 tolerate one failure, and 5 tolerate two. 1 is for a laptop, and 6 for redundancy zones.
   replicas: 3
-  # Secret with the folder that "discovery init" wrote for the servers. Default: RELEASE-server.
-  # A second secret, whose name has the suffix "-tls", contains its subfolder "tls". The same holds for the other agents.
+  # Secret with the directory that "discovery init" wrote for the servers. Default: RELEASE-server.
+  # A second secret, whose name has the suffix "-tls", contains its subdirectory "tls". The same holds for the other agents.
   secret: ""
   # Further settings in HCL. They override those in the secret. Put tokens and keys into the secret, not here.
   config: ""
@@ -73,10 +73,10 @@ servers:
 clients:
   # Whether each node runs a client agent.
   enabled: true
-  # Secret with the folder that "discovery init" wrote for client agents. Default: RELEASE-client.
+  # Secret with the directory that "discovery init" wrote for client agents. Default: RELEASE-client.
   secret: ""
   config: ""
-  # Folder on each node for the data of its agent. The chart adds /NAMESPACE/RELEASE.
+  # Directory on each node for the data of its agent. The chart adds /NAMESPACE/RELEASE.
   hostPath: /var/lib/discovery-client
   resources:
     requests: {cpu: 100m, memory: 128Mi}

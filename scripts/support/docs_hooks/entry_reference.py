@@ -1,4 +1,4 @@
-"""MkDocs hook that generates the tables of unsupported fields in `docs/mesh/config-entries.md` from the source of the warnings."""
+"""MkDocs hook that generates the tables of unsupported fields in `docs/mesh/config-entries.md`."""
 
 import re
 from collections.abc import Iterator

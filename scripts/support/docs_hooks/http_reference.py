@@ -28,7 +28,7 @@ _TOPICS = {
     "query": ("Prepared queries", ("query",)),
     "events": ("Events and history", ("event", "events", "history")),
     "acl": ("Access control", ("acl",)),
-    "mesh": ("Mesh and configuration entries", ("connect", "config", "discovery-chain")),
+    "mesh": ("Mesh and config entries", ("connect", "config", "discovery-chain")),
     "peering": ("Cluster peering", ("peering", "peerings")),
     "operator": ("Cluster operation", ("operator", "status", "snapshot", "pprof", "openapi.json")),
     "internal": ("Web interface and internal", ("internal",)),

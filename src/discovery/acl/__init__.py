@@ -1,4 +1,4 @@
-"""Access control lists: the rule language, and decisions about requests.
+"""ACLs: the rule language, and decisions about requests.
 
 - `rules` parses the text of policies.
 - `authorizer` combines all rules of a token, and decides whether they grant a permission.

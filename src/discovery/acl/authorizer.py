@@ -7,7 +7,7 @@ If no rule matches, the default policy applies. Of two rules for the same name, 
 For example, a token has `key_prefix "app/"` with `write`, and `key "app/secret"` with `read`:
 
 1. A write to `app/config` matches only the prefix, and is allowed.
-2. A write to `app/secret` matches both rules. The exact rule decides, so the write is refused.
+2. A write to `app/secret` matches both rules. The exact rule decides, so the write is denied.
 3. A read of `other` matches no rule, so the default policy decides.
 
 Names of nodes, services and queries are case-insensitive in the catalog. To compare only the given spelling would let a client
@@ -118,7 +118,7 @@ class _Names:
     def add_folded(self, rules: Mapping[Match, dict[str, Access]]) -> None:
         """Store a copy of `rules` with lower-case names in `folded`. An access must then be allowed by both sets of rules.
 
-        No copy is stored if it could never refuse an access that the original rules allow.
+        No copy is stored if it could never deny an access that the original rules allow.
         """
         levels = {access for names in rules.values() for name, access in names.items() if name}
         if len(levels) <= 1 and all(access >= self.default for access in levels):
@@ -220,7 +220,7 @@ class Authorizer:
     def actual(self) -> "Authorizer":
         """Authorizer that gives the real decisions of the rules, which is normally this object.
 
-        In report mode, a wrapper allows requests even if they lack a permission. That wrapper returns the authorizer that it
+        In report mode, a wrapper allows requests even if a permission is missing. That wrapper returns the authorizer that it
         wraps.
         """
         return self

@@ -25,7 +25,7 @@ class AuthorizerCache:
     def get(self, policies: Iterable[str]) -> Authorizer:
         """Return the authorizer for the text of all policies that apply to a token.
 
-        Raises `InvalidRules` if a text cannot be read. The request must then be refused, because the text may deny something.
+        Raises `InvalidRules` if a text cannot be read. The request must then be rejected, because the text may deny something.
         """
         return self._compile(tuple(sorted(set(policies))))
 

@@ -1,6 +1,6 @@
-"""Record of decisions in memory: the latest refusals, and in report mode all permissions that requests need.
+"""Record of decisions in memory: the latest denials, and in report mode all permissions that requests need.
 
-In report mode, requests are allowed even if they lack a permission. So operators can write the policies of a running cluster
+In report mode, requests are allowed even if a permission is missing. So operators can write the policies of a running cluster
 before its ACLs take effect. `suggest` turns the recorded permissions into a policy.
 """
 
@@ -22,7 +22,7 @@ _MAX_NEEDS: Final = 2000
 
 
 class Refusal(msgspec.Struct, frozen=True):
-    """Permission that a token lacks. `count` requests lacked it, the latest at `time` (seconds since 1970)."""
+    """Missing permission of a token. `count` requests needed it, the latest at `time` (seconds since 1970)."""
 
     accessor_id: str
     permission: Permission
@@ -31,11 +31,11 @@ class Refusal(msgspec.Struct, frozen=True):
 
 
 class DecisionLog:
-    """An agent's latest ACL refusals, and the permissions that requests needed. `clock` returns seconds since 1970."""
+    """An agent's latest ACL denials, and the permissions that requests needed. `clock` returns seconds since 1970."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self.counts: Counter[tuple[str, Access]] = Counter()
-        """Number of refusals by resource and access, since the start of the agent."""
+        """Number of denials by resource and access, since the start of the agent."""
         self._clock = clock
         self._refusals: BoundedMap[tuple[str, Permission], Refusal] = BoundedMap(_MAX_REFUSALS)
         self._needs: BoundedMap[str, dict[Permission, None]] = BoundedMap(_MAX_TOKENS)
@@ -49,7 +49,7 @@ class DecisionLog:
         return previous is None
 
     def refusals(self) -> list[Refusal]:
-        """Return the latest refusals, the most recent first."""
+        """Return the latest denials, the most recent first."""
         return list(reversed(self._refusals.values()))
 
     def add_need(self, accessor_id: str, permission: Permission) -> None:
@@ -67,7 +67,7 @@ class DecisionLog:
 
 
 class ReportingAuthorizer(Authorizer):
-    """Authorizer for report mode: it allows requests that lack a permission, and records the needed and missing permissions.
+    """Authorizer for report mode: it allows requests despite missing permissions, and records the needed and missing permissions.
 
     Permissions for the resource `acl`, which also protects snapshots, are still enforced. Otherwise anyone could read token
     secrets, and use them after report mode has ended.

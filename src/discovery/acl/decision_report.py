@@ -12,7 +12,7 @@ from .permissions import Permission
 
 
 def report(log: DecisionLog, accessor_id: str) -> AccessDecisions:
-    """Return the ACL refusals in `log`, and the permissions that requests with the token `accessor_id` have needed."""
+    """Return the ACL denials in `log`, and the permissions that requests with the token `accessor_id` have needed."""
     refused = [
         RefusedPermission(**_to_fields(item.permission), accessor_id=item.accessor_id, count=item.count, time=int(item.time))
         for item in log.refusals()
@@ -25,7 +25,7 @@ def _to_fields(permission: Permission) -> dict[str, Any]:
 
 
 def merge(replies: Iterable[AccessDecisions]) -> AccessDecisions:
-    """Combine the decisions of several agents. Merge refusals with the same token and permission, newest first."""
+    """Combine the decisions of several agents. Merge denials with the same token and permission, newest first."""
     refused: dict[RefusedPermission, RefusedPermission] = {}
     needed: dict[NeededPermission, None] = {}
     unreachable: list[str] = []

@@ -1,4 +1,4 @@
-"""The token of a request together with its permissions, and the errors for refused requests."""
+"""The token of a request together with its permissions, and the errors for rejected requests."""
 
 import re
 from typing import Final, Protocol
@@ -18,7 +18,7 @@ ANONYMOUS_ACCESSOR: Final = "00000000-0000-0000-0000-000000000002"
 
 
 class PermissionDenied(DiscoveryError):
-    """Refusal of a request whose token is valid, but lacks a permission.
+    """Rejection of a request whose token is valid, but is missing a permission.
 
     Clients recognize this error by the first words of its text, so those words must not change.
     """
@@ -28,7 +28,7 @@ class PermissionDenied(DiscoveryError):
 
 
 class TokenUnchecked(PermissionDenied):
-    """Temporary refusal by an agent that cannot find out whether a token is valid."""
+    """Temporary rejection by an agent that cannot find out whether a token is valid."""
 
     kind = ErrorKind.TOKEN_UNCHECKED
 
@@ -37,7 +37,7 @@ class TokenUnchecked(PermissionDenied):
 
 
 class TokenUnknown(DiscoveryError):
-    """Refusal of a request whose token does not exist, has expired, or was deleted."""
+    """Rejection of a request whose token does not exist, has expired, or was deleted."""
 
     status = 403
 
@@ -48,14 +48,14 @@ class TokenUnknown(DiscoveryError):
 
 
 def is_refusal(error: DiscoveryError) -> bool:
-    """Return whether `error` refuses a request because of its token."""
+    """Return whether `error` rejects a request because of its token."""
     return error.kind in REFUSAL_KINDS
 
 
 def is_lasting_refusal(error: DiscoveryError) -> bool:
-    """Return whether `error` shows that the token is unknown or lacks a permission.
+    """Return whether `error` shows that the token is unknown or is missing a permission.
 
-    A server that cannot check tokens yet also refuses requests, but that says nothing about the token. So use this function to
+    A server that cannot check tokens yet also rejects requests, but that says nothing about the token. So use this function to
     decide whether to stop retrying or to advise an operator. Use `is_refusal` to decide whether a cached response must be
     withheld.
     """
@@ -83,7 +83,7 @@ UNKNOWN_ACCESSOR: Final = "unknown"
 class Identity(msgspec.Struct, frozen=True):
     """Valid token of a request, with its permissions.
 
-    `accessor_id` is empty while ACLs are disabled. `description` is the token's description, and `log` records refusals.
+    `accessor_id` is empty while ACLs are disabled. `description` is the token's description, and `log` records rejections.
 
     `changed_index` is the state index in this datacenter at which the token's permissions may last have changed, or 0. Filtered
     results have at least this index, so that a blocking query notices a change of permissions.
@@ -146,7 +146,7 @@ class Identity(msgspec.Struct, frozen=True):
             sentence = f"anonymous token {lacks}. The anonymous token is used implicitly when a request does not specify a token."
             token = ""
             if missing.resource in (ACL, KEYRING):
-                # No advice: this rule would open the access control lists or the gossip keys to all clients.
+                # No advice: this rule would open ACLs or the gossip keys to all clients.
                 return PermissionDenied(f"Permission denied: {sentence}")
         else:
             sentence = f"token with AccessorID '{self.accessor_id}' {lacks}"
@@ -157,7 +157,7 @@ class Identity(msgspec.Struct, frozen=True):
         if self.authorizer.denies(grant):
             advice = f"a rule for {grant.header} denies it"
         elif missing.name and (missing.resource == SESSION or (missing.resource, missing.access) == (AGENT, Access.READ)):
-            # The name is that of the caller's machine, so the same program would be refused again on the next one.
+            # The name is that of the caller's machine, so the same application would be rejected again on the next one.
             advice += f", or for all nodes with: {granting_rule(Permission(missing.resource, missing.access, ''))}"
         return PermissionDenied(f"Permission denied: {sentence} ({token}{advice})")
 

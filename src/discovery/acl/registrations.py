@@ -4,7 +4,7 @@ It is not enough to check the names in a request, because a registration can rep
 
 1. The catalog has an instance of the service `db` with the ID `db1`.
 2. A token that may write only `web` registers a service `web` with the ID `db1`, on the same node.
-3. This would replace the instance of `db`. So the request also needs write access to `db`, and is refused.
+3. This would replace the instance of `db`. So the request also needs write access to `db`, and is rejected.
 
 For the same reason, a change also needs the permission for the spelling that is stored. Names of nodes and services are
 case-insensitive, but a rule grants only its own spelling.

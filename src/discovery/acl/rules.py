@@ -1,8 +1,8 @@
 """Parser for the rules of a policy, which are written in HCL or JSON.
 
 Consul ignores unknown resources and fields. Here they cause a warning that names the position and the most similar valid name.
-A new policy is refused only if the ignored text, spelled correctly, would take a right away, because its tokens would then have
-more rights than the author intended. Source: Consul's documentation of ACL rules.
+A new policy is rejected only if the ignored text, spelled correctly, would remove a permission, because its tokens would then
+have more permissions than the author intended. Source: Consul's documentation of ACL rules.
 """
 
 import re
@@ -150,7 +150,7 @@ def parse(text: str, *, strict: bool = True) -> ParsedRules:
     """Return the rules of a policy. Raises `InvalidRules`.
 
     Unless `strict` is set, the text may be longer than `MAX_LENGTH`, and unknown resources and fields are ignored even if they
-    would take a right away.
+    would remove a permission.
     """
     if strict:
         check_length(text)
@@ -217,7 +217,7 @@ class _Parser:
         word = entry.key.lower()
         if word in _WITHOUT_EFFECT:
             advice = "move the rules that you need out of this block" if word in _SCOPES else "remove it"
-            self._unknown_blocks.append((entry, f"{word} has no effect: this program has no such resource; {advice}"))
+            self._unknown_blocks.append((entry, f"{word} has no effect: this binary has no such resource; {advice}"))
             return
         resource, match = _RESOURCES[word]
         if resource in UNNAMED:
@@ -277,7 +277,7 @@ class _Parser:
             if name in fields:
                 self._warn(entry.offset, f"{header} sets {name} twice; only the last one counts")
             if name == _SENTINEL:
-                self._warn(entry.offset, f"{name} has no effect: this program does not support Sentinel")
+                self._warn(entry.offset, f"{name} has no effect: this binary does not support Sentinel")
             fields[name] = entry.node
         return fields
 

@@ -1,4 +1,4 @@
-"""Settings of the access control lists of one agent, which the daemon passes to its server, HTTP, DNS and local parts."""
+"""ACL settings of one agent, which the daemon passes to its server, HTTP, DNS and local parts."""
 
 from typing import Final
 
@@ -54,7 +54,7 @@ class TokenSlots(msgspec.Struct):
 
 
 class AccessOptions(msgspec.Struct, frozen=True, kw_only=True):
-    """Options of the access control lists. Times are seconds.
+    """ACL options. Times are seconds.
 
     The primary datacenter owns policies, roles and global tokens. The others replicate policies and roles, and with
     `replicate_tokens` also global tokens.
@@ -94,7 +94,7 @@ class AccessOptions(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def denies_in_outage(self) -> bool:
-        """Whether the agent refuses a cached token that is older than `cache_ttl` if no server can confirm it."""
+        """Whether the agent rejects a cached token that is older than `cache_ttl` if no server can confirm it."""
         return self.down_policy == "deny" and not self.report_only
 
     def connects_by_default(self, authorizer: Authorizer, *, is_denied_by_servers: bool = False) -> bool:
@@ -102,7 +102,7 @@ class AccessOptions(msgspec.Struct, frozen=True, kw_only=True):
 
         `authorizer` belongs to the caller's token. It cannot decide alone, because it allows everything while ACLs are disabled,
         and during an outage with the down policy `allow`. Neither case may open the mesh. `is_denied_by_servers` says that the
-        servers deny by default, which applies even if this agent lacks that setting.
+        servers deny by default, which applies even if this agent does not have that setting.
         """
         if self.default_intention_policy:
             return self.default_intention_policy == "allow"

@@ -20,7 +20,7 @@ _REASONS: Final = {
     "dropped": "dropped entries",
     "silent": "does not report",
     "gap": "did not count for a time",
-    "datacenter": "does not answer, or has the feature off",
+    "datacenter": "does not answer, or has the feature disabled",
     "peers": "their lookups are not visible here",
 }
 
@@ -72,19 +72,19 @@ def has_only_gaps(answer: Json) -> bool:
 
 
 def describe_coverage(answer: Json) -> str:
-    """Return sentences with the period of an answer, and with all that it lacks."""
+    """Return sentences that state the period of a result, and which data is missing from it."""
     until = f", until {_format_span(answer['To'], answer['Time'])} ago" if answer.get("Time", "") > answer["To"] else ""
     sentences = [f"The answer covers {_format_span(answer['From'], answer['To'])}, since {answer['From']}{until}."]
     if has_only_gaps(answer):
         sentences.append(f"It is complete since {max(lack['To'] for lack in answer['Lacking'])}, and has gaps before that.")
     elif lacking := dict.fromkeys(f"{name_lack(lack)} ({explain_lack(lack)})" for lack in answer["Lacking"]):
-        sentences.append(f"It lacks {format_names(list(lacking))}.")
+        sentences.append(f"Data is missing from {format_names(list(lacking))}.")
     if answer["Hidden"]:
-        sentences.append("It lacks the services and nodes that your token may not read.")
+        sentences.append("Services and nodes that your token cannot read are omitted.")
     if answer["Truncated"]:
         sentences.append("It has only the latest callers, because there are too many.")
     if len(sentences) == 1:
-        sentences.append(f"It lacks no agent{'' if answer['Complete'] else ', but its period is shorter than requested'}.")
+        sentences.append(f"All agents have reported{'' if answer['Complete'] else ', but its period is shorter than requested'}.")
     return " ".join(sentences)
 
 

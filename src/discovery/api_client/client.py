@@ -60,9 +60,9 @@ class StatusError(RequestError):
     def __init__(self, status: int, body: bytes, advice: str = "") -> None:
         self.status = status
         self.is_html = body.lstrip()[:20].lower().startswith((b"<!doctype", b"<html", b"<head", b"<body", b"<h1", b"<?xml"))
-        self.text = "a web page, probably from another program than an agent" if self.is_html else body.decode(errors="replace")
+        self.text = "a web page, probably not from an agent" if self.is_html else body.decode(errors="replace")
         self.kind = find_kind(self.text, status)
-        # Each agent that forwards a request adds a prefix. For a refusal, the path of the request does not matter at all.
+        # Each agent that forwards a request adds a prefix. For a rejection, the path of the request does not matter at all.
         text = _FORWARDED.sub("" if status == 403 else r"\1", self.text)
         super().__init__(f"Unexpected response code: {status} ({text})", advice)
 
@@ -144,7 +144,10 @@ class Client(NamedTuple):
     """Time to wait for the connection, and for each part of the response."""
     empty_results: ResultObserver | None = None
     purpose: str = INSPECT
-    """Value of `PURPOSE_HEADER`. A command through which programs find services must change it, so that they count as callers."""
+    """Value of `PURPOSE_HEADER`.
+
+    A command through which applications find services must change it, so that they count as callers.
+    """
     advisor: Advisor = Advisor()
 
     def with_progress(self, count_bytes: Callable[[int], None]) -> "Client":
@@ -214,7 +217,7 @@ class Client(NamedTuple):
     def _record(self, method: str, params: Params, response: "ResponseReader", body: bytes) -> None:
         if self.empty_results is None or self.endpoint.token_source is None:
             return
-        # Status 404 is an empty list of keys. A single key is refused instead of being hidden.
+        # Status 404 is an empty list of keys. A single key is rejected instead of being hidden.
         if method == "GET" and (response.status == 200 or params.get("recurse") or params.get("keys")):
             self.empty_results.record(body, response.headers.get, self.endpoint.token_source)
         else:

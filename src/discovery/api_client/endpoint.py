@@ -36,7 +36,7 @@ class Endpoint(NamedTuple):
     token_source: str | None = None
     """Name of the setting that `token` comes from, for error messages. It is empty if the user gave no token.
 
-    It is None if the program chose the credentials itself.
+    It is None if the application chose the credentials itself.
     """
     servers: list[str] | None = None
     """`host:port` of this endpoint and of the servers to try if it fails. The client moves the one that responds to the front."""

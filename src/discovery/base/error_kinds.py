@@ -35,7 +35,7 @@ class ErrorKind(StrEnum):
     """An auth method could not verify the credentials of a login."""
     TOKEN_UNKNOWN = auto()
     TOKEN_UNCHECKED = auto()
-    """Temporary refusal by an agent that cannot find out whether the token is valid."""
+    """Temporary rejection by an agent that cannot find out whether the token is valid."""
     ACL_OBJECT_MISSING = auto()
     """The token, policy, role, auth method or binding rule that the request names does not exist."""
     NEEDS_BOOTSTRAP = auto()
@@ -71,6 +71,6 @@ class ErrorKind(StrEnum):
 
 UNKNOWN_TOKEN_KINDS = frozenset({ErrorKind.TOKEN_UNKNOWN, ErrorKind.ACL_OBJECT_MISSING, ErrorKind.NEEDS_BOOTSTRAP})
 REFUSAL_KINDS = UNKNOWN_TOKEN_KINDS | {ErrorKind.PERMISSION_DENIED, ErrorKind.CREDENTIALS_REFUSED, ErrorKind.TOKEN_UNCHECKED}
-"""Kinds that refuse a request because of a token. Their status is 403."""
+"""Kinds that reject a request because of a token. Their status is 403."""
 UNAVAILABLE_KINDS = frozenset({ErrorKind.CAPABILITY_UNAVAILABLE, ErrorKind.UNKNOWN_METHOD})
 """Kinds which show that a server is too old for a request."""

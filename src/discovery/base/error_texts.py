@@ -54,7 +54,7 @@ _FAILURES: Final = {
     ErrorKind.QUERY_NOT_FOUND: "Query not found$",
     ErrorKind.INTENTION_NOT_FOUND: "Intention not found$",
     ErrorKind.INDEX_STALE: r'failed to (?:set|delete) \w+ ".*", index is stale$',
-    # These allow any context, because an agent that overlooks a refusal may continue to use a cached response.
+    # These allow any context, because an agent that overlooks a rejection may continue to use a cached response.
     ErrorKind.TOKEN_UNCHECKED: "Permission denied: the token cannot be checked",
     ErrorKind.CREDENTIALS_REFUSED: 'Permission denied: login with auth method "',
     ErrorKind.PERMISSION_DENIED: f"{_CONTEXT}Permission denied",
@@ -104,7 +104,7 @@ def reports_unreachable_server(text: str) -> bool:
 
 
 def find_reset_index(text: str) -> str | None:
-    """Return the reset index from the error text of a refused ACL bootstrap, or None for any other text.
+    """Return the reset index from the error text of a rejected ACL bootstrap, or None for any other text.
 
     An operator needs this index to allow another bootstrap.
     """

@@ -172,7 +172,7 @@ class NotStored(RequestFailed):
 
 
 class CertificateRateExceeded(DiscoveryError):
-    """Request for a certificate over the limit of the certificate authority (`CSRMaxPerSecond`)."""
+    """Request for a certificate over the limit of the CA (`CSRMaxPerSecond`)."""
 
     status = 429
     kind = ErrorKind.CERTIFICATE_LIMIT
@@ -196,7 +196,7 @@ def is_client_status(status: int) -> bool:
 
 
 def get_client_status(error: object) -> int:
-    """Return an error's HTTP status if it is 4xx or 503, and otherwise 0. RPC replies carry this status beside the text."""
+    """Return an error's HTTP status if it is 4xx or 503, and otherwise 0. RPC replies carry this status next to the text."""
     return error.status if isinstance(error, DiscoveryError) and is_client_status(error.status) else 0
 
 
@@ -211,7 +211,7 @@ def is_moved(error: object) -> bool:
 
 
 def is_unknown_method(error: DiscoveryError) -> bool:
-    """Return whether a server has refused a call because it lacks the RPC method."""
+    """Return whether a server has rejected a call because it does not have the RPC method."""
     return error.kind is ErrorKind.UNKNOWN_METHOD
 
 

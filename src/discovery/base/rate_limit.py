@@ -50,7 +50,7 @@ class ClientRateLimit:
     def reserve(self, address: str, now: float) -> float | None:
         """Count a request from `address`, and return the seconds that it must wait.
 
-        If the wait would be too long, count nothing and return None. The caller must then refuse the request.
+        If the wait would be too long, count nothing and return None. The caller must then reject the request.
         """
         due_times = self._due_times
         due = max(due_times.get(address, 0.0), now - _BURST_SECONDS)

@@ -9,6 +9,6 @@ RELEASE_TAG: Final = "release"
 """Gossip tag with an agent's own release. Consul has no such tag."""
 
 PREVIOUS_RELEASE: Final = (0, 5)
-"""Major and minor version of the oldest release whose agents may run beside this one."""
+"""Major and minor version of the oldest release whose agents may run alongside this one."""
 
 UPGRADE_ADVICE: Final = "first upgrade all agents to {}.{}, see docs/operations/upgrade.md".format(*PREVIOUS_RELEASE)

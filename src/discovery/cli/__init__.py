@@ -2,6 +2,6 @@
 
 `main.py` selects a command, and imports only that command's module. Features add commands with `Feature.cli`. The features are
 imported only to look up a command that the core does not have, or to list all commands. So `kv get` imports no feature. Each flag
-declares which other flags it needs or conflicts with (`flags.py`). `lock` runs its program under a guard process
+declares which other flags it needs or conflicts with (`flags.py`). `lock` runs its command under a guard process
 (`lock_guard.py`).
 """

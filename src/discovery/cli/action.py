@@ -37,7 +37,7 @@ class Action(NamedTuple):
     """Command that does something. `run` returns the exit code (None means 0) or raises `CommandError`."""
 
     usage: str
-    """Usage line without the program's name, such as `kv get [options] [KEY_OR_PREFIX]`."""
+    """Usage line without the binary's name, such as `kv get [options] [KEY_OR_PREFIX]`."""
     synopsis: str
     """One line that describes the command in the list of its group."""
     run: Callable[[Arguments], int | None]
@@ -47,7 +47,7 @@ class Action(NamedTuple):
     own_arguments: int | None = None
     """Number of positional arguments that belong to this command.
 
-    Later ones are passed on to another program or command. None means that nothing is passed on.
+    Later ones are passed on to another command. None means that nothing is passed on.
     """
     flag_error_code: int = 1
     """Exit code after an invalid flag."""
@@ -61,7 +61,7 @@ class Action(NamedTuple):
 
     @property
     def example_lines(self) -> list[str]:
-        """Examples as command lines without the program's name."""
+        """Examples as command lines without the binary's name."""
         return [f"{self.name} {example}".rstrip() for example in self.examples]
 
     @property
@@ -148,9 +148,9 @@ class Group(NamedTuple):
     synopsis: str
     commands: Mapping[str, "Action | Group | LazyCommand"]
     examples: Sequence[str] = ()
-    """Example command lines for the help page, without the program's name."""
+    """Example command lines for the help page, without the binary's name."""
     internal: Mapping[str, Action] = {}
-    """Commands that only the program itself calls. No list shows them."""
+    """Commands that only the binary itself calls. No list shows them."""
 
     def __call__(self, arguments: Sequence[str], load_schema: LoadSchema = lack_schema) -> int:
         first = arguments[0] if arguments else ""

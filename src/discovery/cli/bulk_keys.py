@@ -87,7 +87,7 @@ def _write_batch(client: Client, batch: Sequence[KeyChange]) -> Iterator[Sequenc
 def _write_separately(client: Client, batch: Sequence[KeyChange]) -> Iterator[Sequence[KeyChange]]:
     """Write each key with its own request, instead of in a transaction.
 
-    This shows which key is refused, and stores values that are too large for a transaction, which encodes them in base64.
+    This shows which key is rejected, and stores values that are too large for a transaction, which encodes them in base64.
     """
     for change in batch:
         with error_context(f"Error! Failed writing data for key {change.key}"):

@@ -1,4 +1,4 @@
-"""Certificate authorities and certificates in files, for the commands below `tls`.
+"""CAs and certificates in files, for the commands below `tls`.
 
 Keys use the elliptic curve P-256. Names follow Consul's checks: `server.<datacenter>.<domain>` identifies a server.
 
@@ -45,17 +45,17 @@ It is not a secret: the file's permissions protect the key, as they do for the P
 
 
 class Authority(NamedTuple):
-    """Certificate of an authority, and its key."""
+    """CA certificate and key."""
 
     certificate: x509.Certificate
     key: ec.EllipticCurvePrivateKey
 
 
-# --- Authorities ----------------------------------------------------------------------------------------------------
+# --- CAs ----------------------------------------------------------------------------------------------------
 
 
 def create_authority(common_name: str, days: int, permitted_domains: Sequence[str] = (), uri: str = "") -> Authority:
-    """Create an authority. It may only sign names in `permitted_domains`, if there are any."""
+    """Create a CA. It may only sign names in `permitted_domains`, if there are any."""
     key = create_key()
     serial = x509.random_serial_number()
     name = create_name(common_name or f"Discovery Agent CA {serial:x}")
@@ -77,7 +77,7 @@ def create_authority(common_name: str, days: int, permitted_domains: Sequence[st
 
 
 def load_authority(certificate_path: str, key_path: str) -> Authority:
-    """Read an authority and its key. Raise `CommandError` if they cannot be used or do not belong together."""
+    """Read a CA and its key. Raise `CommandError` if they cannot be used or do not belong together."""
     certificate_data = read_file(certificate_path, "Error reading CA")
     key_data = read_file(key_path, "Error reading CA key")
     authority = Authority(_parse_authority(certificate_path, certificate_data), _parse_key(key_path, key_data))
@@ -139,10 +139,10 @@ def sign_certificate(
     public_key: CertificatePublicKeyTypes,
     days: int,
 ) -> x509.Certificate:
-    """Create a certificate for an agent or a user. Raise `CommandError` if the authority has expired or may not sign `names`."""
+    """Create a certificate for an agent or a user. Raise `CommandError` if the CA has expired or may not sign `names`."""
     if (end := authority.certificate.not_valid_after_utc) <= runtime.now():
         raise CommandError(
-            f"The authority expired on {end:%Y-%m-%d}, so agents would refuse its certificates. "
+            f"The CA expired on {end:%Y-%m-%d}, so agents would reject its certificates. "
             'See "Recover from expired certificates" in docs/operations/rotate-credentials.md.'
         )
     _check_constraints(authority.certificate, names)
@@ -196,7 +196,7 @@ def _validate_dns_name(name: str) -> str:
 
 
 def _check_constraints(ca: x509.Certificate, names: Sequence[x509.GeneralName]) -> None:
-    """Refuse names that the constraints of the CA do not permit, because clients would reject the certificate."""
+    """Reject names that the CA's name constraints do not permit, because clients would reject the certificate."""
     try:
         constraints = ca.extensions.get_extension_for_class(x509.NameConstraints).value.permitted_subtrees or []
     except x509.ExtensionNotFound:

@@ -16,12 +16,12 @@ from .flags import Arguments, program_name
 
 _SCOPE: Final = {"datacenter": "dc", "namespace": "ns", "partition": "partition"}
 _WITHOUT_TOKEN: Final = ("/v1/acl/bootstrap", "/v1/acl/login")
-"""API paths that need no token. If a request to one of them is refused, advice to pass a token would not help."""
-_SET_CA: Final = "Set -ca-file or CONSUL_CACERT to the certificate of the cluster's authority."
+"""API paths that need no token. If a request to one of them is rejected, advice to pass a token would not help."""
+_SET_CA: Final = "Set -ca-file or CONSUL_CACERT to the cluster's CA certificate."
 _TLS_ADVICE: Final = {
     "certificate required": "The agent requires a client certificate. "
     "Set -client-cert and -client-key, or CONSUL_CLIENT_CERT and CONSUL_CLIENT_KEY.",
-    "unknown ca": "The agent does not trust the client certificate. Set -client-cert to one from the cluster's authority.",
+    "unknown ca": "The agent does not trust the client certificate. Set -client-cert to one from the cluster's CA.",
     "unable to get local issuer": _SET_CA,
     "self-signed": _SET_CA,
     "mismatch": "Set -tls-server-name or CONSUL_TLS_SERVER_NAME to a name in the agent's certificate.",

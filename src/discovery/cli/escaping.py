@@ -11,7 +11,7 @@ from typing import Any, Final, TextIO
 _CONTROL: Final = r"[\x00-\x08\x0b-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069]"
 _UNSAFE: Final = re.compile(rf"(?!\r\n){_CONTROL}")
 _MARK: Final = os.urandom(16).hex()
-"""Delimiter of the program's own control sequences. It is random, so that no text from the cluster can contain it."""
+"""Delimiter of the CLI's own control sequences. It is random, so that no text from the cluster can contain it."""
 
 
 def escape_controls(text: str) -> str:
@@ -36,5 +36,5 @@ class EscapingStream:
 
 
 def mark_sequence(sequence: str, stream: object) -> str:
-    """Mark one of the program's own control sequences, such as a colour, so that `stream` writes it without escaping it."""
+    """Mark one of the CLI's own control sequences, such as a colour, so that `stream` writes it without escaping it."""
     return f"{_MARK}{sequence}{_MARK}" if isinstance(stream, EscapingStream) else sequence

@@ -1,6 +1,6 @@
-"""Parser for flags with the syntax of Go programs: one dash or two, `-flag=value` or `-flag value`, flags before arguments.
+"""Parser for flags with Go's syntax: one dash or two, `-flag=value` or `-flag value`, flags before arguments.
 
-A command defines its flags as a list of `Flag` and calls `parse`. Invalid flags print an error to stderr and end the program
+A command defines its flags as a list of `Flag` and calls `parse`. Invalid flags print an error to stderr and exit
 with exit code 1. `-h`, `-help` and `--help` print the help page and end it with 0. Both raise `SystemExit`, as argparse does.
 
 Source: the documentation of Go's package flag; Consul's help pages and errors, as observed.
@@ -70,33 +70,33 @@ class Flag(NamedTuple):
     """Placeholder for the flag's value in help pages, such as `path` in `-file=<path>`. If empty, the type's text is used."""
     group: str = COMMAND_OPTIONS
     needs: tuple[str, ...] = ()
-    """Names of the flags that this flag depends on. The command is refused if this flag is set and none of them is.
+    """Names of the flags that this flag depends on. The command is rejected if this flag is set and none of them is.
 
     The name `ARGUMENTS` stands for the positional arguments.
     """
     excludes: tuple[str, ...] = ()
-    """Names of the flags that conflict with this flag. The command is refused if this flag and one of them are both set.
+    """Names of the flags that conflict with this flag. The command is rejected if this flag and one of them are both set.
 
     The name `ARGUMENTS` stands for the positional arguments.
     """
     is_dispensable: bool = False
-    """Whether this flag is ignored with a warning if `needs` or `excludes` would refuse the command.
+    """Whether this flag is ignored with a warning if `needs` or `excludes` would reject the command.
 
     Use this if Consul ignores the flag, and the command does no harm without it.
     """
     refuses_empty: bool = False
-    """Whether the command is refused if the flag is given with an empty value, as in `-id=`.
+    """Whether the command is rejected if the flag is given with an empty value, as in `-id=`.
 
     Use this if the command would otherwise behave as if the flag were missing, and so act on the wrong object.
     """
     can_override: bool = False
     """Whether it is usual to repeat the flag with another value. The last value wins anyway, but then without a warning."""
     refuses_repeat: bool = False
-    """Whether the command is refused if the flag is repeated with another value, because ignoring the first would do harm."""
+    """Whether the command is rejected if the flag is repeated with another value, because ignoring the first would do harm."""
     same_as: str = ""
     """If this flag is an alias, the name of the real flag. The parsed value is stored under that name."""
     unavailable: str = ""
-    """If this is a flag of Consul that this program does not support, the reason. Using the flag is then an error."""
+    """If this is a flag of Consul that this binary does not support, the reason. Using the flag is then an error."""
 
     @property
     def default_value(self) -> object:
@@ -108,7 +108,7 @@ class Flag(NamedTuple):
 
 
 def unavailable_flags(reason: str, *names: str, type: FlagType = FlagType.TEXT) -> tuple[Flag, ...]:
-    """Return flags that Consul has but this program refuses. `reason` says why, as a clause without a full stop."""
+    """Return flags that Consul has but this binary rejects. `reason` says why, as a clause without a full stop."""
     return tuple(Flag(name, type, f"Not available: {reason}.", unavailable=reason) for name in names)
 
 
@@ -116,11 +116,11 @@ class CommandHelp(NamedTuple):
     """Text of a help page without the flags."""
 
     usage: str
-    """Usage line without the program's name, such as `kv get [options] [KEY_OR_PREFIX]`."""
+    """Usage line without the binary's name, such as `kv get [options] [KEY_OR_PREFIX]`."""
     description: str = ""
     """Description of the command, without indentation. The help page indents it and wraps long lines."""
     examples: Sequence[str] = ()
-    """Example command lines for the help page, without the program's name."""
+    """Example command lines for the help page, without the binary's name."""
 
 
 LoadSchema: TypeAlias = Callable[[], "Schema"]
@@ -206,8 +206,8 @@ def parse(
     Raise `SystemExit` with code 0 after printing the help page, and with `error_code` after printing an error about a flag. With
     `checks_order`, raise `CommandError` if one of the command's flags follows an argument, as in `kv get KEY -recurse`.
 
-    `own_arguments` is for commands that run another program, such as `lock`. Only that many positional arguments belong to the
-    command. After the next one, which names the program, words that look like flags are left to that program.
+    `own_arguments` is for commands that run a child process, such as `lock`. Only that many positional arguments belong to the
+    command. After the next one, which names the child, words that look like flags are left to the child.
     """
     try:
         return _parse({flag.name: flag for flag in flags}, list(arguments), own_arguments, checks_order=checks_order)
@@ -222,7 +222,7 @@ def parse(
 
 
 def read_flags(flags: Sequence[Flag], arguments: Sequence[str]) -> Arguments:
-    """Parse a command line that was meant for another program, without printing errors or help.
+    """Parse a command line that was meant for another tool, without printing errors or help.
 
     Raises `ValueError` or `CommandError`.
     """
@@ -268,13 +268,13 @@ def _format_name(name: str) -> str:
 
 
 def exit_with_usage(error: str, flags: Sequence[Flag], code: int = 1) -> NoReturn:
-    """Print an error with the list of flags, and end the program with `code`. Raises `SystemExit`."""
+    """Print an error with the list of flags, and exit with `code`. Raises `SystemExit`."""
     print(f"{error}\n{format_flag_list(flags)}", file=sys.stderr)
     raise SystemExit(code)
 
 
 def program_name() -> str:
-    """Return the name for help pages: `consul` if the program was called by this name."""
+    """Return the name for help pages: `consul` if the binary was called by this name."""
     return "consul" if PurePath(sys.argv[0]).stem == "consul" else "discovery"
 
 

@@ -1,17 +1,17 @@
-"""Guard: the process between `lock` and its program, which stops the program before the lock can pass to another holder.
+"""Guard: the process between `lock` and its command, which stops the command before the lock can pass to another holder.
 
 A session can end at any time, for example when gossip declares its node failed. The servers then release the lock, but let no
 other client acquire it during the *lock-delay* of 15 s. A *confirmation* is a request whose response shows that the lock is still
-held. The rule: the program must have ended when the lock-delay has passed since the last confirmation was sent.
+held. The rule: the command must have ended when the lock-delay has passed since the last confirmation was sent.
 
 1. At 0 s, `lock` sends a request that confirms the lock, and passes that time to the guard.
 2. At 1 s, the network fails and the session ends. Another client can acquire the lock at 16 s.
-3. No further confirmation arrives. The guard sends SIGTERM to the program at 10 s, and SIGKILL at 13 s.
+3. No further confirmation arrives. The guard sends SIGTERM to the command at 10 s, and SIGKILL at 13 s.
 
-A timer in `lock` itself would not be enough, because `lock` may be killed or suspended while the program continues. So the guard
+A timer in `lock` itself would not be enough, because `lock` may be killed or suspended while the command continues. So the guard
 is a separate process, in a process group of its own.
 
-`lock` sends the guard a `Program`, then the time of each confirmation, and None to stop the program. The guard replies with a
+`lock` sends the guard a `Program`, then the time of each confirmation, and None to stop the command. The guard replies with a
 `Report` for each event.
 """
 
@@ -46,19 +46,19 @@ class Program(NamedTuple):
     arguments: Sequence[str]
     shell: bool
     group: int
-    """Process group that the program joins, so that it can read from the terminal. With 0, it gets a new group."""
+    """Process group that the command joins, so that it can read from the terminal. With 0, it gets a new group."""
     confirmed_at: float
 
 
 class Report(enum.Enum):
     STARTED = enum.auto()
-    """The program has started. The report includes its process ID."""
+    """The command has started. The report includes its process ID."""
     NOT_STARTED = enum.auto()
-    """The program could not be started. The report includes the error text."""
+    """The command could not be started. The report includes the error text."""
     UNCONFIRMED = enum.auto()
     KILLING = enum.auto()
     ENDED = enum.auto()
-    """The program has ended. The report includes its exit code, which is negative if a signal ended it."""
+    """The command has exited. The report includes its exit code, which is negative if a signal ended it."""
 
 
 def read_clock() -> float:
@@ -70,7 +70,7 @@ class Guard:
     """Handle of a guard process, for `lock`."""
 
     def __init__(self, program: Program, stdin: int | None) -> None:
-        """Start the guard, which starts the program. Raise `OSError`."""
+        """Start the guard, which starts the command. Raise `OSError`."""
         adopt_orphans()
         self._connection, other_end = Pipe()
         self._program_id = 0
@@ -80,7 +80,7 @@ class Guard:
         _send(self._connection, program)
 
     def confirm(self, sent_at: float) -> None:
-        """Tell the guard that the lock is still held, which extends the program's deadline.
+        """Tell the guard that the lock is still held, which extends the command's deadline.
 
         `sent_at` is the time just before the request that showed this was sent.
         """
@@ -90,7 +90,7 @@ class Guard:
         _send(self._connection, None)
 
     def receive(self) -> tuple[Report, int | str]:
-        """Wait for the next report. If the guard itself was killed, kill the program."""
+        """Wait for the next report. If the guard itself was killed, kill the command."""
         try:
             name, value = self._connection.recv()
         except (EOFError, OSError):
@@ -134,7 +134,7 @@ def _run(descriptor: int) -> None:
 
 
 def _supervise(connection: Connection, program_id: int, confirmed_at: float) -> int:
-    """Wait until the program ends, or stop it with all its descendants. Return its exit code."""
+    """Wait until the command exits, or stop it with all its descendants. Return its exit code."""
     while program_id not in (codes := _reap_children()):
         if read_clock() >= confirmed_at + TERMINATE_AFTER_SECONDS:
             _report(connection, Report.UNCONFIRMED, 0)
@@ -182,7 +182,7 @@ def _reap_children() -> dict[int, int]:
 
 
 def _signal_all(program_id: int, number: int) -> bool:
-    """Send a signal to the program's process group, and to each descendant outside that group.
+    """Send a signal to the command's process group, and to each descendant outside that group.
 
     No process gets the signal twice. Return whether any of these processes exists.
     """

@@ -3,7 +3,7 @@
 A lock is the key `<prefix>/.lock`, acquired by a session. A semaphore with the limit n is the same key with a list of at most n
 holders, which changes only by check-and-set. Every contender has a key `<prefix>/<session>` that disappears with its session.
 This allows the other contenders to remove failed holders from the list. They wait for the lock-delay of that key first, during
-which the failed holder stops its program (see `lock_guard`).
+which the failed holder stops its command (see `lock_guard`).
 
 Source: Consul documentation, "Distributed Semaphore" and `consul lock`; flags and bodies as observed.
 """
@@ -186,7 +186,7 @@ class Semaphore:
             listed, modified = self._find_holders(pairs)
             live = _find_live_sessions(pairs)
             if self._session not in live:
-                # The others would take the place of this holder while its program runs.
+                # The others would take the place of this holder while its command runs.
                 raise RequestError("the session has ended")
             holders = [holder for holder in listed if holder in live or self._is_delayed(holder)]
             if self._session in holders or len(holders) < self._limit:

@@ -26,9 +26,9 @@ _COMMANDS: Final[Mapping[str, LazyCommand]] = {
     "join": LazyCommand("members:JOIN", "Joins the agent to a cluster"),
     "keygen": LazyCommand("keyring:KEYGEN", "Generates a gossip encryption key"),
     "keyring": LazyCommand("keyring:KEYRING", "Manages gossip encryption keys"),
-    "kv": LazyCommand("kv:KV", "Reads and writes the key-value store"),
+    "kv": LazyCommand("kv:KV", "Reads and writes the KV store"),
     "leave": LazyCommand("members:LEAVE", "Makes the agent leave the cluster and stop"),
-    "lock": LazyCommand("lock:LOCK", "Runs a program while holding a lock"),
+    "lock": LazyCommand("lock:LOCK", "Runs a command while holding a lock"),
     "maint": LazyCommand("maint:MAINT", "Enables and disables maintenance mode"),
     "man": LazyCommand("man:MAN", "Prints the manual page"),
     "members": LazyCommand("members:MEMBERS", "Lists the members of the gossip pool"),
@@ -38,10 +38,10 @@ _COMMANDS: Final[Mapping[str, LazyCommand]] = {
     "rtt": LazyCommand("rtt:RTT", "Estimates the round-trip time between two nodes"),
     "services": LazyCommand("services:SERVICES", "Registers, drains and deregisters services of the agent"),
     "snapshot": LazyCommand("snapshot:SNAPSHOT", "Saves, restores and inspects snapshots of the server state"),
-    "tls": LazyCommand("tls:TLS", "Creates certificate authorities and certificates"),
+    "tls": LazyCommand("tls:TLS", "Creates CAs and certificates"),
     "validate": LazyCommand("validate:VALIDATE", "Validates configuration files and directories"),
     "version": LazyCommand("version:VERSION", "Shows the version"),
-    "watch": LazyCommand("watch:WATCH", "Shows selected data, or runs a program whenever it changes"),
+    "watch": LazyCommand("watch:WATCH", "Shows selected data, or runs a command whenever it changes"),
 }
 PROGRAM: Final = Group("", "", _COMMANDS)
 _TASKS: Final = {
@@ -58,7 +58,7 @@ _TASKS: Final = {
         "debug",
     ),
     "Register and find services": ("services", "catalog", "callers", "check", "maint", "watch"),
-    "Store keys and coordinate programs": ("kv", "lock", "event", "range"),
+    "Store keys and coordinate processes": ("kv", "lock", "event", "range"),
     "Run an agent": ("agent", "validate", "reload", "join", "leave", "etcd"),
     "Set up and operate a cluster": ("init", "operator", "snapshot", "force-leave", "peering", "migrate"),
     "Control access and encryption": ("acl", "login", "logout", "tls", "keygen", "keyring"),
@@ -127,7 +127,7 @@ def _repeat_discarded_interrupts() -> Iterator[None]:
 def _hold_signals() -> None:
     """Set up an agent's signals for the time before its event loop runs, while it imports modules and reads its configuration.
 
-    - SIGINT ends the process. This needs a handler, because a shell script starts background programs with SIGINT ignored.
+    - SIGINT ends the process. This needs a handler, because a shell script starts background processes with SIGINT ignored.
     - SIGTERM and SIGUSR2 keep their default action, which ends the process too.
     - SIGHUP and SIGUSR1 stay pending until `daemon/run.py` has installed their handlers. By default, they would end the process.
     """
@@ -171,14 +171,14 @@ def _format_tasks(program: Group) -> str:
 
 class Command(NamedTuple):
     words: tuple[str, ...]
-    """Words after the program's name, such as `("kv", "get")`. Empty for the program itself."""
+    """Words after the binary's name, such as `("kv", "get")`. Empty for the binary itself."""
     definition: Action | Group
 
 
 def iterate_commands(
     load_schema: LoadSchema, words: tuple[str, ...] = (), definition: Action | Group = PROGRAM
 ) -> Iterator[Command]:
-    """Yield a command, by default the program, and then all commands below it in alphabetical order. This imports them all."""
+    """Yield a command, by default the binary, and then all commands below it in alphabetical order. This imports them all."""
     if isinstance(definition, Action):
         yield Command(words, definition)
         return

@@ -31,5 +31,5 @@ def read_node(client: Client, node: str) -> Any:
     with error_context(f'Error reading node "{node}"'):
         response = client.get(f"/v1/internal/ui/node/{node}", accept=(200, 404))
         if response.status == 404:
-            raise CommandError(f'Node "{node}" does not exist, or the token lacks node:read for it')
+            raise CommandError(f'Node "{node}" does not exist, or the token does not have node:read for it')
         return response.json()

@@ -1,4 +1,4 @@
-"""Output of results: aligned columns for people, JSON for programs."""
+"""Output of results: aligned columns for people, JSON for scripts."""
 
 import json
 import sys
@@ -11,7 +11,7 @@ from .flags import Arguments, Flag
 
 FORMAT: Final = Flag(
     "format",
-    help='Output format: "pretty" for people, "json" for programs.',
+    help='Output format: "pretty" for people, "json" for scripts.',
     default="pretty",
     metavar="pretty|json",
 )

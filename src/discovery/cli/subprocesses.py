@@ -20,9 +20,9 @@ def start(
     group: int = 0,
     prepare: Callable[[], None] | None = None,
 ) -> "subprocess.Popen[bytes]":
-    """Start a program, through the shell in `SHELL` if `shell` is set. Raise `CommandError`.
+    """Start a command, through the shell in `SHELL` if `shell` is set. Raise `CommandError`.
 
-    If `stdin` is None, the program inherits stdin. In a new process group (`group` 0), the program can be stopped together with
+    If `stdin` is None, the command inherits stdin. In a new process group (`group` 0), the command can be stopped together with
     its child processes, but it can't read from a terminal. `prepare` runs in the new process; the caller must have no threads.
     """
     command = [os.environ.get("SHELL") or "/bin/sh", "-c", " ".join(arguments)] if shell else list(arguments)
@@ -35,14 +35,14 @@ def start(
 
 
 def describe_exit(code: int) -> str:
-    """Return how a failed program ended, in Go's words."""
+    """Return how a failed command ended, in Go's words."""
     if code >= 0:
         return f"exit status {code}"
     return f"signal: {(signal.strsignal(-code) or str(-code)).lower()}"
 
 
 def send_signal(process: "subprocess.Popen[bytes]", number: signal.Signals) -> None:
-    """Send a signal to the group of a program. Ignore a program that has just ended."""
+    """Send a signal to the group of a command. Ignore a command that has just ended."""
     with contextlib.suppress(ProcessLookupError):
         os.killpg(process.pid, number)
 
@@ -65,7 +65,7 @@ def call_on_interrupt(action: Callable[[], None]) -> Iterator[None]:
 def raise_on_interrupt() -> contextlib.AbstractContextManager[None]:
     """Raise `KeyboardInterrupt` on SIGINT and SIGTERM.
 
-    Do not use this while a program runs, because a program that has just started would not be stopped.
+    Do not use this while a command runs, because a command that has just started would not be stopped.
     """
     return call_on_interrupt(_raise_interrupt)
 

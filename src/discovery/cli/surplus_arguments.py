@@ -1,7 +1,7 @@
 """Commands that ignore surplus arguments with a warning, because Consul ignores them.
 
-All other commands refuse them: either Consul does so too or lacks the command, or the command deletes an ACL object, where an
-ignored second ID would keep rights that the operator wants to revoke.
+All other commands reject them: either Consul does so too or does not have the command, or the command deletes an ACL object,
+where an ignored second ID would keep permissions that the operator wants to revoke.
 """
 
 from typing import Final
@@ -19,7 +19,7 @@ READING_COMMANDS: Final = frozenset(
 )  # fmt: skip
 """Commands that change nothing. They also ignore the flags after a surplus argument.
 
-The others refuse such flags, because without its `-expires-ttl` or `-http-addr`, a write can grant or delete more than intended.
+The others reject such flags, because without its `-expires-ttl` or `-http-addr`, a write can grant or delete more than intended.
 """
 WRITING_COMMANDS: Final = frozenset(
     {
@@ -40,7 +40,7 @@ def can_ignore(command: str, args: Arguments) -> bool:
 
 
 def _may_restrict(args: Arguments) -> bool:
-    """Return whether the arguments look like a part of the last flag, without which the command would grant more rights.
+    """Return whether the arguments look like a part of the last flag, without which the command would grant more permissions.
 
     Examples are `-selector a==b and c==d` without quotes, and `-merge-policies false`.
     """

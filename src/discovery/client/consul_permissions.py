@@ -1,4 +1,4 @@
-"""Lookup of a token's permissions at Consul's servers, which lack our RPC method that returns all permissions at once.
+"""Lookup of a token's permissions at Consul's servers, which do not have our RPC method that returns all permissions at once.
 
 Consul's servers cannot report changes of permissions either. So the agent asks again whenever the cache's TTL has passed.
 """

@@ -313,7 +313,7 @@ class Views:
         except DiscoveryError:
             return None
         if request.connect and not identity.authorizer.allows(SERVICE, Access.READ, request.service_name):
-            # A server refuses this request, but its subscription would be empty.
+            # A server rejects this request, but its subscription would be empty.
             return None
         is_remote = self._is_remote(request)
         key = _Key(

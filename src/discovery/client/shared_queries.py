@@ -3,9 +3,9 @@
 Queries are identical if they differ at most in their wait time. They must have the same token, not only equal permissions,
 because a server can learn before this agent that the permissions of two tokens now differ.
 
-When a query joins a call, the server may already have sent the reply. That reply could lack a write that the new caller must see.
-So a query starts its own call in two cases: if a write has passed through this agent since the existing call began, or if the
-query is in consistent mode and the existing call has been sent.
+When a query joins a call, the server may already have sent the reply. That reply could be missing a write that the new caller
+must see. So a query starts its own call in two cases: if a write has passed through this agent since the existing call began, or
+if the query is in consistent mode and the existing call has been sent.
 """
 
 import asyncio

@@ -222,7 +222,7 @@ class ClientIdentityResolver:
         return self._decide(None) if known is None else self._use(secret, known, is_connected=False)
 
     async def _ask(self, secret: str, *, allow_stale: bool) -> Permissions | None:
-        """Return the reply of a server, or None if the call fails. Raises `DiscoveryError` if the server refuses the token."""
+        """Return the reply of a server, or None if the call fails. Raises `DiscoveryError` if the server rejects the token."""
         try:
             return await self._read(PermissionsRequest(datacenter=self._datacenter, token=secret, allow_stale=allow_stale))
         except DiscoveryError as error:

@@ -78,7 +78,7 @@ def parse_value(value_type: ValueType, text: str) -> object:
 _GO_TYPES: Final = {bool: "bool", int: "int", float: "float64", str: "string"}
 _EXPECTED_GO_TYPES: Final = {ValueType.BOOL: "bool", ValueType.INT: "int", ValueType.FLOAT: "float64"}
 _KEYS_WITH_DAYS: Final = ("history.retention",)
-"""Keys whose duration may have the unit `d` (days). Consul refuses that unit in its own keys."""
+"""Keys whose duration may have the unit `d` (days). Consul rejects that unit in its own keys."""
 _MAP_TYPES: Final = frozenset({ValueType.MAP, ValueType.DURATIONS, ValueType.HEADERS, ValueType.OBJECT})
 _INT64: Final = range(-(2**63), 2**63)
 _SHAPES_BY_TYPE: Final = {ValueType.SERVICES: "service", ValueType.CHECKS: "check"}

@@ -91,7 +91,7 @@ def apply_defaults(
 def _is_connect_enabled(raw: Options, settings: Settings) -> bool:
     """Return whether Connect is enabled, which is the default.
 
-    `auto_encrypt.allow_tls` enables it regardless of `connect.enabled`, because it needs Connect's certificate authority.
+    `auto_encrypt.allow_tls` enables it regardless of `connect.enabled`, because it needs the mesh CA.
     """
     return raw.auto_encrypt.allow_tls or raw.connect.enabled or "connect.enabled" not in settings
 

@@ -45,19 +45,19 @@ def translate_etcd_settings(features: Iterable[Feature], file: str, flags: Seque
         if feature.name == "etcd":
             decoded: Decoded = import_module(f"{feature.package}.settings.translation").translate(file, flags, dev=dev)
             return decoded
-    raise ConfigError(f"{file} can't be read: {_describe_missing('etcd')}. Install the complete program")
+    raise ConfigError(f"{file} can't be read: {_describe_missing('etcd')}. Install the complete binary")
 
 
 def _describe_missing(name: str) -> str:
-    return f'this program was built without the feature "{name}"'
+    return f'this binary was built without the feature "{name}"'
 
 
 def check_missing_features(
     features: Sequence[Feature], options: Options, settings: Settings, errors: ErrorCollector
 ) -> Iterator[str]:
-    """Yield a warning for each configured key that needs a feature which is missing from this program.
+    """Yield a warning for each configured key that needs a feature which is missing from this binary.
 
-    If the key turns on a security measure, add an error to `errors` instead.
+    If the key enables a security measure, add an error to `errors` instead.
     """
     needs = {
         key: known.needs
@@ -69,14 +69,14 @@ def check_missing_features(
         if all(feature.name != name for feature in features):
             reason = _describe_missing(name)
             if is_protection:
-                errors.add(f"{key} can't be granted: {reason}. Remove the key, or install the complete program", key)
+                errors.add(f"{key} can't be granted: {reason}. Remove the key, or install the complete binary", key)
             else:
                 subject = f"a search at a cloud provider in {key}" if key in JOIN_KEYS else key
                 yield f"{subject} has no effect: {reason}{errors.describe_location(key)}"
 
 
 def refuse_missing_protection(settings: Settings, errors: ErrorCollector) -> None:
-    """Add an error for each setting of `auto_config`, which this program does not implement.
+    """Add an error for each setting of `auto_config`, which this binary does not implement.
 
     These settings ask for protection, so an agent that started with only a warning would be less secure than intended.
     """

@@ -33,7 +33,7 @@ from .validate import validate
 from .warnings import find_deprecation_warnings, find_warnings
 
 INHERITED_DEFAULTS: Final = "inherited-defaults.hcl"
-"""File in `data_dir` in which a migration keeps the defaults of the replaced program. All other sources override it."""
+"""File in `data_dir` in which a migration keeps the defaults of the replaced product. All other sources override it."""
 INHERITED_KEYS: Final = {
     "connect.enabled": "ConnectEnabled",
     "enable_central_service_config": "EnableCentralServiceConfig",
@@ -102,7 +102,7 @@ class LoadedConfig(msgspec.Struct, frozen=True):
 def load(
     features: Sequence[Feature], sources: Sources, interfaces: Callable[[], list[InterfaceAddress]] = list_interfaces
 ) -> LoadedConfig:
-    """Load the configuration of a program that has `features`.
+    """Load the configuration of a binary that has `features`.
 
     Raise a `ConfigError` with a complete message for the operator. `interfaces` is called for address templates.
     """
@@ -178,7 +178,7 @@ def _read_inherited_defaults(settings: Settings, warnings: list[str]) -> Setting
     if "data_dir" not in settings:
         return {}
     path = Path(str(settings["data_dir"].value)) / INHERITED_DEFAULTS
-    # `Path.exists` would raise for a folder that the user may not open, which `validate` must be able to check.
+    # `Path.exists` would raise for a directory that the user may not open, which `validate` must be able to check.
     if "\0" in str(path) or not os.access(path, os.F_OK):
         return {}
     (decoded,) = _decode_all([*read_files((path,), "", warnings)])

@@ -33,7 +33,7 @@ def find_logger_name(subsystem: str) -> str | None:
 
 
 def check_log_subsystems(options: Options, features: Sequence[str]) -> Iterator[str]:
-    """Yield a warning for each unknown subsystem in `log_sublevels`. `features` are the names of the program's features."""
+    """Yield a warning for each unknown subsystem in `log_sublevels`. `features` are the names of the binary's features."""
     for subsystem in options.log_sublevels:
         name = found[1] if (found := _SUBSYSTEM.fullmatch(subsystem)) else ""
         exists = name in (*_PARTS, *features)

@@ -18,7 +18,7 @@ _IMPLIED: Final = {
     "acl_datacenter": ("acl.enabled", "ACLs"),
     "acl_replication_token": ("acl.enable_token_replication", "token replication"),
 }
-"""Deprecated keys that also turn on another key, unless that other key is set explicitly. Consul does the same."""
+"""Deprecated keys that also enable another key, unless that other key is set explicitly. Consul does the same."""
 _DEV: Final = "-dev"
 _DEV_GOSSIP_SETTINGS: Final = {"gossip_interval": 0.1, "probe_interval": 0.1, "probe_timeout": 0.1, "suspicion_mult": 3}
 _DEV_SETTINGS: Final[Mapping[str, object]] = {

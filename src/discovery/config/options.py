@@ -5,7 +5,7 @@ Defaults are defined only here and in `model/settings/sections.py`;
 `schema` derives the known keys, their types and defaults from these structs. When a key gets an
 effect, add a field here, remove the key from the tables in `schema`, and describe it in docs/configuration-keys.yml.
 
-The keys of features have their types here too, because a program without a feature must still read them (`Needs`).
+The keys of features have their types here too, because a binary without a feature must still read them (`Needs`).
 
 Source: Consul documentation (agent configuration reference).
 """
@@ -32,11 +32,11 @@ Definitions: TypeAlias = tuple[dict[str, object], ...]
 
 
 class Needs(NamedTuple):
-    """Annotation of a key that needs an optional feature. A program without that feature warns if the key is set."""
+    """Annotation of a key that needs an optional feature. A binary without that feature warns if the key is set."""
 
     feature: str
     is_protection: bool = False
-    """Whether the key is a security measure. If so, a program without the feature refuses to start instead of warning."""
+    """Whether the key is a security measure. If so, a binary without the feature refuses to start instead of warning."""
 
 
 class NodeLocality(Section, frozen=True, kw_only=True):
@@ -210,7 +210,7 @@ class Acl(Section, frozen=True, kw_only=True):
     initial_tokens: InitialTokens = InitialTokens()
 
     def is_denying_by_default(self) -> bool:
-        """Return whether requests without a matching rule are refused."""
+        """Return whether requests without a matching rule are denied."""
         return self.enabled and self.default_policy == "deny" and self.mode == "enforce"
 
 
@@ -230,7 +230,7 @@ class Autopilot(Section, frozen=True, kw_only=True):
     """Key in `node_meta` that contains a server's zone. If it is empty, redundancy zones are not used."""
     disable_upgrade_migration: bool = False
     upgrade_version_tag: str = ""
-    """Key in `node_meta` that contains a server's version. If it is empty, the version of the program is used."""
+    """Key in `node_meta` that contains a server's version. If it is empty, the binary's version is used."""
 
 
 class Audit(Section, frozen=True, kw_only=True):
@@ -282,7 +282,7 @@ class Callers(Section, frozen=True, kw_only=True):
 
 
 class KubernetesSync(Section, frozen=True, kw_only=True):
-    """Registration of Kubernetes' Services in the catalog. Consul has a separate program for this."""
+    """Registration of Kubernetes' Services in the catalog. Consul has a separate tool for this."""
 
     enabled: Annotated[bool, Needs("kubernetes_sync")] = False
     kubeconfig: str = ""
@@ -329,7 +329,7 @@ class Etcd(Section, frozen=True, kw_only=True):
     cert_file: str = ""
     key_file: str = ""
     trusted_ca_file: str = ""
-    """File with the authorities for client certificates. If it is set, clients must present a certificate."""
+    """File with the CAs for client certificates. If it is set, clients must present a certificate."""
     client_cert_auth: bool = False
     """Whether the common name of a client certificate is the name of a user."""
     wal_dir: str = ""
@@ -382,21 +382,21 @@ class Ranges(Section, frozen=True, kw_only=True):
     repair_after: Seconds = 300.0
     merge_after: Seconds = 600.0
     data_dir: str = ""
-    """Directory for the files of ranges. The default is the folder `ranges` in the agent's `data_dir`."""
+    """Directory for the files of ranges. The default is the directory `ranges` in the agent's `data_dir`."""
 
 
 class ConfigEntries(Section, frozen=True, kw_only=True):
     bootstrap: Annotated[tuple[dict[str, object], ...], ValueType.OBJECTS, Needs("mesh")] = ()
-    """Configuration entries that the leader creates if they do not exist."""
+    """Config entries that the leader creates if they do not exist."""
 
 
 class Connect(Section, frozen=True, kw_only=True):
-    """Certificate authority for services, and for client agents with `auto_encrypt`."""
+    """CA for services, and for client agents with `auto_encrypt`."""
 
     enabled: Annotated[bool, Needs("mesh")] = False
     ca_provider: str = "consul"
     ca_config: dict[str, object] = {}
-    """Initial settings of the authority. Later, only the HTTP API can change them."""
+    """Initial settings of the CA. Later, only the HTTP API can change them."""
 
 
 class Peering(Section, frozen=True, kw_only=True):
@@ -422,7 +422,7 @@ class FeatureTls(NamedTuple):
     cert_file: str
     key_file: str
     trusted_ca_file: str
-    """File with the authorities for client certificates. If it is set, clients must present a certificate."""
+    """File with the CAs for client certificates. If it is set, clients must present a certificate."""
     alpn_protocols: tuple[str, ...] = ()
 
 

@@ -21,13 +21,13 @@ from .options import Needs, Options
 
 
 class Effect(StrEnum):
-    """What a key does in this program."""
+    """What a key does in this binary."""
 
     APPLIED = "applied"
     NONE = "none"
     """Accepted, but without effect. The agent logs a warning at start."""
     REFUSED = "refused"
-    """The key asks for protection that this program lacks. Any value other than the default prevents the start."""
+    """The key asks for protection that this binary does not have. Any value other than the default prevents the start."""
     ENTERPRISE = "enterprise"
     """Has an effect only in Consul Enterprise."""
     FIXED = "fixed"
@@ -196,7 +196,7 @@ REMOVED_KEYS: Final[Mapping[str, str]] = {
     "statsd_addr": "telemetry.statsd_address",
     "statsite_addr": "telemetry.statsite_address",
 }
-"""Former keys that are refused, and the keys to suggest instead."""
+"""Former keys that are rejected, and the keys to suggest instead."""
 
 _RELOADABLE: Final = (
     "services", "checks", "watches", "node_meta", "log_level", "acl.tokens.", "discard_check_output", "telemetry.prefix_filter",

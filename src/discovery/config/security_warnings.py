@@ -7,12 +7,12 @@ from .decode import Settings
 from .options import Options, TlsInterface
 
 _TLS_CONFLICTS: Final[Mapping[str, tuple[Callable[[TlsInterface], bool], str]]] = {
-    "ca_path": (lambda tls: bool(tls.ca_file), "beside ca_file. Put all authorities into one of them"),
+    "ca_path": (lambda tls: bool(tls.ca_file), "together with ca_file. Put all CAs into one of them"),
     "key_file": (lambda tls: not tls.cert_file, "without cert_file. Set both"),
     "tls_cipher_suites": (lambda tls: tls.tls_min_version == "tls13", "with TLS 1.3, whose suites are fixed. Remove the key"),
     "tls_min_version": (
         lambda tls: tls.tls_min_version in ("tls10", "tls11"),
-        "below TLS 1.2, because older versions are always refused. Update the peers that need them, and remove the key",
+        "below TLS 1.2, because older versions are always rejected. Update the peers that need them, and remove the key",
     ),
 }
 """For each TLS setting, a test of whether the setting has no effect on an interface, and the reason for the warning."""
@@ -50,12 +50,12 @@ def _check_tls(options: Options, settings: Settings) -> Iterator[tuple[str, str]
     # Consul has let these keys override verify_incoming since 1.12. To follow it would open ports that are protected today.
     for key, path in (("verify_incoming_rpc", "internal_rpc"), ("verify_incoming_https", "https")):
         if options.verify_incoming and interfaces[path].verify_incoming and not getattr(options, key):
-            yield key, f"beside verify_incoming = true. To accept all callers, set tls.{path}.verify_incoming = false"
+            yield key, f"together with verify_incoming = true. To accept all callers, set tls.{path}.verify_incoming = false"
     if tls.https.verify_incoming and options.ports.https <= 0 < options.ports.http:
         reason = "without ports.https, and the HTTP port accepts all callers. Set ports.https, and ports.http = -1"
         yield "verify_incoming_https" if options.verify_incoming_https else "tls.https.verify_incoming", reason
     if options.auto_encrypt.tls and tls.internal_rpc.cert_file:
-        yield "auto_encrypt.tls", "beside cert_file: the agent requests no certificate. Remove one of them"
+        yield "auto_encrypt.tls", "together with cert_file: the agent requests no certificate. Remove one of them"
     if tls.grpc.use_auto_cert and not (options.auto_encrypt.tls or tls.grpc.cert_file):
         yield "tls.grpc.use_auto_cert", "without auto_encrypt.tls. Set that on a client agent, or set tls.grpc.cert_file"
 

@@ -86,7 +86,7 @@ def _complete_interface(
     """
     found = {name: getattr(own if f"{path}.{name}" in settings else defaults, name) for name in _INHERITED}
     found["tls_min_version"] = _VERSION_ALIASES.get(found["tls_min_version"], found["tls_min_version"])
-    # Both keys are inherited together, because an interface with its own authorities must not trust the default ones.
+    # Both keys are inherited together, because an interface with its own CAs must not trust the default ones.
     has_authorities = any(f"{path}.{name}" in settings for name in _AUTHORITIES)
     found |= {name: getattr(own if has_authorities else defaults, name) for name in _AUTHORITIES}
     found["verify_incoming"] = _get_flag(settings, f"{path}.verify_incoming", defaults.verify_incoming or verify_incoming)

@@ -27,7 +27,7 @@ _DEFAULT_IF_EMPTY: Final = (
     "tls_min_version", "acl.down_policy", "dns_config.recursor_strategy", "limits.request_limits.mode", "ui_content_path",
 )  # fmt: skip
 _OWN_SECTIONS: Final = ("backup.", "callers.", "etcd.", "history.", "ranges.", "sql.")
-"""Sections that Consul lacks, so that no working file has an invalid value in them."""
+"""Sections that Consul does not have, so that no working file has an invalid value in them."""
 
 
 def tolerate(settings: Settings, errors: Mapping[str, str], options: Options, warnings: list[str]) -> Settings:

@@ -119,7 +119,7 @@ def _validate_identity(options: Options, errors: ErrorCollector) -> None:
     if not options.node_name:
         errors.add("node_name cannot be empty", "node_name")
     elif not options.node_name.isprintable():
-        errors.add(f"node_name {options.node_name!r} contains control characters, other agents would refuse it", "node_name")
+        errors.add(f"node_name {options.node_name!r} contains control characters, other agents would reject it", "node_name")
     elif len(f"{options.node_name}.{options.datacenter}".encode()) > _MAX_MEMBER_NAME_BYTES:
         errors.add(f"node_name and datacenter have more than {_MAX_MEMBER_NAME_BYTES - 1} bytes together", "node_name")
     for problem in validate_metadata(options.node_meta):
@@ -129,7 +129,7 @@ def _validate_identity(options: Options, errors: ErrorCollector) -> None:
 
 
 def _validate_data_dir(path: str, errors: ErrorCollector) -> None:
-    """Refuse a path that is not a directory. It may be missing."""
+    """Reject a path that is not a directory. It may be missing."""
     if not path:
         errors.add("data_dir cannot be empty", "data_dir")
         return
@@ -200,7 +200,7 @@ def _validate_numbers(settings: Settings, errors: ErrorCollector) -> None:
         )
     backup_interval = _get_setting(settings, "backup.interval", 1.0)
     if isinstance(backup_interval, float) and 0 <= backup_interval < 1:
-        errors.add("backup.interval cannot be less than 1s. To turn backups off, remove backup.directory", "backup.interval")
+        errors.add("backup.interval cannot be less than 1s. To disable backups, remove backup.directory", "backup.interval")
     output_size = _get_setting(settings, "check_output_max_size", 1)
     if isinstance(output_size, int) and output_size < 1:
         errors.add(
@@ -303,7 +303,7 @@ def _validate_limits(limits: Limits, errors: ErrorCollector) -> None:
         ("limits.rpc_rate", limits.rpc_rate),
     ):
         if rate == 0:
-            errors.add(f"{key} cannot be 0, which would refuse all requests. Use -1 for no limit", key)
+            errors.add(f"{key} cannot be 0, which would reject all requests. Use -1 for no limit", key)
     try:
         if limits.max_memory and parse_size(limits.max_memory) < parse_size(_MIN_MEMORY):
             raise ValueError(f'expected at least "{_MIN_MEMORY}", because an empty server needs most of that')

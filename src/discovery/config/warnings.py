@@ -141,7 +141,7 @@ def _check_client_interfaces(options: Options) -> Iterator[str]:
     if options.enable_script_checks and not is_protected and not options.http_config.allow_write_http_from:
         yield (
             "using enable-script-checks without ACLs and without allow_write_http_from is DANGEROUS, use "
-            "enable-local-script-checks instead: all clients of the HTTP API can run programs on this machine"
+            "enable-local-script-checks instead: all clients of the HTTP API can run commands on this machine"
         )
 
 
@@ -189,7 +189,7 @@ def _check_server_names(options: Options, settings: Settings) -> Iterator[str]:
     rpc = options.tls.internal_rpc
     if rpc.verify_incoming and not rpc.verify_server_hostname:
         yield (
-            "verify_incoming is set without verify_server_hostname: with any certificate of the authority, a host can act as a "
+            "verify_incoming is set without verify_server_hostname: with any certificate from the CA, a host can act as a "
             "server and read or change all data. Set verify_server_hostname = true on all agents"
         )
 

@@ -651,7 +651,7 @@ class Agent:
             self.finished.set_result(0)
 
     async def _set_log_aside(self, directory: Path) -> None:
-        """Move the closed Raft log and the snapshots to another folder, if the agent restarts to repair its state.
+        """Move the closed Raft log and the snapshots to another directory, if the agent restarts to repair its state.
 
         This must run while the data directory is still locked.
         """
@@ -677,7 +677,7 @@ class Agent:
         self.finish(1)
 
     async def set_token(self, slot: str, secret: str) -> None:
-        """Replace one of this agent's own tokens. Then sync with the catalog, in case the old token lacked a permission."""
+        """Replace one of this agent's own tokens. Then sync with the catalog, in case the old token was missing a permission."""
         self._tokens.set(slot, secret)
         self._hide_tokens()
         self.dns.reconfigure(settings.dns_options(self.options, self.tokens))

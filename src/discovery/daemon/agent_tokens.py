@@ -107,7 +107,7 @@ def _read(file: Path) -> dict[str, str]:
     try:
         stored = msgspec.json.decode(file.read_bytes(), type=dict[str, str])
     except msgspec.DecodeError:
-        raise ValueError(f"{file} is damaged. Delete it, start the agent, and set its tokens again") from None
+        raise ValueError(f"{file} is corrupt. Delete it, start the agent, and set its tokens again") from None
     return {_SLOTS[name]: secret for name, secret in stored.items() if name in _SLOTS}
 
 

@@ -168,7 +168,7 @@ def _list_interfaces(options: Options) -> dict[str, TlsOptions]:
 
 
 def read_certificates(loaded: LoadedConfig) -> Contexts:
-    """Read and check all certificates, keys and authorities of a configuration. Raises `ConfigError`."""
+    """Read and check all certificates, keys and CAs of a configuration. Raises `ConfigError`."""
     interfaces = _list_interfaces(loaded.options)
     files = read_file_versions(_list_files(*interfaces.values()))
     contexts = {block: _read(each, block, loaded) for block, each in interfaces.items()}

@@ -54,9 +54,9 @@ def _is_bolt_file(path: Path) -> bool:
 class ConsulServerDetector:
     """Detector of running Consul servers in the LAN pool, with which our servers cannot form a cluster.
 
-    Gossip may be outdated or forged, so `probe` checks each suspect by calling a method that Consul lacks. If it finds a Consul
-    server and this server has no cluster yet, `leave` is called. A server that has a cluster only logs a warning, so that no
-    remote host can stop it.
+    Gossip may be outdated or forged, so `probe` checks each suspect by calling a method that Consul does not have. If it finds a
+    Consul server and this server has no cluster yet, `leave` is called. A server that has a cluster only logs a warning, so that
+    no remote host can stop it.
     """
 
     def __init__(
@@ -74,7 +74,7 @@ class ConsulServerDetector:
 
     def on_member_changed(self, member: Member) -> None:
         server = parse_server(member)
-        # Only our servers have the tag for the certificate authority.
+        # Only our servers have the tag for the CA.
         if server is None or server.status != ALIVE or server.connect_ca:
             return
         if server.rpc_address not in self._probed_addresses and len(self._probed_addresses) < _MAX_PROBES:

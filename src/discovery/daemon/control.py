@@ -54,7 +54,7 @@ class Control:
 
     @property
     def dns(self) -> DnsServer:
-        """DNS server, for features. `AgentControl` lacks it, because the HTTP API may not import its type."""
+        """DNS server, for features. `AgentControl` does not have it, because the HTTP API may not import its type."""
         return self._agent.dns
 
     def node_meta(self) -> Mapping[str, str]:

@@ -1,6 +1,6 @@
-"""The `DebugConfig` of `agent/self`: the options under Consul's names, by which programs such as Nomad choose features.
+"""The `DebugConfig` of `agent/self`: the options under Consul's names, by which applications such as Nomad choose features.
 
-Source: responses of Consul 1.8.7, and the field names of later releases. Settings that this program lacks are left out,
+Source: responses of Consul 1.8.7, and the field names of later releases. Settings that this binary does not have are left out,
 unless they say that a feature is off.
 """
 

@@ -6,7 +6,7 @@ from contextlib import contextmanager
 from typing import Final
 
 _ADVICE: Final[dict[int | None, str]] = {
-    errno.EADDRINUSE: '. Is an agent running already? "ss -tulpn" shows the program. Stop it, or change the port. '
+    errno.EADDRINUSE: '. Is an agent running already? "ss -tulpn" shows the process. Stop it, or change the port. '
     '"discovery doctor" with the same options checks all ports',
     errno.EADDRNOTAVAIL: '. Configure an address of this machine. "discovery doctor" with the same options checks all of them',
 }

@@ -64,7 +64,7 @@ class DataDirectory:
                 restrict_to_owner(self.path / name)
 
     def _check_format(self) -> None:
-        """Refuse a directory that a later release has written. A directory without a version, such as Consul's, has format 1."""
+        """Reject a directory that a later release has written. A directory without a version, such as Consul's, has format 1."""
         file = self.path / "format-version"
         with _using(file):
             found = read_surviving_text(file) if file.exists() else None
@@ -91,7 +91,7 @@ class DataDirectory:
             self._read_node_id(configured_id.lower())
 
     def find_unusable_file(self) -> Path | None:
-        """Return the first file or folder of the agent for which the current user lacks a permission."""
+        """Return the first file or directory of the agent for which the current user has insufficient permissions."""
         paths = [self.path / name for name in ("agent.lock", "format-version", "node-id", *_PATHS_WITH_SECRETS)]
         for path in paths:
             if os.path.isdir(path):
@@ -144,12 +144,12 @@ class DataDirectory:
     def _read_node_id(self, configured: str) -> str:
         """Return the stored node ID, which may be incomplete.
 
-        Raises `OSError`, and `IdentityError` if the file is damaged or the ID differs from `configured`.
+        Raises `OSError`, and `IdentityError` if the file is corrupt or the ID differs from `configured`.
         """
         file = self.path / "node-id"
         stored = read_surviving_text(file).lower()
         if not _is_cut_off(stored):
-            _require_uuid(stored, f"{file} is damaged (restore it, or empty it to let the agent replace it)")
+            _require_uuid(stored, f"{file} is corrupt (restore it, or empty it to let the agent replace it)")
             self._require_owner(stored, configured)
         return stored
 
@@ -158,7 +158,7 @@ class DataDirectory:
             raise IdentityError(
                 f"data_dir {self.path} belongs to node {stored}, not to the configured node_id {configured}; "
                 "use the data_dir of this node or remove node_id from the configuration. "
-                f"If {self.path / 'node-id'} is damaged, write the configured ID into it"
+                f"If {self.path / 'node-id'} is corrupt, write the configured ID into it"
             )
 
     def _read_log_owner(self) -> str:

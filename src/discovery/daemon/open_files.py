@@ -15,7 +15,7 @@ RECOMMENDED_LIMIT: Final = 4096
 _MACOS_OPEN_MAX: Final = 10240
 """Soft limit for open files that every version of macOS accepts.
 
-The hard limit on macOS is "unlimited", and macOS may refuse that value as a soft limit.
+The hard limit on macOS is "unlimited", and macOS may reject that value as a soft limit.
 """
 
 

@@ -81,7 +81,7 @@ def _find_invalid_definitions(loaded: LoadedConfig, is_partial: bool) -> Iterato
 
 
 def check_data_dir(features: Sequence[Feature], loaded: LoadedConfig) -> None:
-    """Refuse a data directory of another program, another node or a later release. Raises `ConfigError`."""
+    """Reject a data directory of another product, another node or a later release. Raises `ConfigError`."""
     options = loaded.options
     if options.dev_mode:
         return

@@ -122,12 +122,12 @@ class _Process:
             await agent.stop()
             return 1
         if is_restart:
-            # The previous agent has reference cycles, and its state would remain in memory beside the new one.
+            # The previous agent has reference cycles, and its state would remain in memory alongside the new one.
             gc.collect()
         self._print_banner(options)
         for warning in self._loaded.warnings:
             _log.warning(warning)
-        # Some programs wait for this line with the prefix `agent:`. The banner has it too, because it is shown at every level.
+        # Some tools wait for this line with the prefix `agent:`. The banner has it too, because it is shown at every level.
         _log.info("Consul agent running!")
         self._started.set()
         agent.systemd.report_ready()
@@ -246,11 +246,11 @@ class _Process:
         if url := self._find_home_url(options):
             rows["Web UI"] = url
         lines = "".join(f"{name:>18}: {value}\n" for name, value in rows.items())
-        # Programs that start an agent wait for the last line, so it keeps Consul's words.
+        # Tools that start an agent wait for the last line, so it keeps Consul's words.
         print(f"{lines}\n==> Log data will now stream in as it occurs:\n\n==> Consul agent running!", flush=True)
 
     def _find_home_url(self, options: Options) -> str:
-        """Return the address of the web interface on the first TCP listener, or an empty string."""
+        """Return the address of the web UI on the first TCP listener, or an empty string."""
         http = settings.http_options(options)
         path = next((feature.home(http) for feature in self._schema.features if feature.home), "")
         for listener in settings.http_listeners(options, lambda: None):

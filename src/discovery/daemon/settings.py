@@ -127,7 +127,7 @@ def wan_timing(options: Options) -> Timing:
     return replace(LAN if options.dev_mode else WAN, **msgspec.structs.asdict(options.gossip_wan))
 
 
-# --- Access control lists --------------------------------------------------------------------------------------------
+# --- ACLs --------------------------------------------------------------------------------------------
 
 
 def token_slots(options: Options) -> TokenSlots:

@@ -258,7 +258,7 @@ def find_endpoints(query: Query, instances: Sequence[CheckServiceNode], view: Da
 def select_endpoints(query: Query, endpoints: Sequence[Endpoint]) -> list[Endpoint]:
     """Return the distinct endpoints that a response to `query` can contain.
 
-    If some have an IP address, those with a host name are omitted, because a CNAME record must not have other records beside it.
+    If some have an IP address, those with a host name are omitted, because a CNAME record must not have other records next to it.
     SRV records can have both.
     """
     if query.type != SRV:

@@ -500,7 +500,7 @@ class Resolver:
             return LookupResult(RecordSet(groups=groups), is_forwarded=True)
         targets, ttl = await self._names_of_address(lookup.address, self._view(query, "")) if lookup.address else ([], 0)
         if not targets:
-            # The agent is not the authority for this name. After NXDOMAIN, a client would not ask its next server.
+            # The agent is not authoritative for this name. After NXDOMAIN, a client would not ask its next server.
             return LookupResult(UNRESOLVED, is_forwarded=True)
         return LookupResult(build_pointer_records(query, targets, ttl) if query.type in (PTR, ANY) else NO_DATA)
 

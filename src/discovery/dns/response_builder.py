@@ -83,7 +83,7 @@ def response_flags(record_set: RecordSet, options: DnsOptions) -> int:
 
 
 def is_truncation_reported(record_set: RecordSet, options: DnsOptions, limits: Limits) -> bool:
-    """Return whether a response that lacks records has the TC flag."""
+    """Return whether a response with omitted records gets the TC flag."""
     # A client that accepts larger responses does not expect that records are missing.
     return options.enable_truncate or limits.reduced or not record_set.allow_partial
 

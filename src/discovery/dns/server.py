@@ -218,7 +218,7 @@ class DnsServer:
         self._connections = Connections(self, limit=options.max_tcp_connections)
         self._tasks = BackgroundTasks()
         self._waiting: Counter[str] = Counter()
-        """For each client, the number of its lookups that wait for the scheduler to give them processor time."""
+        """For each client, the number of its lookups that wait for the scheduler to give them CPU time."""
         self._limited_log = RateLimitedLog(_log)
         self.addresses: list[tuple[str, int]] = []
         self.lookups: LookupCounter | None = None
@@ -509,7 +509,7 @@ class DnsServer:
                 await self._count_with_token(budget.uses.found, client, token)
 
     async def _wait_for_turn(self, client: str) -> bool:
-        """Wait until the scheduler gives this client processor time, and return True.
+        """Wait until the scheduler gives this client CPU time, and return True.
 
         The waiting clients share half of `MAX_IN_FLIGHT`, so that neither one nor several of them can lock others out. Return
         False at once if that half is used up, and this client already has its equal share.
@@ -517,7 +517,7 @@ class DnsServer:
         shared = MAX_IN_FLIGHT // 2
         own = self._waiting[client]
         if len(self._tasks) > shared and own * len(self._waiting) >= shared:
-            self.record_dropped(f"{own} lookups of {client} wait for processor time")
+            self.record_dropped(f"{own} lookups of {client} wait for CPU time")
             return False
         self._waiting[client] += 1
         try:
@@ -583,7 +583,7 @@ class DnsServer:
     ) -> bytes:
         """Return the cached response to `query`, or look it up and cache it if possible.
 
-        The response lacks its id. Its name is in lower case, unless compression is disabled.
+        The response omits its id. Its name is in lower case, unless compression is disabled.
         """
         # An equal query that arrived in the same loop iteration may have filled the cache.
         now = asyncio.get_running_loop().time()

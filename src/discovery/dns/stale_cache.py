@@ -1,4 +1,4 @@
-"""Cache of the latest catalog replies, for use while the catalog cannot be read. Two options turn it on.
+"""Cache of the latest catalog replies, for use while the catalog cannot be read. Two options enable it.
 
 - `serve_stale_for` limits the time since a reply was read. Source: RFC 8767, "Serving Stale Data to Improve DNS Resiliency".
 - `use_cache` keeps each service and node up to date with a blocking query, so that an outage begins with current data however
@@ -239,7 +239,7 @@ class StaleCache:
     async def call_watched(self, method: Method[QueryT, Reply], request: QueryT) -> CatalogReply[Reply]:
         """Call the catalog, and store its reply for use during an outage. Raise `DiscoveryError`.
 
-        If the servers refuse the token or report that the object does not exist, drop the stored reply.
+        If the servers reject the token or report that the object does not exist, drop the stored reply.
         """
         if method not in _STORED_METHODS:
             return await self._catalog.call_watched(method, request)

@@ -1,7 +1,7 @@
 """Encoding and decoding of DNS messages (RFC 1035, EDNS: RFC 6891, client subnet: RFC 7871).
 
 `dnslib` decodes messages, after checks of the section counts and the packet size, which it does not limit. It does not encode
-them: it writes compression pointers that exceed their 14 bits, cannot turn compression off, and is several times slower than this
+them: it writes compression pointers that exceed their 14 bits, cannot disable compression, and is several times slower than this
 module. Names are tuples of labels without the root, in the sender's letter case.
 """
 

@@ -12,7 +12,7 @@ def find_max_time(unix_seconds: float) -> int:
     """Return the highest Lamport time that a member accepts at this time of day.
 
     Without a limit, one forged message could exhaust the clocks. A fixed limit could be reached too, and a limit for each step
-    adds up to times that new members refuse. This one is the same for all members, and grows faster than a pool sends messages.
+    adds up to times that new members reject. This one is the same for all members, and grows faster than a pool sends messages.
     So a clock at the limit can still advance. The limit stays below 2^63, from which our earlier releases cannot decode a time.
     """
     return (1 << 62) + int(unix_seconds * 1e6)

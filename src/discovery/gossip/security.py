@@ -136,7 +136,7 @@ def _remove_padding(plaintext: bytes) -> bytes:
 class Protection(msgspec.Struct):
     """Encryption and compression of gossip.
 
-    `verify_incoming` and `verify_outgoing` are only turned off while encryption is being introduced.
+    `verify_incoming` and `verify_outgoing` are only disabled while encryption is being introduced.
     """
 
     rng: random.Random

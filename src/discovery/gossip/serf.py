@@ -117,10 +117,10 @@ _STATE_EVENT_BYTES: Final = RING_SIZE * (USER_EVENT_LIMIT_BYTES + _ITEM_BYTES)
 _STATE_LEFT_BYTES: Final = 256 << 10
 """Sizes up to which a push/pull has the latest events, and the latest members that left.
 
-Together they stay below the lowest `StreamLimits`. Otherwise the receivers would refuse all push/pulls and joins after a flood.
+Together they stay below the lowest `StreamLimits`. Otherwise the receivers would reject all push/pulls and joins after a flood.
 """
 _REFUSAL_LIFETIME: Final = 600.0
-"""Seconds for which the statistics show a refused Lamport time."""
+"""Seconds for which the statistics show a rejected Lamport time."""
 
 
 class RefusedMerge(Exception):

@@ -766,7 +766,7 @@ class Swim:
 
     def _handle_indirect_ping(self, request: IndirectPing, source: Address, now: float) -> None:
         if len(self._relayed_pings) >= _MAX_RELAYED_PINGS:
-            self.counters["refused relays"] += 1
+            self.counters["rejected relays"] += 1
             return
         requester = _ack_address(request, source)
         target = (format_ip(request.target), request.port)
@@ -856,7 +856,7 @@ class Swim:
         if reason is None:
             reason = self._delegate.check_newcomer(record, now) if is_newcomer else self._delegate.check_merge([record])
         if reason is not None:
-            self.counters["refused nodes"] += 1
+            self.counters["rejected nodes"] += 1
             self.rejected_peers.record(address[0], reason, now)
             self.warn("ignoring alive message", node=alive.node, reason=reason)
         elif node is None:

@@ -138,7 +138,7 @@ def _hide_secrets(target: str) -> str:
     """Return the path and the query string without tokens and codes."""
     path, query = split_target(target)
     path = hide_secret_in_path(quote(unquote(path)), _HIDDEN)
-    # Requests with another separator or spelling are refused, but their secrets are real.
+    # Requests with another separator or spelling are rejected, but their secrets are real.
     pairs = parse_qsl(re.sub("(?i);(?=token=)", "&", query), keep_blank_values=True)
     hidden = urlencode([(name, _HIDDEN if name.lower() in _SECRET_PARAMS else value) for name, value in pairs], safe="<>")
     return f"{path}?{hidden}" if hidden else path

@@ -1,7 +1,7 @@
 """Protections that an operator can configure for the HTTP API: limits, blocked endpoints and the audit log.
 
-Each connection applies them to every request, whichever path produces the response. The fast path never sends a refusal itself.
-If `admits` does not accept a request, the request takes the normal path, so that only one piece of code creates each refusal.
+Each connection applies them to every request, whichever path produces the response. The fast path never sends a rejection itself.
+If `admits` does not accept a request, the request takes the normal path, so that only one piece of code creates each rejection.
 """
 
 from typing import Final

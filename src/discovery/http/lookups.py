@@ -1,6 +1,6 @@
 """Counts the requests that look up a service, if a feature has asked for that (`model/lookups.py`).
 
-The rule: a request counts once, unless it is refused because of its token, or its client only inspects
+The rule: a request counts once, unless it is rejected because of its token, or its client only inspects
 (`model/read_purposes.py`). One that fails counts too, because its client depends on the service. One that waits is open until it
 ends.
 
@@ -158,7 +158,7 @@ def _find_accessor(context: RequestContext) -> str | None:
 
 
 async def _resolve_accessor(context: RequestContext) -> str | None:
-    """Return the accessor of the request's token: empty if it cannot be found out, and None if the request will be refused."""
+    """Return the accessor of the request's token: empty if it cannot be found out, and None if the request will be rejected."""
     if (accessor := _find_accessor(context)) is not None:
         return accessor
     try:

@@ -31,13 +31,13 @@ class HttpOptions(HttpConfig, frozen=True, kw_only=True):
     alt_domain: str = ""
     filter_unprintable_paths: bool = True
     ui_path: str = ""
-    """Path of the web interface, with a slash at both ends. Empty: the web interface is off."""
+    """Path of the web UI, with a slash at both ends. Empty: the web UI is disabled."""
     ui_dir: str = ""
-    """Folder whose files replace those of the web interface."""
+    """Directory whose files replace those of the web UI."""
     ui_service_dashboard: str = ""
     """Template for the address of a service's dashboard."""
     enabled_features: tuple[str, ...] = ()
-    """Names of the features that run in this agent, for the web interface."""
+    """Names of the features that run in this agent, for the web UI."""
     response_cache_entries: int = 16384
     """Maximum number of encoded responses in the cache of the fast path. 0 disables the cache."""
     response_cache_bytes: int = 32 * KIB * KIB

@@ -1,6 +1,6 @@
 """Errors and warnings about query parameters that would not have the effect that the client may expect.
 
-The documentation of a handler (`openapi/operation.py`) tells which parameters it reads. Other parameters are never refused in
+The documentation of a handler (`openapi/operation.py`) tells which parameters it reads. Other parameters are never rejected in
 general, because clients send many that are harmless.
 """
 
@@ -26,7 +26,7 @@ _LOCAL_CATALOG_PATHS: Final = (
 )  # fmt: skip
 """Paths whose handlers would read or change the local catalog if they ignored `?peer`."""
 _BOOLEAN_ONLY: Final = frozenset({"connect", "local-only", "passing", "pem"})
-"""Flags for which Consul refuses other values than Boolean ones."""
+"""Flags for which Consul rejects other values than Boolean ones."""
 
 
 def check_parameters(context: RequestContext, handler: Handler) -> None:

@@ -34,7 +34,7 @@ PLAIN_NAME: Final = r"(?!/|(.*/)?\.\.?(/|\Z)).*"
 
 Handler = Callable[[RequestContext], Awaitable["Reply | StreamResponse"]]
 Rule = Callable[[RequestContext], Awaitable[None]]
-"""Access rule of a route: a function that raises `PermissionDenied` or `TokenUnknown` to refuse a request.
+"""Access rule of a route: a function that raises `PermissionDenied` or `TokenUnknown` to reject a request.
 
 See `endpoints/access.py`.
 """
@@ -66,10 +66,10 @@ class Route(msgspec.Struct, frozen=True):
     literal_names: str | None = PLAIN_NAME
     """Pattern for the names that are taken literally in an unclean path. With None, the route accepts only clean paths."""
     lists: tuple[str, ...] = ()
-    """Query parameters that may be repeated with different values at this route, although other routes refuse such a repetition.
+    """Query parameters that may be repeated with different values at this route, although other routes reject such a repetition.
     """
     originals: tuple[str, ...] = ()
-    """For a route that Consul 1.8.7 lacks: the paths of Consul's routes that show the same data or have the same effect.
+    """For a route that Consul 1.8.7 does not have: the paths of Consul's routes that show the same data or have the same effect.
 
     Blocking one of these paths with `block_endpoints` blocks this route too.
     """
@@ -107,7 +107,7 @@ class Route(msgspec.Struct, frozen=True):
 
 
 def without_namespaces(*routes: Route) -> tuple[Route, ...]:
-    """Return copies of `routes` that refuse requests which name a namespace."""
+    """Return copies of `routes` that reject requests which name a namespace."""
     return tuple(msgspec.structs.replace(route, refuses_namespace=True) for route in routes)
 
 

@@ -355,7 +355,7 @@ class HttpServer:
         return self._record(reply, request, route, context, started)
 
     async def _refuse_foreign_page(self, request: HttpRequest) -> Reply | None:
-        """Return the refusal of a write that a browser has sent for a foreign web page, else None."""
+        """Return the rejection of a write that a browser has sent for a foreign web page, else None."""
         text = self._browser_requests.find_refusal(request.headers)
         if text is None:
             return None
@@ -448,7 +448,7 @@ class HttpServer:
             )
 
     def _find_route(self, request: HttpRequest) -> FoundRoute | Reply:
-        """Return the route of `request`, or the reply of a refusal or redirect. Raises `NotLoaded`."""
+        """Return the route of `request`, or the reply of a rejection or redirect. Raises `NotLoaded`."""
         raw_path, query = split_target(request.target)
         path = raw_path
         if "%" in raw_path:
@@ -460,7 +460,8 @@ class HttpServer:
             path = decoded if decoded.startswith("/") else "/" + decoded
         found = self._find_api_route(path, request.method)
         if found is None:
-            # API routes have their own rule for unclean paths. Other paths are those of files, which must stay in their folder.
+            # API routes have their own rule for unclean paths. Other paths are those of files, which must stay in their
+            # directory.
             if "\0" in path:
                 return Reply(400)
             if path.startswith("/") and (cleaned := clean_path(path)) != path:
@@ -498,7 +499,7 @@ class HttpServer:
             return _redirect(path + "/", query, method)
         if f"{path}/".startswith("/ui/") and not self._home:
             advice = "Set ui_config { enabled = true } on this agent, and restart it."
-            return text_reply(404, f"Invalid URL path: the web interface is off. {advice}\n")
+            return text_reply(404, f"Invalid URL path: the web UI is disabled. {advice}\n")
         if path.startswith("/v1/"):
             return text_reply(404, "Invalid URL path: not a recognized HTTP API endpoint\n")
         return text_reply(404, "Invalid URL path: if attempting to use the HTTP API, ensure the path starts with '/v1/'\n")
@@ -531,7 +532,7 @@ def _reply_without_handler(route: Route, method: str) -> Reply:
 
 
 def _redirect(path: str, query: str, method: str) -> Reply:
-    """Redirect a read to `path`. Refuse a write instead, because the new path may name an object that the client did not mean."""
+    """Redirect a read to `path`. Reject a write instead, because the new path may name an object that the client did not mean."""
     location = quote(path, safe=_UNQUOTED)
     if method not in SAFE_METHODS:
         return text_reply(400, f"Invalid path: a write is not redirected. If you mean {location}, send the request there.")

@@ -1,7 +1,7 @@
 """Anti-entropy: the background task that copies the agent's services and checks to the catalog, and repairs differences.
 
-The agent is the authority for its own services, but clients read the catalog on the servers. The catalog must follow each change
-quickly, even though calls fail and other programs can write to the catalog too.
+The agent is the source of truth for its own services, but clients read the catalog on the servers. The catalog must follow each
+change quickly, even though calls fail and other applications can write to the catalog too.
 
 Terms:
 
@@ -11,12 +11,12 @@ Terms:
 
 The rule: a local change causes a push at once, and changes in the same loop iteration share one push. A full sync runs at the
 start, every one to two minutes (less often in large clusters), and soon after a failure. The view takes over an update only if
-the servers accept it, so a failed update remains a difference and is sent again. An update that ACLs refuse is repeated only
+the servers accept it, so a failed update remains a difference and is sent again. An update that ACLs reject is repeated only
 after the next full sync. If only a check's output changes, its push is deferred by about `check_update_interval`.
 
 Example:
 
-1. A client registers `web`. The view lacks `web`, so a push sends `Catalog.Register`.
+1. A client registers `web`. The view does not have `web`, so a push sends `Catalog.Register`.
 2. The call times out. It may have taken effect, so the view marks `web` as unknown.
 3. Within about a second, a full sync reads the catalog. `web` is missing, so it is sent again, and accepted.
 4. Later, an operator deletes `web` from the catalog. The view still has it, so nothing happens at first.
@@ -120,7 +120,7 @@ class Syncer:
     whose status has not changed; 0 disables the delay. `wall_clock` returns the time in seconds since the epoch.
     `on_synced_while_failed` is called after a full sync that found `serfHealth` critical, with the index of that check.
     `find_removal_refusal` returns the setting that forbids other agents to deregister a service of this one, or None.
-    `when_listening` calls a function once the agent accepts requests. Programs take some log lines for that sign.
+    `when_listening` calls a function once the agent accepts requests. Tools take some log lines for that sign.
     """
 
     def __init__(
@@ -151,11 +151,14 @@ class Syncer:
         self._wall = wall_clock
         self._on_synced_while_failed = on_synced_while_failed
         self._refused: dict[tuple[str, ...], tuple[Update, Outcome]] = {}
-        """Updates that the servers have refused since the last full sync. The key identifies the updated record and the token."""
+        """Updates that the servers have rejected since the last full sync.
+
+        The key identifies the updated record and the token.
+        """
         self._registered: set[str] = set()
         """Folded IDs of the services that this agent had at its start, or has registered since."""
         self._errors: list[DiscoveryError] = []
-        """Errors of the running push, except refusals by ACLs."""
+        """Errors of the running push, except rejections by ACLs."""
         self._deferrals: FoldedDict[asyncio.TimerHandle] = FoldedDict()
         self._order = SyncOrder(identity, local.service_entries, local.check_entries, local.check_ids_of, tokens, self._deferrals)
         self._wake = asyncio.Event()
@@ -295,7 +298,7 @@ class Syncer:
             except DiscoveryError as error:
                 # One failure is normal while the cluster starts or elects a leader.
                 level = logging.WARNING if self._backoff.count else logging.INFO
-                # Only reads raise a refusal, and they use the token of the node.
+                # Only reads raise a rejection, and they use the token of the node.
                 setting = self._tokens.name_setting(self._tokens.node_token, "agent")
                 values = {"setting": setting} if is_lasting_refusal(error) else {}
                 _log.log(level, "failed to sync changes", extra=fields(error=error, **values))
@@ -362,10 +365,10 @@ class Syncer:
         self._refused.clear()
         self._registered &= self._list_local_ids()
         try:
-            # A server without a first leader refuses a stale read, but holds any other read until the election.
+            # A server without a first leader rejects a stale read, but holds any other read until the election.
             view, failed_at = await self._read_catalog(allow_stale=self._synced_once.is_set())
             if self._synced_once.is_set() and self._order.plan(view) != self._order.plan():
-                # A follower may lack this agent's last update. Its older status would then seem to need no correction.
+                # A follower may be missing this agent's last update. Its older status would then seem to need no correction.
                 view, failed_at = await self._read_catalog(allow_stale=False)
                 self._report_foreign_records(view)
         except DiscoveryError as error:
@@ -393,7 +396,7 @@ class Syncer:
             self._on_synced_while_failed(failed_at)
 
     def _report_foreign_records(self, view: CatalogView) -> None:
-        """Warn about services and checks that another program has added to this node in the catalog.
+        """Warn about services and checks that another application has added to this node in the catalog.
 
         The next push removes them.
         """
@@ -413,7 +416,8 @@ class Syncer:
         """Remove the local services that were "deregistered everywhere", so that the sync does not register them again.
 
         Such a deregistration removes the service from the catalog, and leaves a marker for this agent in the KV store. A service
-        that was registered here after the marker was written stays. `missing` has the IDs of the services that the catalog lacks.
+        that was registered here after the marker was written stays. `missing` has the IDs of the services that are not in the
+        catalog.
         """
         node = self._order.identity.name
         for entry in await self._read_markers():
@@ -485,8 +489,8 @@ class Syncer:
     async def _adopt_tags(self, service_ids: Iterable[str]) -> bool:
         """Copy tags from the catalog to the local services that have set `enable_tag_override`.
 
-        Otherwise, registering these services would undo the tags that another program has set in the catalog. Do nothing unless
-        `service_ids` includes such a service. Return whether the caller must compute its plan again.
+        Otherwise, registering these services would undo the tags that another application has set in the catalog. Do nothing
+        unless `service_ids` includes such a service. Return whether the caller must compute its plan again.
 
         The tags are read from the leader, because the view and the followers may both have outdated tags.
         """
@@ -514,7 +518,7 @@ class Syncer:
                 self._local.tag_overrides.record_synced(entry.service, entry.service.tags)
 
     async def _push(self) -> None:
-        """Push all differences to the catalog. Raises the first `DiscoveryError` that is not a refusal."""
+        """Push all differences to the catalog. Raises the first `DiscoveryError` that is not a rejection."""
         self._errors.clear()
         plan = self._order.begin_push()
         if await self._adopt_tags(plan.register_services):
@@ -605,7 +609,7 @@ class Syncer:
         return request
 
     async def _call(self, request: Update) -> Outcome:
-        """Send an update, unless the servers have refused the same one since the last full sync."""
+        """Send an update, unless the servers have rejected the same one since the last full sync."""
         subject, key, denied = self._describe(request)
         is_registration = isinstance(request, RegisterRequest)
         values = {subject.lower(): key}
@@ -676,16 +680,16 @@ class Syncer:
         return self._tokens.name_setting(request.token, slot)
 
     def _log_synced_node(self) -> None:
-        # Programs that start an agent wait for Consul's words.
+        # Tools that start an agent wait for Consul's words.
         self._when_listening(lambda: _log.info("Synced node info", extra=fields(node=self._order.identity.name)))
         self._has_logged_node = True
 
     def _log_node_in_sync(self) -> None:
-        """Write the lines that programs wait for, if a full sync has left the catalog with the current node."""
+        """Write the lines that tools wait for, if a full sync has left the catalog with the current node."""
         if (self._has_logged_node and not _log.isEnabledFor(logging.DEBUG)) or self._order.plan().register_node:
             return
         if not self._has_logged_node:
             self._log_synced_node()
-        # Consul writes this line twice for each full sync, and some programs wait for the second one.
+        # Consul writes this line twice for each full sync, and some tools wait for the second one.
         for _ in range(2):
             self._when_listening(lambda: _log.debug("Node info in sync"))

@@ -1,4 +1,4 @@
-"""Watches of the configuration entries that apply to the proxies of this agent. The first such proxy loads this module.
+"""Watches of the config entries that apply to the proxies of this agent. The first such proxy loads this module.
 
 The entries are stored in the data directory, so that proxies have the same settings after a restart without servers.
 """
@@ -30,7 +30,7 @@ _PACING: Final = Pacing(max_retry_seconds=2.0)
 
 
 class _Key(NamedTuple):
-    """Key that identifies the watch of one configuration entry.
+    """Key that identifies the watch of one config entry.
 
     `name` names the entry. `token` and `is_from_file` come from the proxy's registration, and decide which token reads the entry.
     """
@@ -51,7 +51,7 @@ class _Watch(msgspec.Struct):
 
 
 class CentralConfig:
-    """Watched configuration entries (defaults) of all proxies of this agent.
+    """Watched config entries (defaults) of all proxies of this agent.
 
     When an entry changes, `on_change` is called with the ID of each proxy that uses it. The caller then calls `merge` again.
     """
@@ -76,7 +76,7 @@ class CentralConfig:
         self._keys: dict[str, Set[_Key]] = {}
 
     def merge(self, registered: ServiceEntry) -> ServiceEntry:
-        """Return a proxy's registration with the defaults of its configuration entries merged in.
+        """Return a proxy's registration with the defaults of its config entries merged in.
 
         Start to watch these entries.
         """

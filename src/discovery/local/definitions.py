@@ -139,7 +139,7 @@ def _find_ip_version(text: str) -> int:
 def find_mistakes(definition: NodeService | CheckSpec) -> Iterator[str]:
     """Yield a message for each mistake in a definition that existing files and data directories may contain.
 
-    The API refuses such a definition. In a configuration file it only causes a warning, so that the agent starts after an
+    The API rejects such a definition. In a configuration file it only causes a warning, so that the agent starts after an
     upgrade.
     """
     if isinstance(definition, CheckSpec):
@@ -226,7 +226,7 @@ def is_periodic(spec: CheckSpec) -> bool:
 
 
 def require_scripts_allowed(spec: CheckSpec, source: str, settings: Settings) -> None:
-    """Refuse a script check that the configuration does not allow. Raises `InvalidRequest`."""
+    """Reject a script check that the configuration does not allow. Raises `InvalidRequest`."""
     if not is_script(spec) or settings.enable_script_checks:
         return
     if source != FILE:

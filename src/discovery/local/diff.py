@@ -126,7 +126,7 @@ def _is_same_node(identity: NodeIdentity, node: Node | None) -> bool:
 def hides_failure(local: HealthCheck, remote: HealthCheck | None) -> bool:
     """Return whether a check may have a better status in the catalog (`remote`) than on this agent (`local`).
 
-    `remote` is None if the catalog lacks the check or its content is unknown. That counts as passing.
+    `remote` is None if the catalog does not have the check or its content is unknown. That counts as passing.
     """
     status = remote.status if remote is not None and fold(remote.service_id) == fold(local.service_id) else PASSING
     return local.status not in (PASSING, status) and status in (PASSING, WARNING)
@@ -182,7 +182,8 @@ def normalize_service(service: NodeService) -> NodeService:
 def normalize_check(check: HealthCheck) -> HealthCheck:
     """Return `check` in a form that can be compared with `==`.
 
-    Missing values get their defaults. The Raft indexes and `definition` are cleared, because the agent's own checks lack them.
+    Missing values get their defaults. The Raft indexes and `definition` are cleared, because the agent's own checks do not have
+    them.
     """
     return msgspec.structs.replace(
         check, service_tags=check.service_tags or [], definition=CheckDefinition(), create_index=0, modify_index=0

@@ -5,7 +5,7 @@ wrong order, they would send clients to an instance that the agent knows to be f
 
 Terms:
 
-- An *update* is one call of `Catalog.Register` or `Catalog.Deregister`. Its *outcome* is accepted, refused (by ACLs),
+- An *update* is one call of `Catalog.Register` or `Catalog.Deregister`. Its *outcome* is accepted, rejected (by ACLs),
   postponed (for low memory) or unknown (any other error, after which the update may or may not have taken effect).
 - The *view* is what the agent believes the catalog has for its node (`diff.CatalogView`).
 - A *push* sends the updates for all differences between the local state and the view. A *full sync* first reads the view again.
@@ -18,7 +18,7 @@ update of a failing check, the agent withdraws the instance.
 For example, `web` fails just as the maintenance of the node ends:
 
 1. The critical check of `web` is sent. Ending the maintenance first would put `web` into lookups.
-2. If ACLs refuse that update, `web` is withdrawn with the agent's own token.
+2. If ACLs reject that update, `web` is withdrawn with the agent's own token.
 3. If an outcome is unknown, `web` may still pass in the catalog. The push ends, and a later push tries again.
 4. Otherwise the maintenance check is removed.
 
@@ -272,7 +272,8 @@ class SyncOrder:
     def _release_moved_check(self, check_id: str) -> Steps[None]:
         """Deregister a check from its previous service or node, so that it can be registered with its new one.
 
-        A single update might be refused, because the check's new token may lack permission for the previous service or node.
+        A single update might be rejected, because the check's new token may be missing permission for the previous service or
+        node.
 
         Instances that would wrongly look healthy without the check are deregistered first. If the agent still has these
         instances, they are registered again later in the push.
@@ -404,7 +405,7 @@ class SyncOrder:
     def choose_token(self, entry: ServiceEntry | CheckEntry) -> str:
         """Return the token for the registration of a service or check."""
         if isinstance(entry, CheckEntry) and entry.check.check_id == NODE_MAINTENANCE and not entry.check.service_id:
-            # The caller has shown node:write, which the default token usually lacks.
+            # The caller has shown node:write, which the default token usually does not have.
             return entry.token or self._tokens.node_token
         return entry.token or (self._tokens.file_token if entry.source == FILE else self._tokens.default)
 
@@ -426,7 +427,7 @@ class SyncOrder:
         return [key for key in keys if key not in recovering or key in failing], recovering
 
     def _must_delay_recovery(self) -> bool:
-        # Only until the next push: an update that ACLs refuse must not keep the other instances out of lookups.
+        # Only until the next push: an update that ACLs reject must not keep the other instances out of lookups.
         return (self._has_unknown_outcome or self.is_dirty) and any(map(self._is_misleading, self.view.services))
 
     def _is_misleading(self, service_id: str) -> bool:

@@ -1,15 +1,15 @@
 """Storage of registrations in the data directory: one JSON file each, named after the MD5 of its ID.
 
-The layout and the field names are Consul's, so that both can use the same data directory. Only the folders `alive`, `draining`,
-`tags` and `defaults` and the fields `check_ids` and `refused` are additions.
+The layout and the field names are Consul's, so that both can use the same data directory. Only the directories `alive`,
+`draining`, `tags` and `defaults` and the fields `check_ids` and `refused` are additions.
 
 Consul since 1.9.11 names the files after the SHA-256 of the ID. They are renamed at the start, so that each record has one file.
 Those releases of Consul rename them back.
 
 Registrations and their removals reach the disk in the background, in a way that survives a power failure (`write_order.py`).
-If such a file is damaged anyway, the agent renames it and logs it. A critical check takes the place of a lost one.
+If such a file is corrupt anyway, the agent renames it and logs it. A critical check takes the place of a lost one.
 
-Results of checks change too often for an fsync. A damaged result is only deleted, because the check reports again.
+Results of checks change too often for an fsync. A corrupt result is only deleted, because the check reports again.
 
 The files are read only while the agent starts.
 """
@@ -52,10 +52,10 @@ class SavedService(Record, frozen=True, kw_only=True):
     check_ids: list[str] | None = None
     """IDs of the service's checks when this file was written.
 
-    If a check's own file is damaged, this list tells the agent which service the check belonged to.
+    If a check's own file is corrupt, this list tells the agent which service the check belonged to.
     """
     refused: bool = False
-    """Whether the servers have refused this service and never accepted its ID.
+    """Whether the servers have rejected this service and never accepted its ID.
 
     If so, an instance with this ID in the catalog was not registered by this agent, and the agent must not withdraw it.
     """
@@ -103,18 +103,18 @@ class SavedDrain(Record, frozen=True, kw_only=True):
 class SavedTags(Record, frozen=True, kw_only=True):
     """Tags of a service that has set `enable_tag_override`.
 
-    `defined` are the tags in the service's registration. `current` are the tags in use, which another program may have set.
+    `defined` are the tags in the service's registration. `current` are the tags in use, which another application may have set.
     """
 
     service_id: str = always(str)
     defined: list[str] = always(list)
     current: list[str] = always(list)
     is_synced: bool = always(bool)
-    """Whether the tags in `defined` have reached the catalog. From then on, other programs may override them."""
+    """Whether the tags in `defined` have reached the catalog. From then on, other applications may override them."""
 
 
 class SavedDefaults(Record, frozen=True, kw_only=True):
-    """Stored copy of a configuration entry that applies to a proxy. The copy is empty if the servers have no such entry."""
+    """Stored copy of a config entry that applies to a proxy. The copy is empty if the servers have no such entry."""
 
     entry: dict[str, Any] = always(new_dict)
 
@@ -133,7 +133,7 @@ class RegistrationStore:
     """Registrations in a data directory. Without one (`-dev`), the store is always empty."""
 
     def __init__(self, data_dir: Path | None) -> None:
-        """Create the folders. Raises `OSError`."""
+        """Create the directories. Raises `OSError`."""
         services = data_dir and data_dir / "services"
         checks = data_dir and data_dir / "checks"
         self.pending = PendingFiles("registrations", partial(write_in_order, services))
@@ -198,7 +198,7 @@ class Folder(Generic[T]):
             try:
                 target = path.with_name(file_name(key_of(self._decode(path.read_bytes()))))
             except (OSError, msgspec.DecodeError, ValueError):
-                # `load_all` reports and replaces damaged files.
+                # `load_all` reports and replaces corrupt files.
                 continue
             if target.exists() and target.stat().st_mtime_ns > path.stat().st_mtime_ns:
                 path.unlink()
@@ -220,7 +220,7 @@ class Folder(Generic[T]):
             self._pending.remove(self._path / file_name(key), {self._to_owner(key), *owners})
 
     def has_file(self, key: str) -> bool:
-        """Return whether a file exists for `key`, even if it is damaged."""
+        """Return whether a file exists for `key`, even if it is corrupt."""
         return self._path is not None and (self._path / file_name(key)).exists()
 
     def load_by_name(self) -> dict[str, T]:
@@ -228,7 +228,7 @@ class Folder(Generic[T]):
         return {path.name: record for path in self._list_files() if (record := self._read(path)) is not None}
 
     def load_fields(self, key: str) -> dict[str, Any]:
-        """Return the raw JSON fields of the file for `key`, including those that the record type lacks. Raise `OSError`.
+        """Return the raw JSON fields of the file for `key`, including those that the record type does not have. Raise `OSError`.
 
         The file must be one that `load_all` could read.
         """
@@ -238,7 +238,7 @@ class Folder(Generic[T]):
     def load_all(self, substitute: Callable[[str], tuple[str, T]] | None = None) -> Iterator[T]:
         """Yield all readable records in a fixed order. Raises `OSError`.
 
-        `substitute` gets the name of a damaged file, and returns the key and the record that take its place.
+        `substitute` gets the name of a corrupt file, and returns the key and the record that take its place.
         """
         for path in self._list_files():
             if self._pending.is_being_removed(path):
@@ -269,11 +269,11 @@ class Folder(Generic[T]):
             return self._decode(path.read_bytes())
         except (OSError, msgspec.DecodeError, ValueError) as error:
             if self._record_type in (SavedState, SavedHeartbeat, SavedDefaults):
-                _log.info("damaged file was deleted; the agent replaces it by itself", extra=fields(file=path, error=error))
+                _log.info("corrupt file was deleted; the agent replaces it by itself", extra=fields(file=path, error=error))
                 self._pending.remove(path)
                 return None
             _log.error(
-                "damaged file was renamed to .corrupt; if it contained a service or check, register that again",
+                "corrupt file was renamed to .corrupt; if it contained a service or check, register that again",
                 extra=fields(file=path, error=error),
             )
         if substitute is None:

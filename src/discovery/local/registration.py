@@ -132,7 +132,7 @@ def _is_taken(spec: CheckSpec, checks: Mapping[str, CheckEntry]) -> bool:
 def rename_duplicate(spec: CheckSpec, *used: Container[str]) -> CheckSpec:
     """Return `spec` with a new ID that is not in `used`, and log a warning.
 
-    A check with a duplicate ID is renamed because refusing it would stop the agent, and dropping it could hide a failure.
+    A check with a duplicate ID is renamed because rejecting it would stop the agent, and dropping it could hide a failure.
     """
     check_id = DUPLICATE_PREFIX + spec.check_id
     while any(check_id in ids for ids in used):
@@ -191,7 +191,7 @@ def _warn_of_problems(services: Iterable[PreparedService], checks: Iterable[Chec
     for kind, name, record in records:
         if excess := describe_excess(record):
             _log.warning(
-                "definition in a configuration file is above a limit, so the servers may refuse it; shorten the field",
+                "definition in a configuration file is above a limit, so the servers may reject it; shorten the field",
                 extra=fields(kind=kind, id=name[:200], problem=excess),
             )
         for problem in find_mistakes(record):

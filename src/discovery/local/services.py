@@ -93,7 +93,7 @@ _ZERO_DURATION: Final = "0s"
 For a check that is part of a service definition, Consul shows an empty string instead.
 """
 _MAINTENANCE_TYPE: Final = "maintenance"
-_LOST_CHECK_OUTPUT: Final = "This critical check replaces one whose file was damaged. Register that again or deregister this."
+_LOST_CHECK_OUTPUT: Final = "This critical check replaces one whose file was corrupt. Register that again or deregister this."
 
 
 class LocalState:
@@ -236,7 +236,7 @@ class LocalState:
         return self._registered_at.get(service_id, 0.0)
 
     def registration(self, service_id: str) -> NodeService | None:
-        """Return a service as it was registered, before configuration entries were merged in, or None if it is unknown."""
+        """Return a service as it was registered, before config entries were merged in, or None if it is unknown."""
         entry = self._registry.services.get(service_id)
         return None if entry is None else entry.as_registered.service
 
@@ -407,8 +407,8 @@ class LocalState:
     def adopt_tags(self, service_id: str, tags: list[str]) -> None:
         """Replace a local service's tags with `tags`, which were read from the catalog.
 
-        Call this only for a service that has set `enable_tag_override`. That option lets other programs change the service's tags
-        in the catalog.
+        Call this only for a service that has set `enable_tag_override`. That option lets other applications change the service's
+        tags in the catalog.
         """
         entry = self._registry.services[service_id].as_registered
         self.tag_overrides.record_synced(entry.service, tags)
@@ -648,8 +648,8 @@ class LocalState:
     ) -> bool:
         """Store the result that a service reports for its TTL check. Raises `NotFound` or `InvalidRequest` if there is none.
 
-        Some programs give the checks of all their instances one ID. So the result also applies to the checks that were renamed
-        from this ID, even if no check has the ID anymore. `may_write` selects the checks that the caller may change.
+        Some applications give the checks of all their instances one ID. So the result also applies to the checks that were
+        renamed from this ID, even if no check has the ID anymore. `may_write` selects the checks that the caller may change.
 
         Return whether the status is new, in which case the caller should `wait_for_results`.
         """
@@ -798,7 +798,7 @@ class LocalState:
         self._save_service(sidecar)
 
     def _substitute_check(self, name: str, saved_services: Sequence[SavedService]) -> tuple[str, SavedCheck]:
-        """Create a critical check that replaces the damaged check file `name`. Return the check's ID and the check.
+        """Create a critical check that replaces the corrupt check file `name`. Return the check's ID and the check.
 
         If the lost check's service cannot be determined, the replacement becomes a check of the node.
         """
@@ -892,7 +892,7 @@ def _find_initial_result(spec: CheckSpec, previous: CheckEntry | None, restored:
 
 
 def _has_new_target(spec: CheckSpec, previous: CheckEntry) -> bool:
-    """Return whether `previous` is passing, but examines a different address, program or service than `spec` does."""
+    """Return whether `previous` is passing, but examines a different address, command or service than `spec` does."""
     return previous.check.status == PASSING and previous.spec is not None and hash_target(previous.spec) != hash_target(spec)
 
 

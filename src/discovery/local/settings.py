@@ -17,7 +17,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     enable_local_script_checks: bool = False
     """Whether files may define script checks."""
     enable_central_service_config: bool = False
-    """Whether configuration entries are merged into the registrations of proxies. Only the value at the start applies."""
+    """Whether config entries are merged into the registrations of proxies. Only the value at the start applies."""
     check_output_max_size: int = 4096
     discard_check_output: bool = False
     check_tls: TlsContexts = msgspec.field(default_factory=TlsContexts)

@@ -44,7 +44,7 @@ class CheckStates:
         self._stopped_at = heartbeat.at if heartbeat and heartbeat.is_restarting and self._is_short_restart else None
         """Time at which the previous process stopped for an announced restart."""
         self.is_restarting = False
-        # A damaged heartbeat is the sign of a power failure, and so of a reboot.
+        # A corrupt heartbeat is the sign of a power failure, and so of a reboot.
         if has_run_before and (heartbeat is None or heartbeat.boot != self._boot_id):
             self.remove_except(())
 
@@ -105,7 +105,7 @@ class CheckStates:
 
 
 def hash_target(spec: CheckSpec) -> int:
-    """Return a checksum of the address, program or service that a check examines.
+    """Return a checksum of the address, command or service that a check examines.
 
     The checksum is stored instead of the target itself, because a URL may contain a password.
     """

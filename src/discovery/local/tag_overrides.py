@@ -1,6 +1,6 @@
-"""Tags of services that have set `enable_tag_override`. Both the service's owner and other programs may change these tags.
+"""Tags of services that have set `enable_tag_override`. Both the service's owner and other applications may change these tags.
 
-The *owner* is the client or file that registers the service at this agent. Other programs write tags directly to the catalog.
+The *owner* is the client or file that registers the service at this agent. Other applications write tags directly to the catalog.
 
 When the owner changes the tags in its definition, these tags win until they have reached the catalog. After that, the catalog's
 tags win, even if the owner registers the same definition again. The owner's last tags are stored on disk, because a configuration
@@ -44,7 +44,7 @@ class TagOverrides:
         """Record that the owner has registered `service` in place of `present`. Return `service` with the tags that it must get.
 
         If the owner has changed the tags in its definition, the service gets these new tags. Otherwise it keeps its current tags,
-        which another program may have set.
+        which another application may have set.
         """
         saved = self._records.get(service.id)
         if not service.enable_tag_override:
@@ -76,7 +76,7 @@ class TagOverrides:
         """Record that `service` was sent to the catalog without a reply. `defined` are the owner's tags at that time.
 
         The registration may still take effect after the owner has changed the tags again. This record lets `may_adopt` recognize
-        the late tags as outdated, instead of taking them for another program's override.
+        the late tags as outdated, instead of taking them for another application's override.
         """
         self._unconfirmed[fold(service.id), tuple(service.tags)] = defined
 

@@ -121,7 +121,7 @@ class PoolOptions(msgspec.Struct, frozen=True, kw_only=True):
     """Keys of 16, 24 or 32 bytes, primary first."""
     verify_incoming: bool = True
     verify_outgoing: bool = True
-    """Whether received and sent gossip must be encrypted. Both are turned off only while encryption is being introduced."""
+    """Whether received and sent gossip must be encrypted. Both are disabled only while encryption is being introduced."""
     compress: bool = False
     """Compress sent messages. Received messages may always be compressed."""
     snapshot_path: Path | None = None
@@ -444,7 +444,7 @@ class GossipPool:
         self._process_output()
 
     def set_cluster(self, cluster: str, other_tags: Mapping[str, str] | None = None) -> None:
-        """Announce the cluster whose data this member stores, so that members of other clusters are refused.
+        """Announce the cluster whose data this member stores, so that members of other clusters are rejected.
 
         This may be called before `start`.
         """

@@ -223,7 +223,7 @@ class InboundConnection(asyncio.Protocol):
         self._process(b"")
 
     def _refuse(self, reason: str, **values: object) -> None:
-        _limited_log.warning("refused gossip stream", peer=self.host, reason=reason, **values)
+        _limited_log.warning("rejected gossip stream", peer=self.host, reason=reason, **values)
         if self._transport is not None:
             self._transport.abort()
 

@@ -1,4 +1,4 @@
-"""Tokens, policies and roles of the access control lists, and the RPC messages about them.
+"""ACL tokens, policies and roles, and the RPC messages about them.
 
 A token grants the permissions of its policies, its roles and its identities. Field order and omitted fields are those of Consul's
 HTTP API, and the messages are those of Consul 1.8.7, as observed.
@@ -489,7 +489,7 @@ class TokenUse(Record, frozen=True):
 
 
 class AccessDecisionsRequest(Request, frozen=True, kw_only=True):
-    """Request for the latest ACL refusals, and for the permissions that one token's requests have needed.
+    """Request for the latest ACL denials, and for the permissions that one token's requests have needed.
 
     `accessor_id` names that token. `forwarded` is true if another server sent the request.
     """
@@ -512,7 +512,7 @@ class NeededPermission(Record, frozen=True):
 
 
 class RefusedPermission(NeededPermission, frozen=True):
-    """Permission that a token lacks. `count` requests were refused for it, the latest at `time` (seconds since 1970)."""
+    """Permission that a token does not have. `count` requests were denied for it, the latest at `time` (seconds since 1970)."""
 
     accessor_id: str = always(str)
     count: int = always(int)
@@ -520,7 +520,7 @@ class RefusedPermission(NeededPermission, frozen=True):
 
 
 class AccessDecisions(Record, frozen=True):
-    """Refused and needed permissions, collected from all servers. `unreachable` names the servers whose records are missing."""
+    """Denied and needed permissions, collected from all servers. `unreachable` names the servers whose records are missing."""
 
     refused: list[RefusedPermission] | None = always(new_list)
     needed: list[NeededPermission] | None = always(new_list)

@@ -22,7 +22,7 @@ class RuleOrigin(Record, frozen=True):
 class Explanation(Record, frozen=True):
     """Access decision, with the rule that made it.
 
-    `decided_by` is that rule, or None if the default policy decided. For a refusal, `grant` is a rule that would allow the
+    `decided_by` is that rule, or None if the default policy decided. For a denial, `grant` is a rule that would allow the
     request, if such a rule exists.
     """
 

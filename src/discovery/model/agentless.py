@@ -1,8 +1,8 @@
 """Nodes without an agent, and who writes their health.
 
 An agent runs the checks of its own node. Any other node was registered through the catalog, and each of its checks keeps its
-status until a program writes a new one. Texts that give advice about a node or a check ask this module, because "start its agent"
-or "repair what the check tests" is wrong for such a node. `core/instances.js` of the web interface has the same rule for pages.
+status until an application writes a new one. Texts that give advice about a node or a check ask this module, because "start its
+agent" or "repair what the check tests" is wrong for such a node. `core/instances.js` of the web UI has the same rule for pages.
 
 Source of the metadata and of the check type: the endpoints controller and the catalog sync of consul-k8s.
 """
@@ -38,7 +38,7 @@ class HealthWriter(Enum):
     KUBERNETES = auto()
     """consul-k8s, which copies the readiness of a pod."""
     CATALOG_CLIENT = auto()
-    """Only the program that has registered it."""
+    """Only the application that has registered it."""
 
 
 def has_agent(node: Node, checks: Iterable[HealthCheck]) -> bool:

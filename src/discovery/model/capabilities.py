@@ -4,7 +4,7 @@ During a rolling upgrade, old and new servers run together. If a new leader wrot
 apply it. They cannot simply skip unknown commands either, because their data would then silently differ.
 
 A *capability* is a named group of commands, snapshot sections and RPC methods that a release has added. Each server
-announces its capabilities in a gossip tag. The rule: servers refuse the commands and methods of a capability until all servers
+announces its capabilities in a gossip tag. The rule: servers reject the commands and methods of a capability until all servers
 announce it (`replication.capability_gate`). A failed server counts while it is in the Raft configuration, because it will
 read the log when it returns.
 
@@ -17,8 +17,8 @@ For example, a release adds the capability `leases`:
 A *disposable* capability has only data that the cluster can afford to lose. Old servers skip its commands and sections, so using
 it does not prevent a rollback.
 
-`tests/compatibility/upgrade` fails if an addition has no capability, and `docs/contributing/formats.md` has the rules. Gossip tags,
-snapshots and messages for operators call a capability a "feature".
+`tests/compatibility/upgrade` fails if an addition has no capability, and `docs/contributing/formats.md` has the rules. Gossip
+tags, snapshots and messages for operators call a capability a "feature".
 """
 
 from collections.abc import Iterable

@@ -7,7 +7,7 @@ if TYPE_CHECKING:
 
 
 def is_authority(certificate: "Certificate") -> bool:
-    """Return whether a certificate belongs to an authority, so that it may sign others."""
+    """Return whether a certificate belongs to a CA, so that it may sign others."""
     # Most agents and commands never need this module, which takes long to load.
     from cryptography.x509 import BasicConstraints, ExtensionNotFound
 

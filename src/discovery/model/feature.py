@@ -1,6 +1,6 @@
 """Declaration of an optional feature, and the schema that combines the core with all features.
 
-A feature is a folder in `features/`. Its modules have the same names in every feature; a small feature has only some of them.
+A feature is a directory in `features/`. Its modules have the same names in every feature; a small feature has only some of them.
 
 | module        | content                                                   | imported                                          |
 |---------------|-----------------------------------------------------------|---------------------------------------------------|
@@ -41,7 +41,7 @@ _V = TypeVar("_V")
 
 
 class SnapshotFormat(NamedTuple):
-    """Snapshot format of another program, such as Consul or etcd.
+    """Snapshot format of another product, such as Consul or etcd.
 
     The format is recognized by the bytes `signature` at `offset`. The offset counts from the start of the state inside an
     archive, or from the start of a file that is not an archive.
@@ -149,7 +149,7 @@ class Feature(NamedTuple):
     See `server/external_data.py`. The feature's `local_files.py` finds the files of these processes (`server/external_files.py`).
     """
     snapshot_format: SnapshotFormat | None = None
-    """Format of another program's snapshots that this feature can convert to ours, if any."""
+    """Format of another product's snapshots that this feature can convert to ours, if any."""
 
     cli: Mapping[str, str] = {}
     """One-line description of each CLI command of the feature, by the words of the command.
@@ -171,13 +171,13 @@ class Feature(NamedTuple):
     def describe_missing_library(self, error: ModuleNotFoundError) -> str:
         """Return a message for the operator that says what to install."""
         advice = f"install it with: {format_install_command(self.extra)}" if self.extra else "repeat the installation"
-        return f"the feature {self.name} lacks the module {error.name}, {advice}"
+        return f"the feature {self.name} does not have the module {error.name}, {advice}"
 
 
 class Schema:
     """Commands, RPC methods, snapshot sections and capabilities of the core and of `features`.
 
-    Callers must always pass the features, because a store that lacked one would silently skip that feature's disposable data.
+    Callers must always pass the features, because a store without one would silently skip that feature's disposable data.
     Raises `ValueError` if a tag, a method, a section, a capability, a path or a metric is declared twice.
     """
 
@@ -223,7 +223,7 @@ class Schema:
         return sorted(name for name in names if name not in self.capabilities)
 
     def find_format(self, start: bytes) -> SnapshotFormat | None:
-        """Recognize another program's snapshot from its first bytes. Return its format, or None if no feature converts it."""
+        """Recognize another product's snapshot from its first bytes. Return its format, or None if no feature converts it."""
         formats = (feature.snapshot_format for feature in self.features)
         return next((each for each in formats if each and start.startswith(each.signature, each.offset)), None)
 

@@ -16,7 +16,7 @@ _QUERY_ID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 
 
 class Use(NamedTuple):
-    """What a client has asked for, and how. It does not depend on the client, so it can be kept beside a cached response."""
+    """What a client has asked for, and how. It does not depend on the client, so it can be kept next to a cached response."""
 
     service: str
     """Folded name."""

@@ -5,7 +5,7 @@ from typing import Final
 PURPOSE_HEADER: Final = "X-Discovery-Purpose"
 
 INSPECT: Final = "inspect"
-"""The result is for an operator, so the request is no lookup. Our commands, the web interface and SQL send this."""
+"""The result is for an operator, so the request is not a lookup. Our commands, the web UI and SQL send this."""
 WATCH: Final = "watch"
 """The request belongs to a watch, even if it does not wait."""
 UPSTREAM: Final = "upstream"

@@ -36,7 +36,7 @@ SERVICE_MAINTENANCE_PREFIX = "_service_maintenance:"
 OVERALL_CHECK = "overall-check"
 """Name of the only check of an instance that a cluster peer has exported."""
 LOST_CHECK_PREFIX = "_lost_check:"
-"""ID prefix of a placeholder check. An agent creates this critical check when the file of a saved check is damaged."""
+"""ID prefix of a placeholder check. An agent creates this critical check when the file of a saved check is corrupt."""
 PING_CHECK_ID = "externalNodeHealth"
 """ID of the check that reports whether an external node responds, as in consul-esm."""
 _NODE_CHECK_IDS = {fold(check_id): check_id for check_id in (SERF_CHECK_ID, NODE_MAINTENANCE, PING_CHECK_ID)}
@@ -107,7 +107,7 @@ class Record(msgspec.Struct, frozen=True, omit_defaults=True, rename=go_name, gc
 def is_empty(record: Record | None) -> bool:
     """Return whether a record is missing, or has only defaults, empty lists, empty maps and such records.
 
-    Programs in Go send these for the blocks that a user has left out, so rules test this instead of `is None`.
+    Go clients send these for the blocks that a user has left out, so rules test this instead of `is None`.
     """
     if record is None:
         return True
@@ -444,8 +444,8 @@ def is_same_check(check: HealthCheck, other: HealthCheck) -> bool:
     """Return whether two checks are equal apart from `interval` and `timeout`, as Consul compares them.
 
     Servers of Consul 1.8 drop these two fields, so an agent that compared them would sync the check again and again. One of our
-    servers may lack the fields too (`state.digest`). If it compared them, it would see a change where the other servers see none,
-    and its indexes would differ from theirs.
+    servers may be missing the fields too (`state.digest`). If it compared them, it would see a change where the other servers see
+    none, and its indexes would differ from theirs.
     """
     if (check.interval, check.timeout) != (other.interval, other.timeout):
         other = msgspec.structs.replace(other, interval=check.interval, timeout=check.timeout)

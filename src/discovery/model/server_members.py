@@ -25,7 +25,7 @@ GRPC_PORT_TAGS: Final = ("grpc_port", "grpc_tls_port")
 """Tags with the open gRPC ports of a server. The leader copies them to the metadata of the service `consul`."""
 
 ENTRY_INTENTIONS_TAG: Final = "ft_si"
-"""Gossip tag of servers that offer intentions as configuration entries.
+"""Gossip tag of servers that offer intentions as config entries.
 
 A secondary datacenter that runs Consul replicates these entries only if the primary's servers have this tag.
 """
@@ -57,9 +57,9 @@ ADDRESS_PROOF_TAG: Final = "proof"
 CLUSTER_TAG: Final = "cluster"
 """Gossip tag of a member that stores the data of a cluster, with a hash of the cluster id."""
 CLUSTER_NAME_TAG: Final = "etcd_cluster"
-"""Gossip tag with a hash of the name of the cluster. Servers with different values refuse each other."""
+"""Gossip tag with a hash of the name of the cluster. Servers with different values reject each other."""
 RESTORED_FOLDER_TAG: Final = "etcd_folder"
-"""Gossip tag of a server that has started on a folder of `etcdutl snapshot restore`."""
+"""Gossip tag of a server that has started on a directory of `etcdutl snapshot restore`."""
 
 SYNCED_TAG: Final = "synced"
 """Gossip tag that an agent sets after it was marked as failed, once it has synced its checks again.
@@ -113,7 +113,7 @@ class ServerMember(msgspec.Struct, frozen=True):
     access_control: bool = False
     """Whether the server has ACLs enabled, which shows that it can read ACL commands in the Raft log."""
     connect_ca: bool = False
-    """Whether the server has `CONNECT_CA_TAG`, which Consul's servers lack."""
+    """Whether the server has `CONNECT_CA_TAG`, which Consul's servers do not have."""
     capabilities: frozenset[str] = frozenset()
 
     @property

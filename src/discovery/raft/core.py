@@ -8,7 +8,7 @@ Differences from the paper (Ongaro & Ousterhout, extended version) and their sou
 
 * pre-vote and check-quorum (dissertation, 9.6 and 6.2)
 * leader stickiness, so that servers outside the cluster cannot disturb it (4.2.3)
-* refusals that skip a whole term (paper, end of 5.3)
+* rejections that skip a whole term (paper, end of 5.3)
 * a no-op entry at the start of each term (8)
 * ReadIndex and lease reads (6.4), see `rounds`
 * membership changes by single servers, in effect when appended (4.1), see `configuration`
@@ -16,8 +16,8 @@ Differences from the paper (Ongaro & Ousterhout, extended version) and their sou
 
 Raft assumes that a server never loses what it has stored. Disks do get lost, and the server may return with its old ID. It then
 does not know which votes it has given and which entries it has acknowledged. It cannot even tell that it is not a new server. So
-every server that starts without a log is *rebuilt*, unless it founds the cluster, and so is one that a heartbeat shows to lack
-entries:
+every server that starts without a log is *rebuilt*, unless it founds the cluster, and so is one that a heartbeat shows to be
+missing entries:
 
 1. It stores `UNKNOWN_VOTE`, and neither votes nor campaigns. Its replies have a random ID, which is new after each start.
 2. A leader that sees a new ID forgets what it knew of that log, and appends a no-op entry. It sends the log as to any follower,
@@ -26,8 +26,8 @@ entries:
    votes again from the next term on.
 
 The commit proves that the leader was not deposed before the loss, so its log has all entries that the server helped to commit. It
-also ends every election in which the server voted before the loss: a majority now has an entry that those candidates lack. The
-need for this is shown in Michael et al., "Recovering Shared Objects Without Stable Storage" (2017).
+also ends every election in which the server voted before the loss: a majority now has an entry that those candidates do not have.
+The need for this is shown in Michael et al., "Recovering Shared Objects Without Stable Storage" (2017).
 
 With more than three servers, that majority may not include such a candidate, whose term then remains unknown. The server can vote
 again in that term, but its earlier vote can no longer elect a leader. To exclude this, a rebuild would need all voters.
@@ -149,7 +149,7 @@ class Raft:
         self.rebuilding_voters: set[ServerId] = set()
         """Servers that have refused to vote for this server because they are being rebuilt.
 
-        Only refusals since the last contact with a leader are included.
+        Only rejections since the last contact with a leader are included.
         """
         # A snapshot without a term is left when only the log was lost. One at index 0 is only a list of members.
         if self.vote == UNKNOWN_VOTE or (not self.term and (snapshot is None or snapshot.index)):
@@ -304,7 +304,7 @@ class Raft:
     def propose_configuration(self, change: ConfigurationChange, prev_index: int | None = None) -> tuple[int, int]:
         """Append the changed configuration and return its (index, term), or those of the current one if `change` has no effect.
 
-        With `prev_index`, refuse the change unless `configuration_index` has this value. Raise `NotLeader`, `ProposalRefused`
+        With `prev_index`, reject the change unless `configuration_index` has this value. Raise `NotLeader`, `ProposalRefused`
         (retry later) or `ConfigurationRefused`.
         """
         index = self._require_leader().propose_configuration(change, prev_index, self._now)
@@ -333,7 +333,7 @@ class Raft:
     def transfer_leadership(self, target: ServerId | None, now: float) -> None:
         """Transfer leadership to `target`, or to the most advanced other voter.
 
-        Refuse proposals until the transfer ends or times out. A new target replaces the previous one. Raise `NotLeader` or
+        Reject proposals until the transfer ends or times out. A new target replaces the previous one. Raise `NotLeader` or
         `TransferRefused`.
         """
         leader = self._require_leader()
@@ -813,7 +813,7 @@ class Raft:
             if log.term_at(index) not in (None, term):
                 raise MalformedMessage(
                     f"{message.sender} has entry {index}@{term}, but {index}@{log.term_at(index)} is committed here: "
-                    "one of the two logs was damaged or written by a false leader"
+                    "one of the two logs was corrupted or written by a false leader"
                 )
 
     def _on_heartbeat(self, message: Heartbeat) -> None:
@@ -825,7 +825,7 @@ class Raft:
         self._reply_to_heartbeat(message.sender, message.sequence)
 
     def _commit_or_rebuild(self, message: Heartbeat) -> None:
-        """Advance the commit index as a heartbeat says, or start a rebuild if this log lacks the committed entry.
+        """Advance the commit index as a heartbeat says, or start a rebuild if this log is missing the committed entry.
 
         A heartbeat names only an entry that this server has acknowledged, so a missing entry shows that data was lost.
         """

@@ -22,7 +22,7 @@ class ProposalRefused(RaftError):
 
 
 class ConfigurationRefused(RaftError):
-    """Refusal of a membership change that is invalid or based on an outdated configuration.
+    """Rejection of a membership change that is invalid or based on an outdated configuration.
 
     An example is the removal of the last voter.
     """

@@ -167,7 +167,7 @@ class Leader:
     def propose_configuration(self, change: ConfigurationChange, prev_index: int | None, now: float) -> int:
         """Append the changed configuration and return its index, or the index of the current one if `change` has no effect.
 
-        Refuse a change while another one is not committed, or before an entry of this term is committed. A change left by an
+        Reject a change while another one is not committed, or before an entry of this term is committed. A change left by an
         earlier leader could otherwise lead to two majorities that do not overlap (correction of 2015 to the dissertation, 4.1).
         Raises `ProposalRefused` then, and `ConfigurationRefused` if the configuration is not the one at `prev_index`.
         """
@@ -415,9 +415,9 @@ class Leader:
             progress.refused(message.index, self._find_next_probe(message))
 
     def _find_next_probe(self, refusal: AppendReply) -> int:
-        """Return the index from which to send entries after a follower has refused an append.
+        """Return the index from which to send entries after a follower has rejected an append.
 
-        It follows the last entry of the leader's log that can match the follower's log, according to the hint in the refusal.
+        It follows the last entry of the leader's log that can match the follower's log, according to the hint in the rejection.
         """
         if not refusal.hint_term:
             return refusal.hint_index + 1

@@ -258,7 +258,7 @@ class RaftLog:
     def commit_to(self, index: int) -> None:
         """Advance the commit index. Raises `InvariantViolated` if it is beyond the log."""
         if index > self.last_index:
-            raise InvariantViolated(f"commit {index} beyond {self!r}: this log was damaged, truncated or lost")
+            raise InvariantViolated(f"commit {index} beyond {self!r}: this log was corrupted, truncated or lost")
         self.committed = max(self.committed, index)
 
     def take_committed(self, max_bytes: int) -> tuple[Entry, ...]:

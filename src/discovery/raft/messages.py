@@ -93,7 +93,7 @@ class SnapshotMeta(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class DiskReport(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Report of a follower to the leader about its disk and its state. The Raft core only delivers it.
 
-    - `can_lead` is true if the follower has ample disk space, and no other reason to refuse the leadership.
+    - `can_lead` is true if the follower has ample disk space, and no other reason to decline the leadership.
     - `is_resting` is true if the follower has recently given up the leadership because of its disk or network.
     - Almost all recent writes to its log took between `min_write_seconds` and `max_write_seconds`. The maximum is None if it is
       unknown.
@@ -137,9 +137,9 @@ class AppendReply(Envelope, frozen=True, array_like=True, tag=2):
 
     After a success, the sender's log up to `index` is durable and equal to the leader's.
 
-    After a refusal, `index` repeats the `prev_index` of the refused append. `hint_index` and `hint_term` name the sender's last
-    entry at or before that index whose term is not above the append's `prev_term`. `hint_term` is 0 if the sender has no such
-    entry.
+    After a rejection, `index` repeats the `prev_index` of the rejected append. `hint_index` and `hint_term` name the sender's
+    last entry at or before that index whose term is not above the append's `prev_term`. `hint_term` is 0 if the sender has no
+    such entry.
 
     `rebuild_id` is 0 unless the sender is being rebuilt.
     """
@@ -187,7 +187,7 @@ class RequestVote(Envelope, frozen=True, array_like=True, tag=5):
 
 
 class VoteReply(Envelope, frozen=True, array_like=True, tag=6):
-    """Reply to a vote request. A grant contains the term of the request, a refusal the voter's own term."""
+    """Reply to a vote request. A grant contains the term of the request, a rejection the voter's own term."""
 
     granted: bool
     pre_vote: bool = False

@@ -64,7 +64,7 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
     max_message_bytes: int = 128 << 10
     """Maximum size of the entries in one append. A larger entry is sent alone."""
     max_uncommitted_bytes: int = 64 << 20
-    """Maximum size of all uncommitted proposals. Further proposals are refused."""
+    """Maximum size of all uncommitted proposals. Further proposals are rejected."""
     max_apply_bytes: int = 4 << 20
     """Maximum size of the committed entries returned at once. A larger entry is returned alone."""
     recent_bytes: int = RECENT_BYTES

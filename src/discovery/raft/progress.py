@@ -139,7 +139,10 @@ class Progress:
         return True
 
     def refused(self, prev_index: int, probe_next: int) -> None:
-        """Record that the follower refused the append at `prev_index`, and continue at `probe_next`. Ignore outdated refusals."""
+        """Record that the follower rejected the append at `prev_index`, and continue at `probe_next`.
+
+        Ignore outdated rejections.
+        """
         if prev_index <= self.match or self.state is ProgressState.SNAPSHOT:
             return
         if self.state is ProgressState.REPLICATE:
@@ -175,7 +178,7 @@ class Progress:
         """Allow one more append after the follower has replied to a heartbeat, because earlier appends may have been lost.
 
         In the PROBE state, the probe may be sent again. In the REPLICATE state, one append is allowed even if the window is full:
-        the follower refuses it if earlier appends were lost. A follower that already has all entries changes from PROBE to
+        the follower rejects it if earlier appends were lost. A follower that already has all entries changes from PROBE to
         REPLICATE.
         """
         self._probe_paused = False

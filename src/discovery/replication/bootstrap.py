@@ -276,7 +276,7 @@ class Bootstrap:
             try:
                 reply = await self._pool.call(target, methods.STATUS_BOOTSTRAP, request, timeout=_PROPOSAL_TIMEOUT)
             except (NoReply, RpcError, OSError) as error:
-                # The server there may be busy, refuse the certificate, or run etcd.
+                # The server there may be busy, reject the certificate, or run etcd.
                 return f"{address} accepts connections and may have data, but gives no valid reply: {describe_error(error)}"
             self._has_found_cluster |= _knows_election(reply)
             # A founder that waits for its first election has no data. Two such founders must not wait for each other.

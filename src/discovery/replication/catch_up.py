@@ -20,7 +20,7 @@ _SILENCE_SECONDS: Final = 5.0
 
 
 class CatchUpMonitor:
-    """Reports the servers that are behind: they still lack entries that the leader had committed a second ago.
+    """Reports the servers that are behind: they are still missing entries that the leader had committed a second ago.
 
     `snapshot_percent` has the progress of the snapshots that this server is sending.
     """

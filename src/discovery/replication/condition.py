@@ -11,13 +11,13 @@ The first row whose cause holds is the condition:
 
 | condition    | cause                                                        | stale reads    | tokens         | frozen |
 |--------------|--------------------------------------------------------------|----------------|----------------|--------|
-| STOPPED      | The server shuts down, or has had a fatal error.             | refused        | refused        |        |
-| CATCHING_UP  | It loads a snapshot of the leader.                           | leader         | refused        |        |
+| STOPPED      | The server shuts down, or has had a fatal error.             | rejected       | rejected       |        |
+| CATCHING_UP  | It loads a snapshot of the leader.                           | leader         | rejected       |        |
 | CANNOT_APPLY | An entry has raised an exception.                            | leader, or own | leader, or own | yes    |
-| NEW          | It started without a log, and has not had a leader.          | refused        | own            |        |
-| STARTING     | It has no leader, and has not replayed its log.              | refused        | refused        |        |
-| STALLED      | It has not replayed its log, and its disk is full.           | leader         | refused        | yes    |
-| CATCHING_UP  | It replays its log, or the leader rebuilds it.               | leader         | refused        |        |
+| NEW          | It started without a log, and has not had a leader.          | rejected       | own            |        |
+| STARTING     | It has no leader, and has not replayed its log.              | rejected       | rejected       |        |
+| STALLED      | It has not replayed its log, and its disk is full.           | leader         | rejected       | yes    |
+| CATCHING_UP  | It replays its log, or the leader rebuilds it.               | leader         | rejected       |        |
 | DISK_FULL    | It does not lead, and its disk is full.                      | leader, or own | leader, or own | yes    |
 | DISK_HANGS   | It does not lead, and a write has taken `HANG_SECONDS`.      | leader, or own | leader, or own | yes    |
 | CURRENT      | None of these. It applies all that it receives.              | own            | own            |        |
@@ -28,9 +28,9 @@ The columns "stale reads" and "tokens" say whose state answers a stale read, and
 - "leader": the request is forwarded to the leader.
 - "leader, or own": the leader if one replies, and otherwise this replica, whose reply then states its true age. For tokens,
   `acl.down_policy` must allow that. Also, no leader may have continued to work after the state froze, because that leader may
-  have revoked tokens (`Freshness.find_token_source`). etcd's API cannot state an age, so it refuses all reads after such a leader
+  have revoked tokens (`Freshness.find_token_source`). etcd's API cannot state an age, so it rejects all reads after such a leader
   (`Freshness.is_left_behind`).
-- "refused": the request fails. During CATCHING_UP, the check of a token first waits for the end of that condition
+- "rejected": the request fails. During CATCHING_UP, the check of a token first waits for the end of that condition
   (`Replica.finish_replay`).
 
 When a state freezes, all watches fire, so that no cache or blocking query keeps waiting for a change. A frozen replica serves no
@@ -41,8 +41,8 @@ Example:
 
 1. A follower fails to apply entry 70. It becomes CANNOT_APPLY, and its blocking queries return.
 2. The leader deletes a token with entry 71. The follower stores that entry, but does not apply it.
-3. A client sends a stale read with the token to the follower. The leader executes the read, and refuses the token.
-4. A minute later, the other servers fail. The follower now accepts no token. Without access control lists, it would answer
+3. A client sends a stale read with the token to the follower. The leader executes the read, and rejects the token.
+4. A minute later, the other servers fail. The follower now accepts no token. Without ACLs, it would answer
    stale reads itself, with a last contact of over a minute.
 """
 
@@ -77,7 +77,7 @@ class Condition(enum.Enum):
 
     @property
     def lacks_state(self) -> bool:
-        """Whether the state may lack data that this server had earlier, for example while it replays its log after a restart.
+        """Whether the state may be missing data that this server had earlier, such as during log replay after a restart.
 
         A missing row or a small state is then not a sign of a deletion.
         """

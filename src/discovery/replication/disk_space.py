@@ -1,4 +1,4 @@
-"""Free disk space for the Raft log, and the writes that are refused when little is left.
+"""Free disk space for the Raft log, and the writes that are rejected when little is left.
 
 A server with a full disk cannot even delete data. A deletion is a new log entry, and the space of the deleted data returns only
 after a new snapshot has been written. So the server must stop growing while it still has space for both.
@@ -10,7 +10,7 @@ Terms:
 - Space is *low* when less than both reserves together is free. The disk is *full* when a write of the log has failed for lack of
   space.
 
-The rule: while space is low, the server refuses commands that may add data. It accepts deletions. It also accepts results of
+The rule: while space is low, the server rejects commands that may add data. It accepts deletions. It also accepts results of
 health checks, so that clients do not use failed instances. For example, on a single server with 200 MiB of data:
 
 1. The free space falls below 164 MiB (64 + 100). Writes of keys now fail with "no space for new data".
@@ -49,12 +49,12 @@ _MIN_UNCHECKED_BYTES: Final = 64 << 10
 _MAX_SNAPSHOT_RESERVE: Final = 768 << 20
 """Maximum bytes that are kept free for a snapshot.
 
-With a larger reserve, writes could be refused before the alert about a filling disk has warned the operator.
+With a larger reserve, writes could be rejected before the alert about a filling disk has warned the operator.
 """
 
 
 class SpaceReserve(msgspec.Struct, frozen=True):
-    """Free space below which writes are refused: `bytes`, but at most `fraction` of the file system."""
+    """Free space below which writes are rejected: `bytes`, but at most `fraction` of the file system."""
 
     bytes: int = 64 << 20
     fraction: float = 0.05
@@ -129,8 +129,8 @@ class DiskSpace:
     def snapshot_bytes(self) -> int:
         """Maximum size of a new snapshot, according to the last check of the free space.
 
-        A snapshot may always use half of the free space, because it is the only way to shorten the log. While writes are refused,
-        it may also use half of the reserve.
+        A snapshot may always use half of the free space, because it is the only way to shorten the log. While writes are
+        rejected, it may also use half of the reserve.
         """
         return self._compute_snapshot_bytes(0.5 if self.is_low else _RECOVERY_FACTOR)
 
@@ -211,7 +211,7 @@ class DiskSpace:
     def check(self, command: c.Command[object]) -> None:
         """Raise `RequestFailed` if the space is low and the command needs more of it."""
         if self.is_low and needs_space(self._schema, command):
-            # A deletion may end the refusal before the snapshot begins.
+            # A deletion may end the rejection before the snapshot begins.
             snapshot_bytes = self._compute_snapshot_bytes(_RECOVERY_FACTOR)
             raise RequestFailed(
                 f"no space for new data: {self._directory} has {self._left_bytes} bytes left, expected at least "

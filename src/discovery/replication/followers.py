@@ -62,7 +62,7 @@ class Followers:
     def find_progress(self, server_id: ServerId) -> tuple[RaftIndex, float]:
         """Return the last index that a server has replicated, and the seconds since its last message. Only for the leader.
 
-        The index is 0 while the server is being rebuilt, because it counts towards no majority then.
+        The index is 0 while the server is being rebuilt, because it counts towards no quorum then.
         """
         progress = self._raft.progress.get(server_id)
         if progress is None:

@@ -17,7 +17,7 @@ _UNKNOWN_AGE_SECONDS: Final = 365 * 86_400.0
 _CATCH_UP_SECONDS: Final = 30.0
 """Time within which a follower usually receives the entries that it has missed while it was stopped or cut off."""
 _OUTLAST_SECONDS: Final = 3.0
-"""Seconds after which a frozen state, one that cannot follow the log, is assumed to lack writes if a leader is still working.
+"""Seconds after which a frozen state, one that cannot follow the log, counts as outdated if a leader is still working.
 
 The delay is needed because the leader may fail at the same log entry. It then stops within this time, and nothing was missed.
 """
@@ -43,14 +43,14 @@ class Freshness:
         self._rebuilt_index = 0
         """Commit index at the time when the leader had finished resending a lost log to this server (a rebuild).
 
-        Until this entry is applied, the state lacks data that it had before the loss.
+        Until this entry is applied, the state is missing data that it had before the loss.
         """
         self._noted_condition = self.condition
         self._condition_since = clock.time()
         self._changed_at = self._started_at
         """Monotonic time of the last change of the condition or of the leader."""
         self._is_outlasted = False
-        """Whether a leader has continued to work while this state could not follow the log, so that the state may lack writes."""
+        """Whether this state may be missing writes, because a leader continued to work while it could not follow the log."""
         self._gap_start = self._gap_end = -math.inf
         """Monotonic start and end of the latest period in which this server received no updates from a leader."""
 

@@ -1,8 +1,8 @@
 """Decides which members of the gossip pool count as servers of this datacenter.
 
 Anyone with the gossip key can announce any name, address and tags, including those of a real server. If this server believed such
-a member, it would add the member to Raft, or turn off features that the member says it lacks. So what a member with `role=consul`
-announces is only a *claim*. This server accepts one claim for each server id:
+a member, it would add the member to Raft, or disable features that the member says it does not have. So what a member with
+`role=consul` announces is only a *claim*. This server accepts one claim for each server id:
 
 - The first claim for an id needs no confirmation if the Raft configuration has this id with the same address.
 - For every other claim, this server calls the claimed address. With TLS, only a real server can reply. The reply has the name,

@@ -109,7 +109,7 @@ class Leadership:
             self._metrics.raft_leader_elections.inc()
             self._log.info("cluster leadership acquired", extra=fields(term=term))
         if leader != previous_leader:
-            # Programs that start a server wait for Consul's words.
+            # Tools that start a server wait for Consul's words.
             self._log.info(
                 "New leader elected" if leader else "leader changed", extra=fields(leader=leader or "unknown", term=term)
             )

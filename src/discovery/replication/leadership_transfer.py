@@ -46,7 +46,7 @@ _WRITE_BYTES: Final = 256 << 10
 _LAG_FACTOR: Final = 10
 """Factor by which the duration of writes must exceed the event loop's lag before the disk is blamed for that duration.
 
-If the event loop lags too, the writes may just have waited for the processor or the interpreter lock.
+If the event loop lags too, the writes may just have waited for the CPU or the interpreter lock.
 """
 _IDLE_SECONDS: Final = 600.0
 """Time without a write after which a disk no longer counts as slow. It may have been replaced or relieved since."""
@@ -221,8 +221,8 @@ class Handover:
         self._earlier_commit = self._checked_commit = 0
         """Commit indexes at the last two checks.
 
-        A distant follower may lack the later index only because of its round trip. A follower that lacks the earlier one is
-        behind.
+        A distant follower may be missing the later index only because of its round trip. A follower that is missing the earlier
+        one is behind.
         """
         self._failed_at: dict[ServerId, float] = {}
         self._rest = Backoff(first_seconds=60.0, max_seconds=_MAX_REST_SECONDS)

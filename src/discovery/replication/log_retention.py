@@ -102,7 +102,7 @@ class LastSnapshot(msgspec.Struct, frozen=True):
         cost = self.estimate_remaining_bytes(state)
         saved = log_bytes + commands * COMMAND_COST + self.bytes - cost
         if free_bytes < 2 * (cost + log_bytes):
-            # A later snapshot might not fit beside the log.
+            # A later snapshot might not fit next to the log.
             cost //= _SHORT_SPACE_DIVISOR
         if is_threshold_reached:
             return saved >= cost - SMALL_STATE or now - self.time >= _MAX_AGE
@@ -206,9 +206,9 @@ def _remaining_share(before: int, now: int) -> float:
 def compute_trailing_limit(snapshot_bytes: int, available_bytes: int) -> int:
     """Return the maximum bytes of old log entries to keep after a snapshot, so that slow followers can still get them.
 
-    The limit is the size of the snapshot, because a follower that lacks fewer bytes catches up faster from the log than from the
-    snapshot. It is raised to `MIN_TRAILING_LIMIT`, and then capped at a quarter of `available_bytes`, the disk space that the log
-    uses or could use.
+    The limit is the size of the snapshot, because a follower that is missing fewer bytes catches up faster from the log than from
+    the snapshot. It is raised to `MIN_TRAILING_LIMIT`, and then capped at a quarter of `available_bytes`, the disk space that the
+    log uses or could use.
     """
     return min(max(MIN_TRAILING_LIMIT, snapshot_bytes), max(0, available_bytes) // 4)
 

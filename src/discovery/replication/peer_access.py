@@ -13,7 +13,7 @@ lose contact because of it. These rules ensure that:
 - A server requires the id only when it is committed, because every later leader has it then.
 - A server without a committed id returns the one that the peer has presented: an empty server learns it from the leader that adds
   it, and one that was down for long learns it from the current leader.
-- The leader creates the id only when all servers of the configuration have connected, so it refuses none of a new cluster.
+- The leader creates the id only when all servers of the configuration have connected, so it rejects none of a new cluster.
 """
 
 from collections.abc import Callable, Collection, Mapping

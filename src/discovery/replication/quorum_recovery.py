@@ -4,7 +4,7 @@ Only the survivor with the newest log is changed: it gets a new last entry with 
 `storage.force_configuration`). The other survivors still have the old configuration. They can only elect the changed server,
 because its log is ahead of theirs, and then learn the new configuration from it.
 
-If files are damaged, the log of the cluster is made of the intact parts of all survivors (see `storage.salvage`). It replaces the
+If files are corrupt, the log of the cluster is made of the intact parts of all survivors (see `storage.salvage`). It replaces the
 files of the first one, because the other directories may be copies from other machines.
 """
 
@@ -60,7 +60,7 @@ class Survivor(msgspec.Struct, frozen=True, kw_only=True):
     can_vote: bool = True
     """False if the server has lost its log, and has received only a part of it since."""
     damaged: tuple[Remains, ...] = ()
-    """What can be read from the server's damaged files, and from the files that it has written since the damage.
+    """What can be read from the server's corrupt files, and from the files that it has written since the corruption.
 
     If this is not empty, the other fields describe only the intact parts.
     """
@@ -100,7 +100,7 @@ class RecoveryPlan(msgspec.Struct, frozen=True, kw_only=True):
     dropped: tuple[tuple[str, int], ...]
     """Entries of other survivors that are not in the newest log: (server id, number of entries)."""
     damage: Damage | None = None
-    """What can be saved from damaged files, and what is lost. None unless a survivor has damaged files."""
+    """What can be saved from corrupt files, and what is lost. None unless a survivor has corrupt files."""
 
 
 # --- Read ---
@@ -109,7 +109,7 @@ class RecoveryPlan(msgspec.Struct, frozen=True, kw_only=True):
 def read_survivor(data_directory: Path, default_id: ServerId | None = None) -> Survivor:
     """Read the data directory of a stopped server, or its `raft` subdirectory. Raises `RecoveryRefused`.
 
-    A damaged log that has lost its ID gets `default_id`, or else the one in the file `node-id`.
+    A corrupt log that has lost its ID gets `default_id`, or else the one in the file `node-id`.
     """
     directory = data_directory / RAFT_DIRECTORY if (data_directory / RAFT_DIRECTORY).is_dir() else data_directory
     if (data_directory / LOG_FILE).exists():
@@ -235,10 +235,10 @@ def plan_recovery(
 
 
 def plan_salvage(survivors: Sequence[Survivor]) -> tuple[Survivor, Damage] | None:
-    """Plan the repair of damaged logs without a change of the Raft configuration, which is left to the running Raft group.
+    """Plan the repair of corrupt logs without a change of the Raft configuration, which is left to the running Raft group.
 
     Return the first survivor as `apply_salvage` will leave it, and a description of what is lost. Return None if nothing is
-    damaged, or if the intact logs are a quorum. Raises `RecoveryRefused`.
+    corrupt, or if the intact logs are a quorum. Raises `RecoveryRefused`.
     """
     voters = max(survivors, key=lambda survivor: survivor.order).configuration.voters()
     intact = {survivor.id for survivor in survivors if survivor.can_vote}
@@ -265,7 +265,7 @@ def _combine(survivors: Sequence[Survivor]) -> tuple[Survivor, Damage]:
     if not best.last_index or not best.configuration.servers:
         raise RecoveryRefused(
             "no snapshot and not even the first entry is intact: also pass copies of the data directories of the other servers. "
-            f"Without those, move the folder {RAFT_DIRECTORY} away on all servers, start them, and restore a backup. "
+            f"Without those, move the directory {RAFT_DIRECTORY} away on all servers, start them, and restore a backup. "
             "That loses all writes since the backup"
         )
     # Entries of an older term after the end of the new log were never committed.
@@ -293,7 +293,7 @@ def _check_snapshots(survivors: Sequence[Survivor], best: Survivor) -> None:
         if survivor.snapshot_index > best.last_index or (term is not None and term != survivor.snapshot_term):
             raise RecoveryRefused(
                 f"server {survivor.id} has applied entry {survivor.snapshot_index}, which is not in the newest log ({best.id}): "
-                "one of the two directories is damaged or belongs to a different cluster"
+                "one of the two directories is corrupt or belongs to a different cluster"
             )
 
 
@@ -305,14 +305,14 @@ def _refuse_quorum(previous: Configuration, survivors: set[ServerId], reachable:
     if present >= needed:
         raise QuorumSurvives(
             f"{present} of {len(voters)} voters survive, which is a quorum: start them, no data is lost. "
-            "A server with a lost or damaged log does not count: leave it out of -survivor"
+            "A server with a lost or corrupt log does not count: leave it out of -survivor"
         )
     if present + len(reachable) >= needed:
         alive = ", ".join(f"{server.id} ({server.address})" for server in reachable)
         raise RecoveryRefused(
             f"{present} of {len(voters)} voters survive here, and these are running: {alive}. Together they are a quorum: "
             "start the stopped servers, no data is lost. "
-            "A server with a lost or damaged log does not count: stop it, and repeat this"
+            "A server with a lost or corrupt log does not count: stop it, and repeat this"
         )
 
 

@@ -189,7 +189,7 @@ def open_storage(
     Call this in a thread: it takes seconds with much data. Raises `StorageError`, `InvalidPeersFile` and `OSError`.
     With `is_temporary`, writes to the log do not wait for the disk, and the caller must delete `directory` afterwards.
 
-    Damaged files are set aside. If they had something that the server needs, it starts without a log, and a leader rebuilds it.
+    Corrupt files are set aside. If they had something that the server needs, it starts without a log, and a leader rebuilds it.
     Without `can_rebuild`, raise `CorruptLog` in that case, and leave the files.
     """
     finish_replacement(directory)
@@ -204,7 +204,7 @@ def open_storage(
 
 
 def _handle_damage(error: CorruptLog, directory: Path, server_id: ServerId, log: logging.Logger, *, can_rebuild: bool) -> bool:
-    """Repair damaged Raft files or set them aside, so that opening them can be tried again.
+    """Repair corrupt Raft files or set them aside, so that opening them can be tried again.
 
     Raises `StorageError` if neither works. Return whether the files were replaced.
     """
@@ -217,12 +217,12 @@ def _handle_damage(error: CorruptLog, directory: Path, server_id: ServerId, log:
             return False
         if folder := repair_alone(directory, server_id):
             log.warning(
-                "damaged Raft files were replaced by their intact parts, no data is lost; check the disk",
+                "corrupt Raft files were replaced by their intact parts, no data is lost; check the disk",
                 extra=fields(error=str(error), folder=folder),
             )
         elif can_rebuild:
             log.error(
-                "damaged Raft files were set aside, this server does not vote until a leader has rebuilt it; check the disk",
+                "corrupt Raft files were set aside, this server does not vote until a leader has rebuilt it; check the disk",
                 extra=fields(error=str(error), folder=set_aside(directory, server_id), without_leader=RECOVERY_ADVICE),
             )
         else:

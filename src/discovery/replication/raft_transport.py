@@ -87,7 +87,7 @@ class RaftTransport:
         while True:
             await asyncio.sleep(replica.timings.heartbeat_timeout)
             voters = replica.configuration.voters()
-            # A peer refuses a server that does not know the cluster id yet.
+            # A peer rejects a server that does not know the cluster id yet.
             if replica.known_leader and replica.server_id in voters and replica.configuration.cluster_id:
                 for address in filter(None, map(self._addresses.find, voters - {replica.server_id})):
                     self.peers.connect(address)

@@ -378,7 +378,10 @@ class Replica:
         encode_proposal((command,))
 
     def _check_space(self, command: c.Command[object]) -> None:
-        """Refuse a command if the disk lacks space for it. Raise `NoLeader` if another server can take over and execute it."""
+        """Reject a command if the disk does not have space for it.
+
+        Raise `NoLeader` if another server can take over and execute it.
+        """
         if not self.space.is_full:
             try:
                 self.space.check(command)
@@ -410,7 +413,7 @@ class Replica:
                 deadline = runtime.monotonic() + _MAX_REPLAY_STALL_SECONDS
             is_waiting = not (self._raft.installing or self.applier.has_work)
             if runtime.monotonic() > deadline or (is_waiting and self.freshness.last_contact() > self.timings.election_timeout):
-                raise NoLeader("this server lacks part of its state, and is not catching up; use another server")
+                raise NoLeader("this server is missing part of its state, and is not catching up; use another server")
             await self.leadership.wait_for_change(_REPLAY_CHECK_SECONDS)
         if self._stopped:
             raise NoLeader("this server has stopped")

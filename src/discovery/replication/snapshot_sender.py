@@ -64,7 +64,7 @@ class SnapshotSender:
             meta = msgspec.msgpack.encode(header)
             await self._peers.send_snapshot(self._addresses.find(target), meta, chunks, timeout=SEND_TIMEOUT)
         except (FileNotFoundError, CorruptSnapshot) as error:
-            self._log.error("snapshot is missing or damaged, taking a new one", extra=fields(index=index, error=error))
+            self._log.error("snapshot is missing or corrupt, taking a new one", extra=fields(index=index, error=error))
             await self._snapshots.take()
             self._replica.report_snapshot_sent(target, False)
         except (OSError, SnapshotRefused) as error:

@@ -18,7 +18,7 @@ Encoding on the event loop would delay heartbeats and cause elections. Encoding 
 of different entries.
 
 A received snapshot is first stored and verified. Only then does the follower drop its state, load the snapshot, and restart its
-log after it. So a damaged transfer changes nothing. An interrupted transfer can be resumed.
+log after it. So a corrupt transfer changes nothing. An interrupted transfer can be resumed.
 
 Compaction alone does not make the files smaller. A server returns disk space to the file system when half of its data has been
 deleted, and while its disk is almost full. It then takes a snapshot if that is smaller than the stored data, and deletes the
@@ -383,7 +383,7 @@ class Snapshots:
         return await RAFT_THREADS.run(self._files.receive, meta)
 
     def _require_space(self, size: int) -> None:
-        """Refuse a snapshot that does not fit. The leader would otherwise fill the disk with it again and again."""
+        """Reject a snapshot that does not fit. The leader would otherwise fill the disk with it again and again."""
         space = self._replica.space
         if space.measure_snapshot_space() < size and self._replica.snapshot is not None:
             self._files.remove_older(self._replica.snapshot)

@@ -180,7 +180,7 @@ class Group(Generic[IdentitiesT]):
             raise
 
     async def _refuse_unless_local(self, method: Method[Any, Any]) -> None:
-        """Refuse a client's call of a method that is only for servers, if this server might forward the call.
+        """Reject a client's call of a method that is only for servers, if this server might forward the call.
 
         This applies even without ACLs. The leader would accept a forwarded call, because it comes from a server. In a range, a
         client could then make two Raft groups serve the same key. A method that is never forwarded passes here, and its own

@@ -9,7 +9,7 @@ The rule: a symptom only starts a test, and the test contacts only the voters. A
 2. B sends a large ping to A and to the follower C, on new connections. Twice in a row, only C replies.
 3. B's own network evidently works, so B reports that it can call C but not A. A transfers the leadership to C.
 
-Likewise, a server whose gossip probes fail pings the gossip ports of the voters. It has lost gossip if it reaches no majority.
+Likewise, a server whose gossip probes fail pings the gossip ports of the voters. It has lost gossip if it reaches no quorum.
 
 The symptoms alone prove nothing. Requests are also slow at an overloaded leader, and the gossip health score also rises if many
 clients die or an attacker forges suspicions.

@@ -1,7 +1,7 @@
 """Rate limits for the requests that a server executes for clients.
 
 `limits.client_request_rate` limits each client address, and `limits.request_limits` limits all clients together. The server's own
-requests are not limited, because the cluster would lose nodes if they were refused.
+requests are not limited, because the cluster would lose nodes if they were rejected.
 
 The limit for all clients is a token bucket. Its size is the *burst*: the number of requests that may arrive at once after a quiet
 period. Half of the bucket is a *reserve* for *moderate* clients, which are clients that use at most a quarter of the rate. So one
@@ -87,7 +87,7 @@ class RequestLimits:
     def check(self, method: Method[Any, Any], *, is_leader: bool, is_forwarded: bool = False) -> None:
         """Count a request towards the rate limit, or raise `RequestLimitExceeded` if the limit is enforced and used up.
 
-        A refused request takes no token from the bucket that all clients share. `is_forwarded` says that the request comes from
+        A rejected request takes no token from the bucket that all clients share. `is_forwarded` says that the request comes from
         another server. Such a request may use the reserved tokens, because that server has already limited the original client.
         """
         if self.is_enabled and not (method.servers_only or method.startswith("Status.")):
@@ -96,7 +96,7 @@ class RequestLimits:
     def try_acquire(self, address: str, *, write: bool) -> bool:
         """Count a fast path request and return True, if the rate limits let it pass (`model.rpc.delegate.RequestLimit`).
 
-        Otherwise count nothing and return False. The request then takes the normal path, where `check` accepts or refuses it.
+        Otherwise count nothing and return False. The request then takes the normal path, where `check` accepts or rejects it.
         """
         if self._options.mode == "enforcing":
             return (self._writes if write else self._reads).try_acquire_unreserved(address, self._clock.monotonic())
@@ -118,7 +118,7 @@ class RequestLimits:
 async def wait_for_client(limit: ClientRateLimit, address: str, count: int = 1) -> int:
     """Wait until the client at `address` may send `count` more requests. Return how many of these requests may be executed.
 
-    The caller must refuse the remaining requests, which would have had to wait too long.
+    The caller must reject the remaining requests, which would have had to wait too long.
     """
     now = runtime.monotonic()
     waits = [wait for _ in range(count) if (wait := limit.reserve(address, now)) is not None]
@@ -143,14 +143,14 @@ class PortLimits:
         return self._limits.is_enabled or self._client_limit is not None
 
     async def admit(self, method: Method[Any, Any], *, is_leader: bool) -> None:
-        """Delay or refuse the current request if it exceeds a rate limit. Raises `RequestLimitExceeded`."""
+        """Delay or reject the current request if it exceeds a rate limit. Raises `RequestLimitExceeded`."""
         for refusal in (await self.admit_many(method, 1, is_leader=is_leader)).values():
             raise refusal
 
     async def admit_many(self, method: Method[Any, Any], count: int, *, is_leader: bool) -> dict[int, DiscoveryError]:
         """Apply the rate limits to a batch of `count` requests, and wait if their client is sending too fast.
 
-        Return an error for each refused request. The key is the request's position in the batch.
+        Return an error for each rejected request. The key is the request's position in the batch.
         """
         refusals: dict[int, DiscoveryError] = {}
         if not self.is_enabled:
@@ -190,7 +190,7 @@ class LimitedDelegate:
         return await self._server.call_watched(method, request)
 
     def read_now(self, method: Method[Request, Reply], request: Request, *, watched: bool) -> None:
-        """Return None, so that the caller uses the normal path, on which the rate limits can refuse the request."""
+        """Return None, so that the caller uses the normal path, on which the rate limits can reject the request."""
 
     def leader_contact(self) -> LeaderContact | None:
         return self._server.leader_contact()

@@ -384,7 +384,7 @@ class Server:
 
     def _keeps_server(self, status: int) -> bool:
         """Return whether a server stays in the Raft configuration although gossip reports it as left or has forgotten it."""
-        # Gossip needs no cluster id, so it must not do what the port refuses.
+        # Gossip needs no cluster id, so it must not do what the port rejects.
         is_port_open = self._protections.find_restriction() is None
         return not is_port_open or (status == FAILED and self.autopilot.hooks.keeps_dead_servers())
 

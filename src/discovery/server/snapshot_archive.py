@@ -49,7 +49,7 @@ class ArchiveReceiver:
 
     @asynccontextmanager
     async def receive(self, chunks: AsyncIterable[bytes]) -> AsyncIterator[BinaryIO]:
-        """Yield a file with a verified archive, or with a file of another program. It is deleted afterwards.
+        """Yield a file with a verified archive, or with a file of another product. It is deleted afterwards.
 
         Raises `RequestFailed`.
         """
@@ -221,7 +221,7 @@ class SnapshotArchive:
             await send(packer.finish())
 
     async def restore(self, chunks: AsyncIterable[bytes], *, datacenter: str, token: str) -> None:
-        """Replace the whole state by that of an archive. Refuse a damaged archive before anything changes."""
+        """Replace the whole state by that of an archive. Reject a corrupt archive before anything changes."""
         await self._require_permission(token)
         if datacenter not in ("", self._datacenter):
             await self._forwarder.restore_snapshot(chunks, datacenter, token=token)
@@ -243,7 +243,7 @@ class SnapshotArchive:
 
 
 class RemoteSnapshots:
-    """Snapshot requests that arrive at the server port. `check` gets their token, and raises an error to refuse them."""
+    """Snapshot requests that arrive at the server port. `check` gets their token, and raises an error to reject them."""
 
     def __init__(self, archive: SnapshotArchive, check: Callable[[str], Awaitable[None]]) -> None:
         self._archive = archive

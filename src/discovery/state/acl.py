@@ -1,4 +1,4 @@
-"""Tables of the access control lists: tokens, policies, roles, auth methods and binding rules.
+"""ACL tables: tokens, policies, roles, auth methods and binding rules.
 
 Tokens and roles link to their policies by id. A link to a deleted policy or role has no effect, and is not shown. So a deletion
 need not rewrite a hundred thousand tokens, and a token can be replicated before its policies.
@@ -65,7 +65,7 @@ def token_topic(accessor: str) -> Topic:
 
 
 class AccessControl:
-    """All tables of the access control lists.
+    """All ACL tables.
 
     `version` is replaced by a new object whenever a policy or role changes. A reader that caches results can remember `version`,
     and compare it later to find out whether its cache is outdated.

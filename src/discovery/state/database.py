@@ -334,7 +334,7 @@ class SnapshotVerifier(SnapshotLoader):
     """Loader that only checks whether a snapshot is valid. Another thread may run it.
 
     It keeps no rows, because any table may fill the memory that a server has. A server verifies a snapshot, drops its state,
-    and only then loads the snapshot. So this class must refuse every snapshot that `SnapshotLoader` would refuse.
+    and only then loads the snapshot. So this class must reject every snapshot that `SnapshotLoader` would reject.
     """
 
     def __init__(self, schema: Schema) -> None:

@@ -6,7 +6,7 @@ out what may differ:
 
 - The order of the entries in maps. Instances with equal metadata share one map, and the order of past writes decides which.
 - Disposable sections (data that a rollback may drop), and the fields `Interval` and `Timeout` of checks. An old data directory
-  may lack such data for good, while those of the other servers have it.
+  may be missing such data for good, while those of the other servers have it.
 - Topics and tombstones. They are not client data, and only give reads their index.
 """
 

@@ -81,7 +81,7 @@ class FeatureState:
         self.sections()[section].load(rows)
 
     def verify(self, section: str, rows: list[Any]) -> None:
-        """Raise `ValueError` if `load` would refuse these rows. This method may run in another thread.
+        """Raise `ValueError` if `load` would reject these rows. This method may run in another thread.
 
         By default, it just loads the rows. A subclass can override it to check the rows without storing them, which saves memory.
         """
@@ -111,9 +111,9 @@ class FeatureState:
         return iter(())
 
     def recover(self, survivors: Collection[str]) -> Iterator[None]:
-        """Adapt the state after a recovery from a lost majority, in steps. `survivors` has the ids of the remaining servers.
+        """Adapt the state after a recovery from quorum loss, in steps. `survivors` has the ids of the remaining servers.
 
-        The lost servers may have committed later writes, which this state lacks.
+        The lost servers may have committed later writes, which this state does not have.
         """
         return iter(())
 

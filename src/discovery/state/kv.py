@@ -183,7 +183,7 @@ class KVStore:
             raise InvalidRequest("missing session")
         session = fold(session)
         if session not in self._sessions:
-            # The session may just have expired. Programs such as Patroni recognize this text only with status 500.
+            # The session may just have expired. Applications such as Patroni recognize this text only with status 500.
             raise RequestFailed(f'invalid session "{session}"')
         old = self.rows.get(key)
         index = self._changes.index
@@ -442,9 +442,10 @@ class KVStore:
     def _build_list(self, prefix: str, value: T, entries: Iterable[DirEntry] | None = None) -> QueryResult[T]:
         """Return `value`, which lists `prefix`, with its index and topic. `entries` are its entries, if the caller has them.
 
-        As in Consul, a prefix without keys has the index of all keys, and watches its longest beginning that has keys. Programs
-        such as Spring Cloud Consul watch several folders in turn, and would otherwise wait the whole time for each empty one.
-        So the index of an empty list can rise although its watch has not fired, and such a result must not be cached.
+        As in Consul, a prefix without keys has the index of all keys, and watches its longest beginning that has keys.
+        Applications such as Spring Cloud Consul watch several directories in turn, and would otherwise wait the whole time for
+        each empty one. So the index of an empty list can rise although its watch has not fired, and such a result must not be
+        cached.
         """
         if self._has_keys(prefix):
             return QueryResult(self._index_under(prefix, entries), value, ((PREFIX, prefix),))

@@ -21,7 +21,7 @@ def require_uuid(text: str, noun: str) -> None:
 
 
 def validate_node_id(node_id: str) -> None:
-    """Refuse an id that is not a UUID, with Consul's errors. An empty id is valid. Raises `InvalidRequest`."""
+    """Reject an id that is not a UUID, with Consul's errors. An empty id is valid. Raises `InvalidRequest`."""
     if node_id and len(node_id) != _UUID_LENGTH:
         raise InvalidRequest("Bad node ID: uuid string is wrong length")
     if node_id and not is_uuid(node_id):

@@ -68,7 +68,7 @@ class PreparedQueries:
         return query.id
 
     def validate(self, query: PreparedQuery) -> None:
-        """Refuse a query that cannot be stored in the current state. Raises `InvalidRequest`."""
+        """Reject a query that cannot be stored in the current state. Raises `InvalidRequest`."""
         with error_context("raft apply failed: "):
             self._validate_name(query)
             if query.session:
@@ -87,7 +87,7 @@ class PreparedQueries:
         self._topics.touch(QUERIES, query_topic(query.id))
 
     def _validate_name(self, query: PreparedQuery) -> None:
-        """Refuse a name that is the name or id of a different query, because clients look up queries by name or id."""
+        """Reject a name that is the name or id of a different query, because clients look up queries by name or id."""
         if query.name:
             if any(other != query.id for other in self._by_name[fold(query.name)]):
                 raise InvalidRequest(f"name '{query.name}' aliases an existing query name")

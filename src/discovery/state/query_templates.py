@@ -40,7 +40,8 @@ _CONSUL_TEXT: Final = re.compile(rf"(?>(?:[^$]++|\$\$|\$(?!\{{)|\$\{{[ \t\n]*+(?
 _CONSUL_PATTERN: Final = re.compile(r"(?>(?:(?!\\C|\\[pP]\{\^?\w{3}|\(\?<|\(\?P<\w*+[^\w>])\\?+.)*)", re.ASCII | re.DOTALL)
 r"""Pattern for the regular expressions that every release of Consul can compile.
 
-Go lacks `\C` and group names outside of ASCII. Support for `(?<name>` and for names of Unicode scripts depends on Go's release.
+Go does not have `\C` and group names outside of ASCII. Support for `(?<name>` and for names of Unicode scripts depends on Go's
+release.
 """
 
 
@@ -49,7 +50,7 @@ def is_template(query: PreparedQuery) -> bool:
 
 
 def validate_template(query: PreparedQuery) -> None:
-    """Refuse a template that cannot be rendered. Raises `InvalidRequest`."""
+    """Reject a template that cannot be rendered. Raises `InvalidRequest`."""
     template = query.template
     if template.type != NAME_PREFIX_MATCH:
         raise InvalidRequest(f"Bad Template.Type '{template.type}'")
@@ -73,7 +74,7 @@ def describe_template_excess(query: PreparedQuery) -> str:
 
 
 def validate_template_syntax(query: PreparedQuery) -> None:
-    """Refuse a template or regular expression that is too large, and variables that are empty or unclosed.
+    """Reject a template or regular expression that is too large, and variables that are empty or unclosed.
 
     Raises `InvalidRequest`. Call this only before a write enters the log. The log may already have such templates from earlier
     releases, and servers must still apply them.

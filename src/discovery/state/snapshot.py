@@ -48,7 +48,7 @@ _FOOTER: Final = 255
 
 
 class InvalidSnapshot(InvalidRequest):
-    """The data is damaged, incomplete, or not a snapshot."""
+    """The data is corrupt, incomplete, or not a snapshot."""
 
     def __init__(self, reason: str) -> None:
         super().__init__(f"failed to restore snapshot: {reason}")

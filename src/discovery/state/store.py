@@ -260,7 +260,7 @@ class StateStore:
     def apply(self, commands: Sequence[c.Command[object]]) -> list[Result]:
         """Execute a block of commands and return their results.
 
-        A command that is refused has a `RequestFailed` as its result. If this method itself raises an exception, do not apply
+        A command that is rejected has a `RequestFailed` as its result. If this method itself raises an exception, do not apply
         further commands, because the state may differ from that of the other servers. The state is then the one before the
         command that raised, unless that was a large deletion.
         """
@@ -372,7 +372,7 @@ class StateStore:
                 yield from self.feed.versions.add(changes.versions)
 
     def recover(self, survivors: Collection[str]) -> Iterator[None]:
-        """Let each feature adapt its state after a recovery from a lost majority, in steps. The state index does not rise.
+        """Let each feature adapt its state after a recovery from quorum loss, in steps. The state index does not rise.
 
         `survivors` has the ids of the servers that remain.
         """
@@ -568,13 +568,13 @@ class StateStore:
     def capture(self) -> Snapshot:
         """Return a snapshot of the current state, which another thread may encode.
 
-        Run `catalog.node_rows.build_outdated` first to make this call fast. The snapshot lacks the chunks of an unfinished
-        restore, so it must not replace the log while `is_restoring` is true.
+        Run `catalog.node_rows.build_outdated` first to make this call fast. The snapshot does not have the chunks of an
+        unfinished restore, so it must not replace the log while `is_restoring` is true.
         """
         return self._database.capture(self.index)
 
     def restore(self, chunks: Iterable[bytes]) -> None:
-        """Replace the state and its index by a snapshot. Raises `InvalidSnapshot` and changes nothing if it is damaged."""
+        """Replace the state and its index by a snapshot. Raises `InvalidSnapshot` and changes nothing if it is corrupt."""
         _run_all(self._install(chunks))
 
     def install_snapshot(self, chunks: Iterable[bytes]) -> Steps[None]:

@@ -273,7 +273,7 @@ def _validate_all(ops: Sequence[TxnOp]) -> list[TxnError]:
 
 
 def _validate(op: TxnOp) -> None:
-    """Refuse an operation without a valid key for its table. As in Consul, this happens before any is executed."""
+    """Reject an operation without a valid key for its table. As in Consul, this happens before any is executed."""
     if op.kv is not None:
         if not op.kv.dir_ent.key and op.kv.verb != "delete-tree":
             raise InvalidRequest("Must provide key")

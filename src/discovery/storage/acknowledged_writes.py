@@ -1,12 +1,12 @@
 """Persistent count of the acknowledged writes of a log, in a file next to it.
 
-An interrupted write and a write that was damaged later look the same: SQLite drops both when it opens the log. This count
+An interrupted write and a write that was corrupted later look the same: SQLite drops both when it opens the log. This count
 distinguishes them. It is updated after every durable write, but without fsync. After a crash of the process it is exact. After a
-power failure it may be too low. This never causes a false alarm, but damage to the very last writes may go unnoticed.
+power failure it may be too low. This never causes a false alarm, but corruption of the very last writes may go unnoticed.
 
 The count 0 is durable before the first write of the log, and later counts overwrite it in place. So no crash leaves a used log
 without a valid count. If the count is missing, it may have disappeared together with the write-ahead log, and the log counts as
-damaged.
+corrupt.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ class AcknowledgedWrites:
         self._file = os.open(self.path, os.O_RDWR | os.O_CREAT, 0o600)
 
     def read(self) -> int | None:
-        """Return the stored count, or None if it is missing or damaged."""
+        """Return the stored count, or None if it is missing or corrupt."""
         return decode_count(os.pread(self._file, _RECORD.size, 0))
 
     def reset(self) -> None:
@@ -56,7 +56,7 @@ def _encode_count(count: int) -> bytes:
 
 
 def decode_count(data: bytes) -> int | None:
-    """Return the count that is encoded in `data`, the content of the count's file. Return None if `data` is damaged."""
+    """Return the count that is encoded in `data`, the content of the count's file. Return None if `data` is corrupt."""
     if len(data) < _RECORD.size:
         return None
     count, checksum = _RECORD.unpack_from(data)

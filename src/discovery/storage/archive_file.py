@@ -11,8 +11,8 @@ _RESERVE_BYTES: Final = 256 << 20
 _RESERVE_FRACTION: Final = 0.1
 """Fraction of a small file system that archives must leave free.
 
-Archives must leave this fraction or `_RESERVE_BYTES` free, whichever is less. A server refuses writes only when even less space
-is free, so an archive alone cannot make it refuse writes.
+Archives must leave this fraction or `_RESERVE_BYTES` free, whichever is less. A server rejects writes only when even less space
+is free, so an archive alone cannot make it reject writes.
 """
 
 

@@ -1,4 +1,4 @@
-"""Reader that extracts the intact rows from the SQLite files of a damaged Raft log. It changes no file. The log must be closed.
+"""Reader that extracts the intact rows from the SQLite files of a corrupt Raft log. It changes no file. The log must be closed.
 
 A repair needs every entry that has survived. It must also know whether anything is missing at the end of the log, because a
 server that has forgotten an acknowledged entry or its vote must not vote again.
@@ -12,7 +12,7 @@ Terms (https://www.sqlite.org/fileformat2.html):
   index) store the number of the write that has stored them. A separate file counts the acknowledged writes.
 
 The rule: a row is trusted if its own checksum is right, regardless of the checksums of SQLite. The end of the log is *known* only
-if the rows account for all acknowledged writes, and no damage could hide a newer row.
+if the rows account for all acknowledged writes, and no corruption could hide a newer row.
 
 Example: the log has the entries 1 to 100, and a bit flips in the data of entry 40, which is in the write-ahead log.
 
@@ -22,8 +22,8 @@ Example: the log has the entries 1 to 100, and a bit flips in the data of entry 
 4. Entry 100 has the number of the last acknowledged write, so `is_end_known` is true.
 5. If a snapshot covers entry 40, `salvage.py` can now build a new log without any loss.
 
-Reading the files with SQLite would not work. SQLite ignores all frames after a damaged one, so it would silently lose the entries
-41 to 100. It also refuses a whole file for one wrong bit in its header.
+Reading the files with SQLite would not work. SQLite ignores all frames after a corrupt one, so it would silently lose the entries
+41 to 100. It also rejects a whole file for one wrong bit in its header.
 """
 
 from __future__ import annotations
@@ -90,7 +90,7 @@ class DamagedLog:
         self.hard_state = HardState(self._state.term, self._state.vote)
         """Term and vote. They may be missing or outdated unless `is_end_known`."""
         self.last_index = self._state.last_index
-        """Highest index that the log is known to have stored, even if the entry at that index is damaged."""
+        """Highest index that the log is known to have stored, even if the entry at that index is corrupt."""
         has_last_row = self._read_entries()
         self.terms = self._select_entries()
         """Terms of the intact entries, by ascending index."""
@@ -108,7 +108,7 @@ class DamagedLog:
 
     @property
     def owner(self) -> ServerId | None:
-        """ID of the server that wrote the log, or None if the stored ID is missing or damaged."""
+        """ID of the server that wrote the log, or None if the stored ID is missing or corrupt."""
         owner = self._meta.get(OWNER)
         if not isinstance(owner, bytes) or self._meta.get(OWNER + CHECKSUM_SUFFIX) not in (None, compute_meta_crc(owner)):
             return None
@@ -151,7 +151,7 @@ class DamagedLog:
     def _read_entries(self) -> bool:
         """Record the position of each intact entry. Return whether the last row of the table could be read.
 
-        If it could not, the damage may hide further entries at the end of the log.
+        If it could not, the corruption may hide further entries at the end of the log.
         """
         previous = self._state.base_index
         is_readable = False
@@ -167,12 +167,12 @@ class DamagedLog:
                     is_readable = index > previous
                     previous = max(index, previous)
                 elif is_readable := index == previous + 1 and len(values) == 6:
-                    # The damage is in the content of this row.
+                    # The corruption is in the content of this row.
                     previous = index
                     self.last_index = max(self.last_index, index)
                     if values[3] == self._acknowledged:
                         self._writes = max(self._writes, self._acknowledged)
-            # The number of cells may be damaged.
+            # The number of cells may be corrupt.
             is_readable &= not any(index > previous and _is_entry(index, row) for _, index, row in self._list_rows(page, extra=1))
         return is_readable
 
@@ -183,7 +183,7 @@ class DamagedLog:
     def _is_newer(self, page: bytes) -> bool:
         """Return whether `page` has an entry or a state row that is newer than those found by walking through the tables.
 
-        For example, if the page number in a frame's header is damaged, the walk misses that frame and reads an older page.
+        For example, if the page number in a frame's header is corrupt, the walk misses that frame and reads an older page.
         """
         if page[0] != _TABLE_LEAF:
             return False
@@ -206,7 +206,7 @@ class DamagedLog:
     def _list_rows(self, page: bytes, extra: int = 0) -> Iterator[tuple[int, int, list[Any]]]:
         """Yield the offset, key and values of each cell in a leaf. A cell that cannot be parsed has no values.
 
-        If `extra` is set, read only that many slots after the end of the leaf's cell list. This finds rows that a damaged cell
+        If `extra` is set, read only that many slots after the end of the leaf's cell list. This finds rows that a corrupt cell
         count hides.
         """
         offsets = _list_cells(page, 8, extra)
@@ -221,7 +221,7 @@ class DamagedLog:
     def _select_entries(self) -> dict[int, int]:
         """Return the terms of the intact entries by index, without old entries that a leader has since overwritten.
 
-        A damaged page number can point to an outdated page that still has such entries.
+        A corrupt page number can point to an outdated page that still has such entries.
         """
         terms: dict[int, int] = {}
         newest_write = 0
@@ -297,7 +297,7 @@ def _read_file(path: Path) -> bytes:
 def _read_frames(data: bytes) -> tuple[list[tuple[int, bytes]], bool]:
     """Parse a write-ahead log. Return its (page number, page) pairs up to the last commit, and a flag.
 
-    The flag is false if one of these frames has a different salt. That frame's header is then damaged, so its page number cannot
+    The flag is false if one of these frames has a different salt. That frame's header is then corrupt, so its page number cannot
     be trusted. Frames after the last commit are ignored, including those left over from earlier use of the file.
     """
     size = FRAME_HEADER_SIZE + PAGE_SIZE

@@ -12,11 +12,14 @@ class StorageError(Exception):
 
 
 class CorruptLog(StorageError):
-    """Log that was damaged after it was written, or that lacks its snapshot. `index` is the first unusable entry, if known."""
+    """Log that was corrupted after it was written, or that does not have its snapshot.
+
+    `index` is the first unusable entry, if known.
+    """
 
     def __init__(self, path: Path, index: int | None, reason: str) -> None:
         where = "" if index is None else f" at index {index}"
-        super().__init__(f"{path} is damaged{where}: {reason}")
+        super().__init__(f"{path} is corrupt{where}: {reason}")
         self.path = path
         self.index = index
 

@@ -168,7 +168,7 @@ def atomic_write(
     """Write a file atomically: even after a crash, it has either its old or its new content. Raise `OSError`.
 
     The file gets `mode`, reduced by the umask, or the mode and owner of `like`. If `may_replace` is false and the file exists,
-    raise `FileExistsError`. If `is_durable` is false, skip fsync: a power loss may then damage the file, and its reader must
+    raise `FileExistsError`. If `is_durable` is false, skip fsync: a power loss may then corrupt the file, and its reader must
     handle that.
     """
     temporary = write_temporary_file(path, data, mode, like=like, is_durable=is_durable)
@@ -188,7 +188,7 @@ def atomic_write(
 def write_temporary_file(
     path: Path, data: bytes, mode: int = 0o600, *, like: os.stat_result | None = None, is_durable: bool = False
 ) -> str:
-    """Write the next content of `path` to a new file beside it, and return the path of that file. Raise `OSError`.
+    """Write the next content of `path` to a new file next to it, and return the path of that file. Raise `OSError`.
 
     The new name matches `TEMPORARY_FILES`. The arguments are those of `atomic_write`.
     """

@@ -1,4 +1,4 @@
-"""Forced replacement of the configuration in a cluster that has permanently lost its majority.
+"""Forced replacement of the configuration in a cluster that has permanently lost quorum.
 
 The new configuration is appended to the log without a vote, and takes effect at once. Stored entries do not change. Its term is
 far above any term that the lost servers may have used. The order of the surviving logs stays the same, so Raft itself resolves

@@ -3,7 +3,7 @@
 Raft is only safe if a server never forgets a write that it has acknowledged. SQLite appends each transaction to its *write-ahead
 log* (`raft.db-wal`), and a *checkpoint* later copies the changed pages to the database file. At a start, SQLite silently drops an
 invalid end of the write-ahead log. That is right for a write that a crash has interrupted, but wrong for an acknowledged write
-that was damaged later.
+that was corrupted later.
 
 The rule: the log never becomes shorter or changes unnoticed. Opening and loading it raise `CorruptLog` unless these checks pass:
 
@@ -11,10 +11,10 @@ The rule: the log never becomes shorter or changes unnoticed. Opening and loadin
 - The *state row* stores the term, the vote and the range of entries that must exist. A write that only appends entries does not
   update this row, and so changes one page instead of two.
 - The number of the newest write must reach the count of acknowledged writes, which is in a separate file
-  (`acknowledged_writes.py`). A log that has been written to is refused without that count.
+  (`acknowledged_writes.py`). A log that has been written to is rejected without that count.
 - The write-ahead log must not have older rows than the database file.
-- SQLite's own check of its pages must pass, and the tables must be those of `SCHEMA`. Other damage would only make a later write
-  fail.
+- SQLite's own check of its pages must pass, and the tables must be those of `SCHEMA`. Other corruption would only make a later
+  write fail.
 
 Example:
 
@@ -22,7 +22,7 @@ Example:
 2. The process crashes in the middle of write 8. At the next start, SQLite drops that write. The newest write is 7, which matches
    the count, so the server starts. No other server was told that write 8 was stored.
 3. If a bit flips in write 7 instead, SQLite drops that write too. The newest write is then 6, but the count is 7, so the log is
-   reported as damaged. `replacement.py` handles the repair.
+   reported as corrupt. `replacement.py` handles the repair.
 
 A checksum in each entry would not be enough: after step 3, all remaining entries are intact, and the log just looks shorter.
 
@@ -116,7 +116,7 @@ SCHEMA = (
 
 
 _Row = tuple[int, int, int, int, bytes, int]
-"""Index, term, kind, write number, data, and CRC over these fields. Damaged rows may contain other types."""
+"""Index, term, kind, write number, data, and CRC over these fields. Corrupt rows may contain other types."""
 
 
 class StoredLog(msgspec.Struct, frozen=True):
@@ -198,7 +198,7 @@ class LogStore:
     def load(self, recent_bytes: float = math.inf) -> StoredLog:
         """Verify all stored data, and return it. Of a large log, return only an outline of the entries (`raft.restart.outline`).
 
-        Raise `CorruptLog` with the index of the first missing or damaged entry.
+        Raise `CorruptLog` with the index of the first missing or corrupt entry.
         """
         entries = outline(self.iterate(self._base_index + 1), recent_bytes)
         last = entries[-1].index if entries else self._base_index
@@ -450,7 +450,7 @@ class LogStore:
             check_wal(self.path)
             self._acknowledged_writes = cleanup.enter_context(closing(AcknowledgedWrites(self.path)))
             self._check_acknowledged_writes()
-            # SQLite gives the files beside the database the mode of the database.
+            # SQLite gives the files next to the database the mode of the database.
             create_private_file(self.path)
             self._database = sqlite3.connect(self.path, isolation_level=None, check_same_thread=False)
             cleanup.callback(self._database.close)
@@ -469,7 +469,7 @@ class LogStore:
         except OSError as error:
             raise StorageFailed(f"{self.path}: {error}") from error
         except (sqlite3.Error, UnicodeDecodeError) as error:
-            # SQLite's messages quote damaged text.
+            # SQLite's messages quote corrupt text.
             raise _to_storage_error(self.path, error) from error
 
     def _configure(self) -> None:
@@ -488,7 +488,7 @@ class LogStore:
     def _check_acknowledged_writes(self) -> None:
         """Raise `CorruptLog` if acknowledged writes are missing or may be missing. For a new log, create the count of writes.
 
-        The database is opened read-only here, because opening it for writing would delete a damaged write-ahead log.
+        The database is opened read-only here, because opening it for writing would delete a corrupt write-ahead log.
         """
         acknowledged = self._acknowledged_writes.read()
         if acknowledged == 0:
@@ -505,7 +505,7 @@ class LogStore:
         writes, last = max(row for row in ((0, 0), state, newest) if all(isinstance(value, int) for value in row))
         if acknowledged is not None and writes < acknowledged:
             lost = f"{acknowledged - writes} of {acknowledged} acknowledged writes are lost"
-            raise CorruptLog(self.path, last + 1, f"{lost}, because the write-ahead log was damaged, truncated or removed")
+            raise CorruptLog(self.path, last + 1, f"{lost}, because the write-ahead log was corrupted, truncated or removed")
         for (found, _), copied in zip((state, newest), _read_copied_writes(uri), strict=False):
             if isinstance(found, int) and 0 < found < copied:
                 raise CorruptLog(self.path, None, f"the write-ahead log was truncated: its rest hides write {copied}")
@@ -557,7 +557,7 @@ class LogStore:
     ) -> Iterator[sqlite3.Connection]:
         """Run one durable write of about `size` bytes.
 
-        If there is no space, undo it and raise `DiskFull`. After any other failure the content of the disk is unknown, so refuse
+        If there is no space, undo it and raise `DiskFull`. After any other failure the content of the disk is unknown, so reject
         all further writes.
         """
         if self._broken:
@@ -628,10 +628,10 @@ def lock_log(path: Path) -> int:
 
 
 def _check_header(path: Path) -> None:
-    """Raise `CorruptLog` for two kinds of damage that SQLite does not report when it opens the database.
+    """Raise `CorruptLog` for two kinds of corruption that SQLite does not report when it opens the database.
 
     If the database file is missing or empty, SQLite deletes the write-ahead log. If the header has an invalid write version,
-    SQLite opens the file and refuses only the later writes.
+    SQLite opens the file and rejects only the later writes.
     """
     header = b""
     wal = path.with_name(path.name + "-wal")
@@ -645,7 +645,7 @@ def _check_header(path: Path) -> None:
 
 def _is_unused(path: Path) -> bool:
     """Return whether nothing has been written to the database since it was created. An interrupted creation also counts."""
-    # A crash before the first table can leave a rollback journal, with which SQLite refuses a read-only connection.
+    # A crash before the first table can leave a rollback journal, with which SQLite rejects a read-only connection.
     if sum(file.stat().st_size for file in (path, path.with_name(path.name + "-wal")) if file.exists()) <= PAGE_SIZE:
         return True
     with closing(sqlite3.connect(f"{path.absolute().as_uri()}?mode=ro", uri=True)) as database:

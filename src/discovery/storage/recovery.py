@@ -26,7 +26,7 @@ class RecoveredState(msgspec.Struct, frozen=True):
 def recover(log: LogStore, snapshots: SnapshotStore, load: Load = read_all, recent_bytes: int = RECENT_BYTES) -> RecoveredState:
     """Load and verify the stored snapshot and log.
 
-    `load` is called with the content of the newest snapshot. If `load` refuses that snapshot, the next older one is tried.
+    `load` is called with the content of the newest snapshot. If `load` rejects that snapshot, the next older one is tried.
 
     If the snapshot is ahead of the log, the log is reset: the server has crashed after it stored a snapshot from the leader, and
     before it could reset the log. Raise `CorruptLog` if entries are missing between the snapshot and the start of the log.

@@ -1,8 +1,8 @@
-"""Replacement of a server's log and snapshots, which keeps the previous files in a folder beside them.
+"""Replacement of a server's log and snapshots, which keeps the previous files in a directory next to them.
 
-1. The new files are written to `replacement.partial/new`, beside an empty folder for the previous ones.
-2. The folder is renamed to `replacement`. A crash before this changes nothing, and after it the next start does the rest.
-3. The previous files move into their folder, and that moves out of `replacement`.
+1. The new files are written to `replacement.partial/new`, next to an empty directory for the previous ones.
+2. The directory is renamed to `replacement`. A crash before this changes nothing, and after it the next start does the rest.
+3. The previous files move into their directory, and that moves out of `replacement`.
 4. The new files move into their place.
 
 All functions block, and raise `OSError` or `StorageError`. The log must be closed.
@@ -29,7 +29,7 @@ from .salvage import Remains, salvage_without_loss
 from .snapshots import SnapshotStore
 
 DAMAGED: Final = "damaged"
-"""Prefix of the folders with files that have failed an integrity check. `operator recover` reads only these folders."""
+"""Prefix of the directories with files that have failed an integrity check. `operator recover` reads only these directories."""
 REPLACEMENT: Final = "replacement"
 _NEW: Final = "new"
 _EMPTY_LOG_BYTES: Final = 256 << 10
@@ -37,11 +37,11 @@ _FILES: Final = (LOG_FILE, f"{LOG_FILE}-wal", f"{LOG_FILE}-shm", f"{LOG_FILE}-jo
 
 
 def set_aside(directory: Path, server_id: ServerId, reason: str = DAMAGED) -> Path:
-    """Move the log and the snapshots to the folder `<reason>-<number>` in `directory`, and return that folder.
+    """Move the log and the snapshots to the directory `<reason>-<number>` in `directory`, and return that directory.
 
     The server gets an empty log with `UNKNOWN_VOTE`. So it does not bootstrap a new cluster, and votes only after a leader has
-    rebuilt it. Earlier folders with the same `reason` are deleted, except for the one with the latest log entry, if the new
-    folder does not have that entry.
+    rebuilt it. Earlier directories with the same `reason` are deleted, except for the one with the latest log entry, if the new
+    directory does not have that entry.
     """
 
     def create_empty_log(new: Path) -> None:
@@ -53,10 +53,10 @@ def set_aside(directory: Path, server_id: ServerId, reason: str = DAMAGED) -> Pa
 
 
 def repair_alone(directory: Path, server_id: ServerId) -> Path | None:
-    """Repair the damaged files without help from other servers, if their intact parts have all that the server needs.
+    """Repair the corrupt files without help from other servers, if their intact parts have all that the server needs.
 
-    The server keeps its vote. Return the folder to which the damaged files were moved, or None if such a repair would lose data.
-    Raise `DataDirectoryOwnerMismatch`.
+    The server keeps its vote. Return the directory to which the corrupt files were moved, or None if such a repair would lose
+    data. Raise `DataDirectoryOwnerMismatch`.
     """
     remains = Remains(directory)
     if (owner := remains.log.owner) not in (None, server_id):
@@ -103,14 +103,14 @@ def _keep_files(directory: Path, reason: str, create: Callable[[Path], None]) ->
 
 
 def list_set_aside(directory: Path, reason: str = DAMAGED) -> list[Path]:
-    """Return the folders that `set_aside` has created for this reason, oldest first."""
+    """Return the directories that `set_aside` has created for this reason, oldest first."""
     return sorted((path for path in directory.glob(f"{reason}-*") if _get_number(path) and path.is_dir()), key=_get_number)
 
 
 def replace_files(directory: Path, name: str, create: Callable[[Path], None]) -> Path:
-    """Replace the log and the snapshots with new ones. Move the old files to the folder `name`, and return that folder.
+    """Replace the log and the snapshots with new ones. Move the old files to the directory `name`, and return that directory.
 
-    `create` receives the path of a new folder, and must write the new files there durably.
+    `create` receives the path of a new directory, and must write the new files there durably.
     """
     partial = directory / f"{REPLACEMENT}.partial"
     with _locked(directory):
@@ -157,9 +157,9 @@ def _move(names: tuple[str, ...], source: Path, target: Path) -> None:
 
 
 def _prune(folders: list[Path]) -> None:
-    """Delete all of these folders of old files, except the newest one and the one that has the latest log entry.
+    """Delete all of these directories of old files, except the newest one and the one that has the latest log entry.
 
-    If the files were set aside twice without a rebuild in between, the newest folder is almost empty and an older one has the
+    If the files were set aside twice without a rebuild in between, the newest directory is almost empty and an older one has the
     data.
     """
     if len(folders) > 1:

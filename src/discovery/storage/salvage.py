@@ -1,7 +1,7 @@
-"""Construction of a new Raft log from the intact parts of damaged logs, of one server or of several.
+"""Construction of a new Raft log from the intact parts of corrupt logs, of one server or of several.
 
-Usually the leader rebuilds a server whose files are damaged. But a server may be able to repair itself, and if too many servers
-are damaged, there is no leader. Their files together may still have every entry.
+Usually the leader rebuilds a server whose files are corrupt. But a server may be able to repair itself, and if too many servers
+are corrupt, there is no leader. Their files together may still have every entry.
 
 The *remains* of a server are the entries and snapshots in its Raft directory that pass their checksums. A *gap* is an index for
 which it has no intact entry.

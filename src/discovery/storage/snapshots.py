@@ -78,7 +78,7 @@ class SnapshotStore:
         return Receiver(self, meta, _SnapshotFile(self._temporary(meta)))
 
     def list(self) -> list[SnapshotMeta]:
-        """Return the metadata of the stored snapshots, newest first. Skip and log files with damaged metadata."""
+        """Return the metadata of the stored snapshots, newest first. Skip and log files with corrupt metadata."""
         metas = []
         for path in sorted(self.directory.glob("*" + SUFFIX), reverse=True):
             try:
@@ -88,7 +88,7 @@ class SnapshotStore:
         return metas
 
     def newest(self, load: Load = read_all) -> SnapshotMeta | None:
-        """Load the newest snapshot whose content is intact, and return its metadata, or None. Skip and log damaged ones."""
+        """Load the newest snapshot whose content is intact, and return its metadata, or None. Skip and log corrupt ones."""
         for meta in self.list():
             try:
                 self._load(meta, load)
@@ -103,7 +103,7 @@ class SnapshotStore:
         try:
             load(self.read_chunks(meta))
         except NewerFormat as error:
-            # Damage can look like a newer format. Only the checksum at the end distinguishes them.
+            # Corruption can look like a newer format. Only the checksum at the end distinguishes them.
             read_all(self.read_chunks(meta))
             raise UnsupportedFormat(f"{self._path(meta)}: {error}") from None
 
@@ -165,7 +165,7 @@ class Receiver:
         try:
             if self._file.size != self.meta.size or self._file.checksum() != self.meta.checksum:
                 raise CorruptSnapshot(
-                    f"received snapshot {self.meta.index} is damaged: got {self._file.size} of {self.meta.size} bytes"
+                    f"received snapshot {self.meta.index} is corrupt: got {self._file.size} of {self.meta.size} bytes"
                 )
             self._store._publish(self._file, self.meta)
         except BaseException:
@@ -216,12 +216,12 @@ def _read_state(path: Path, meta: SnapshotMeta) -> Iterator[bytes]:
                 RAFT_THREADS.submit(cleanup.pop_all().close)
                 raise
     if left or digest.hexdigest() != meta.checksum:
-        raise CorruptSnapshot(f"{path} is damaged: size or checksum do not match")
+        raise CorruptSnapshot(f"{path} is corrupt: size or checksum do not match")
 
 
 def _log_damaged(error: Exception) -> None:
     # This package may not import `telemetry.fields`, which returns the same structure.
-    log.error("skipping damaged snapshot", extra={"fields": {"error": str(error)}})
+    log.error("skipping corrupt snapshot", extra={"fields": {"error": str(error)}})
 
 
 def _read_meta(path: Path) -> SnapshotMeta:
@@ -233,12 +233,12 @@ def _read_meta(path: Path) -> SnapshotMeta:
         crc, length, magic = TRAILER.unpack(trailer) if len(trailer) == TRAILER.size else (0, 0, b"")
         state_size = total - TRAILER.size - length
         if magic != MAGIC or length > MAX_META_SIZE or state_size < 0:
-            raise CorruptSnapshot(f"{path} is damaged: invalid trailer")
+            raise CorruptSnapshot(f"{path} is corrupt: invalid trailer")
         file.seek(state_size)
         encoded = file.read(length)
     if zlib.crc32(encoded) != crc:
-        raise CorruptSnapshot(f"{path} is damaged: invalid metadata")
+        raise CorruptSnapshot(f"{path} is corrupt: invalid metadata")
     meta = msgspec.msgpack.decode(encoded, type=SnapshotMeta)
     if meta.size != state_size:
-        raise CorruptSnapshot(f"{path} is damaged: found {state_size} bytes of state, expected {meta.size}")
+        raise CorruptSnapshot(f"{path} is corrupt: found {state_size} bytes of state, expected {meta.size}")
     return meta

@@ -1,4 +1,4 @@
-"""An SQLite file beside the replicated state, such as that of the history: opening it, and access from the event loop."""
+"""An SQLite file next to the replicated state, such as that of the history: opening it, and access from the event loop."""
 
 import asyncio
 import os

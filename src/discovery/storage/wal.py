@@ -1,8 +1,8 @@
-"""Check that distinguishes an interrupted last transaction in SQLite's write-ahead log from damage to older ones.
+"""Check that distinguishes an interrupted last transaction in SQLite's write-ahead log from corruption of older ones.
 
 SQLite stops reading at the first frame with an invalid checksum and ignores the rest. This is correct for the last transaction,
 which a crash may interrupt. But a transaction only starts when the previous one is durable. If valid frames of a later
-transaction follow an invalid frame, the damaged transaction was acknowledged. Opening the database would then delete it for good.
+transaction follow an invalid frame, the corrupt transaction was acknowledged. Opening the database would then delete it for good.
 
 Format: https://www.sqlite.org/fileformat2.html#walformat. Checksums are cumulative, but every frame header contains the checksum
 up to this frame. The frames after an invalid one can therefore still be checked.

@@ -3,7 +3,7 @@
 The format is an optional sign and a sequence of numbers with the units ns, us, µs, ms, s, m and h. Source: Consul's documentation
 of the configuration and the API.
 
-The format allows any number of parts, and each costs time. So the parser refuses long texts. Stored data may be older than
+The format allows any number of parts, and each costs time. So the parser rejects long texts. Stored data may be older than
 this limit or come from Consul, so code that reads a stored text must decide what a longer one means.
 """
 

@@ -2,7 +2,7 @@
 
 The result is a tree of values with their offsets into the text. A table contains all entries in order, including repeated keys.
 
-pyhcl accepts the dialects of several programs, but Consul's configuration is HCL 1. Therefore this grammar excludes
+pyhcl accepts the dialects of several tools, but Consul's configuration is HCL 1. Therefore this grammar excludes
 expressions, functions and `key: value`. Objects store repeated keys separately instead of merging them, and strings, heredocs
 and numbers follow HCL 1. Rules that are not overridden here come from pyhcl.
 
@@ -76,7 +76,7 @@ def parse(text: str) -> Table:
     return _create_parser().parse(text)
 
 
-# mypy refuses base classes without types, and pyhcl ships none. Inheriting is how its token rules are reused.
+# mypy rejects base classes without types, and pyhcl ships none. Inheriting is how its token rules are reused.
 class Lexer(PyhclLexer):  # type: ignore[misc]
     """Token rules of HCL 1. The docstrings of the methods are their patterns. They raise `SyntaxFault`."""
 
@@ -227,7 +227,7 @@ def _read_heredoc(text: str, start: int, opening: str) -> tuple[str, int]:
     return body, closing.end()
 
 
-# mypy refuses base classes without types, and pyhcl ships none. Inheriting is how its grammar is reused.
+# mypy rejects base classes without types, and pyhcl ships none. Inheriting is how its grammar is reused.
 class Parser(HclParser):  # type: ignore[misc]
     """Parser of HCL 1. The docstrings of the methods `p_...` are the grammar. Several threads may use it at the same time."""
 

@@ -1,7 +1,8 @@
 """Regular expressions from clients, with the syntax and the error messages of Go.
 
 They are matched by RE2, which takes linear time, so that no text can block a server. Compiling takes up to quadratic time in
-the size of the program, and `a{0,1000}` alone has 2,000 instructions. So the size is limited, for each pattern and each request.
+the size of the compiled program, and `a{0,1000}` alone has 2,000 instructions. So the size is limited, for each pattern and each
+request.
 """
 
 from typing import Any, Final
@@ -54,7 +55,7 @@ class PatternBudget:
 def compile_pattern(pattern: str, *, ignore_case: bool = False, is_stored: bool = False) -> Any:
     """Compile a regular expression to an object with `search(text)` and `groups`. Raises `InvalidPattern`.
 
-    Set `is_stored` for a pattern from the Raft log or the state, which turns off our memory limit. Stored patterns may be
+    Set `is_stored` for a pattern from the Raft log or the state, which disables our memory limit. Stored patterns may be
     older than that limit, and all servers must get the same result for them.
     """
     import re2

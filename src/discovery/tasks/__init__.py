@@ -4,7 +4,7 @@ No task may fail unnoticed (`supervision.py`). Start each task with `start_task`
 an unexpected exception. Run a task that the agent needs with `keep_running`, or with `stop_agent_on_failure` if it cannot be
 repeated. `follow` repeats a blocking query (`blocking_queries.py`).
 
-Raft shares the event loop, so no callback may take more than 50 ms of processor time. `python -m benchmarks.parts.loop_callbacks`
+Raft shares the event loop, so no callback may take more than 50 ms of CPU time. `python -m benchmarks.parts.loop_callbacks`
 finds callbacks that take longer. Long work is a generator that `steps.py` runs with pauses, and `scheduler.py` decides whose work
 runs next. `group_commit.py` combines requests that arrive together.
 

@@ -13,7 +13,7 @@ from . import runtime
 class Pacing(NamedTuple):
     """Pauses between the queries of `follow`, in seconds.
 
-    The pause after an error or a refusal is random, between half of the value given here and the full value.
+    The pause after an error or a rejection is random, between half of the value given here and the full value.
     """
 
     max_retry_seconds: float = 1.0

@@ -229,7 +229,7 @@ class ResponseMemory:
                 self._remove(share)
                 if share.on_stall is not None:
                     share.on_stall()
-        # Programs on one host have the same address. The older requests are more likely from the one that has stalled.
+        # Applications on one host have the same address. The older requests are more likely from the one that has stalled.
         self._admit_waiting(newest_first=True)
 
 

@@ -2,8 +2,9 @@
 
 Agent code calls the functions of this module instead of `time`, `random`, `secrets`, `uuid` and `threading`, which
 `tests/test_architecture.py` checks. These functions use the `Runtime` of the calling thread, and the default `Runtime` uses the
-operating system. A program that embeds agents, such as a simulation, can install another `Runtime` with `use_runtime`. No
-configuration option does that. Timers and other blocking work go through the event loop, which such a program can replace too.
+operating system. An application that embeds agents, such as a simulation, can install another `Runtime` with `use_runtime`. No
+configuration option does that. Timers and other blocking work go through the event loop, which such an application can replace
+too.
 """
 
 import asyncio
@@ -89,7 +90,7 @@ async def start_process(module: str, sockets: Sequence[socket.socket], variables
     descriptors = [each.fileno() for each in sockets]
     stderr = asyncio.StreamReader()
     process = await create_process(
-        # The program of the release archive accepts these arguments too.
+        # The binary in the release archive accepts these arguments too.
         (sys.executable, "-P", "-m", module, *map(str, descriptors)),
         asyncio.StreamReaderProtocol(stderr),
         environment=variables,

@@ -1,7 +1,7 @@
 """Timers that share the wake-ups of the process.
 
 For an agent that mostly waits, waking up costs more than the work that follows: the kernel has to schedule the process, and the
-caches of the processor are cold. So a timer that needs no precision is due at a tick, which is a multiple of a period on the
+caches of the CPU are cold. So a timer that needs no precision is due at a tick, which is a multiple of a period on the
 clock of the event loop. All timers of one tick run in one wake-up.
 
 For example, 100 checks with an interval of one second are due at 100 different moments. With a period of 0.1 s, the process

@@ -75,7 +75,7 @@ class LogFile:
     Unix time in nanoseconds, as Consul does since 1.16.2. With `always_dated`, each file has such a name from its creation.
 
     The default name is `consul.log`, for a path that ends in `/`. At most `max_files` older files are kept (0: all, -1: none).
-    The folder must exist.
+    The directory must exist.
     """
 
     def __init__(

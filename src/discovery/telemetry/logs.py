@@ -112,7 +112,7 @@ class TextFormatter(logging.Formatter):
 class JsonFormatter(logging.Formatter):
     """Formatter for one JSON object per line.
 
-    `redact` removes secrets from each value before it is encoded, because in the finished line it could damage JSON escapes.
+    `redact` removes secrets from each value before it is encoded, because in the finished line it could corrupt JSON escapes.
     """
 
     def __init__(self, redact: Callable[[str], str] = str) -> None:

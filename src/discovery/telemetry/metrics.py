@@ -279,7 +279,7 @@ class Metrics:
         )
         self.raft_commit_stalled_seconds.set(0)
         self.raft_disk_free_bytes = self._gauge("raft.disk_free_bytes", "Free space on the disk with the Raft log")
-        self.raft_disk_low = self._gauge("raft.disk_low", "1 if writes are refused because the disk is almost full")
+        self.raft_disk_low = self._gauge("raft.disk_low", "1 if writes are rejected because the disk is almost full")
         self.raft_leader_contact = self._sample(
             "raft.leader.lastContact", "Time since the last reply of a follower, on the leader"
         )
@@ -340,7 +340,7 @@ class Metrics:
         self.memberlist_msg_alive = self._counter("memberlist.msg.alive", "Alive messages")
         self.memberlist_msg_suspect = self._counter("memberlist.msg.suspect", "Suspect messages")
         self.memberlist_msg_dead = self._counter("memberlist.msg.dead", "Dead messages")
-        self.memberlist_msg_bad = self._counter("memberlist.msg.bad", "Malformed or refused packets and streams")
+        self.memberlist_msg_bad = self._counter("memberlist.msg.bad", "Malformed or rejected packets and streams")
         self.memberlist_tcp_accept = self._counter("memberlist.tcp.accept", "Streams accepted")
         self.memberlist_tcp_connect = self._counter("memberlist.tcp.connect", "Streams opened")
         self.memberlist_tcp_sent = self._counter("memberlist.tcp.sent", "Bytes sent over streams")
@@ -370,7 +370,7 @@ class Metrics:
         self.rpc_subscriptions = self._gauge("rpc.subscriptions", "Number of open subscriptions to the health of a service")
         self.rpc_consistent_read = self._sample("rpc.consistentRead", "Time to confirm leadership for a consistent read")
         self.client_rpc = self._counter("client.rpc", "Requests from this agent to servers")
-        self.client_rpc_exceeded = self._counter("client.rpc.exceeded", "Requests refused by the rate limit of this agent")
+        self.client_rpc_exceeded = self._counter("client.rpc.exceeded", "Requests rejected by the rate limit of this agent")
         self.client_rpc_failed = self._counter("client.rpc.failed", "Requests that failed")
         self.client_rpc_unavailable = self._counter("client.rpc.unavailable", "Requests that no server could answer")
         self.client_views = self._gauge("client.views", "Number of services that this agent follows by a subscription")
@@ -564,7 +564,7 @@ class Metrics:
         )
 
     def _acl_blocked(self, what: str, which: str) -> Counter:
-        return self._counter(f"acl.blocked.{what}.{which}", f"{which.capitalize()}s refused by ACLs")
+        return self._counter(f"acl.blocked.{what}.{which}", f"{which.capitalize()}s denied by ACLs")
 
     # --- Output ------------------------------------------------------------------------------------------------------
 

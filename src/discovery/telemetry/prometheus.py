@@ -46,7 +46,7 @@ def encode_series(series: Iterable[Series]) -> bytes:
     process = CollectorRegistry()
     for collector in (ProcessCollector, PlatformCollector, GCCollector):
         collector(registry=process)
-    # The library appends `_total` in the head of each counter, but those of Consul and some of etcd lack this suffix.
+    # The library appends `_total` in the head of each counter, but those of Consul and some of etcd omit this suffix.
     own = _COUNTER_HEAD.sub(rb"# HELP \1 \2\n# TYPE \1 counter", generate_latest(_Collector(series)))
     return own + generate_latest(process)
 

@@ -103,7 +103,7 @@ def _run_process(config: Mapping[str, Any], log: IO[bytes]) -> Iterator[subproce
 def _is_ready(agent: Agent, *, has_acls: bool) -> bool:
     """Return whether the catalog has the agent's node and its services.
 
-    With ACLs, the services are not checked, because their registration may be refused. With ACLs and no token, the node may be
+    With ACLs, the services are not checked, because their registration may be rejected. With ACLs and no token, the node may be
     hidden, so a leader is enough.
     """
     get = partial(agent.request, "GET", timeout_seconds=_PROBE_SECONDS)
@@ -119,7 +119,7 @@ def _wait_until_ready(agent: Agent, process: subprocess.Popen[bytes], timeout_se
     """Wait until tests can use the agent. Raises `StartFailed`."""
     deadline = time.monotonic() + timeout_seconds
     while time.monotonic() < deadline:
-        # Until the agent is ready, its port is closed, or it lacks a leader or the token.
+        # Until the agent is ready, its port is closed, or it does not have a leader or the token.
         with suppress(OSError, ApiError):
             if _is_ready(agent, has_acls=has_acls):
                 return

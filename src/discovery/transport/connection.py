@@ -58,7 +58,7 @@ class Connection(asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         if isinstance(exc, ssl.SSLError):
-            # With TLS 1.3, a client learns only after the handshake that the server refuses its certificate.
+            # With TLS 1.3, a client learns only after the handshake that the server rejects its certificate.
             log_tls_failure(self.peer, describe_tls_error(exc, verified_by="verify_outgoing"))
         self.closed.set()
         self._stop_stall_timer()

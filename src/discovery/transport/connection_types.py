@@ -41,4 +41,4 @@ UNSUPPORTED: Final = {
     0x09: "Raft forwarding",
     0x16: "TLS without type byte",
 }
-"""Names of the types that the server port refuses, for the log."""
+"""Names of the types that the server port rejects, for the log."""

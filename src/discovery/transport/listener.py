@@ -16,7 +16,7 @@ divides the time of the event loop among clients, gives this whole queue only th
 1. The leader fails, and 2,000 of its agents connect to server B with TLS. B accepts them all, and queues their handshakes.
 2. Server C connects to B for the election. C's IP address is in B's Raft configuration, so this handshake skips the queue.
 3. B starts the queued handshakes a few at a time. In between, it replies to the agents that are connected.
-4. B refuses a TLS connection that has waited for `MAX_QUEUE_SECONDS`, because its agent is about to time out. The agent retries.
+4. B rejects a TLS connection that has waited for `MAX_QUEUE_SECONDS`, because its agent is about to time out. The agent retries.
 
 The queue has no maximum length. Only the connections of each IP address (`max_per_client`) and the waiting time of TLS
 connections (step 4) are limited. A connection without TLS stays in the queue until its turn comes.
@@ -228,7 +228,7 @@ class Listener:
         limit = self.max_per_client + (self._extra_per_server if self._extra_per_server and self._is_server(client) else 0)
         if self.max_per_client > 0 and len(slots) >= limit and not self._close_silent_connection(client, slots):
             reason = f"the client has {limit} connections, which is the limit"
-            self._limited_log.warning("refusing connection", peer=peer, reason=reason, setting="limits.rpc_max_conns_per_client")
+            self._limited_log.warning("rejected connection", peer=peer, reason=reason, setting="limits.rpc_max_conns_per_client")
             sock.close()
             return
         slot = _Slot(asyncio.get_running_loop().time())
@@ -255,14 +255,14 @@ class Listener:
         return True
 
     async def _start_connection(self, sock: socket.socket, client: str, peer: str, slot: _Slot) -> None:
-        """Complete the handshake of a new connection, or refuse it."""
+        """Complete the handshake of a new connection, or reject it."""
         connection: Connection | None = None
         try:
             async with asyncio.timeout(self._handshake_timeout) as timeout:
                 connection = await self._complete_handshake(sock, client, timeout)
         except HandshakeRefused as refusal:
             setting = {"setting": refusal.setting} if refusal.setting else {}
-            self._limited_log.warning("refusing connection", peer=peer, reason=refusal, **setting)
+            self._limited_log.warning("rejected connection", peer=peer, reason=refusal, **setting)
         except TimeoutError:
             self._limited_log.info(
                 "closing connection, the handshake takes too long",
@@ -299,7 +299,7 @@ class Listener:
         """Wait in the queue of handshakes until this connection may start its handshake.
 
         Raises `HandshakeRefused` if a TLS connection waits too long, and `OSError`. A client without TLS has sent its calls
-        already, so it is never refused here.
+        already, so it is never rejected here.
         """
         if is_tls:
             # The work starts with the client's first TLS message. Those of many waiting clients may arrive together.

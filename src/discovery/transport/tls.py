@@ -8,7 +8,7 @@
 `server.<datacenter>.<domain>`, because a client's certificate must not be enough to write into the log. If the option is false,
 servers may have old certificates without this name, unless `verify_server_hostname` requires it.
 
-Only the authority of `ca_file` or `ca_path` can name a server. Those that `Tls.trust` adds can be replaced over the API, so their
+Only the CA of `ca_file` or `ca_path` can name a server. Those that `Tls.trust` adds can be replaced over the API, so their
 certificates are only those of client agents, whatever names they contain. Outgoing connections never trust them.
 
 Source: Consul documentation, agent encryption with TLS.
@@ -204,7 +204,7 @@ class Tls:
     def __init__(self, source: TlsOptions | TlsContexts) -> None:
         """Raise `InvalidTls` if the options contradict each other or a file cannot be used."""
         self.trusted = ""
-        """Certificate authorities in PEM that are trusted for incoming connections, in addition to those in the files."""
+        """CAs in PEM that are trusted for incoming connections, in addition to those in the files."""
         self.replace(source if isinstance(source, TlsContexts) else read_contexts(source))
         self._failures: BoundedMap[str, tuple[float, TlsFailure]] = BoundedMap(_MAX_FAILED_HOSTS)
 
@@ -230,12 +230,12 @@ class Tls:
         self.trust(self.trusted)
 
     def trust(self, authorities: str) -> None:
-        """Also accept client agents whose certificates are from these authorities, given in PEM.
+        """Also accept client agents whose certificates are from these CAs, given in PEM.
 
         They replace those of the previous call. Open connections stay open.
         """
         if self.trusted and authorities != self.trusted:
-            # OpenSSL cannot remove an authority from a context. The files are not read again, because they may be unusable now.
+            # OpenSSL cannot remove a CA from a context. The files are not read again, because they may be unusable now.
             self.incoming = self.portable.create_contexts().incoming
         self.trusted = authorities
         if authorities and self.incoming is not None:
@@ -247,7 +247,7 @@ class Tls:
 
     @property
     def requires_tls(self) -> bool:
-        """Whether connections without TLS are refused."""
+        """Whether connections without TLS are rejected."""
         return self._options.verify_incoming
 
     def server_name(self, datacenter: str | None = None) -> str:
@@ -272,7 +272,7 @@ class Tls:
 
     @property
     def authorities(self) -> list[str]:
-        """Authorities from the files, for clients that receive their certificate from this server."""
+        """CAs from the files, for clients that receive their certificate from this server."""
         found = self.incoming_uncertified.get_ca_certs(binary_form=True) if self.incoming_uncertified is not None else []
         return [ssl.DER_cert_to_PEM_cert(certificate) for certificate in found]
 
@@ -284,7 +284,7 @@ class Tls:
     def is_agent(self, tls_session: ssl.SSLObject) -> bool:
         """Return False if the peer's certificate is that of a mesh service or a mesh gateway, which may not call this server.
 
-        The check is needed with `auto_encrypt`, where services and client agents get their certificates from the same authority.
+        The check is needed with `auto_encrypt`, where services and client agents get their certificates from the same CA.
         """
         if not (self._options.issues_certificates and self._options.verify_incoming):
             return True
@@ -298,7 +298,7 @@ class Tls:
         if self.server_name_setting and ("DNS", self.server_name()) not in certificate.get("subjectAltName", ()):
             return TlsFailure(f"certificate that does not contain the name {self.server_name()}", self.server_name_setting)
         if certificate and is_from_added_authority(tls_session):
-            return TlsFailure("certificate from the authority of Connect, which cannot name a server", "ca_file or ca_path")
+            return TlsFailure("certificate from the mesh CA, which cannot name a server", "ca_file or ca_path")
         return None
 
 
@@ -307,7 +307,7 @@ def _server_name(options: TlsOptions, datacenter: str | None = None) -> str:
 
 
 def _check_own_name(options: TlsOptions) -> None:
-    """Raise `InvalidTls` if other servers with the same options would refuse the Raft connections of this one."""
+    """Raise `InvalidTls` if other servers with the same options would reject the Raft connections of this one."""
     if not (options.has_raft_peers and options.verify_incoming and options.verify_raft_hostname):
         return
     # Only servers with TLS need this module, which takes long to load.
@@ -322,7 +322,7 @@ def _check_own_name(options: TlsOptions) -> None:
     if name not in names.get_values_for_type(x509.DNSName):
         raise InvalidTls(
             "cert_file",
-            f"{options.cert_file} does not contain the name {name}, so other servers refuse the Raft connections of this one: "
+            f"{options.cert_file} does not contain the name {name}, so other servers reject the Raft connections of this one: "
             'create a certificate with "discovery tls cert create -server", or set verify_raft_hostname = false on all servers',
         )
 

@@ -56,12 +56,12 @@ _REASONS: Final = {
     "SSLV3_ALERT_HANDSHAKE_FAILURE": TlsFailure(
         "the peer refuses the connection, because it requires a certificate or supports no common cipher suite", "cert_file"
     ),
-    "SSLV3_ALERT_CERTIFICATE_EXPIRED": TlsFailure("the peer refuses this agent's certificate, which has expired", "cert_file"),
+    "SSLV3_ALERT_CERTIFICATE_EXPIRED": TlsFailure("the peer rejects this agent's certificate, which has expired", "cert_file"),
     "TLSV1_ALERT_UNKNOWN_CA": TlsFailure(
-        "the peer refuses this agent's certificate, whose authority it does not know", "cert_file, and ca_file of the peer"
+        "the peer rejects this agent's certificate, whose CA it does not know", "cert_file, and ca_file of the peer"
     ),
     "SSLV3_ALERT_BAD_CERTIFICATE": TlsFailure(
-        "the peer refuses this agent's certificate, which is not valid yet or does not contain the expected name", "cert_file"
+        "the peer rejects this agent's certificate, which is not valid yet or does not contain the expected name", "cert_file"
     ),
 }
 
@@ -134,7 +134,7 @@ class _AlertingSession(ssl.SSLObject):
 
 
 class Authority(NamedTuple):
-    """Certificate of an authority, in DER.
+    """CA certificate in DER format.
 
     Its subject and issuer are stored without case and spaces, so that names that OpenSSL treats as equal also compare as equal
     here.
@@ -146,7 +146,7 @@ class Authority(NamedTuple):
 
 
 def list_authorities(context: ssl.SSLContext) -> list[Authority]:
-    """Return the authorities that a context has loaded."""
+    """Return the CAs that a context has loaded."""
 
     def fold(name: Any) -> frozenset[str]:
         return frozenset("".join(value.lower().split()) for part in name for _, value in part)
@@ -162,7 +162,7 @@ class AlertingContext(ssl.SSLContext):
     added_authorities: frozenset[bytes] = frozenset()
     """Certificates in DER that this context trusts only because of `add_authorities`."""
     intermediates: Sequence[Authority] = ()
-    """Intermediate authorities in this agent's certificate file. They are valid only together with a trusted root."""
+    """Intermediate CAs in this agent's certificate file. They are valid only together with a trusted root."""
     allowed_common_names: Sequence[str] = ()
     allowed_hosts: Sequence[str] = ()
 
@@ -184,7 +184,7 @@ class AlertingContext(ssl.SSLContext):
         return None
 
     def add_authorities(self, authorities: str) -> None:
-        """Trust the authorities in a PEM text, and remember which of them are new. Raises `ssl.SSLError`."""
+        """Trust the CAs in a PEM text, and remember which of them are new. Raises `ssl.SSLError`."""
         # Only what OpenSSL lists is loaded, so that no certificate is trusted without being remembered in the same encoding.
         parser = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         parser.load_verify_locations(cadata=authorities)
@@ -221,8 +221,8 @@ def _is_name_of(host: str, kind: str, name: object) -> bool:
 def is_from_added_authority(session: ssl.SSLObject) -> bool:
     """Return whether the peer's certificate may have been accepted only because of `AlertingContext.add_authorities`.
 
-    This compares the root certificate of the verified chain, and not the issuer's name, which any authority could copy. A resumed
-    session has no chain, so the result is True if any authorities were added. That does not affect agents, because they never
+    This compares the root certificate of the verified chain, and not the issuer's name, which any CA could copy. A resumed
+    session has no chain, so the result is True if any CAs were added. That does not affect agents, because they never
     resume sessions.
     """
     context = session.context
@@ -245,7 +245,7 @@ async def accept_tls(sock: socket.socket, create: Callable[[], asyncio.BaseProto
     except ssl.SSLError as error:
         raise HandshakeRefused(*describe_tls_error(error, verified_by="verify_incoming")) from None
     except ConnectionResetError:
-        # Not every program sends an alert.
+        # Not every peer sends an alert.
         raise ConnectionResetError("closed by the peer, which may not trust this agent's certificate; read its log") from None
 
 

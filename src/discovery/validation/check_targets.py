@@ -1,6 +1,6 @@
 """Parsing of the URLs and addresses of checks. The code that runs checks and the code that warns about them both use it.
 
-The URL parsers of Python and aiohttp are not used, because they decode, normalize or refuse parts that the target must receive
+The URL parsers of Python and aiohttp are not used, because they decode, normalize or reject parts that the target must receive
 exactly as configured.
 """
 

@@ -12,7 +12,7 @@ MAX_LABEL_BYTES: Final = 63
 MAX_NAME_BYTES: Final = 255
 Name = tuple[bytes, ...]
 _SPECIAL_CHARACTER: Final = re.compile(r"[^A-Za-z0-9_.-]")
-"""Pattern for characters that make a DNS name unusable. The agent accepts them, but most resolvers refuse or convert them."""
+"""Pattern for characters that make a DNS name unusable. The agent accepts them, but most resolvers reject or convert them."""
 _SHORTEST_SUFFIX: Final = ".node.a"
 _MAX_SHOWN_LENGTH: Final = 80
 
@@ -37,7 +37,7 @@ def explain_dotted_name(name: str) -> str:
     Unlike service names, these names may contain dots.
     """
     if special := _SPECIAL_CHARACTER.search(name):
-        return f"it has the character {special[0]!r}, which most resolvers refuse"
+        return f"it has the character {special[0]!r}, which most resolvers reject"
     labels = name.split(".")
     if not all(labels):
         return "it begins or ends with a dot, or has two in a row" if name else "it is empty"
@@ -80,7 +80,7 @@ def find_service_dns_warnings(service: NodeService | ServiceSpec) -> Iterator[st
     if reason := explain_service_name(name):
         yield _describe("service", name, reason)
     for tag in service.tags or ():
-        # Tags such as `traefik.enable=true` are settings for other programs, and are not meant to be looked up.
+        # Tags such as `traefik.enable=true` are settings for other applications, and are not meant to be looked up.
         if not _SPECIAL_CHARACTER.search(tag):
             yield from find_name_warnings("tag", tag)
             if tag.lower().endswith(".port"):

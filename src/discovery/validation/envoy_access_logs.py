@@ -29,7 +29,7 @@ _HEADER: Final = r":?[\w.-]+"
 _KEYS: Final = r"\([\w./-]+(:[\w./-]+)*\)"
 _LENGTH: Final = r"(:\d{1,9})?"
 _TIME_FORMAT: Final = r"(\(([^%)\n]|%[-_^#]?(\d{1,2}|E[*\d]?|O)?[A-DF-NP-Za-mo-z])*\))?"
-"""Pattern for the time format of an operator such as `START_TIME`. It excludes line breaks and `%n`, which Envoy refuses.
+"""Pattern for the time format of an operator such as `START_TIME`. It excludes line breaks and `%n`, which Envoy rejects.
 
 Each text must match in only one way, or the search takes very long.
 """

@@ -1,4 +1,4 @@
-"""Problems that the rules find in what users write, and the comparison that refuses only those that a write adds.
+"""Problems that the rules find in what users write, and the comparison that rejects only those that a write adds.
 
 Stored data may break a rule: it may be older than the rule, or come from a backup or another datacenter. Its owner must be able
 to write it again, and to repair it step by step. So the leader runs the rules on the data after the write and, if they find

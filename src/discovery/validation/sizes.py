@@ -13,7 +13,7 @@ For example, a registration has a service tag of 5,000 characters:
 1. `is_small` encodes the whole request. Most requests have at most 4,096 bytes, cannot exceed any limit, and need no further
    check. This request is larger.
 2. `find_excess` visits its fields, skips the small ones, and descends into `Service`.
-3. `Tags` has a text above `MAX_TEXT`. The request is refused with status 413, and the error names `Service.Tags`.
+3. `Tags` has a text above `MAX_TEXT`. The request is rejected with status 413, and the error names `Service.Tags`.
 
 The limits apply only to requests, before they enter the log. The log and snapshots may contain larger objects from earlier
 releases, and all servers must still apply them. `server/execution/sizes.py` has the limits that depend on the stored data.

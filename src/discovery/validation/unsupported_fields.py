@@ -1,22 +1,23 @@
-"""Fields of registrations and configuration entries that Consul implements, and that this program stores but does not implement.
+"""Fields of registrations and config entries that Consul implements, and that this binary stores but does not implement.
 
 Such a field is called a *gap*, and `GAPS` is the only list of them. To ignore all gaps would be unsafe: an operator could rely on
-a check of tokens that never happens. To refuse all gaps would break migrations from Consul. So there are two sorts:
+a check of tokens that never happens. To reject all gaps would break migrations from Consul. So there are two sorts:
 
-- A *protection* is a field that would refuse or secure traffic in Consul. A write that adds a protection is refused. A protection
-  that is already stored, or arrives by replication, a restore or a migration, stays stored. Proxies then refuse the traffic that
-  it applies to.
+- A *protection* is a field that would reject or secure traffic in Consul. A write that adds a protection is rejected. A
+  protection that is already stored, or arrives by replication, a restore or a migration, stays stored. Proxies then reject the
+  traffic that it applies to.
 - Any other gap has no effect, and the client that writes it gets a warning.
 
 For example, intentions can require a JSON Web Token (`JWT`):
 
-1. A client adds `JWT` to the intentions of `web`. The write is refused.
-2. A migration from Consul brings intentions of `db` that have `JWT`. They are stored, and the proxies of `db` refuse the requests
+1. A client adds `JWT` to the intentions of `web`. The write is rejected.
+2. A migration from Consul brings intentions of `db` that have `JWT`. They are stored, and the proxies of `db` reject the requests
    that would need a token.
 3. A client changes another field in the intentions of `db`. The write is accepted, because it adds no protection.
 
-The refusals, the warnings, the logs of proxies and the reference of the entries all come from this table. The searched documents
-have the field names of the HTTP API. They may come from another program, so no value is assumed to have the right type.
+The rejections, the warnings, the logs of proxies and the reference of the entries all come from this table. The searched
+documents have the field names of the HTTP API. They may come from another application, so no value is assumed to have the right
+type.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -48,10 +49,10 @@ class Effect(Enum):
     """
 
     NONE = "has no effect"
-    CLOSES_PROXY = "the proxy refuses all traffic"
+    CLOSES_PROXY = "the proxy rejects all traffic"
     PREVENTS_START = "`connect envoy` refuses to start"
     CLOSES_PORT = "the port stays closed"
-    REFUSES_REQUESTS = "the requests that it applies to are refused"
+    REFUSES_REQUESTS = "the requests that it applies to are rejected"
     LIMITS_NOTHING = "no request is limited"
     AVOIDS_GATEWAYS = "the servers of peers still connect directly"
 
@@ -61,7 +62,7 @@ class Gap(NamedTuple):
 
     `owners` has the kinds of services or config entries that have the field. `path` leads to the field, with dots between the
     names. It passes through all items of a list, and `*` stands for each key of an object that is not among `known_keys`.
-    `reason` explains why the field has no effect, or gives advice if the field is refused.
+    `reason` explains why the field has no effect, or gives advice if the field is rejected.
     """
 
     owners: tuple[str, ...]
@@ -125,9 +126,9 @@ _PASSIVE_CHECK_KEYS: Final = (
 # --- The table ---
 
 _OPTIONAL_EXTENSIONS: Final = ("builtin/aws/lambda", "builtin/otel-access-logging", "builtin/property-override")
-"""Envoy extensions that never refuse a request, and so are safe to ignore.
+"""Envoy extensions that never reject a request, and so are safe to ignore.
 
-Any other extension may refuse requests, whether or not it is `Required`.
+Any other extension may reject requests, whether or not it is `Required`.
 """
 _DEFAULTS: Final = ("proxy-defaults", "service-defaults")
 _REMOVE: Final = "Remove it."
@@ -180,7 +181,7 @@ def _list_proxy_gaps(owners: tuple[str, ...], prefix: str) -> Iterator[Gap]:
     yield Gap(
         owners,
         f"{prefix}MutualTLSMode",
-        "proxies always require mutual TLS",
+        "proxies always require mTLS",
         applies=lambda mode: mode == "permissive",
         condition="`permissive`",
     )
@@ -296,7 +297,7 @@ GAPS: Final = (
         applies=lambda mode: mode in ("", "permissive"),
         condition="`permissive` or empty",
     ),
-    # The rate 0 refuses all requests.
+    # The rate 0 rejects all requests.
     *(
         Gap(("rate-limit",), f"Config.{rate}", _USE_LIMITS, Effect.LIMITS_NOTHING, lambda value: value is not None)
         for rate in ("ReadRate", "WriteRate")

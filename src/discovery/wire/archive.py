@@ -3,7 +3,7 @@
 Consul's archives have the same structure, so that tools can verify and store both. Only the format of `state.bin` is different.
 
 An archive may come from any client, and a small one can expand to gigabytes. It is therefore read in chunks, and everything that
-an archive of a server does not contain is refused: other members, special types of members, and larger ones.
+an archive of a server does not contain is rejected: other members, special types of members, and larger ones.
 """
 
 import hashlib
@@ -31,7 +31,7 @@ VERSION: Final = 1
 OWN_VERSION: Final = -1
 """Version of the archives that our servers write. It is chosen so that Consul refuses to restore them.
 
-Consul must refuse them, because reading our `state.bin` would end its process. Consul also refuses version 0, but only after it
+Consul must reject them, because reading our `state.bin` would end its process. Consul also rejects version 0, but only after it
 has cancelled its unfinished writes.
 """
 _CHUNK_BYTES: Final = 256 * 1024
@@ -107,7 +107,7 @@ class Packer:
             raise RequestFailed(f"failed to write snapshot file: {_STATE} has {self._written} bytes, expected {self._state_size}")
         checksums = f"{hashlib.sha256(self._document).hexdigest()}  {_META}\n{self._digest.hexdigest()}  {_STATE}\n"
         self._pending += bytes(-self._written % tarfile.BLOCKSIZE) + _encode_member(_CHECKSUMS, checksums.encode())
-        # Consul refuses archives with padding after the two empty blocks at the end.
+        # Consul rejects archives with padding after the two empty blocks at the end.
         self._pending += bytes(2 * tarfile.BLOCKSIZE)
         yield self._compress_pending()
         yield _LAST_DEFLATE_BLOCK + struct.pack("<II", self._gzip_checksum, self._gzip_size % 2**32)
@@ -290,7 +290,7 @@ class EndFinder:
         self._start = b""
 
     def is_in(self, chunk: bytes) -> bool:
-        """Process the next chunk, and return whether the archive ends in it. Raises `RequestFailed` if it is damaged."""
+        """Process the next chunk, and return whether the archive ends in it. Raises `RequestFailed` if it is corrupt."""
         self._start += chunk[: len(_GZIP_HEADER) - len(self._start)]
         try:
             while chunk and not self._decompressor.eof:
@@ -310,7 +310,7 @@ class EndFinder:
 def peek_compressed(file: BinaryIO) -> bytes:
     """Return the first decompressed bytes of a gzip file, and rewind the file.
 
-    The result is empty if the file is damaged, which `verify` reports.
+    The result is empty if the file is corrupt, which `verify` reports.
     """
     try:
         return _GzipReader(file).read(START_BYTES)

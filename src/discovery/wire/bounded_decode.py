@@ -249,4 +249,4 @@ def _decode_name(key: bytes) -> str:
 
 
 def _refuse(reason: str) -> NoReturn:
-    raise go_msgpack.DecodeError(f"request refused: {reason}")
+    raise go_msgpack.DecodeError(f"request rejected: {reason}")

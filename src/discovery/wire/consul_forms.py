@@ -1,7 +1,7 @@
 """Differences between our RPC bodies and Consul's, for the methods of the service mesh and of autopilot.
 
 Our bodies have times and some durations as text, because the log and the HTTP API use the same records. Consul has Go's binary
-times and nanoseconds, sends all zero values, and wraps configuration entries in blobs. A blob is one MessagePack string whose
+times and nanoseconds, sends all zero values, and wraps config entries in blobs. A blob is one MessagePack string whose
 content is a sequence of MessagePack values. The functions work on documents: dicts with Go's field names.
 
 Source: the messages of Consul 1.8.7 and 1.16.4.
@@ -51,7 +51,7 @@ _FROM_GO: Final[dict[str, Callable[[Any], object]]] = {
 }
 """Functions that convert a value from Consul's form to ours. The key is the field name.
 
-Durations need no conversion, because our records of configuration entries also accept them as numbers.
+Durations need no conversion, because our records of config entries also accept them as numbers.
 """
 
 _FREE_FORM: Final = frozenset({"Meta", "LegacyMeta", "ServiceMeta", "Config", "ProxyConfig", "Arguments", "Add", "Set"})
@@ -222,7 +222,7 @@ def is_blob(body: Buffer) -> bool:
 def encode_blob(*values: object) -> bytes:
     """Return the encoded values one after another.
 
-    When these bytes are encoded as a MessagePack string, they form a blob, as Consul uses it for configuration entries.
+    When these bytes are encoded as a MessagePack string, they form a blob, as Consul uses it for config entries.
     """
     return b"".join(map(go_msgpack.encode, values))
 
@@ -247,7 +247,7 @@ def open_blob(body: Buffer) -> Iterator[bytes]:
     return split_blob(go_msgpack.unpack(body))
 
 
-# --- Configuration entries ---
+# --- Config entries ---
 
 
 def entry_to_go(entry: Document) -> Document | bytes:
@@ -256,13 +256,13 @@ def entry_to_go(entry: Document) -> Document | bytes:
 
 
 def entry_from_go(kind: str, entry: Document | bytes) -> Document:
-    """Convert a configuration entry from Consul's form to ours. Raises `DecodeError`.
+    """Convert a config entry from Consul's form to ours. Raises `DecodeError`.
 
-    The result always has a kind and a name, although Consul's struct for the kind `mesh` lacks them.
+    The result always has a kind and a name, although Consul's struct for the kind `mesh` does not have them.
     """
     fields = read_document(next(split_blob(entry))) if isinstance(entry, bytes) else entry
     if not isinstance(fields, dict):
-        raise DecodeError(f"expected a configuration entry, got {type(fields).__name__}")
+        raise DecodeError(f"expected a config entry, got {type(fields).__name__}")
     return {"Name": "mesh" if kind == "mesh" else "", **fields, "Kind": kind or fields.get("Kind", "")}
 
 

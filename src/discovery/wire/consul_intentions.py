@@ -1,7 +1,7 @@
 """Conversion of intentions for releases of Consul that do not know all fields of ours.
 
 Consul drops the fields that it does not know. An intention without its conditions would allow more, and an intention without its
-peer would apply to a local service. So such an intention is replaced by a denial, left out, or refused. The functions work on
+peer would apply to a local service. So such an intention is replaced by a denial, left out, or rejected. The functions work on
 documents: dicts with Go's field names.
 
 Source: Consul's documentation of `service-intentions`, and the replication between its datacenters.
@@ -23,10 +23,10 @@ KINDS: Final = (
     *KINDS_OF_1_8, "service-intentions", "mesh", "exported-services", "sameness-group", "control-plane-request-limit",
     "rate-limit", "api-gateway", "http-route", "tcp-route", "inline-certificate", "file-system-certificate", "jwt-provider",
 )  # fmt: skip
-"""Kinds of configuration entries that our servers store."""
+"""Kinds of config entries that our servers store."""
 
 ENTRY_ORIGIN: Final = "config"
-"""`DataOrigin` in the reply to `Intention.List` of a server whose intentions are configuration entries."""
+"""`DataOrigin` in the reply to `Intention.List` of a server whose intentions are config entries."""
 
 _KIND_OF_FIELD: Final = {
     "Peer": "api-gateway",
@@ -35,7 +35,7 @@ _KIND_OF_FIELD: Final = {
     "Contains": "rate-limit",
     "IgnoreCase": "rate-limit",
 }
-"""For each newer field of `service-intentions`, a kind of configuration entry that shows support for the field.
+"""For each newer field of `service-intentions`, a kind of config entry that shows support for the field.
 
 Each release of Consul that knows this kind also knows the field.
 """
@@ -49,9 +49,9 @@ _DERIVED_ID_PREFIX: Final = "00000000-"
 
 
 def find_newer_fields(value: object) -> dict[str, str]:
-    """Return the fields that a `service-intentions` entry, or a part of one, sets and that older releases lack.
+    """Return the fields that a `service-intentions` entry, or a part of one, sets and that older releases do not have.
 
-    Each field is mapped to a kind of configuration entry: a release that knows this kind also knows the field.
+    Each field is mapped to a kind of config entry: a release that knows this kind also knows the field.
     """
     if isinstance(value, list):
         return {field: kind for item in value for field, kind in find_newer_fields(item).items()}

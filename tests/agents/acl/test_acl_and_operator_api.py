@@ -16,7 +16,7 @@ SETTINGS = 'acl { enabled = true default_policy = "deny" }'
 
 @pytest.fixture(scope="module")
 def bootstrapped(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Agent, str]]:
-    """Return a server, and the text with which it refused a token before the bootstrap."""
+    """Return a server, and the text with which it rejected a token before the bootstrap."""
     agent = Agent(tmp_path_factory.mktemp("newer"), "s1", "-server", "-bootstrap", f"-hcl={SETTINGS}")
     try:
         agent.start().ready()

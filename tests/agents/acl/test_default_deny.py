@@ -43,7 +43,7 @@ def agent(tmp_path: Path) -> Iterator[Agent]:
 
 
 def request_everything(agent: Agent) -> list[str]:
-    """Send each request without a token. Return those that were neither refused nor answered by an empty list."""
+    """Send each request without a token. Return those that were neither rejected nor answered by an empty list."""
 
     def send(request: tuple[str, str]) -> str:
         method, path = request

@@ -1,4 +1,4 @@
-"""Access control lists in a cluster with default deny: three servers, and a client agent that decides about its own endpoints."""
+"""ACLs in a cluster with default deny: three servers, and a client agent that decides about its own endpoints."""
 
 import contextlib
 import json
@@ -118,7 +118,7 @@ def test_mistakes_get_400_through_every_agent(cluster: Cluster) -> None:
     ]
     for agent in (*cluster.servers, *cluster.clients):
         assert [status(agent, method, path, MANAGEMENT, body) for method, path, body in mistakes] == [400] * len(mistakes)
-        # Programs recognize an unknown session by status 500. Its name must not make the error a refusal.
+        # Programs recognize an unknown session by status 500. Its name must not make the error a rejection.
         assert status(agent, "PUT", "kv/a?acquire=Permission+denied", MANAGEMENT, b"") == 500
 
 

@@ -22,7 +22,7 @@ __all__ = ["back_end", "port"]
 ACCESS: Final = {
     # No token, a token without permissions, the identity of `web`, and a deleted token.
     XDS_PATH: "PERMISSION_DENIED PERMISSION_DENIED open UNAUTHENTICATED",
-    # A refused client would drop the instances that it has, so its stream stays open. It receives no others.
+    # A rejected client would drop the instances that it has, so its stream stays open. It receives no others.
     PROXYLESS_PATH: "open open open open",
     "/grpc.health.v1.Health/Check": "OK OK OK OK",
     "/grpc.health.v1.Health/Watch": "open open open open",

@@ -209,5 +209,5 @@ def test_reset_names_the_tokens_that_keep_all_rights(server: Agent) -> None:
     token = call(server, "PUT", "acl/token", {"Roles": [{"Name": "admins"}]})[1]
     result = run_command(server, "acl", "reset", f"-data-dir={server.data_dir}", "-revoke", token="")
     assert token["AccessorID"] in result.err
-    assert "requests without a token have all rights" in result.err
+    assert "requests without a token have all permissions" in result.err
     assert not is_management(server, LEAKED)

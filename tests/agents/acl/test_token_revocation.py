@@ -108,7 +108,7 @@ def test_deleted_token_is_refused_everywhere(agents: dict[str, Agent]) -> None:
         wait_until_accepted(agents[name], token["SecretID"])
     call(agents["primary"], "DELETE", f"acl/token/{token['AccessorID']}")
     for name in SECONDARIES:
-        until(partial(is_refused, agents[name], token["SecretID"]), f"{name} to refuse the token")
+        until(partial(is_refused, agents[name], token["SecretID"]), f"{name} to reject the token")
 
 
 def test_down_policy_deny_ends_all_tokens_without_the_primary_datacenter(tmp_path: Path) -> None:
@@ -124,7 +124,7 @@ def test_down_policy_deny_ends_all_tokens_without_the_primary_datacenter(tmp_pat
             until(partial(has_dns_answer, agents[name]), f"{name} to answer a lookup")
         primary.kill()
         for agent, secret in uses:
-            until(partial(is_refused, agent, secret), f"{agent.name} to refuse the token {secret!r}")
+            until(partial(is_refused, agent, secret), f"{agent.name} to reject the token {secret!r}")
             for path in ("kv/a", "kv/a?stale", "health/service/consul?cached", "events/stream"):
                 assert call(agent, "GET", path, token=secret)[0] == 403, (agent.name, secret, path)
             assert succeeds(agent, "GET", "agent/self", RECOVERY)
@@ -160,7 +160,7 @@ def test_down_policy_deny_ends_old_permissions_while_replication_is_broken(agent
         call(primary, "PUT", f"acl/role/{role['ID']}", {"Name": "shrinks"})
         call(primary, "PUT", f"acl/token/{token['AccessorID']}", {"Policies": []})
         for agent, secret in uses:
-            until(partial(is_refused, agent, secret), f"{agent.name} to refuse the token")
+            until(partial(is_refused, agent, secret), f"{agent.name} to reject the token")
             assert call(agent, "GET", "kv/a?stale", token=secret)[0] == 403
     finally:
         set_replication_token(MANAGEMENT)

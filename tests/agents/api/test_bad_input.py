@@ -104,7 +104,7 @@ def test_agent_survives_garbage_on_every_port(agent: Agent) -> None:
     log = agent.log()
     assert "Traceback" not in log
     assert "bad packet" in log
-    assert "refusing connection" in log
+    assert "rejected connection" in log
 
 
 def exchange(agent: Agent, port: int, data: bytes) -> bytes:

@@ -1,4 +1,4 @@
-"""Fields that reads derive from other data, and requests that are refused, as Consul 1.16.4 has answered them."""
+"""Fields that reads derive from other data, and requests that are rejected, as Consul 1.16.4 has answered them."""
 
 from collections.abc import Iterator
 from typing import Any, Final

@@ -36,7 +36,7 @@ def find_writes(agent: Agent, token: str, methods: tuple[str, ...]) -> set[str]:
 
 def test_reads_and_refused_requests_add_no_entry(tmp_path: Path) -> None:
     with run_agent(tmp_path, "server", "-server", "-bootstrap", ACL) as agent:
-        until(lambda: agent.http("GET", "/v1/connect/ca/roots")["Roots"], "the certificate authority")
+        until(lambda: agent.http("GET", "/v1/connect/ca/roots")["Roots"], "the CA")
         until(lambda: agent.http("GET", "/v1/health/node/server?token=root"), "the node")
         reader = agent.http("PUT", "/v1/acl/token?token=root", {"Policies": [{"Name": "builtin/global-read-only"}]})["SecretID"]
         for token in ("", reader):

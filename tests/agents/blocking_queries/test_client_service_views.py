@@ -1,4 +1,4 @@
-"""Views of a real client agent, with TLS and access control lists."""
+"""Views of a real client agent, with TLS and ACLs."""
 
 from functools import partial
 from pathlib import Path

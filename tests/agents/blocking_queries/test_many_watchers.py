@@ -51,7 +51,7 @@ OTHERS: Final[dict[str, Write]] = {
 @pytest.fixture
 def agent(tmp_path: Path) -> Iterator[Agent]:
     telemetry = 'telemetry { prometheus_retention_time = "1h" disable_hostname = true }'
-    # The tests count blocking queries, and the certificate authority has one of its own.
+    # The tests count blocking queries, and the CA has one of its own.
     settings = f"-hcl=limits {{ http_max_conns_per_client = 1000 }} connect {{ enabled = false }} {telemetry}"
     created = Agent(tmp_path, "a", "-server", "-bootstrap", settings).start()
     try:

@@ -25,7 +25,7 @@ def protected_agent(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]
 
 @pytest.fixture(scope="module")
 def operator(protected_agent: Agent) -> Operator:
-    """Return the operator who has initialized the access control lists."""
+    """Return the operator who has initialized ACLs."""
     tokens = Operator(protected_agent).read("acl", "init")
     assert tokens["Agent"]["Policies"][0]["Name"] == "agents"
     return Operator(protected_agent, tokens["Management"]["SecretID"])

@@ -1,4 +1,4 @@
-"""Tests that each command applies a flag or refuses it before the first request."""
+"""Tests that each command applies a flag or rejects it before the first request."""
 
 import shlex
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Commands explain empty results and refusals, and name the next step."""
+"""Commands explain empty results and rejections, and name the next step."""
 
 import io
 import sys

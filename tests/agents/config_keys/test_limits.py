@@ -58,7 +58,7 @@ def test_connection_above_the_limit_is_refused(server: Agent, port: int, limit: 
             return last.recv(12) == (b"HTTP/1.1 429" if port == HTTP_PORT else b"")
 
     # On a slow machine, the server port may close the first connection instead, because it has been silent for a second.
-    until(is_last_refused, "the refusal of the last connection")
+    until(is_last_refused, "the rejection of the last connection")
 
 
 @pytest.mark.parametrize(

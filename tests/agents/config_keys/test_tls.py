@@ -112,7 +112,7 @@ def test_client_agent_refuses_a_server_until_it_has_the_right_certificate(
         settings += f' ca_file = "{authority.file}" performance {{ rpc_hold_timeout = "10ms" }}'
         client = Agent(tmp_path, "c", f"-retry-join={server.address}", f"-hcl={settings}").start()
         try:
-            until(lambda: error.encode() in client.status_of("GET", "/v1/kv/a")[2], "the refusal of the certificate")
+            until(lambda: error.encode() in client.status_of("GET", "/v1/kv/a")[2], "the rejection of the certificate")
             authority.issue("s", SERVER_NAME)
             server.http("PUT", "/v1/agent/reload")
             until(lambda: client.put("a", b"1"), "a write through the client agent")

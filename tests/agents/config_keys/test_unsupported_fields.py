@@ -123,7 +123,7 @@ def test_definitions_in_files_cause_the_same_warnings(tmp_path: Path) -> None:
     """)
     with run_agent(tmp_path, "s1", "-dev", f"-config-file={tmp_path / 'web.hcl'}") as agent:
         assert "service web: Connect.SidecarService.Proxy.Config.envoy_new has no effect" in agent.log()
-        assert "EnvoyExtensions[builtin/lua] is not supported, so the proxy refuses all traffic" in agent.log()
+        assert "EnvoyExtensions[builtin/lua] is not supported, so the proxy rejects all traffic" in agent.log()
         assert "config_entries.bootstrap[0]: Config.envoy_other has no effect" in agent.log()
 
 
@@ -253,7 +253,7 @@ def test_stored_registrations_are_synced_and_can_be_repeated(tmp_path: Path) -> 
         stack.callback(server.kill)
         server.start().ready()
         for path, body in registrations:
-            assert "the proxy refuses all traffic" in server.exchange("PUT", path, body)[1][WARNING]
+            assert "the proxy rejects all traffic" in server.exchange("PUT", path, body)[1][WARNING]
         server.http("PUT", "/v1/catalog/deregister", {"Node": "s1", "ServiceID": "stored"})
         server.kill()
         server.start().ready()
@@ -269,7 +269,7 @@ def test_status_and_doctor_name_the_proxies_that_refuse_all_traffic(tmp_path: Pa
         write(server, "service-defaults", "limited", **LIMITS)
         write(server, "service-intentions", "guarded", Sources=[ALLOW], **JWT)
         status, doctor = run(server, "status"), run(server, "doctor")
-    assert status.out.startswith("guarded-proxy, limited-proxy and own-proxy refuse all traffic.\n")
+    assert status.out.startswith("guarded-proxy, limited-proxy and own-proxy reject all traffic.\n")
     assert status.code == 2
     for text in (status.out, doctor.out):
         assert all(word in text for word in ("own-proxy", "builtin/lua", "limited-proxy", "RateLimits", "guarded-proxy", "JWT"))

@@ -14,11 +14,11 @@ from tests.framework.certificates import Authority
 from tests.framework.waiting import until
 
 Probe = Callable[[ssl.SSLContext], bytes]
-"""Function that returns the certificate of an interface in DER. It is empty if the interface refuses the caller."""
+"""Function that returns the certificate of an interface in DER. It is empty if the interface rejects the caller."""
 
 
 class Case(NamedTuple):
-    """Settings, and the names of a caller that they accept and of one that they refuse."""
+    """Settings, and the names of a caller that they accept and of one that they reject."""
 
     keys: tuple[str, ...]
     accepted: str
@@ -50,7 +50,7 @@ def list_cases(block: str, *values: object) -> list[Any]:
 
 
 class Table:
-    """Certificates of two authorities, and the configuration file `file`. The first authority is in `tls.defaults`."""
+    """Certificates of two CAs, and the configuration file `file`. The first CA is in `tls.defaults`."""
 
     def __init__(self, folder: Path) -> None:
         self.file = folder / "tls.json"
@@ -94,7 +94,7 @@ class Table:
         # A child process gets the settings after the reload has ended.
         self._wait_for(probe, case.accepted, "other" if "cert_file" in case.keys else "usual")
         if case.refused:
-            until(lambda: not probe(self.create_caller(case.refused)), f"the refusal of {case.refused}")
+            until(lambda: not probe(self.create_caller(case.refused)), f"the rejection of {case.refused}")
             assert probe(self.create_caller(case.accepted))
         self.write({})
         agent.http("PUT", "/v1/agent/reload")

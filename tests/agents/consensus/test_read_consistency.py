@@ -53,7 +53,7 @@ ROWS: Final = {
     "NEW":          (ERROR, ERROR, ERROR, ERROR, ERROR, ERROR, ERROR, AGED,  NEW,   ERROR),
     "STOPPED":      (ERROR, ERROR, ERROR, ERROR, ERROR, ERROR, ERROR, OLD,   ERROR, ERROR),
 }  # fmt: skip
-"""Outcome of each of `PATHS`. For a revoked token, the new outcome is its refusal.
+"""Outcome of each of `PATHS`. For a revoked token, the new outcome is its rejection.
 
 An agent ends right after its replica has stopped, and only that ends the queries of caches. The test delays this end.
 """

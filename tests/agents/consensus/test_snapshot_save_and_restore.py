@@ -1,4 +1,4 @@
-"""Snapshot archives on a cluster with TLS: damaged ones get the same error everywhere, and none needs much memory."""
+"""Snapshot archives on a cluster with TLS: corrupt ones get the same error everywhere, and none needs much memory."""
 
 import gzip
 import http.client

@@ -1,4 +1,4 @@
-"""Access control lists in several datacenters: the others replicate policies, and send changes to the primary one."""
+"""ACLs in several datacenters: the others replicate policies, and send changes to the primary one."""
 
 import contextlib
 from collections.abc import Iterator

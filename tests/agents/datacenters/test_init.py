@@ -83,7 +83,7 @@ def test_later_run_follows_the_cluster_or_names_the_difference(tmp_path: Path, s
     for file in tmp_path.glob("consul-agent-ca*.pem"):
         file.unlink()
     assert run("tls", "ca", "create", folder=tmp_path).code == 0
-    assert "is not from the authority" in init(tmp_path, first, spare)["ClusterDifferences"][0]
+    assert "is not from the CA" in init(tmp_path, first, spare)["ClusterDifferences"][0]
 
 
 @pytest.mark.long

@@ -120,7 +120,7 @@ def test_management_token_of_the_new_primary_can_consent(tmp_path: Path) -> None
         secondary.kill()
         rebuild(primary, secondary)
         secondary.start()
-        until(lambda: REPLACED in str(call(secondary, "PUT", "kv/a")[1]), "the refusal of all tokens")
+        until(lambda: REPLACED in str(call(secondary, "PUT", "kv/a")[1]), "the rejection of all tokens")
         for fields in ({}, {"Local": True, "Policies": [{"Name": "global-management"}]}):
             assert operate(secondary, "accept-primary", create(primary, "token", **fields)["SecretID"]).code == 1
         assert operate(secondary, "accept-primary").code == 0
@@ -194,7 +194,7 @@ def test_promoted_secondary_that_lacks_copies_is_not_followed(tmp_path: Path, ru
         secret = create(primary, "token", Policies=[{"Name": "weak"}])["SecretID"]
         third.flags += (f'-hcl=acl {{ tokens {{ replication = "{secret}" }} }}',)
         with started(third):
-            until(lambda: "kind=entries" in third.log() and "Permission denied" in third.log(), "the refusal")
+            until(lambda: "kind=entries" in third.log() and "Permission denied" in third.log(), "the rejection")
             wait_for_same_root(primary, second)
             copies = describe_copies(primary)
             primary.kill()

@@ -168,6 +168,6 @@ def test_wrong_primary_datacenter_deletes_no_token(tmp_path: Path) -> None:
         secret = create(primary, "token", Policies=ALL)["SecretID"]
         wait_for_access(secondary, secret, is_granted=True)
         restart(primary, name_primary("dc2"), f"-retry-join-wan={secondary.address}")
-        until(lambda: "not the primary datacenter" in primary.log(), "the refusal")
+        until(lambda: "not the primary datacenter" in primary.log(), "the rejection")
         restart(primary, name_primary("dc1"))
         wait_for_access(primary, secret, is_granted=True)

@@ -1,4 +1,4 @@
-"""Servers whose log or snapshots are damaged while they are stopped."""
+"""Servers whose log or snapshots are corrupt while they are stopped."""
 
 import json
 import random
@@ -41,7 +41,7 @@ def test_server_repairs_any_damage_and_votes_again(tmp_path: Path) -> None:
             victim.start().ready()
             wait_until_healthy(cluster)
             assert read_all(victim, "stale") == list(map(value_of, range(KEYS)))
-        assert any("damaged Raft files were set aside" in each.log() for each in cluster.servers)
+        assert any("corrupt Raft files were set aside" in each.log() for each in cluster.servers)
         other = next(each for each in cluster.servers if each is not victim)
         other.kill()
         until(lambda: victim.put("after", b"1"), "a write that needs the repaired server")

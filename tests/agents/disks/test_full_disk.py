@@ -1,4 +1,4 @@
-"""Agent process on a full file system: it refuses writes, continues to serve reads and DNS, and recovers by itself."""
+"""Agent process on a full file system: it rejects writes, continues to serve reads and DNS, and recovers by itself."""
 
 from pathlib import Path
 
@@ -31,7 +31,7 @@ def test_agent_on_full_disk_serves_reads_and_recovers(tmp_path: Path) -> None:
             agent.put("before", b"1")
             ballast = disk / "ballast"
             fill_file_system(ballast)
-            until(lambda: agent.status_of("PUT", "/v1/kv/big", bytes(300_000))[0] == 500, "a write to be refused")
+            until(lambda: agent.status_of("PUT", "/v1/kv/big", bytes(300_000))[0] == 500, "a write to be rejected")
             fill_file_system(ballast)
             status, _, text = agent.status_of("PUT", "/v1/kv/refused", bytes(300_000))
             assert (status, b"no space" in text) == (500, True)

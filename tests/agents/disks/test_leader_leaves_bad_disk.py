@@ -100,7 +100,7 @@ def test_leadership_stays_if_no_disk_is_clearly_better(cluster: Cluster) -> None
         disk_of(server).fill(60 << 20)
     write_for(3, leader)
     disk_of(leader).fill_nearly()
-    until(lambda: b"no space for new data" in followers[0].status_of("PUT", "/v1/kv/key", b"1")[2], "the refusal")
+    until(lambda: b"no space for new data" in followers[0].status_of("PUT", "/v1/kv/key", b"1")[2], "the rejection")
     current_back_end().sleep(10)
     assert count_elections(cluster) == elections
 

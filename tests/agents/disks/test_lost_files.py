@@ -231,7 +231,7 @@ def test_damage_on_a_full_disk_is_named_with_the_space_for_its_repair(tmp_path: 
         disk_of(victim).fill()
         assert victim.start().wait() == 1
         # If the changed page is in each later frame too, only the count of writes shows the damage.
-        damage = r"(?:raft\.db-wal is damaged:|because the write-ahead log was damaged,)"
+        damage = r"(?:raft\.db-wal is corrupt:|because the write-ahead log was corrupted,)"
         found = re.search(rf"{damage} .* needs up to (\d+) MiB of free space .*No space left", victim.log())
         assert found is not None, victim.log()[-500:]
         disk_of(victim).fill(int(found[1]) << 20)

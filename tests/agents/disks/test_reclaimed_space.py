@@ -1,4 +1,4 @@
-"""Agent processes on small file systems, with default settings: a deletion ends the refusal, and the space returns."""
+"""Agent processes on small file systems, with default settings: a deletion ends the rejection, and the space returns."""
 
 import contextlib
 import shutil

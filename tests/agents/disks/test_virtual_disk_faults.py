@@ -63,7 +63,7 @@ def test_signal_ends_a_start_that_hangs(tmp_path: Path, back_end: BackEnd, numbe
 
 def test_filled_disk_refuses_writes_until_it_is_healed(server: Agent) -> None:
     disk_of(server).fill_nearly()
-    until(lambda: b"no space for new data" in server.status_of("PUT", "/v1/kv/a", b"1")[2], "the refusal")
+    until(lambda: b"no space for new data" in server.status_of("PUT", "/v1/kv/a", b"1")[2], "the rejection")
     assert server.http("DELETE", "/v1/kv/a")
     disk_of(server).fill()
     assert b"no space left on the disk" in server.status_of("DELETE", "/v1/kv/a")[2]

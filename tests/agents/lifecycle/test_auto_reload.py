@@ -58,5 +58,5 @@ def test_added_invalid_replaced_and_removed_file_is_noticed(agent: Agent, folder
 
 def test_tls_verification_changes_only_with_manual_reload(agent: Agent, folder: Path, tmp_path: Path) -> None:
     (folder / "tls.hcl").write_text(f'tls {{ https {{ ca_file = "{Authority(tmp_path).file}" }} }}')
-    until(lambda: "auto_reload_config does not change tls.https.ca_file" in agent.log(), "the refusal")
+    until(lambda: "auto_reload_config does not change tls.https.ca_file" in agent.log(), "the rejection")
     assert agent.status_of("PUT", "/v1/agent/reload")[0] == 200

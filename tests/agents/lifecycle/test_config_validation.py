@@ -1,4 +1,4 @@
-"""What the start refuses is also refused by `validate`, `doctor`, a reload and a dry run, with the same file and line."""
+"""What the start rejects is also rejected by `validate`, `doctor`, a reload and a dry run, with the same file and line."""
 
 import asyncio
 import json

@@ -30,7 +30,7 @@ def discovery(*arguments: object, cwd: Path | None = None, http_address: str = "
 
 
 def assert_only_local_addresses(text: str) -> None:
-    """Refuse a configuration that would contact other machines. They may exist in the network of the test."""
+    """Reject a configuration that would contact other machines. They may exist in the network of the test."""
     for address in re.findall(r"\d+\.\d+\.\d+\.\d+", re.sub(r"(?m)^ *#.*$", "", text)):
         assert ipaddress.ip_address(address).is_loopback or address == "255.255.255.255", f"{address} is not a local address"
 

@@ -68,7 +68,7 @@ def test_plain_agent_loads_only_listed_libraries(agent: Agent) -> None:
     assert agent.get("key") == b"value"
     agent.dns("consul.service.consul")
     assert list_libraries(agent, "MainThread") - SMALL_LIBRARIES == LIBRARIES_AT_START
-    # A thread creates the certificate authority soon after the start.
+    # A thread creates the CA soon after the start.
     assert list_libraries(agent) - {"cryptography", "_cffi_backend", "bcrypt"} - SMALL_LIBRARIES == LIBRARIES_AT_START
 
 
@@ -97,7 +97,7 @@ def test_plain_agent_loads_only_the_declarations_of_unused_features(agent: Agent
     assert agent.put("key", b"value")
     assert agent.http("GET", "/v1/snapshot")
     parts = set(re.findall(r"imported discovery\.features\.(\w+\.(?!schema)\w+)", agent.log()))
-    # Development mode turns on the gRPC port, the history, the mesh and the web interface.
+    # Development mode turns on the gRPC port, the history, the mesh and the web UI.
     enabled = {"dataplane", "history", "mesh", "peering", "status", "ui"}
     assert {part.partition(".")[0] for part in parts} - enabled == {"agent_commands"}
     assert not parts & {"mesh.envoy", "mesh.xds", "mesh.proxy", "peering.state", "peering.rpc"}

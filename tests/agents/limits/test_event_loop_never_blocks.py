@@ -29,7 +29,7 @@ pytestmark = pytest.mark.processes("disks")
 _INSTALLATION = "|".join(re.escape(str(path)) for path in (sys.prefix, sys.base_prefix, Path(discovery.__file__).parents[1]))
 EXCEPTIONS = {
     r"/proc/|/sys/|/dev/null|/memfd:": "The kernel answers from memory.",
-    _INSTALLATION: "Python imports some modules on first use. No program can run while the disk with its own code hangs.",
+    _INSTALLATION: "Python imports some modules on first use. No command can run while the disk with its own code hangs.",
     r"/etc/ld\.so\.cache|(/usr)?/lib.*\.so": "Such an import may load a shared library.",
     r"/etc/localtime|/usr/share/zoneinfo/": "The C library checks the time zone when it formats a time.",
 }

@@ -1,4 +1,4 @@
-"""Requests with a long duration or a large template are refused, because servers would parse them at each use."""
+"""Requests with a long duration or a large template are rejected, because servers would parse them at each use."""
 
 import json
 from collections.abc import Iterator

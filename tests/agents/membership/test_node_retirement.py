@@ -1,4 +1,4 @@
-"""`init -retire` and the renaming of a node as in docs/operations/agents.md, with the files of `init`: TLS, ACLs and a gossip key."""
+"""`init -retire` and node renaming as in docs/operations/agents.md, with generated files: TLS, ACLs and a gossip key."""
 
 import contextlib
 import json
@@ -23,7 +23,7 @@ REFUSAL = "This node was retired"
 
 
 class Site:
-    """Directory of `init`, and agents that each have a copy of their folder."""
+    """Directory of `init`, and agents that each have a copy of their directory."""
 
     def __init__(self, root: Path, stack: contextlib.ExitStack) -> None:
         self.root, self.directory, self._stack = root, root / "init", stack
@@ -107,7 +107,7 @@ def test_retired_client_does_not_return(site: Site, monkeypatch: pytest.MonkeyPa
     client.log_file.unlink()
     client.start()
     until(lambda: "member was retired" in server.log() and site.list_members(server).get("app") == 1, "the leader's refusal")
-    until(lambda: REFUSAL in client.log() or (is_named and "ACL not found" in client.log()), "the refusal of the agent's sync")
+    until(lambda: REFUSAL in client.log() or (is_named and "ACL not found" in client.log()), "the rejection of the agent's sync")
     assert site.list_nodes(server) == {"s1"}
     assert not server.dns("shop.service.consul").rr
 
@@ -163,7 +163,7 @@ def test_shared_folder_and_last_server_are_refused(site: Site, name: str) -> Non
     before = sorted(site.directory.rglob("*"))
     result = site.run(f"-retire={name}")
     assert result.code == 1
-    assert ("Add a server first" if name == "10.0.0.1" else "the folder of one machine") in result.err
+    assert ("Add a server first" if name == "10.0.0.1" else "the directory of one machine") in result.err
     assert sorted(site.directory.rglob("*")) == before
 
 
@@ -186,7 +186,7 @@ def test_servers_are_retired_without_losing_the_majority(site: Site) -> None:
     assert f"Use -retire={dead.address}" in site.run(f"-retire={dead.name}").err
     dead.kill()
     until(lambda: count_healthy_voters(last) == 2, "the failure")
-    assert "no majority" in site.run(f"-retire={leader.address}").err
+    assert "not a quorum" in site.run(f"-retire={leader.address}").err
     site.init(f"-retire={dead.address}")
     site.init(f"-retire={leader.address}")
     assert leader.wait() == 0

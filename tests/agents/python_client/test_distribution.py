@@ -57,7 +57,7 @@ def test_library_works_without_fcntl_and_psutil(server: Server, name: str) -> No
 @pytest.mark.long
 @pytest.mark.parametrize("server", ["discovery"], indirect=True, scope="module")
 def test_library_installs_alone_and_outlives_the_agent(server: Server, name: str, tmp_path: Path) -> None:
-    # The builds write into their source folders.
+    # The builds write into their source directories.
     source, python = tmp_path / "source", tmp_path / "venv/bin/python"
     for folder in ("src", "packaging/python-client"):
         shutil.copytree(ROOT / folder, source / folder, symlinks=True, ignore=shutil.ignore_patterns("__pycache__", "*.egg-info"))

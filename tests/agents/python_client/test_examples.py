@@ -1,4 +1,4 @@
-"""The services of `examples/` under Uvicorn and Gunicorn, with access control lists, on our agent and on Consul."""
+"""The services of `examples/` under Uvicorn and Gunicorn, with ACLs, on our agent and on Consul."""
 
 import json
 import subprocess
@@ -38,7 +38,7 @@ def run_consul(folder: Path) -> Iterator[Agent]:
 
 
 def create_token(agent: Agent, name: str) -> str | None:
-    """Return None while Consul is still initializing its access control lists."""
+    """Return None while Consul is still initializing its ACLs."""
     try:
         return str(agent.request("PUT", "/v1/acl/token", {"ServiceIdentities": [{"ServiceName": name}]})["SecretID"])
     except ApiError:

@@ -87,7 +87,7 @@ async def test_watch_waits_for_a_file_that_follows_late(
         server.http("DELETE", token.url)
         server.http("PUT", f"/v1/kv/{name}", b"new")
         following = asyncio.ensure_future(anext(entries))
-        await wait_until(lambda: errors or following.done(), "the refusal", 90)
+        await wait_until(lambda: errors or following.done(), "the rejection", 90)
         token.replace()
         assert await following
         monkeypatch.setattr(connection, "_REPLACEMENT_SECONDS", 0)

@@ -14,7 +14,7 @@ def create_token(server: Agent, name: str, rules: str, secret: str = "") -> str:
 
 
 def send(agent: Agent, path: str, token: str, body: object = None, method: str = "PUT") -> int:
-    """Return the status of a request. It is 403 also for a refused operation of a transaction or a bulk registration."""
+    """Return the status of a request. It is 403 also for a rejected operation of a transaction or a bulk registration."""
     status, _, text = agent.status_of(method, f"/v1/{path}?token={token}", body)
     return 403 if status != 200 and b"Permission denied" in text else status
 

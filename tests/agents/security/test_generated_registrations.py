@@ -2,7 +2,7 @@
 
 An agent and a server must decide alike. An oracle compares the state before and after each request, and reports every change that
 the token may not make. It shares no code with the agents. The seed is in the name of each test.
-The seeds are fixed, because not every seed generates both accepted and refused requests, which the tests require.
+The seeds are fixed, because not every seed generates both accepted and rejected requests, which the tests require.
 """
 
 import random
@@ -250,7 +250,7 @@ def test_agent_and_server_decide_alike(cluster: Cluster, server: Agent, seed: in
         path, body, registrations = generate_pair(rng)
         status = send(agent, path, secret, body)
         statuses.add(status)
-        # Only an agent refuses an ID that is in use in another spelling. Both states must stay equal.
+        # Only an agent rejects an ID that is in use in another spelling. Both states must stay equal.
         if status != 400:
             bulk = [{"Node": NODE, "SkipNodeUpdate": True} | registration for registration in registrations]
             assert send(server, "catalog/register/bulk", secret, bulk) == status, (token, body)
@@ -279,7 +279,7 @@ def test_accepted_requests_change_only_what_the_token_may_write(server: Agent, s
         state = read_catalog(server)
         for _ in range(25):
             path, body = generate_catalog_request(rng)
-            # A change by a refused request shows in the next comparison.
+            # A change by a rejected request shows in the next comparison.
             if send(server, path, secret, body) == 200:
                 before, state = state, read_catalog(server)
                 changes += state != before

@@ -123,7 +123,7 @@ def test_restart_does_not_make_a_refused_id_the_agents_own(cluster: Cluster, tmp
         until(lambda: manage(server, "GET", "health/node/blind"), "the registration of the node")
         manage(server, "PUT", "catalog/register", {"Node": "blind", "SkipNodeUpdate": True, "Service": {"Service": "foreign"}})
         assert send(agent, "PUT", "agent/service/register", token, {"Name": "shop", "ID": "foreign"})[0] == 200
-        until(lambda: "Service registration blocked by ACLs" in agent.log(), "the refusal")
+        until(lambda: "Service registration blocked by ACLs" in agent.log(), "the rejection")
         assert send(agent, "PUT", "agent/service/register", token, {"Name": "shop", "ID": "first"})[0] == 200
         until(lambda: "first" in list_ids(), "the sync")
         agent.kill()

@@ -121,7 +121,7 @@ def test_default_limit_for_a_body_is_small(agent: Agent, stack: contextlib.ExitS
 def test_unfinished_bodies_share_one_budget(agent: Agent, stack: contextlib.ExitStack, is_chunked: bool) -> None:
     before = agent.read_peak_megabytes()
     uploads = [start_upload(stack, agent, f"{BULK}?token={WRITER}", 15 * MIB, is_chunked=is_chunked) for _ in range(24)]
-    until(lambda: count_ready(uploads) >= 16, "the refusal of all uploads above 128 MiB")
+    until(lambda: count_ready(uploads) >= 16, "the rejection of all uploads above 128 MiB")
     assert {read_status(upload) for upload in uploads if count_ready([upload])} == {429}
     assert agent.read_peak_megabytes() - before < 250
     assert agent.http("PUT", f"/v1/kv/small?token={WRITER}", bytes(500_000)) is True
@@ -198,4 +198,4 @@ def test_one_address_cannot_take_all_connections(cluster: Cluster, port: int, li
             return count_ready(allowed, select.POLLRDHUP) == 0
 
     # On a slow machine, the timeout for idle connections may interfere with an attempt.
-    until(keeps_only_allowed_connections, "the refusal of only those connections that exceed the limit")
+    until(keeps_only_allowed_connections, "the rejection of only those connections that exceed the limit")

@@ -1,4 +1,4 @@
-"""No request fails while the certificate authorities of a cluster with mutual TLS are replaced."""
+"""No request fails while the CAs of a cluster with mTLS are replaced."""
 
 import contextlib
 import itertools
@@ -61,7 +61,7 @@ def test_both_authorities_rotate_without_a_failed_request(tmp_path: Path) -> Non
     client.flags += ("-hcl=auto_encrypt { tls = true }",)
     for server in cluster.servers:
         server.flags += (f'-hcl=cert_file = "{own}" key_file = "{own}" auto_encrypt {{ allow_tls = true }}',)
-    # In virtual time, a reload takes less than a millisecond, and each request during the long wait costs processor time.
+    # In virtual time, a reload takes less than a millisecond, and each request during the long wait costs CPU time.
     short_pause, long_pause = (0, 0.5) if current_back_end().is_virtual else (0.02, 0.02)
     with running(cluster):
         with requests_succeed(cluster.agents, short_pause):

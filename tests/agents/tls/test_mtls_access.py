@@ -1,4 +1,4 @@
-"""Access of seven kinds of callers to each protocol of a server with mutual TLS."""
+"""Access of seven kinds of callers to each protocol of a server with mTLS."""
 
 import ssl
 from collections.abc import Iterator
@@ -16,7 +16,7 @@ SERVER_NAME, CLIENT_NAME = "server.dc1.consul", "client.dc1.consul"
 
 CALLERS = ("plain", "none", "foreign", "client", "server", "expired", "wrong_name")
 TRUSTED = {"client", "server", "wrong_name"}
-"""Callers with a valid certificate of the authority. Their name matters only for Raft."""
+"""Callers with a valid certificate of the CA. Their name matters only for Raft."""
 
 Caller = tuple[Agent, dict[str, ssl.SSLContext | None]]
 
@@ -75,9 +75,9 @@ def test_only_certificates_of_the_authority_give_access(protocol: str, caller: s
 @pytest.mark.parametrize("caller", CALLERS)
 def test_only_server_certificates_give_access_to_raft(caller: str, server_and_callers: Caller) -> None:
     agent, callers = server_and_callers
-    before = agent.log().count("refusing Raft connection")
-    # The Raft protocol itself refuses this hello, which shows that the connection has reached it.
+    before = agent.log().count("rejecting Raft connection")
+    # The Raft protocol itself rejects this hello, which shows that the connection has reached it.
     assert exchange(agent, SERVER_PORT, callers[caller], bytes([RAFT]) + encode_frame(b"invalid")) == b""
     if caller == "server":
-        until(lambda: agent.log().count("refusing Raft connection") > before, "the Raft protocol to refuse the hello")
-    assert agent.log().count("refusing Raft connection") - before == (caller == "server")
+        until(lambda: agent.log().count("rejecting Raft connection") > before, "the Raft protocol to reject the hello")
+    assert agent.log().count("rejecting Raft connection") - before == (caller == "server")

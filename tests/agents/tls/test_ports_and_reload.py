@@ -126,7 +126,7 @@ def test_agent_uses_a_renewed_certificate_without_a_restart(tmp_path: Path, monk
 
         renewed = (files / "tls/agent.pem").read_bytes()
         (files / "tls/agent.pem").write_bytes(b"damaged")
-        until(lambda: "changed certificates cannot be used" in agent.log(), "an error about the damaged file")
+        until(lambda: "changed certificates cannot be used" in agent.log(), "an error about the corrupt file")
         assert certificate_of(agent, SERVER_PORT) == ssl.PEM_cert_to_DER_cert(renewed.decode())
     finally:
         agent.kill()

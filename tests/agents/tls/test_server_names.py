@@ -1,4 +1,4 @@
-"""Only the authority of the configuration's files can name a server, whichever authorities `auto_encrypt` adds."""
+"""Only the CA of the configuration's files can name a server, whichever CAs `auto_encrypt` adds."""
 
 import asyncio
 import socket

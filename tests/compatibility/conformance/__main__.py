@@ -32,7 +32,7 @@ def parse_options() -> argparse.Namespace:
     parser.add_argument("--record", action="store_true", help="Replace the recordings with the responses of --program.")
     options = parser.parse_args()
     if options.record and not options.program:
-        parser.error("--record needs --program with the path of a real Consul")
+        parser.error("--record needs --command with the path of a real Consul")
     return options
 
 

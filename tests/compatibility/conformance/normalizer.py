@@ -129,7 +129,7 @@ class Normalizer:
                 return "<idx:start>"
             self.indexes.add(node)
             return f"{MARK}i:{node}{MARK}"
-        if field == "Hash" and isinstance(node, int):  # configuration entries of later releases
+        if field == "Hash" and isinstance(node, int):  # config entries of later releases
             return "<hash>" if node else 0
         if field in COUNTER_FIELDS and isinstance(node, int):
             return "<n>" if node else 0

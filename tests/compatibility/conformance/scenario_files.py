@@ -11,7 +11,7 @@ Json = dict[str, Any]
 
 FOLDER = Path(__file__).parent
 SETS = {"main": FOLDER / "scenarios", **{name: FOLDER / "scenarios" / name for name in ("acl", "connect", "peering")}}
-"""Folders of scenarios. Each needs a server with the settings in its `server.hcl`."""
+"""Directories of scenarios. Each needs a server with the settings in its `server.hcl`."""
 FILE_KEYS = {"topic", "about", "token", "scenario"}
 SCENARIO_KEYS = {"name", "about", "steps", "cleanup", "slow", "timed"}
 STEP_KINDS = ("do", "dns", "relate", "block")
@@ -83,7 +83,7 @@ def load_scenarios(set_name: str) -> list[Scenario]:
 
 
 def check_scenario(path: Path, scenario: Json) -> None:
-    """Refuse misspelt keys early, so that a scenario tests what it seems to."""
+    """Reject misspelt keys early, so that a scenario tests what it seems to."""
     name = scenario.get("name", "(no name)")
     where = f"{path}: {name}"
     unknown = set(scenario) - SCENARIO_KEYS
@@ -96,7 +96,7 @@ def check_scenario(path: Path, scenario: Json) -> None:
 
 
 def check_step(where: str, step: Json) -> None:
-    """Refuse a step with unknown keys or values. Raises `ScenarioError`."""
+    """Reject a step with unknown keys or values. Raises `ScenarioError`."""
     kinds = [kind for kind in STEP_KINDS if kind in step]
     if len(kinds) != 1:
         raise ScenarioError(f"{where}: a step has exactly one of {STEP_KINDS}: {step}")

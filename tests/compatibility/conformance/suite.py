@@ -49,7 +49,7 @@ def find_differences(want: Any, got: Any, path: str = "") -> list[tuple[str, str
                 out.extend(find_differences(want[at], got[at], location))
         return out
     if isinstance(want, str) and isinstance(got, str) and REFUSED.match(want) and REFUSED.match(got):
-        return []  # a refusal may say more than the reference did
+        return []  # a rejection may say more than the reference did
     if type(want) is not type(got) or want != got:
         return [(path, brief(want), brief(got))]
     return []

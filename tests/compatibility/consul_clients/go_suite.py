@@ -49,7 +49,7 @@ def compile_suite(package: str, scratch: Path) -> "GoSuite":
 
 
 def _write_certificates(folder: Path) -> None:
-    """Write the files that the client's tests read from `../test`, a folder that the Go module does not contain."""
+    """Write the files that the client's tests read from `../test`, a directory that the Go module does not contain."""
     for name, root, owners in (("client_certs", "rootca", ("client", "server")), ("hostname", "CertAuth", ("Alice",))):
         (folder / name).mkdir(parents=True)
         authority = Authority(folder / name, root)

@@ -1,4 +1,4 @@
-"""consul-k8s 1.8.0 against our agent: its catalog sync, and its own tests. docs/contributing/testing.md describes the two variables."""
+"""consul-k8s 1.8.0 against our agent: its catalog sync, and its own tests. See docs/contributing/testing.md."""
 
 import json
 import os

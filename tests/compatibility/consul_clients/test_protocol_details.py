@@ -28,7 +28,7 @@ def agent() -> Iterator[Agent]:
 
 @pytest.fixture(scope="module")
 def protected() -> Iterator[Agent]:
-    """Run an agent with access control lists."""
+    """Run an agent with ACLs."""
     acl = {"enabled": True, "default_policy": "deny", "tokens": {"initial_management": "management"}}
     with run_agent({"acl": acl, "translate_wan_addrs": True}) as agent:
         yield agent

@@ -1,6 +1,6 @@
 """An application with Spring Cloud Consul (`spring/Shop.java`) at a client agent.
 
-It has Spring's default settings, apart from its name and the addresses. Spring watches four folders of keys with one thread,
+It has Spring's default settings, apart from its name and the addresses. Spring watches four directories of keys with one thread,
 one after the other, and waits 55 s for each. Three of them are empty here, as is usual.
 """
 

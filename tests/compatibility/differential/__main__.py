@@ -24,7 +24,7 @@ def _parse_arguments() -> argparse.Namespace:
     parser.add_argument("--topic", action="append", choices=TOPICS, help="send only this topic; can be repeated")
     parser.add_argument("--patience", type=float, default=2, help="seconds for which a read with a difference is repeated")
     parser.add_argument("--no-reduce", action="store_true", help="print all writes that came before a difference")
-    parser.add_argument("--output", type=Path, default=Path("build/differential"), help="folder for the reduced cases")
+    parser.add_argument("--output", type=Path, default=Path("build/differential"), help="directory for the reduced cases")
     parser.add_argument("--record", type=Path, nargs="+", metavar="FILE", help="only update the results in these recordings")
     return parser.parse_args()
 

@@ -115,7 +115,7 @@ VALUES: Final[dict[str, Choice]] = {
     "BindName": Choice(("web", "p1", "${value.a}"), ("A B", "WEB", "${x}")),
     "Selector": Choice(("value.a == b", "b in list.c"), ("x == 1", "(")),
     "TokenLocality": words("local global | x"),
-    # --- Configuration entries ---
+    # --- Config entries ---
     "Protocol": PROTOCOLS,
     "IngressListener.Protocol": words("http http http http tcp | grpc http2 HTTP udp"),
     "Present": Choice((True,), (False,)),

@@ -44,7 +44,7 @@ class Group(NamedTuple):
 
     endpoint: str
     field: str
-    """Path such as `Service.Tags`, without positions in lists. If a program has refused the request, its reason."""
+    """Path such as `Service.Tags`, without positions in lists. If a program has rejected the request, its reason."""
     kind: str
     """`missing` or `extra` in our result, another `value`, another `order`, or the statuses of Consul and ours: `200 400`."""
 

@@ -72,7 +72,7 @@ class Installation:
         self._call("PUT acl/policy", {"Name": "dns", "Rules": _DNS_RULES})
         self._call(f"PUT acl/token/{_ANONYMOUS}", {"Description": "Anonymous Token", "Policies": [{"Name": "dns"}]})
         until(lambda: self.agents["client"].dns("remote.node.dc2.consul").rr, "DNS to work in dc2", START_SECONDS)
-        until(lambda: self._call("GET connect/ca/roots")["Roots"], "the certificate authority", START_SECONDS)
+        until(lambda: self._call("GET connect/ca/roots")["Roots"], "the CA", START_SECONDS)
 
     def _has_synced(self, name: str, datacenter: str, asked: str) -> bool:
         node = self._call(f"GET catalog/node/{name}?dc={datacenter}", agent=asked)

@@ -204,7 +204,7 @@ class _Sequence:
         self._bodies = Bodies(rng, release)
         self._topic = topic
         self._agent = rng.choice(("server", "client"))
-        # Entries and rights reach the other datacenter with a delay, and the registrations of an agent do not go there.
+        # Entries and permissions reach the other datacenter with a delay, and the registrations of an agent do not go there.
         self._is_remote = topic in ("keys", "sessions", "catalog", "queries") and rng.random() < 0.25
         self._has_narrow_token = topic == "acl" or rng.random() < 0.4
         # Consul 1.8 does not stop a removed alias check, which then overwrites the checks of later sequences.
@@ -408,7 +408,7 @@ class _Sequence:
             definitions.append(self._bodies.create(ServiceSpec, Kind=None, ID=None, Name=None, Connect=None))
             service["Connect"]["SidecarService"] = definitions[1]
         for definition in definitions:
-            # Consul's agent replaces these by the extensions of the configuration entries.
+            # Consul's agent replaces these by the extensions of the config entries.
             definition.get("Proxy", {}).pop("EnvoyExtensions", None)
             for check in [definition.get("Check", {}), *definition.get("Checks", ())]:
                 self._prepare_check(check).pop("ID", None)
@@ -509,7 +509,7 @@ class _Sequence:
         )
 
     def _change_setting(self) -> Step:
-        """Write a key while a folder is watched, as Spring Cloud Consul does. Only `app/` and `db/` have keys."""
+        """Write a key while a directory is watched, as Spring Cloud Consul does. Only `app/` and `db/` have keys."""
         rng = self._rng
         folder = rng.choice(("app", "db", "db", "shop", "app,dev"))
         watch = Step(f"GET kv/config/{folder}/?{rng.choice(('recurse', 'keys'))}", "GET kv", agent=self._agent)
@@ -535,7 +535,7 @@ class _Sequence:
             (1, lambda: self._step("DELETE query/{query}")),
         )
 
-    # --- Configuration entries and intentions ---
+    # --- Config entries and intentions ---
 
     def _prepare_protocol(self) -> list[Step]:
         defaults = {"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "http"}}
@@ -555,7 +555,8 @@ class _Sequence:
             return replace(delete, endpoint=f"DELETE config/{kind}")
         entry = self._bodies.create(KINDS[kind], Kind=kind, Name=None if kind == "mesh" else name)
         if kind == "service-defaults" and entry.keys() - bodies.list_fields(KINDS[kind], "1.8").keys():
-            # Without a protocol, such an entry means TCP only in Consul (docs/reference/compatibility.md), and all later chains would differ.
+            # Without a protocol, such an entry means TCP only in Consul (docs/reference/compatibility.md), and all later chains
+            # would differ.
             entry.setdefault("Protocol", bodies.PROTOCOLS.draw(rng))
         if splits := entry.get("Splits"):
             entry["Splits"] = [
@@ -569,7 +570,9 @@ class _Sequence:
         return replace(self._step("PUT config" + (" !cas" if rng.random() < 0.05 else ""), entry), endpoint=f"PUT config/{kind}")
 
     def _describe_gateways(self) -> tuple[list[Step], list[Writer]]:
-        """Return the first steps and the writers of a sequence on gateways. They avoid two cases of docs/reference/compatibility.md.
+        """Return the first steps and the writers of a sequence on gateways.
+
+        They avoid two cases of docs/reference/compatibility.md.
 
         Each gateway keeps one kind, because Consul treats any instance with the name of the entry as the gateway. The catalog
         does not change under a wildcard, because the services that Consul links to it depend on the order of the writes.

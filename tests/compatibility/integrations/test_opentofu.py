@@ -1,4 +1,4 @@
-"""OpenTofu with Terraform's provider for Consul, through a client agent with access control lists."""
+"""OpenTofu with Terraform's provider for Consul, through a client agent with ACLs."""
 
 import json
 import os
@@ -39,7 +39,7 @@ LISTS = (
     *("catalog/nodes", "catalog/services", "health/state/any", "query", "kv/?keys", "connect/intentions", "peerings"),
     *(f"config/{kind}" for kind in KINDS),
 )
-"""Endpoints that list what the resources create. The settings of autopilot and of the authority cannot be deleted."""
+"""Endpoints that list what the resources create. The settings of autopilot and of the CA cannot be deleted."""
 
 
 class Tofu:
@@ -80,7 +80,7 @@ def agent(tmp_path: Path) -> Iterator[Agent]:
     cluster.servers[0].flags += ("-grpc-tls-port=8503",)
     with running(cluster):
         client = cluster.clients[0]
-        until(lambda: call(client, "GET", "connect/ca/configuration")[0] == 200, "the certificate authority")
+        until(lambda: call(client, "GET", "connect/ca/configuration")[0] == 200, "the CA")
         until(lambda: call(client, "GET", "operator/autopilot/health")[0] == 200, "a healthy server")
         until(lambda: len(call(client, "GET", "health/state/passing")[1]) == 2, "both nodes in the catalog")
         yield client

@@ -1,4 +1,4 @@
-"""A real Vault as the certificate authority of the mesh."""
+"""A real Vault as the mesh CA."""
 
 import json
 import signal
@@ -48,7 +48,7 @@ path "mesh-*" { capabilities = ["create", "read", "update"] }
 
 @pytest.fixture
 def vault(tmp_path: Path) -> Iterator[Vault]:
-    """Start a Vault whose certificate is for the name `vault.example`, from the authority in `vault-ca.pem`."""
+    """Start a Vault whose certificate is for the name `vault.example`, from the CA in `vault-ca.pem`."""
     server = Vault(tmp_path, tls=Authority(tmp_path, "vault-ca").issue("vault", "vault.example"))
     try:
         server.start()

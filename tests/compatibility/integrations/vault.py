@@ -17,7 +17,7 @@ needs_vault = pytest.mark.skipif(shutil.which("vault") is None, reason="vault is
 
 
 class Vault:
-    """One Vault server. `storage` is its block of that name, by default a folder. `tls` has the files of its certificate."""
+    """One Vault server. `storage` is its block of that name, by default a directory. `tls` has the files of its certificate."""
 
     def __init__(self, folder: Path, storage: dict[str, Any] | None = None, tls: tuple[str, str] | None = None) -> None:
         self.address = fresh_address()

@@ -85,7 +85,7 @@ def run_pairs(*pairs: tuple[Agent, Agent]) -> Iterator[None]:
             stack.callback(client.start().kill)
         for _, client in pairs:
             wait_for(client, "acl/token/self", bool)
-            # Consul's client refuses all tokens until it has noticed that the servers have the ACLs of release 1.4.
+            # Consul's client rejects all tokens until it has noticed that the servers have the ACLs of release 1.4.
             wait_for(client, "agent/self", lambda reply: reply["Member"]["Tags"].get("acls", "1") == "1")
         yield
 

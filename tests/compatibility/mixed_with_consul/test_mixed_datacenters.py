@@ -1,4 +1,4 @@
-"""Intentions and configuration entries cross between a datacenter of Consul and one of ours, in both directions."""
+"""Intentions and config entries cross between a datacenter of Consul and one of ours, in both directions."""
 
 import contextlib
 from collections.abc import Iterator
@@ -134,7 +134,7 @@ def test_conditions_that_consul_would_drop_are_refused(consul_first: tuple[Agent
     primary, secondary = consul_first
     names = {"SourceName": "web", "DestinationName": "vault", "Action": "allow"}
     entry = {"Kind": "service-intentions", "Name": "vault", "Sources": [{"Name": "web", "Permissions": ALLOW_ALL_PATHS}]}
-    # Consul 1.16 has permissions, and itself refuses them for a TCP service.
+    # Consul 1.16 has permissions, and itself rejects them for a TCP service.
     by_names, as_entry = ("Consul 1.8 has no", "invalid config entry kind") if IS_OLD else ('has protocol "tcp"',) * 2
     for method, path, body, error in (
         ("POST", "connect/intentions", {**names, "Permissions": ALLOW_ALL_PATHS}, "service-intentions entry"),

@@ -1,4 +1,4 @@
-"""Prepared query templates that a real Consul refuses, compared with our responses."""
+"""Prepared query templates that a real Consul rejects, compared with our responses."""
 
 import re
 from pathlib import Path

@@ -55,7 +55,7 @@ NOT_SENT: Final = {
     r"query/.*near=none": "the order is random",
     r"(connect/intentions|query)/.*dead.*token=.*dead": "the servers of 1.8.7 look for the object before they check the token",
     r"operator/keyring.*dc=none": "Consul's servers list the keys of all datacenters, whichever one is named",
-    r"acl/tokens(?=.*servicename=).*(policy|role|authmethod)=": "our servers refuse two filters, but 1.8.7 sees only one",
+    r"acl/tokens(?=.*servicename=).*(policy|role|authmethod)=": "our servers reject two filters, but 1.8.7 sees only one",
 }
 """Reason by the pattern of a request."""
 NOT_SENT_TO_NEWER: Final = {
@@ -121,7 +121,7 @@ class Target(NamedTuple):
 
     def read(self, request: Request, ignored: Mapping[str, set[str]] = RELEASE_FIELDS) -> Result:
         is_consul = isinstance(self.agent, ConsulAgent)
-        # The cache of 1.8.7 takes these for plain reads of the service. With `consistent`, they are refused before.
+        # The cache of 1.8.7 takes these for plain reads of the service. With `consistent`, they are rejected before.
         if (
             is_consul
             and (request.path.startswith("health/ingress/") or "near" in request.params)

@@ -1,4 +1,4 @@
-"""A real Consul client on our server, and our client on a real server, with mutual TLS."""
+"""A real Consul client on our server, and our client on a real server, with mTLS."""
 
 import asyncio
 import gzip

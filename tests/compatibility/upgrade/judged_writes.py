@@ -1,4 +1,4 @@
-"""Writes that the leader or the store judges. Both releases accept and refuse the same ones."""
+"""Writes that the leader or the store judges. Both releases accept and reject the same ones."""
 
 import json
 import re
@@ -76,7 +76,7 @@ def list_writes(name: str) -> list[Write]:
 
 
 def send(agent: Agent, write: Write, name: str) -> tuple[int, str]:
-    """Assert that a write has its outcome. Return the status, and the text of a refusal without `name`, IDs and hops."""
+    """Assert that a write has its outcome. Return the status, and the text of a rejection without `name`, IDs and hops."""
     status, _, data = agent.status_of(write.method, f"/v1/{write.path}", write.body)
     assert (status == 200) is write.is_accepted, (write, status, data)
     return status, "" if write.is_accepted else re.sub(rf"rpc error making call: |{name}|[0-9a-f-]{{36}}", "", data.decode())

@@ -28,15 +28,15 @@ RESPONSES = FILES / "responses.json"
 VERSION = FILES / "version"
 """File with the version of the release that wrote the data."""
 COMPLETE = FILES / "complete"
-"""Folder with files of the same names for three servers (`complete_data.py`)."""
+"""Directory with files of the same names for three servers (`complete_data.py`)."""
 EARLIER = FILES.parent / "earlier"
-"""Folder with the data of each release before the previous one, by version. It has the layout of `FILES`."""
+"""Directory with the data of each release before the previous one, by version. It has the layout of `FILES`."""
 
 FREQUENT_SNAPSHOTS = '-hcl=raft_snapshot_threshold = 1 raft_snapshot_interval = "500ms" raft_trailing_logs = 1'
 
 
 class Release(NamedTuple):
-    """Version, and the folder that contains its package. All releases use the libraries of the tests."""
+    """Version, and the directory that contains its package. All releases use the libraries of the tests."""
 
     version: str
     folder: Path

@@ -24,7 +24,7 @@ def write(agent: Agent, name: str) -> dict[str, Any]:
         return agent.http("PUT", f"/v1/{path}", body)
 
     until(lambda: agent.put(f"{name}/binary?flags=7", bytes(range(256))), "the first write")
-    until(lambda: agent.http("GET", "/v1/connect/ca/roots")["Roots"], "the certificate authority")
+    until(lambda: agent.http("GET", "/v1/connect/ca/roots")["Roots"], "the CA")
     service, check = {"Service": name, "Port": 80, "Tags": ["a"]}, {"Name": "up", "ServiceID": name, "Status": "warning"}
     put("catalog/register", {"Node": name, "Address": "192.0.2.1", "Service": service, "Check": check})
     session = put("session/create", {"Node": name, "Checks": [], "NodeChecks": []})["ID"]

@@ -35,7 +35,7 @@ def test_capability_needs_all_servers_and_then_prevents_rollback(tmp_path: Path,
     last.prefix = previous.prefix
     try:
         cluster.start()
-        until(lambda: REFUSAL in first.status_of("GET", "/v1/query")[2], "the refusal")
+        until(lambda: REFUSAL in first.status_of("GET", "/v1/query")[2], "the rejection")
         stop(last)
         assert REFUSAL in cluster.leader().status_of("POST", "/v1/query", QUERY)[2]
         assert first.put("kept", b"1")

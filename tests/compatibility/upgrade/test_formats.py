@@ -51,7 +51,7 @@ def test_additions_belong_to_a_new_capability(kind: str, old: dict[str, Any], ne
 
 
 def test_released_capabilities_are_still_announced(old: dict[str, Any]) -> None:
-    """Servers of the previous release refuse a feature while another server lacks its name."""
+    """Servers of the previous release reject a feature while another server lacks its name."""
     assert set(old["capabilities"]) <= set(SCHEMA.encode_capabilities().split())
 
 

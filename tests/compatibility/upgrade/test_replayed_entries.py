@@ -1,4 +1,4 @@
-"""Accepted and refused writes that one release has in its log, and that the other one replays."""
+"""Accepted and rejected writes that one release has in its log, and that the other one replays."""
 
 import random
 from pathlib import Path

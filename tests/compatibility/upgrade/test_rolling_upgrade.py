@@ -1,4 +1,4 @@
-"""The procedure of docs/operations/upgrade.md with mutual TLS, encrypted gossip and ACLs, while client agents are under load.
+"""The procedure of docs/operations/upgrade.md with mTLS, encrypted gossip and ACLs, while client agents are under load.
 
 Three servers and then a client agent are upgraded, and rolled back in the same order. A second client agent keeps its release.
 The leader is upgraded last and rolled back first, so each release leads followers of the other one.

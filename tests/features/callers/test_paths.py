@@ -1,4 +1,4 @@
-"""Known lookups on every path, at several agents with access control lists. The report must have exactly these callers.
+"""Known lookups on every path, at several agents with ACLs. The report must have exactly these callers.
 
 The clients are dnslib, py-consul and the messages of Envoy's API.
 """

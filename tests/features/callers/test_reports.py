@@ -229,7 +229,7 @@ def test_agent_cannot_report_in_the_name_of_another(
     with run_cluster(tmp_path, clients=2) as cluster:
         forger = cluster.clients[1]
         look_up(forger, "web")
-        until(lambda: "does not match the gossip tag" in forger.log(), "the refusal")
+        until(lambda: "does not match the gossip tag" in forger.log(), "the rejection")
         assert {node: record.entries for node, record in read_records(cluster.servers[0]).items()} == {"s1": (), "c1": ()}
 
 
@@ -288,7 +288,7 @@ def test_server_limits_the_rate_of_each_node(tmp_path: Path, monkeypatch: pytest
     monkeypatch.setattr(reporting.Reporter, "_call", repeat)
     with run_cluster(tmp_path, clients=2) as cluster:
         flooding, other = cluster.clients
-        until(lambda: "reports its lookups too often" in flooding.log(), "the refusal")
+        until(lambda: "reports its lookups too often" in flooding.log(), "the rejection")
         look_up(other, "web")
         wait_for_counts(cluster.servers, other, {"web": 1})
         assert len(calls) < 100

@@ -52,7 +52,7 @@ async def test_file_with_a_damaged_record_is_replaced(store: s.RecordStore, tmp_
     await store.put_report(create_record("n1"), NOW)
     before = store.id
     await store.run(lambda connection: connection.execute("UPDATE records SET record = x'00'").close())
-    with pytest.raises(s.StoreUnavailable, match="damaged"):
+    with pytest.raises(s.StoreUnavailable, match="corrupt"):
         await read_sizes(store)
     await store.put_report(create_record("n2"), NOW)
     assert (await read_sizes(store), store.id == before) == ({"n2": 1}, False)

@@ -57,7 +57,7 @@ def test_table_has_open_watches_first_and_no_empty_column(agent: FakeAgent) -> N
         "db         10.0.0.9     s1     query near  3        9 h ago",
         "db in dc1  web1 in dc2  -      dns         3        30 d ago",
         "",
-        f"{COVERAGE} It lacks no agent.",
+        f"{COVERAGE} All agents have reported.",
     ]
     assert json.loads(agent.run("callers", "db", "-format=json").out) == json.loads(answer)
 
@@ -70,13 +70,13 @@ def test_empty_answer_states_its_period_and_all_that_it_lacks(agent: FakeAgent, 
         assert (result.code, result.err, COVERAGE in result.out) == (0, "", True)
         return result.out
 
-    assert "It lacks no agent." in show(complete=True)
+    assert "All agents have reported." in show(complete=True)
     assert "shorter than requested" in show()
     assert show(hidden=True).startswith("As far as your token may see, no ")
     texts = [show(hidden=True), show(truncated=True)]
     texts += [show(lacking=[Lack(node="n7", datacenter="dc1", reason=reason, start=START, end=END)]) for reason in REASONS]
     assert len(set(texts)) == 10
-    assert not [text for text in texts if "lacks no agent" in text]
+    assert not [text for text in texts if "All agents have reported" in text]
 
 
 def test_past_gaps_are_summed_up_and_ages_count_from_now(agent: FakeAgent) -> None:

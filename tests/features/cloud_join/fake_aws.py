@@ -16,7 +16,7 @@ from aiohttp import web
 REGION = "eu-west-1"
 SECRET = "secret/of+the/key"
 SESSION_TOKEN = "session/token=="
-"""Required for keys that begin with ASIA, and refused for all others."""
+"""Required for keys that begin with ASIA, and rejected for all others."""
 ROLE = "arn:aws:iam::123456789012:role/join"
 _EXPIRATION = "2100-01-01T00:00:00Z"
 _AUTHORIZATION = re.compile(r"AWS4-HMAC-SHA256 Credential=(\w+)/(\S+), ?SignedHeaders=(\S+), ?Signature=([0-9a-f]{64})")

@@ -186,7 +186,7 @@ def test_follower_that_lags_or_loses_other_servers(tmp_path: Path, back_end: Vir
         leader, (follower, other) = cluster.leader(), cluster.followers()
         add_auth_method(leader)
         assert call(cluster.clients[0], FEATURES, token=ROOT).status is Status.UNIMPLEMENTED
-        # The reason for a refusal must survive the way from the leader.
+        # The reason for a rejection must survive the way from the leader.
         for bearer, status in ((Signer().sign(), Status.UNAUTHENTICATED), (SIGNER.sign(user="db"), Status.PERMISSION_DENIED)):
             assert call(follower, LOGIN, {1: "pods", 2: bearer}).status is status
 

@@ -137,7 +137,7 @@ def test_forged_change_of_keys_is_named_and_can_be_repaired(tmp_path: Path, star
     report = examine(server)
     assert "this agent's stored primary key does not" in report["error gossip"]
     assert "All members" not in report.get("ok gossip", "")
-    assert ("UDP is blocked" if REMOVE in operations else "lacks the primary key") in examine(client)["error gossip"]
+    assert ("UDP is blocked" if REMOVE in operations else "does not have the primary key") in examine(client)["error gossip"]
     server.kill()
     for file in server.data_dir.glob("serf/*.keyring"):
         file.unlink()

@@ -100,12 +100,12 @@ def test_each_token_is_tried_for_its_purpose(client: Agent) -> None:
     )
     assert "the token of the service web" in report["ok tokens"]
     for expected in (
-        'acl.tokens.agent lacks node:write for "c1"',
+        'acl.tokens.agent does not have node:write for "c1"',
         "do not know acl.tokens.dns",
         "do not know acl.tokens.default",
         "do not know the token of the service db",
         'acl.tokens.config_file_service_registration lacks service:write for "api"',
-        'the token of the check disk lacks node:write for "c1"',
+        'the token of the check disk does not have node:write for "c1"',
         "acl.tokens.history lacks operator:read.",
     ):
         assert expected in report["error tokens"]

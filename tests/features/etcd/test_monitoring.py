@@ -171,7 +171,7 @@ def test_health_and_metrics_report_failures_of_servers(tmp_path: Path) -> None:
         address = leader.address
         until(lambda: scrape(address).get(f"etcd_network_peer_sent_failures_total{{To={failed}}}"), "a failed message")
         until(lambda: re.search(r"round_trip_time_seconds_count\S+ [1-9]", fetch(address, "/metrics")[1]), "a round trip")
-        # Until its first consistent read, a server refuses writes without counting them as proposals.
+        # Until its first consistent read, a server rejects writes without counting them as proposals.
         until(lambda: fetch(address, "/health")[0] == 200, "a healthy leader")
 
         follower.signal(signal.SIGSTOP)

@@ -104,7 +104,7 @@ def test_clients_share_checks_with_their_token_until_they_end(server: Agent, tmp
         register(server, {name: {"TCP": "127.0.0.1:1"} for name in names})
         until(is_shared, "the clients to share the checks", 60)
         register(server, {name: {"TCP": f"{server.address}:8500"} for name in names})
-        until(lambda: "result of an external check refused" in first.log(), "the warning about the token")
+        until(lambda: "result of an external check rejected" in first.log(), "the warning about the token")
         assert set(read_checks(server).values()) == {"warning"}
         server.http("PUT", f"/v1/acl/policy/{policy}", {"Name": "checks", "Rules": rules % "write"})
         wait_for(server, **dict.fromkeys(names, "passing"))

@@ -187,7 +187,7 @@ class Rig(StoreHarness):
         return Response(200, 0, msgspec.json.encode(self.read(path.split("/")[-1], key=params.get("key", ""), **period)), "")
 
     def roll_back(self, key: str) -> Content | None:
-        """Return what `kv rollback -yes` would restore, or None if it refuses."""
+        """Return what `kv rollback -yes` would restore, or None if it rejects."""
         with patch.object(reader, "create_client", lambda _: self):
             try:
                 _, target = rollback._find_previous(reader.Reader(Mock(values={}, text=lambda _: "")), key)

@@ -100,7 +100,7 @@ def test_client_stops_until_its_token_reads_everything(server: Agent, tmp_path: 
     flags = (HISTORY, ACL, f'-hcl=acl {{ tokens {{ history = "{token}" agent = "{own}" }} }}', f"-retry-join={server.address}")
     register(server, "before", "passing")
     with run_agent(tmp_path, "client", *flags) as client:
-        until(lambda: "acl.tokens.history must have operator:read" in client.log(), "the refusal")
+        until(lambda: "acl.tokens.history must have operator:read" in client.log(), "the rejection")
         assert is_stopped(client)
         assert select(client, "* FROM checks") == []
         put(server, f"acl/policy/{policy['ID']}", {"Name": "history", "Rules": rules})
@@ -238,7 +238,7 @@ def test_rollback_refuses_a_value_with_a_flipped_bit(tmp_path: Path) -> None:
             file.write_bytes(file.read_bytes().replace(b"pool-size=1000", b"pool-size=9000"))
         agent.start().ready()
         for result in (roll_back(), roll_back(f"-index={index}")):
-            assert "a version of the key 'config/db' is damaged" in result.err
+            assert "a version of the key 'config/db' is corrupt" in result.err
             assert "9000" not in result.out
         assert agent.get("config/db") == b"pool-size=5"
 

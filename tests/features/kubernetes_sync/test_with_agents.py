@@ -1,4 +1,4 @@
-"""The synchronization in a client agent, with access control lists and changes of the leader."""
+"""The synchronization in a client agent, with ACLs and changes of the leader."""
 
 import re
 from pathlib import Path

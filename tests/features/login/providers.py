@@ -1,4 +1,4 @@
-"""Fake identity providers. They check paths, methods and credentials like the real ones, and refuse all other requests."""
+"""Fake identity providers. They check paths, methods and credentials like the real ones, and reject all other requests."""
 
 import json
 import ssl

@@ -70,7 +70,7 @@ def create_method(agent: Agent, method: dict[str, Any]) -> None:
 
 
 class FakeProvider(OidcProvider):
-    """Provider that can misbehave. A code may be used many times, so that only the agent can refuse the second use."""
+    """Provider that can misbehave. A code may be used many times, so that only the agent can reject the second use."""
 
     def __init__(self) -> None:
         super().__init__(Signer())

@@ -119,7 +119,7 @@ FIXED_LOGS: Final = (
 
 
 def register_closed_gateway(node: str, name: str) -> c.Register:
-    """Return the command for a gateway that refuses all traffic."""
+    """Return the command for a gateway that rejects all traffic."""
     proxy = Proxy(config={"envoy_public_listener_json": "{}"})
     service = NodeService(kind="mesh-gateway", id=f"{node}.{name}.gateway", service=name, port=1, proxy=proxy)
     return c.Register(r.RegisterRequest(node=node, skip_node_update=True, service=service), "2026-01-01T00:00:00Z")

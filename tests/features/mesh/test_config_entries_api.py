@@ -1,4 +1,4 @@
-"""Configuration entries of later Consul releases on a running server with access control lists."""
+"""Config entries of later Consul releases on a running server with ACLs."""
 
 from collections.abc import Iterator
 from pathlib import Path

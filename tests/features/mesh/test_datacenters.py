@@ -1,4 +1,4 @@
-"""The mesh in two datacenters with access control lists: one trust domain, and one set of entries and intentions."""
+"""The mesh in two datacenters with ACLs: one trust domain, and one set of entries and intentions."""
 
 import contextlib
 from collections.abc import Iterator
@@ -127,7 +127,7 @@ def test_datacenter_that_becomes_secondary_keeps_its_services_and_denials(tmp_pa
         assert [is_allowed(secondary, source, "db") for source in ("web", "api", "job")] == [False, False, False]
         assert [is_allowed(primary, source, "db") for source in ("web", "api")] == [True, False]
         deny(primary, "web")
-        until(lambda: "replication of configuration entries and intentions started" in secondary.log(), "the plain copies")
+        until(lambda: "replication of config entries and intentions started" in secondary.log(), "the plain copies")
         assert not is_allowed(secondary, "web", "db")
 
 

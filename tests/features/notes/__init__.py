@@ -1,4 +1,4 @@
-"""Example of a feature: notes that operators attach to nodes. Copy this folder to begin a new one (see CONTRIBUTING.md)."""
+"""Example of a feature: notes that operators attach to nodes. Copy this directory to begin a new one (see CONTRIBUTING.md)."""
 
 from typing import Final
 

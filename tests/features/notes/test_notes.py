@@ -1,4 +1,4 @@
-"""The example feature on three servers and a client, with access control lists. Nothing below `src/` knows it."""
+"""The example feature on three servers and a client, with ACLs. Nothing below `src/` knows it."""
 
 import sys
 from collections.abc import Iterator

@@ -173,7 +173,7 @@ def test_secrets_appear_only_in_the_token_and_the_backup(pair: Pair) -> None:
     secrets, texts = list_secrets(west), []
     token = create_token(west, "east")
     secrets |= {token[-300:], decode_token(token).establishment_secret}
-    # The own cluster, an invalid name, a wrong type, a damaged token, success, and a used token.
+    # The own cluster, an invalid name, a wrong type, a corrupt token, success, and a used token.
     for side, name, sent in (
         *((west, "own", token), (east, "A", token), (east, "west", [token]), (east, "west", f"{token}!")),
         *((east, "west", token), (east, "west", token)),

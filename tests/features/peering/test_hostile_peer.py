@@ -274,7 +274,7 @@ def test_lists_bundles_and_addresses_are_checked_before_the_log(side: Side, peer
     assert peer.offer(wire.SERVER_ADDRESSES, "server-addrs", wire.encode_list(["10.0.0.1:1"]))
     assert peer.offer_list(*map(str, range(importer.MAX_SERVICES + 1)))
     assert peer.offer(wire.SERVICE, "api", None)
-    # The reason of the refusals may have been written.
+    # The reason of the rejections may have been written.
     assert read_last_index(side) <= index + 2
     broken = f"{root}-----BEGIN X509 CRL-----\nAAAA\n-----END X509 CRL-----\n"
     assert peer.offer(wire.TRUST_BUNDLE, "roots", wire.encode_trust_bundle("a.consul", [broken])) == ""
@@ -591,7 +591,7 @@ def test_slow_reader_gets_the_latest_state_and_nothing_that_is_no_longer_exporte
     assert wire.decode_instance(next(wire.split_list(updates[-1].content or b""))).service.port == 20
 
     peer.write(wire.encode(wire.Request(wire.SERVICE, updates[-1].nonce, error=(8, "full\n"))))
-    wait_for_error(side, "the peer refuses 'big': full")
+    wait_for_error(side, "the peer rejects 'big': full")
     assert [each.content for each in peer.take_responses(exporter.RETRY_SECONDS + 3)] == [updates[-1].content]
     side.http("PUT", "catalog/deregister", {"Node": "large"})
 

@@ -1,4 +1,4 @@
-"""Range processes of real servers, which have mutual TLS and access control lists. The client agent uses auto_encrypt."""
+"""Range processes of real servers, which have mTLS and ACLs. The client agent uses auto_encrypt."""
 
 import asyncio
 import shutil
@@ -183,7 +183,7 @@ def test_process_checks_tokens_and_learns_of_their_deletion(cluster: SecureClust
     assert put("other", token["SecretID"]).startswith("403 Permission denied")
     assert put("own/key", "").startswith("403 Permission denied")
     server.http("DELETE", f"/v1/acl/token/{token['AccessorID']}")
-    until(lambda: put("own/key", token["SecretID"]).startswith("403 ACL not found"), "the refusal of the token")
+    until(lambda: put("own/key", token["SecretID"]).startswith("403 ACL not found"), "the rejection of the token")
 
 
 def test_stopped_server_neither_leads_the_range_nor_keeps_old_rights(cluster: SecureCluster) -> None:
@@ -234,11 +234,11 @@ def test_stopped_server_neither_leads_the_range_nor_keeps_old_rights(cluster: Se
             )
             until(lambda: healthy.http("PUT", f"/v1/session/destroy/{session}"), "the end of the session")
             new = create_token(healthy)
-            until(lambda: put(old) == 403, "the refusal of the deleted token", SETTLE_SECONDS)
+            until(lambda: put(old) == 403, "the rejection of the deleted token", SETTLE_SECONDS)
             until(lambda: put(new) == 200, "a write with the new token", SETTLE_SECONDS)
             until(lambda: not client.http("GET", f"/v1/kv/{PREFIX}held")[0].get("Session"), "the release of the lock")
             until(lambda: healthy.http("GET", "/v1/operator/range/list")["Ranges"][0]["Leader"], "the leader in the list")
-            until(lambda: "does not know the current tokens" in read_stale(), "the refusal of stale reads")
+            until(lambda: "does not know the current tokens" in read_stale(), "the rejection of stale reads")
         finally:
             stopped.signal(signal.SIGCONT)
         until(is_serving_again, "the replica to serve again", SETTLE_SECONDS)
@@ -256,7 +256,7 @@ def test_process_requires_tls(cluster: SecureCluster) -> None:
             cluster.call(None, methods.KVS_GET, KeyRequest(key=PREFIX + "key", token=MANAGEMENT))
         return count_in_logs(cluster, "connection without TLS, which is required") > 0
 
-    # Refusals are logged at a limited rate.
+    # Rejections are logged at a limited rate.
     until(is_refusal_logged, "the reason in a log", SETTLE_SECONDS)
 
 
@@ -282,7 +282,7 @@ def test_raft_needs_the_certificate_of_a_server_and_the_cluster_id(cluster: Secu
                 assert connection.recv(1) == b""
         return reason in server.log()
 
-    # Refusals are logged at a limited rate.
+    # Rejections are logged at a limited rate.
     until(is_refusal_logged, "the reason in the log", SETTLE_SECONDS)
 
 
@@ -303,7 +303,7 @@ def test_reload_renews_the_certificate_of_the_process(cluster: SecureCluster) ->
 def attack(
     cluster: SecureCluster, address: Address, calls: list[tuple[Method[Any, Any], Any]], *, has_certificate: bool
 ) -> list[str]:
-    """Return the reply or the error of each call, as a client agent or as a stranger who knows the authority."""
+    """Return the reply or the error of each call, as a client agent or as a stranger who knows the CA."""
     certificate, key = cluster.client_pair if has_certificate else ("", "")
     options = TlsOptions(ca_file=cluster.authority.file, cert_file=certificate, key_file=key, verify_outgoing=True)
 
@@ -342,13 +342,13 @@ def test_no_method_of_ranges_is_open_to_a_client_agent_or_a_stranger(cluster: Se
         return True
 
     for address in list_process_addresses(cluster) if is_process else ports:
-        until(partial(are_refused, address), "a refusal of each method")
+        until(partial(are_refused, address), "a rejection of each method")
         assert all(each.startswith("NoReply") for each in attack(cluster, address, calls[:1], has_certificate=False))
 
 
 def test_range_refuses_operations_on_the_catalog(cluster: SecureCluster) -> None:
     request = TxnRequest(token=MANAGEMENT, ops=[TxnOp(node=TxnNodeOp(verb="set", node=Node(node="n", address="192.0.2.1")))])
-    until(lambda: "only keys" in cluster.describe_call(cluster.client_pair, methods.TXN_APPLY, request), "the refusal")
+    until(lambda: "only keys" in cluster.describe_call(cluster.client_pair, methods.TXN_APPLY, request), "the rejection")
 
 
 def test_client_agent_with_auto_encrypt_connects_to_the_range(cluster: SecureCluster) -> None:
@@ -394,7 +394,7 @@ def test_root_that_an_operator_gives_to_the_mesh_names_no_server(cluster: Secure
 
     def wait_for_refusal(address: Address, method: Method[Any, Any]) -> None:
         # The handshake fails until the process knows the new root.
-        until(lambda: asyncio.run(is_refused(address, method)), f"the refusal of {method}", SETTLE_SECONDS)
+        until(lambda: asyncio.run(is_refused(address, method)), f"the rejection of {method}", SETTLE_SECONDS)
 
     for server, process in zip(cluster.servers, list_process_addresses(cluster), strict=True):
         wait_for_refusal(Address(f"{server.address}:{SERVER_PORT}"), SERVER_KEY_VALUES)

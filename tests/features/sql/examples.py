@@ -9,7 +9,9 @@ from discovery.features.sql.engine import Connection, Statement, parse_tree
 from discovery.features.sql.types import Interval
 from tests.framework.paths import ROOT
 
-PAGE = dict(re.findall(r"^## (.*?)\n.*?```sql\n(.*?)```", (ROOT / "docs/advanced/sql-queries.md").read_text(), re.MULTILINE | re.DOTALL))
+PAGE = dict(
+    re.findall(r"^## (.*?)\n.*?```sql\n(.*?)```", (ROOT / "docs/advanced/sql-queries.md").read_text(), re.MULTILINE | re.DOTALL)
+)
 DASHBOARD = json.loads((ROOT / "monitoring/history-dashboard.json").read_text())
 PANELS = {panel["title"]: panel["targets"][0]["rawSql"] for panel in DASHBOARD["panels"]}
 [SERVICE_VARIABLE] = [variable for variable in DASHBOARD["templating"]["list"] if variable["name"] == "service"]

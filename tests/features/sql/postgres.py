@@ -57,7 +57,7 @@ def reference(postgres: str) -> Iterator[str]:
 
 
 def build_psql_command(conninfo: str, *commands: str) -> list[str]:
-    program = find("psql") or pytest.skip("psql is neither in PATH nor in the folder that PEERS names")
+    program = find("psql") or pytest.skip("psql is neither in PATH nor in the directory that PEERS names")
     return [str(program), "-XA", conninfo, *(f"--command={command}" for command in commands)]
 
 

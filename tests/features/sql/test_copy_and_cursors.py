@@ -1,4 +1,4 @@
-"""`COPY … TO STDOUT` and cursors: their messages beside those of PostgreSQL, their refusals and their limits."""
+"""`COPY … TO STDOUT` and cursors: their messages beside those of PostgreSQL, their rejections and their limits."""
 
 from pathlib import Path
 

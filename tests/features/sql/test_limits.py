@@ -136,7 +136,7 @@ def test_reload_can_require_client_certificates(limited: SqlAgent) -> None:
     certificate, key = limited.authority.issue("client")
     Path(key).chmod(0o600)
     with configured(limited, "tls { sql { verify_incoming = true } }"):
-        until(lambda: not can_connect(limited), "the refusal")
+        until(lambda: not can_connect(limited), "the rejection")
         assert can_connect(limited, sslcert=certificate, sslkey=key)
 
 
@@ -240,7 +240,7 @@ def test_statements_above_the_limit_of_a_token_wait(limited: SqlAgent) -> None:
             client.log_in(token["SecretID"])
         for client in busy:
             client.socket.sendall(encode(b"Q", ENDLESS))
-        # The parser would refuse this statement at once.
+        # The parser would reject this statement at once.
         until(lambda: observe(waiting, "SELECT FROM FROM")[0] == "57014", "all turns to be taken")
         assert limited.query("SELECT 1") == [(1,)]
         limited.http("DELETE", f"/v1/acl/token/{token['AccessorID']}")

@@ -64,7 +64,7 @@ def test_missing_library_is_named_with_its_remedy(monkeypatch: pytest.MonkeyPatc
     monkeypatch.setitem(sys.modules, library, None)
     monkeypatch.delitem(sys.modules, "discovery.features.sql.agent", raising=False)
     assert validate("") == []
-    with pytest.raises(ConfigError, match=f"lacks the module {library}, install it with: .*duckdb"):
+    with pytest.raises(ConfigError, match=f"does not have the module {library}, install it with: .*duckdb"):
         validate(PORT)
 
 

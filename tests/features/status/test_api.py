@@ -1,4 +1,4 @@
-"""Endpoints for the web interface, with access control lists, through a client agent and from another datacenter."""
+"""Endpoints for the web UI, with ACLs, through a client agent and from another datacenter."""
 
 import contextlib
 from collections.abc import Iterator

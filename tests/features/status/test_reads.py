@@ -1,4 +1,4 @@
-"""Reads for the web interface on a store, also while it changes."""
+"""Reads for the web UI on a store, also while it changes."""
 
 import random
 from unittest.mock import Mock

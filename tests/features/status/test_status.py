@@ -1,4 +1,4 @@
-"""`discovery status` through a client agent, in a cluster without the web interface."""
+"""`discovery status` through a client agent, in a cluster without the web UI."""
 
 import json
 import re

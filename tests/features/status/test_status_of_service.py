@@ -146,7 +146,7 @@ _FAULTS: dict[str, tuple[Callable[[Site], object], str, str]] = {
     "no heartbeat": (
         lambda site: site.register(Check={"CheckID": "beat", "TTL": "2s", "Status": "passing"}),
         "service-check",
-        "is critical (TTL expired): let the program send its heartbeats",
+        "is critical (TTL expired): let the application send its heartbeats",
     ),
     "warning": (lambda site: site.put("agent/check/warn/beat?note=slow"), "only-passing", "(slow) and dns_config.only_passing"),
     "node maintenance": (

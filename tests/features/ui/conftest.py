@@ -1,4 +1,4 @@
-"""One browser and the agents for the tests of this folder."""
+"""One browser and the agents for the tests of this directory."""
 
 import shutil
 import subprocess
@@ -19,7 +19,7 @@ from .browser import Tab
 
 _TIMEOUT_MS = 60_000
 _FLAGS = ["--disable-gpu", "--disable-software-rasterizer"]
-"""Emulating a graphics processor is slower than drawing without one."""
+"""Emulating a graphics CPU is slower than drawing without one."""
 _DASHBOARD = 'ui_config { dashboard_url_templates { service = "https://example.com/{{Datacenter}}?s={{Service.Name}}" } }'
 
 
@@ -31,7 +31,7 @@ def npm_packages() -> None:
         subprocess.run([ROOT / "scripts/support/install-ui-packages"], check=True)
 
 
-# Playwright occupies the event loop of the thread, so it must stop before asynchronous tests of other folders run.
+# Playwright occupies the event loop of the thread, so it must stop before asynchronous tests of other directories run.
 @pytest.fixture(scope="package")
 def browser(npm_packages: None) -> Iterator[BrowserContext]:
     # The shell has the same engine, but builds no window with toolbars for each tab.

@@ -55,7 +55,7 @@ def test_mesh_and_etcd_without_token_claim_nothing(tab: Tab, protected: Agent) -
 
 def test_action_without_permission_names_missing_rule(tab: Tab, protected: Agent) -> None:
     secret = create_token(protected, "web", _READ + ' service "web" { policy = "write" }')
-    # Before the login, the read of the proxies of the service is refused.
+    # Before the login, the read of the proxies of the service is rejected.
     tab.expected_failures = ["403"]
     tab.open(protected, "dc1/services/payments")
     log_in(tab, secret)

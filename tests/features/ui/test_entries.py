@@ -1,4 +1,4 @@
-"""Routing of a service, and configuration entries."""
+"""Routing of a service, and config entries."""
 
 import json
 import re

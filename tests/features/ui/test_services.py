@@ -166,4 +166,4 @@ def test_instance_without_an_agent_offers_no_commands_for_one(tab: Tab, agent: A
     expect(tab.page.locator(".actions button")).to_contain_text(["Deregister"])
     expect(tab.page.locator(".actions button")).to_have_count(1)
     tab.press("Delete")
-    tab.expect_text("leave the catalog and DNS now. They have no agent, and return if a program such as consul-k8s registers")
+    tab.expect_text("leave the catalog and DNS now. They have no agent, and return if a tool such as consul-k8s registers")

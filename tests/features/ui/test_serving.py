@@ -1,4 +1,4 @@
-"""Serving of the web interface by real agents."""
+"""Serving of the web UI by real agents."""
 
 import contextlib
 import gzip

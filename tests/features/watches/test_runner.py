@@ -1,4 +1,4 @@
-"""Watches of a real agent with access control lists. Source: Consul documentation (watches)."""
+"""Watches of a real agent with ACLs. Source: Consul documentation (watches)."""
 
 import base64
 import json
@@ -102,7 +102,7 @@ def test_failed_handler_runs_again_with_next_index(agent: Agent, tmp_path: Path)
 
 def test_watch_without_permission_gets_no_data(agent: Agent, tmp_path: Path) -> None:
     configure(agent, recording(tmp_path / "denied", "key", key="ready", token=""))
-    until(lambda: "status 403: Permission denied" in agent.log(), "the refusal")
+    until(lambda: "status 403: Permission denied" in agent.log(), "the rejection")
     assert not (tmp_path / "denied").exists()
 
 

@@ -1,7 +1,7 @@
 """Distance between the agents of a test: a proxy that delays their TCP connections and gossip packets.
 
 Each agent advertises an address of the proxy. Requests of the test go to the agent's own address, and are not delayed. Unlike a
-real network, the proxy does not limit the bytes in flight, and it closes a connection to a closed port instead of refusing it.
+real network, the proxy does not limit the bytes in flight, and it closes a connection to a closed port instead of rejecting it.
 """
 
 import asyncio

@@ -22,7 +22,7 @@ SETTLE_SECONDS = 90.0
 class RangeCluster(Cluster):
     """Cluster whose servers are in the zones a, b, c, a, ..., and start one range process at most.
 
-    With access control lists, `flags` must give the agents a default token that may operate ranges.
+    With ACLs, `flags` must give the agents a default token that may operate ranges.
     `settings` is HCL for the block `ranges`.
     """
 

@@ -63,7 +63,7 @@ class Service:
 
 
 def connect_all(*services: Service) -> None:
-    """Complete a handshake of mutual TLS between each two services."""
+    """Complete a handshake of mTLS between each two services."""
     for client, server in itertools.combinations(services, 2):
         there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
         ends = client.wrap(back, there, is_server=False), server.wrap(there, back, is_server=True)

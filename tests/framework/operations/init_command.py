@@ -24,7 +24,7 @@ def create_agent(directory: Path, name: str, host: str) -> Agent:
 
 @pytest.fixture
 def start(tmp_path: Path) -> Iterator[Start]:
-    """Return a function that starts a node with the folder of a host."""
+    """Return a function that starts a node with the directory of a host."""
 
     def start_agent(name: str, host: str) -> Agent:
         agent = create_agent(tmp_path, name, host)

@@ -36,7 +36,7 @@ def encode_message(fields: Mapping[int, Field]) -> bytes:
 
 
 def _encode_delimited(number: int, value: str | bytes) -> bytes:
-    # Receivers refuse the whole message if one text is not UTF-8.
+    # Receivers reject the whole message if one text is not UTF-8.
     data = value.encode(errors="replace") if isinstance(value, str) else value
     return encode_varint(number << 3 | _DELIMITED) + encode_varint(len(data)) + data
 

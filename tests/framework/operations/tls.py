@@ -36,7 +36,7 @@ def create_auto_encrypt_agents(tmp_path: Path) -> tuple[Agent, Agent]:
 
 
 def is_refusal_logged(server: Agent, context: ssl.SSLContext) -> bool:
-    """Connect as a service, and assert the refusal. The rate limit of the log may suppress its line."""
+    """Connect as a service, and assert the rejection. The rate limit of the log may suppress its line."""
     with socket.create_connection((server.address, SERVER_PORT), timeout=10) as plain:
         plain.sendall(b"\x03")
         with context.wrap_socket(plain) as encrypted:

@@ -30,7 +30,7 @@ FOLDERS: Final = {
     "tests/features/ui": "browsers",
     "tests/release/packaging": "other programs",
 }
-"""Reason by folder, if all its tests have the mark `processes`. A test that uses `both_back_ends` is an exception."""
+"""Reason by directory, if all its tests have the mark `processes`. A test that uses `both_back_ends` is an exception."""
 
 _STARTERS: Final = (agents.Agent, agents.Cluster, agents.run_agent)
 
@@ -66,7 +66,7 @@ def uses_both(test: pytest.Metafunc) -> bool:
 
 
 class Plugin:
-    """Plugin that ties the fixtures of a module to the back end, and refuses real agents without a reason."""
+    """Plugin that ties the fixtures of a module to the back end, and rejects real agents without a reason."""
 
     _back_end_request: pytest.FixtureRequest
 

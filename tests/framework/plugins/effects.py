@@ -1,8 +1,8 @@
 """Tests that observe the effect of a setting, and a check that each of them depends on its setting.
 
 A test has the mark `effect_of("dns_config.node_ttl")` if it gives a whole agent another value than the default, and observes
-the effect where a user would see it. The mark can also be on one `pytest.param`. Fields of registrations and of configuration
-entries have their kind before a slash, as in `check/Timeout`. `test_effects.py` fails if a setting has no such test.
+the effect where a user would see it. The mark can also be on one `pytest.param`. Fields of registrations and of config entries
+have their kind before a slash, as in `check/Timeout`. `test_effects.py` fails if a setting has no such test.
 
 A mark alone proves nothing. So `python -m tests.framework.plugins.effects KEY...` runs the tests of each key with a copy of the
 source that ignores the key, and expects one of them to fail. `--random N` draws the keys.
@@ -62,7 +62,7 @@ def _list_settings(marks: Iterable[Any]) -> Iterator[str]:
 
 
 def _is_key_noticed(source: Path, key: str) -> bool:
-    """Return whether a test of `key` fails if the copy of the source in the folder `source` ignores the key."""
+    """Return whether a test of `key` fails if the copy of the source in the directory `source` ignores the key."""
     text = (ROOT / "src/discovery/config/load.py").read_text()
     changed = source / "discovery/config/load.py"
     for line in (_MERGING_LINE, _ADJUSTING_LINE):

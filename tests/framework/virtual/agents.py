@@ -121,7 +121,7 @@ def _read_files(folder: Path) -> dict[Path, bytes | None]:
 
 @contextlib.contextmanager
 def _restoring_files(folder: Path) -> Iterator[None]:
-    """Undo all changes to a folder, if it exists. Sockets in it are removed."""
+    """Undo all changes to a directory, if it exists. Sockets in it are removed."""
     if not folder.is_dir():
         yield
         return
@@ -131,7 +131,7 @@ def _restoring_files(folder: Path) -> Iterator[None]:
             folder, copy, symlinks=True, copy_function=lambda old, new: Path(old).is_file() and shutil.copy2(old, new)
         )
         yield
-        # Another process may have the files of an unchanged folder open.
+        # Another process may have the files of an unchanged directory open.
         if _read_files(folder) != _read_files(copy):
             folder.rename(Path(temporary, "changed"))
             copy.rename(folder)
@@ -569,7 +569,7 @@ class VirtualBackEnd(BackEnd):
         self.run_until(lambda: False, seconds)
 
     def choose_pause(self, waited_seconds: float) -> float:
-        """Let the pause grow with the wait, because the probes would cost more processor time than the agents' own work."""
+        """Let the pause grow with the wait, because the probes would cost more CPU time than the agents' own work."""
         return min(waited_seconds / 40, _MAX_PAUSE_SECONDS)
 
     def create_executor(self, workers: int) -> Executor:

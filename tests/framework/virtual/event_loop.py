@@ -233,7 +233,7 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
         """Let the kernel finish a connection attempt before the clock advances.
 
         It is immediate on loopback, unless the kernel picks the port of a recent connection to a listener that is closed by now.
-        Then it repeats the attempt after some real milliseconds, and the seed would not determine the time of the refusal.
+        Then it repeats the attempt after some real milliseconds, and the seed would not determine the time of the rejection.
         """
         cast(Any, super())._sock_connect(future, connection, address)
         if not future.done() and isinstance(address, tuple) and address[0].startswith(("127.", "::1")):

@@ -185,7 +185,7 @@ def follow_syncs() -> Iterator[None]:
 
 
 def mark_as_synced(folder: Path) -> None:
-    """Count the files in a folder as durable, because the test has written them. No agent may have them open."""
+    """Count the files in a directory as durable, because the test has written them. No agent may have them open."""
     if os.fsync is _fsync:
         for path in _list_files(folder):
             _mark_file(path)
@@ -194,7 +194,7 @@ def mark_as_synced(folder: Path) -> None:
 
 
 def read_synced(folder: Path) -> dict[Path, bytes]:
-    """Return the files that a folder would have after a power failure at this moment, with their content."""
+    """Return the files that a directory would have after a power failure at this moment, with their content."""
     files = {
         directory / name: content
         for directory in _list_directories(folder)
@@ -213,7 +213,7 @@ def read_renamed(folder: Path) -> dict[Path, bytes]:
 
 
 def replace_files(folder: Path, files: dict[Path, bytes]) -> None:
-    """Give a folder the files that `read_synced` has returned, and no others."""
+    """Give a directory the files that `read_synced` has returned, and no others."""
     for path in _list_files(folder):
         if path not in files:
             path.unlink()

@@ -34,7 +34,7 @@ def record_history(folder: Path, *seeds: int) -> list[dict[str, list[str]]]:
     environment = os.environ | {"CLUSTER_SEEDS": ",".join(map(str, seeds)), "CLUSTER_START_TIME": str(START_TIME)}
     run = subprocess.run(command, env=environment, capture_output=True, text=True)
     assert run.returncode == 0, run.stdout + run.stderr
-    # The kernel chooses the ports of outgoing connections, and OpenSSL the key of the certificate authority.
+    # The kernel chooses the ports of outgoing connections, and OpenSSL the key of the CA.
     foreign = re.compile(rf"{re.escape(str(folder))}|:\d{{5}}\b| root=\S+")
     folders = [folder / f"test_history_seed{seed}_0" for seed in seeds]
     return [{log.name: foreign.sub("", log.read_text()).splitlines() for log in each.glob("*.log")} for each in folders]
@@ -55,7 +55,7 @@ def test_seed_repeats_the_logs_alone_in_a_new_process(tmp_path: Path) -> None:
 async def test_clock_waits_while_the_kernel_repeats_a_connection_attempt() -> None:
     loop = asyncio.get_running_loop()
     with socket.create_server(("127.0.0.1", 0)) as listener, socket.socket() as first:
-        # Without `bind`, the kernel may choose a port that another connection also has, and refuse it to the second socket.
+        # Without `bind`, the kernel may choose a port that another connection also has, and reject it to the second socket.
         first.bind(("127.0.0.1", 0))
         first.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         first.connect(listener.getsockname())

@@ -2,7 +2,7 @@
 
 A history is linearizable if there is an order of all operations, each within its interval, in which every result is correct. The
 search follows Wing and Gong, with Lowe's set of visited (finished operations, value) pairs. An operation with an unknown outcome
-has no end: it may take effect at any later time, or never. Refused operations are left out.
+has no end: it may take effect at any later time, or never. Rejected operations are left out.
 """
 
 from __future__ import annotations

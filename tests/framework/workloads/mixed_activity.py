@@ -39,7 +39,7 @@ _RULES: Final = 'key_prefix "" { policy = "write" } service_prefix "" { policy =
 
 
 class ProtectedCluster(Cluster):
-    """Cluster with mutual TLS, gossip encryption, access control lists and etcd's API, whose agents report their heap."""
+    """Cluster with mTLS, gossip encryption, ACLs and etcd's API, whose agents report their heap."""
 
     def __init__(self, folder: Path, size: int, *, clients: int, settings: str = "", keeps_garbage: bool = False) -> None:
         super().__init__(folder, size, clients=clients, flags=["-log-level=info", f"-hcl={settings}"])

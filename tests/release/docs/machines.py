@@ -33,7 +33,7 @@ def run_on_machines(commands: str, directory: Path, *, host: str | None = "10.0.
         for number, (name, address) in enumerate(zip(HOST_NAMES, hosts.addresses, strict=True)):
             lines.append(shlex.join([*hosts.prefix(number), "unshare", "--mount", "--uts", "boot", name, address]))
         enter = f'JOURNAL=$HOME/{host}.log nsenter --target "$(<"$MACHINES/root@{host}")" --net --mount --uts --wdns="$PWD"'
-        lines.append(f'PATH+=:$MACHINES/bin {enter if host else ""} bash {shlex.quote(str(script))}')
+        lines.append(f"PATH+=:$MACHINES/bin {enter if host else ''} bash {shlex.quote(str(script))}")
         run_commands("\n".join(lines), directory, timeout_seconds)
 
 

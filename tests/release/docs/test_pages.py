@@ -13,7 +13,9 @@ pytestmark = needs_namespaces
 OWN_TEST = "# Run by "
 """Beginning of the scenario of a page that needs more than this test provides. The path of its test follows."""
 PAGES = [
-    page for page in sorted(DOCS.rglob("*.md")) if read_commands(page.read_text()) and not read_scenario(page).startswith(OWN_TEST)
+    page
+    for page in sorted(DOCS.rglob("*.md"))
+    if read_commands(page.read_text()) and not read_scenario(page).startswith(OWN_TEST)
 ]
 
 
@@ -51,7 +53,13 @@ def test_output_may_have_other_ids_and_times(shown: str, printed: str, tmp_path:
 
 @pytest.mark.parametrize(
     ("shown", "printed"),
-    [("10.0.0.5", ""), ("10.0.0.5", "10.0.0.6\n"), ("10.0.0.5", "10.0.0.5\n10.0.0.6\n"), ("0 of 1", "1 of 1\n"), ("a\nb", "b\na\n")],
+    [
+        ("10.0.0.5", ""),
+        ("10.0.0.5", "10.0.0.6\n"),
+        ("10.0.0.5", "10.0.0.5\n10.0.0.6\n"),
+        ("0 of 1", "1 of 1\n"),
+        ("a\nb", "b\na\n"),
+    ],
 )
 def test_different_output_fails_its_page(shown: str, printed: str, tmp_path: Path) -> None:
     with pytest.raises(AssertionError, match="the page shows"):

@@ -1,4 +1,7 @@
-"""The commands of docs/operations/peering.md. The variable CONSUL_PEERING_PROGRAM has the path of a program `consul` of 1.14 or later."""
+"""The commands of docs/operations/peering.md.
+
+The variable CONSUL_PEERING_PROGRAM has the path of a program `consul` of 1.14 or later.
+"""
 
 import os
 import shlex

@@ -19,7 +19,7 @@ PACKAGING = ROOT / "packaging"
 PROGRAM = Path(sys.executable).with_name("discovery")
 IMAGE_REPOSITORY = "registry.example/team/discovery"
 RELEASE_PYTHON = (shutil.which("python3.11") or "python3") if Path(sys.base_prefix, "conda-meta").exists() else sys.executable
-"""Interpreter for a release. `.ci/run` may choose conda's for the tests, but `scripts/release` refuses its libraries."""
+"""Interpreter for a release. `.ci/run` may choose conda's for the tests, but `scripts/release` rejects its libraries."""
 
 
 def require(*programs: str) -> None:

@@ -1,4 +1,4 @@
-"""One build, one image, one Podman and one Kubernetes for all long tests of this folder."""
+"""One build, one image, one Podman and one Kubernetes for all long tests of this directory."""
 
 import shutil
 import uuid
@@ -24,7 +24,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 @pytest.fixture(scope="package")
 def build(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
-    """Yield a folder with the results of `build_release`."""
+    """Yield a directory with the results of `build_release`."""
     folder = tmp_path_factory.mktemp("release")
     build_release(folder)
     yield folder

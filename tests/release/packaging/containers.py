@@ -21,7 +21,7 @@ runroot = "/run/containers/storage"
 _SETTINGS = """
 [containers]
 cgroups = "disabled"
-# Root may lack the permission to raise limits.
+# Root may be missing the permission to raise limits.
 default_ulimits = ["nofile=4096:4096", "nproc=32768:32768"]
 log_driver = "k8s-file"
 [engine]
@@ -85,7 +85,7 @@ class Container:
         self.options: list[str] = []
 
     def mount(self, target: str, mode: str = "rw") -> Path:
-        """Return a new folder of root that appears at `target`, as Docker creates it for a bind mount."""
+        """Return a new directory of root that appears at `target`, as Docker creates it for a bind mount."""
         source = self._folder / target.replace("/", "_")
         source.mkdir(mode=0o755)
         self.options.append(f"--volume={source}:{target}:{mode}")

@@ -1,4 +1,4 @@
-"""Root folders of a minimal Debian system, which has no Python."""
+"""Root directories of a minimal Debian system, which has no Python."""
 
 import subprocess
 from pathlib import Path
@@ -25,7 +25,7 @@ def bootstrap(path: Path, suite: str, mirror: str, *packages: str) -> None:
 
 
 class DebianRoot:
-    """Copy of the root folder `original`. It consists of hard links, so files must be replaced instead of changed."""
+    """Copy of the root directory `original`. It consists of hard links, so files must be replaced instead of changed."""
 
     def __init__(self, original: Path, path: Path) -> None:
         self.path = path

@@ -1,7 +1,7 @@
 """Kubernetes with three real kubelets in an enclosure. The fixtures `kubernetes` and `namespace` in conftest.py start it.
 
 The nodes node1 to node3 are in the zones zone1 to zone3. The enclosure is not a node, but has routes to pods and services.
-Containers have no cgroups, so limits of memory and processor time have no effect. Neither have network policies.
+Containers have no cgroups, so limits of memory and CPU time have no effect. Neither have network policies.
 """
 
 import json
@@ -58,7 +58,7 @@ class Kubernetes:
         return list(json.loads(self.kubectl("get", *words, "--output=json"))["items"])
 
     def node_folder(self, node: str) -> Path:
-        """Return the folder that the node has as /var/lib."""
+        """Return the directory that the node has as /var/lib."""
         return self.enclosure.folder / node / "lib"
 
     def ctr(self, node: str, *words: str | Path) -> str:

@@ -67,7 +67,7 @@ def prepare_system(folder: Path) -> None:
 
 
 def create_disk(folder: Path, disk: Path) -> None:
-    """Write a disk with the results of `prepare_system` in `folder`. The two folders with packages are in `/root`."""
+    """Write a disk with the results of `prepare_system` in `folder`. The two directories with packages are in `/root`."""
     root = folder / "root"
     for name, text in _FILES.items():
         (root / name).write_text(f"{text}\n")
@@ -78,7 +78,7 @@ def create_disk(folder: Path, disk: Path) -> None:
 
 
 class Machine:
-    """Machine that uses the file `disk`. `root` is the folder with its kernel."""
+    """Machine that uses the file `disk`. `root` is the directory with its kernel."""
 
     def __init__(self, root: Path, disk: Path) -> None:
         self.root, self.disk, self.console = root, disk, disk.with_suffix(".log")

@@ -1,4 +1,4 @@
-"""The program on an emulated arm64 processor: the libraries of its extras, and a server among servers of this machine."""
+"""The program on an emulated arm64 CPU: the libraries of its extras, and a server among servers of this machine."""
 
 import platform
 import shutil
@@ -52,11 +52,11 @@ def test_extra_installs_from_wheels_and_can_be_imported(python: Path, extra: str
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[RangeCluster]:
-    """Yield three servers of this machine, with mutual TLS, gossip encryption and access control lists."""
+    """Yield three servers of this machine, with mTLS, gossip encryption and ACLs."""
     # On an ARM machine, all servers would be ARM servers, and the test would not compare two architectures.
     if platform.machine() != "x86_64":
         pytest.skip("the other servers must run on x86-64")
-    # `complete_data` writes an authority with the default name into this folder.
+    # `complete_data` writes a CA with the default name into this directory.
     authority = Authority(tmp_path, "servers-ca")
     checks = "verify_incoming = true verify_outgoing = true verify_server_hostname = true"
     tls = f"-hcl=tls {{ internal_rpc {{ {files(authority, authority.issue('server', SERVER_NAME))} {checks} }} }}"

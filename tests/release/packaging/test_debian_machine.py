@@ -59,7 +59,7 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(3600)]
 
 @pytest.fixture(scope="module")
 def system(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
-    """Yield a folder with the results of `prepare_system`, and the disk `blank.img`, on which no package is installed yet."""
+    """Yield a directory with the results of `prepare_system`, and the disk `blank.img`, on which no package is installed yet."""
     folder = tmp_path_factory.mktemp("system")
     prepare_system(folder)
     create_disk(folder, folder / "blank.img")

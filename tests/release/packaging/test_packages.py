@@ -1,4 +1,7 @@
-"""The files of `scripts/release`, installed as docs/start/install.md describes. All tests share one build and one Debian system."""
+"""The files of `scripts/release`, installed as docs/start/install.md describes.
+
+All tests share one build and one Debian system.
+"""
 
 import asyncio
 import json
@@ -157,7 +160,7 @@ def test_chart_archive_renders_with_the_image_of_the_release(dist: Path) -> None
 
 @pytest.fixture(scope="module")
 def contents(build: Path) -> Path:
-    """Return the unpacked folder of the Linux archive."""
+    """Return the unpacked directory of the Linux archive."""
     run("tar", "-C", build, "-xzf", build / "dist" / ARCHIVE)
     return build / "discovery"
 

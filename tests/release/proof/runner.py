@@ -114,7 +114,7 @@ class Proof:
 
 
 def main(steps: Sequence[Step], setup: str) -> int:
-    """Return 0 if all selected steps have passed, 1 if one has failed or is left, and 2 if the run was refused or stopped.
+    """Return 0 if all selected steps have passed, 1 if one has failed or is left, and 2 if the run was rejected or stopped.
 
     `setup` is a program that installs what the steps need, and then runs the command in its arguments after `--long`.
     """
@@ -161,7 +161,10 @@ def _run_step(step: Step, variables: Mapping[str, str], lock: int) -> Result:
 
 
 def _set_up(setup: str, lock: int) -> dict[str, str]:
-    """Return the variables that the set-up exports. Repeat it only if it or its input has changed, or if its folders are gone."""
+    """Return the variables that the set-up exports.
+
+    Repeat it only if it or its input has changed, or if its directories are gone.
+    """
     file, log = FOLDER / "setup.json", FOLDER / "setup.log"
     inputs = [Path(setup).read_text(), os.environ["PATH"], os.environ.get("PEERS")]
     saved = json.loads(file.read_text()) if file.exists() else None

@@ -38,7 +38,7 @@ _GROUPS: Final = (
     _Group("upgrade", ["tests/compatibility/upgrade"], 10),
     _Group("machine", ["tests/release/packaging/test_debian_machine.py"], 20, shares=3),
     _Group("arm", ["tests/release/packaging/test_arm.py"], 5),
-    # Each further step with files of this folder builds the release again.
+    # Each further step with files of this directory builds the release again.
     _Group(
         "operations", ["tests/release/packaging/helm/test_operations.py", "tests/release/packaging/helm/test_reinstall.py"], 20
     ),

@@ -1,6 +1,6 @@
 """Process that fuzzes targets with Atheris: `python -m tests.robustness.fuzz.worker FOLDER SECONDS SEED TARGET...`.
 
-The targets run one after the other and share the time, which includes the start of this process. Every target has a folder in
+The targets run one after the other and share the time, which includes the start of this process. Every target has a directory in
 FOLDER, with its generated inputs (`inputs`), its findings (`findings`) and the output of the fuzzer (`log`). The same seed
 generates the same inputs, 0 stands for a random one.
 """

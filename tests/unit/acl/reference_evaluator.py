@@ -83,7 +83,7 @@ def _allows_all_services(rules: list[Rule], access: Access, *, default: bool) ->
 
 
 def is_tree_allowed(rules: list[Rule], access: Access, prefix: str, *, allow_by_default: bool) -> bool:
-    """Return whether every key that can exist below `prefix` is covered by a prefix rule and no rule refuses one."""
+    """Return whether every key that can exist below `prefix` is covered by a prefix rule and no rule rejects one."""
     keys = [rule for rule in rules if rule.resource == KEY]
     prefixes = [rule for rule in keys if rule.match is Match.PREFIX]
     above = decide(prefixes, KEY, prefix)

@@ -1,4 +1,4 @@
-"""Recorded refusals, and report mode."""
+"""Recorded rejections, and report mode."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Values that follow from the settings of the access control lists."""
+"""Values that follow from the settings of ACLs."""
 
 from typing import Any
 

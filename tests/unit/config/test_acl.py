@@ -1,4 +1,4 @@
-"""Settings of the access control lists, under their current names and those of older releases."""
+"""Settings of ACLs, under their current names and those of older releases."""
 
 import pytest
 

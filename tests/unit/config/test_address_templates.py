@@ -154,7 +154,7 @@ def test_templates_are_replaced_within_text(text: str, found: str) -> None:
         ('GetAllInterfaces | include "color" "red"', 'unknown selector "color"; expected one of name, '),
         ('GetAllInterfaces | include "rfc" "1"', 'unknown RFC "1"; expected one of 919, '),
         ('GetAllInterfaces | sort "color" | attr "address"', 'unknown sort order "color"; expected one of default, '),
-        ("if 1", "if lacks its {{end}}"),
+        ("if 1", "if is missing its {{end}}"),
         ("end", "unexpected {{end}}"),
         ("$x", "undefined variable $x"),
         ("(1", "the parentheses do not match"),

@@ -1,4 +1,4 @@
-"""Settings of the certificate authority."""
+"""Settings of the CA."""
 
 import pytest
 

@@ -283,7 +283,7 @@ _TABLE = "See https://www.consul.io/docs/internals/consensus.html#deployment-tab
             "enable_script_checks = true",
             [
                 "using enable-script-checks without ACLs and without allow_write_http_from is DANGEROUS, use "
-                "enable-local-script-checks instead: all clients of the HTTP API can run programs on this machine"
+                "enable-local-script-checks instead: all clients of the HTTP API can run commands on this machine"
             ],
         ),
         ('enable_script_checks = true http_config { allow_write_http_from = ["127.0.0.0/8"] }', []),

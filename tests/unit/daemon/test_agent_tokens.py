@@ -47,7 +47,7 @@ def test_unknown_slot_is_refused() -> None:
 
 def test_damaged_file_stops_the_start(tmp_path: Path) -> None:
     (tmp_path / FILE_NAME).write_text("{")
-    with pytest.raises(ValueError, match="is damaged"):
+    with pytest.raises(ValueError, match="is corrupt"):
         AgentTokens(TokenSlots(), tmp_path)
 
 

@@ -2,7 +2,7 @@
 
 The member receives random, truncated, replayed, oversized and wrongly encrypted packets and streams. After each batch, all
 members must have the same state as before. All rejected messages must be counted, and few of them logged. With encryption,
-every damaged packet is rejected. Without it, a packet with a damaged message and no checksum could be a valid message about
+every corrupt packet is rejected. Without it, a packet with a corrupt message and no checksum could be a valid message about
 another node. An unencrypted pool is therefore only fuzzed with random, truncated and replayed data.
 """
 

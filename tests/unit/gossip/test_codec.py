@@ -298,7 +298,7 @@ def test_invalid_tags_are_malformed(meta: bytes) -> None:
 
 @pytest.mark.parametrize("data", [encode(Compressed(5, bytes(1000))), encode(Compressed(0, bytes(9000))), b"\x06\x83"])
 def test_failed_or_unfinished_stream_is_released_without_garbage_collection(data: bytes) -> None:
-    """Otherwise the data of many refused streams would fill the memory."""
+    """Otherwise the data of many rejected streams would fill the memory."""
     parser = StreamParser(Protection(RNG, keyring=None))
     with contextlib.suppress(StreamError):
         parser.feed(data)

@@ -47,4 +47,4 @@ class _Unrestricted:
 
 
 UNRESTRICTED: Final[Identities] = _Unrestricted()
-"""Resolver of an agent without access control lists."""
+"""Resolver of an agent without ACLs."""

@@ -1,4 +1,4 @@
-"""Foreign web pages cannot write: requests as browsers send them, from the own web interface, other sites and rebound names."""
+"""Foreign web pages cannot write: requests as browsers send them, from the own web UI, other sites and rebound names."""
 
 import pytest
 

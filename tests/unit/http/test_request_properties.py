@@ -33,7 +33,7 @@ from tests.unit.http.fakes import META, FakeDelegate, FakeWatch
 
 
 class KeyValueStore(FakeDelegate):
-    """Key-value store whose index counts the writes.
+    """KV store whose index counts the writes.
 
     Each write fires the watch over the previous replies, and takes `write_iterations` iterations of the event loop.
     """

@@ -1,4 +1,4 @@
-"""Definitions with mistakes: the API refuses them, but those in files and in the data directory stay."""
+"""Definitions with mistakes: the API rejects them, but those in files and in the data directory stay."""
 
 import logging
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Persisted registrations in real folders. One set of files was written by Consul 1.8.7."""
+"""Persisted registrations in real directories. One set of files was written by Consul 1.8.7."""
 
 import hashlib
 import json

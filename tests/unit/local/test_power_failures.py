@@ -44,7 +44,7 @@ def register(local: LocalState, name: str, port: int) -> None:
 
 
 def list_remains(data_dir: Path) -> Iterator[frozenset[tuple[Path, bytes]]]:
-    """Yield what may remain of the two folders. The disk treats their directories independently."""
+    """Yield what may remain of the two directories. The disk treats their directories independently."""
     choices = [(read_synced(data_dir / name), read_renamed(data_dir / name)) for name in ("services", "checks")]
     for services, checks in itertools.product(*choices):
         yield frozenset((path.relative_to(data_dir), data) for path, data in (services | checks).items())

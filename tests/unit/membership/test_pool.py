@@ -367,7 +367,7 @@ async def test_large_compressed_stream_does_not_delay_packets(pools: PoolFactory
         udp.connect((member.address, member.port))
         udp.send(encode(Ping(7, "a")))
         assert await asyncio.get_running_loop().sock_recv(udp, 2000)
-    assert await exchange(pool, bomb) == b"", "a second large stream of the same address must be refused"
+    assert await exchange(pool, bomb) == b"", "a second large stream of the same address must be rejected"
     assert not first.done()
     assert b"invalid compressed data" in await first
 

@@ -1,4 +1,4 @@
-"""The schema: what it refuses, and when a store loads the state of a feature."""
+"""The schema: what it rejects, and when a store loads the state of a feature."""
 
 from typing import Any
 

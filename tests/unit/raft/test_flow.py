@@ -308,7 +308,7 @@ def test_match_never_decreases() -> None:
     [(8, 6, 6), (8, 20, 8), (8, 1, 4), (7, 5, 9), (9, 5, 9), (3, 2, 9), (2, 1, 9)],
 )
 def test_refusal_lowers_next_but_not_below_match(prev_index: int, probe_next: int, following: int) -> None:
-    """Match is 3 and next is 9. Only a refusal of 8 refers to the probe in flight."""
+    """Match is 3 and next is 9. Only a rejection of 8 refers to the probe in flight."""
     follower = progress(following=9)
     follower.succeeded(3, 0.0)
     follower.refused(prev_index, probe_next)

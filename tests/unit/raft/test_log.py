@@ -170,7 +170,7 @@ def test_commit_index_never_decreases_or_exceeds_the_log() -> None:
     subject.commit_to(1)
     subject.commit_to(0)
     assert subject.committed == 1
-    with pytest.raises(InvariantViolated, match="damaged, truncated or lost"):
+    with pytest.raises(InvariantViolated, match="corrupted, truncated or lost"):
         subject.commit_to(3)
 
 

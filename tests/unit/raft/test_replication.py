@@ -202,7 +202,7 @@ def test_heartbeat_commit_is_limited_to_the_follower_match() -> None:
 def test_append_reply_updates_match_and_next(reply: AppendReply, match: int, following: int) -> None:
     """The leader has the entries 1@1 2@1 3@1 4@2 and probes after 3@1.
 
-    A success below the probed index shows where to continue. Refusals of other indexes and replies of an earlier term are
+    A success below the probed index shows where to continue. Rejections of other indexes and replies of an earlier term are
     outdated.
     """
     core = as_leader(raft(terms=[1, 1, 1]))
@@ -501,7 +501,7 @@ def test_leader_sends_snapshot_for_compacted_entries() -> None:
 
 
 def refusals_until_equal(leader: Sequence[int], follower: Sequence[int]) -> int:
-    """Return how often s2 refuses appends until it has the leader's log."""
+    """Return how often s2 rejects appends until it has the leader's log."""
     cluster = Cluster(3, terms={S1: leader, S2: follower, S3: leader}, term=dict.fromkeys(NAMES[:3], 20))
     refusals = 0
 

@@ -1,4 +1,4 @@
-"""Failed, full, slow and damaged disks. The server stops, the others continue, and no acknowledged write is lost."""
+"""Failed, full, slow and corrupt disks. The server stops, the others continue, and no acknowledged write is lost."""
 
 import asyncio
 import threading

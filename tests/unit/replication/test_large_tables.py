@@ -1,7 +1,7 @@
 """Each table, filled with the largest rows, survives a backup, a restore, a restart and the transfer to a new follower.
 
 The rows are generated. The fixed logs have a row of each section (`test_fixed_log.py` enforces that). Each text, list and map of
-that row is enlarged to the limit of `validation/sizes.py`, unless the store then refuses the row. Copies of it fill the table.
+that row is enlarged to the limit of `validation/sizes.py`, unless the store then rejects the row. Copies of it fill the table.
 """
 
 import gc

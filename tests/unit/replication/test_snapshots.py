@@ -482,8 +482,8 @@ async def test_snapshot_that_does_not_fit_is_refused_before_the_transfer(
             behind.directory = shutil.copytree(behind.directory, disk / "raft")
             (disk / "filler").write_bytes(bytes(shutil.disk_usage(disk).free - 2_500_000))
             await behind.start()
-            await wait_until(lambda: "failed to send snapshot" in caplog.text, "the refusal")
-            (first, *_) = (each for each in caplog.records if each.msg == "refusing snapshot")
+            await wait_until(lambda: "failed to send snapshot" in caplog.text, "the rejection")
+            (first, *_) = (each for each in caplog.records if each.msg == "rejecting snapshot")
             assert "; free disk space" in vars(first)["fields"]["reason"]
             assert await behind.get("old", allow_stale=True) == b"1"
             (disk / "filler").unlink()

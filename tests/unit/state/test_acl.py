@@ -1,4 +1,4 @@
-"""Tests of the access control lists in the state: links, secrets, bootstrap, snapshots, memory."""
+"""Tests of ACLs in the state: links, secrets, bootstrap, snapshots, memory."""
 
 import sys
 import uuid

@@ -137,7 +137,7 @@ class KVModel(RuleBasedStateMachine):
     @rule(key=keys, value=values, session_id=ids)
     def lock(self, key: str, value: bytes | None, session_id: str) -> None:
         if self.locked_until.get(key, 0) > self.now:
-            return  # The leader refuses this request before it writes to the log.
+            return  # The leader rejects this request before it writes to the log.
         old = self.entries.get(key)
         result = self.harness.apply(c.KV("lock", key, value, session=session_id))
         if session_id not in self.sessions:

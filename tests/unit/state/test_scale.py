@@ -100,7 +100,7 @@ def test_listing_folders_does_not_read_their_keys(monkeypatch: pytest.MonkeyPatc
     monkeypatch.setattr(OrderedMap, "first_key_from", counting)
     monkeypatch.setattr(kv.KVStore, "entries", lambda *_: pytest.fail("the index was computed from all entries"))
     assert store.kv.keys("d/", "/").value == [f"d/{folder}/" for folder in range(10)]
-    # One lookup for each folder, one that finds the end, and one that tells whether the prefix has keys.
+    # One lookup for each directory, one that finds the end, and one that tells whether the prefix has keys.
     assert lookup_count == 12
 
 

@@ -1,4 +1,4 @@
-"""Snapshots and restores: round trips, concurrent writes, damaged data, and restores through the log."""
+"""Snapshots and restores: round trips, concurrent writes, corrupt data, and restores through the log."""
 
 import struct
 import threading

@@ -1,4 +1,4 @@
-"""A damaged log is detected and reported. It never loses acknowledged entries unnoticed."""
+"""A corrupt log is detected and reported. It never loses acknowledged entries unnoticed."""
 
 import random
 import sqlite3
@@ -20,7 +20,7 @@ WRITES = 40
 
 
 def check_intact_or_reported(directory: Path) -> str:
-    """Check that the log has all acknowledged entries, or that opening it fails with the name of the damaged file.
+    """Check that the log has all acknowledged entries, or that opening it fails with the name of the corrupt file.
 
     Return "intact", "reported", or "not reported" if the error has no file name.
     """
@@ -96,7 +96,7 @@ def check_cuts_after_checkpoint(store: LogStore, tmp_path: Path) -> None:
     for size in range(0, (image / "raft.db-wal").stat().st_size, 2000):
         copy = crash_image(image, tmp_path / "copy")
         cut(copy / "raft.db-wal", size)
-        # A refused start must not make the next one succeed.
+        # A rejected start must not make the next one succeed.
         for _ in range(2):
             with suppress(CorruptLog):
                 assert read_log(copy) == expected, f"cut to {size} bytes"
@@ -118,7 +118,7 @@ def test_log_without_a_valid_count_is_refused(tmp_path: Path, content: bytes | N
     (image / "raft.db.mark").unlink()
     if content is not None:
         (image / "raft.db.mark").write_bytes(content)
-    # A refused start must not make the next one succeed.
+    # A rejected start must not make the next one succeed.
     for _ in range(2):
         with pytest.raises(CorruptLog, match=r"raft\.db\.mark is missing or invalid, so writes after index 40 may be lost"):
             read_log(image)
@@ -165,7 +165,7 @@ def test_deleted_and_changed_rows_are_detected(tmp_path: Path, damage: str) -> N
 
 
 def test_refused_log_file_remains_unchanged(tmp_path: Path) -> None:
-    """SQLite would truncate a damaged write-ahead log when opening it."""
+    """SQLite would truncate a corrupt write-ahead log when opening it."""
     image = write_log(tmp_path / "log", WRITES)
     wal = image / "raft.db-wal"
     flip_bit(wal, wal.stat().st_size - 100)

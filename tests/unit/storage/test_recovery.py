@@ -66,7 +66,7 @@ def test_gap_between_snapshot_and_log_is_refused(log: LogStore, snapshots: Snaps
     with pytest.raises(CorruptLog, match="no intact snapshot covers the entries before the log, which starts after 10"):
         recover(log, snapshots)
     snapshots.save(meta(9), [b"state"])
-    with pytest.raises(CorruptLog, match=f"{tmp_path / 'raft.db'} is damaged at index 10"):
+    with pytest.raises(CorruptLog, match=f"{tmp_path / 'raft.db'} is corrupt at index 10"):
         recover(log, snapshots)
 
 

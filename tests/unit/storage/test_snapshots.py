@@ -144,7 +144,7 @@ def test_receiver_deletes_a_damaged_snapshot(tmp_path: Path, data: bytes) -> Non
     store = SnapshotStore(tmp_path / "here")
     receiver = store.receive(announced)
     receiver.write(0, data)
-    with pytest.raises(CorruptSnapshot, match="is damaged"):
+    with pytest.raises(CorruptSnapshot, match="is corrupt"):
         receiver.finish()
     assert list((tmp_path / "here").iterdir()) == []
 

@@ -18,7 +18,7 @@ from tests.unit.local.helpers import now, simulate
 
 ROUNDING = 1e-6
 Outcome = int | type[NoLeader] | type[TokenUnknown]
-"""Index of a reply, a failure or a refusal."""
+"""Index of a reply, a failure or a rejection."""
 
 
 class Read(NamedTuple):

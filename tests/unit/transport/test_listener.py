@@ -65,7 +65,7 @@ async def test_many_refused_connections_cause_few_log_lines(caplog: pytest.LogCa
         for _ in range(50):
             async with RawConnection.open(address, b"\xff") as connection:
                 assert await connection.read_until_closed() == b""
-    assert len([record for record in caplog.records if record.message == "refusing connection"]) < 10
+    assert len([record for record in caplog.records if record.message == "rejected connection"]) < 10
 
 
 async def test_connection_without_type_byte_times_out() -> None:

@@ -90,12 +90,12 @@ async def test_client_refuses_server_certificate_of_other_authority(certificates
         (
             "server_of_other_authority",
             "the peer's certificate is from an unknown authority",
-            "the peer refuses this agent's certificate, whose authority it does not know",
+            "the peer rejects this agent's certificate, whose CA it does not know",
         ),
         (
             "expired",
             "the peer's certificate has expired",
-            "the peer refuses this agent's certificate, which has expired",
+            "the peer rejects this agent's certificate, which has expired",
         ),
     ],
 )
@@ -114,7 +114,7 @@ async def test_both_sides_log_why_a_client_certificate_is_refused(
             await call_server(address, certificates.tls(pair, verify_outgoing=True))
     assert not caught.value.sent
     logged = {record.message: vars(record)["fields"] for record in caplog.records}
-    assert str(logged["refusing connection"]["reason"]) == reason_of_server
+    assert str(logged["rejected connection"]["reason"]) == reason_of_server
     assert logged["TLS connection failed"]["reason"] == reason_of_client
     assert logged["TLS connection failed"]["peer"] == address
 
@@ -128,15 +128,15 @@ async def test_both_sides_log_why_a_server_certificate_is_refused(
     async with start_tls_server(tls) as address:
         with pytest.raises(NoReply):
             await call_server(address, certificates.tls(None, verify_server_hostname=True))
-        await asyncio.to_thread(until, lambda: "refusing connection" in caplog.messages, "the server's warning")
+        await asyncio.to_thread(until, lambda: "rejected connection" in caplog.messages, "the server's warning")
         assert list(tls.describe_failures()) == ["127.0.0.1"]
         tls.replace(read_contexts(TlsOptions(cert_file=certificates.server[0], key_file=certificates.server[1])))
         await call_server(address, certificates.tls(None, verify_server_hostname=True))
         assert tls.describe_failures() == {}
     logged = {record.message: vars(record)["fields"] for record in caplog.records if record.levelno == logging.WARNING}
-    assert str(logged["refusing connection"]["reason"]).startswith("the peer refuses this agent's certificate")
+    assert str(logged["rejected connection"]["reason"]).startswith("the peer rejects this agent's certificate")
     assert logged["TLS connection failed"]["reason"].startswith("the peer's certificate")
-    assert all(logged[event]["peer"] and logged[event]["setting"] for event in ("refusing connection", "TLS connection failed"))
+    assert all(logged[event]["peer"] and logged[event]["setting"] for event in ("rejected connection", "TLS connection failed"))
 
 
 async def test_client_names_an_expired_server_certificate(certificates: Certificates) -> None:

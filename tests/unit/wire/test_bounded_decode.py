@@ -83,7 +83,7 @@ def test_request_of_tiny_values_is_refused_before_it_needs_memory(element: bytes
     data = encode_list(field, element, 4_000_000 // len(element))
     tracemalloc.start()
     try:
-        with pytest.raises(go_msgpack.DecodeError, match="request refused: "):
+        with pytest.raises(go_msgpack.DecodeError, match="request rejected: "):
             run(bounded_decode.decode_in_steps(data, BootstrapRequest))
         _, peak = tracemalloc.get_traced_memory()
     finally:
@@ -102,7 +102,7 @@ def test_request_of_tiny_values_is_refused_before_it_needs_memory(element: bytes
 )
 def test_limits_apply_to_nested_lists(value: bytes) -> None:
     data = b"\x81" + go_msgpack.encode("Entry") + value
-    with pytest.raises(go_msgpack.DecodeError, match="request refused"):
+    with pytest.raises(go_msgpack.DecodeError, match="request rejected"):
         run(bounded_decode.decode_in_steps(data, ConfigEntryRequest))
 
 

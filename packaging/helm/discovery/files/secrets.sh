@@ -7,7 +7,7 @@ account=/var/run/secrets/kubernetes.io/serviceaccount
 host=$KUBERNETES_SERVICE_HOST
 [[ $host != *:* ]] || host=[$host]
 core=api/v1/namespaces/$NAMESPACE
-# "renew" may read no secret with the management token, so it has a copy of the authority without cluster.json.
+# "renew" may read no secret with the management token, so it has a copy of the CA without cluster.json.
 authority=$RELEASE-ca
 [[ $1 == renew ]] || authority=$RELEASE-authority
 tls_secrets=("$SERVER_SECRET-tls" "$CLIENT_SECRET-tls" "$RELEASE-operator-tls" "$RELEASE-prometheus")
@@ -57,7 +57,7 @@ is_trusted() {
     [[ $(read_key ca.pem) == *"$(<consul-agent-ca.pem)"* ]]
 }
 
-# Sets has_authority, unless the operator has provided secrets with another authority.
+# Sets has_authority, unless the operator has provided secrets with another CA.
 load_authority() {
     has_authority=
     exists "$authority" || return 0

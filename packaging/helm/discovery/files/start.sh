@@ -1,5 +1,5 @@
 # Starts an agent, but never with the data of another cluster.
-# A folder belongs to the secrets if it was started with their gossip key before, or got that key in a rotation.
+# A directory belongs to the secrets if it was started with their gossip key before, or got that key in a rotation.
 set -eu
 root=$CONSUL_DATA_DIR
 key=$(cat "$CONSUL_CONFIG_DIR"/*.hcl | sed -n 's/^ *encrypt *= *"\([^"]*\)".*/\1/p' | tail -n 1)
@@ -23,7 +23,7 @@ if [ "$ROLE" = server ]; then
         exit 1
     fi
 else
-    # The folders of other clusters stay, because their secrets may have been replaced by mistake.
+    # The directories of other clusters stay, because their secrets may have been replaced by mistake.
     CONSUL_DATA_DIR=$root/$INSTALLATION-$hash
     prefix=$INSTALLATION-
     # These two mean that the servers have data, but that the ID of their installation is unknown.

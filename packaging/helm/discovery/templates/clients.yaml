@@ -32,7 +32,7 @@ spec:
           hostPath:
             path: {{ printf "%s/%s/%s" .Values.clients.hostPath .Release.Namespace .Release.Name | quote }}
             type: DirectoryOrCreate
-      # Kubernetes creates a hostPath folder for root, and does not apply fsGroup to it.
+      # Kubernetes creates a hostPath directory for root, and does not apply fsGroup to it.
       initContainers:
         - name: set-owner
           image: {{ include "discovery.image" $agent }}

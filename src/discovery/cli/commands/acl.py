@@ -1,4 +1,4 @@
-"""`acl`: management of access control lists."""
+"""`acl`: ACL management."""
 
 from typing import Final
 
@@ -9,7 +9,7 @@ ACL: Final = Group(
     "Manages ACL tokens, policies, roles and auth methods",
     {
         "bootstrap": LazyCommand("acl_setup:BOOTSTRAP", "Creates the first management token"),
-        "denials": LazyCommand("acl_decisions:DENIALS", "Lists the latest refused requests by missing permission"),
+        "denials": LazyCommand("acl_decisions:DENIALS", "Lists the latest denied requests by missing permission"),
         "init": LazyCommand("acl_setup:INIT", "Creates the first management token and the tokens that all agents need"),
         "policy": LazyCommand("acl_objects:POLICY", "Manages ACL policies"),
         "reset": LazyCommand("acl_setup:RESET", "Creates a new management token if all others are lost"),

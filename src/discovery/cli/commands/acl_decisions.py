@@ -57,7 +57,7 @@ def _format_origin(rule: dict[str, Any]) -> str:
 
 
 def _list_denials(args: Arguments) -> None:
-    with error_context("Error listing the refused requests"):
+    with error_context("Error listing the denied requests"):
         decisions = create_client(args).get(_DECISIONS_PATH).json()
     denials = decisions["Refused"]
     _warn_about_missing(decisions)
@@ -66,7 +66,7 @@ def _list_denials(args: Arguments) -> None:
         last = datetime.fromtimestamp(denial["Time"], UTC).strftime("%Y-%m-%d %H:%M:%S")
         permission = f"{denial['Resource']}:{denial['Access']}"
         rows.append([last, str(denial["Count"]), permission, denial["Name"], denial["AccessorID"]])
-    print_result(args, format_table(rows) if denials else "No request has been refused.", denials)
+    print_result(args, format_table(rows) if denials else "No request has been denied.", denials)
 
 
 def _suggest(args: Arguments) -> None:
@@ -98,16 +98,16 @@ WHY: Final = Action(
 )
 DENIALS: Final = Action(
     "acl denials [options]",
-    "Lists the latest refused requests by missing permission",
+    "Lists the latest denied requests by missing permission",
     _list_denials,
     (*SERVER_FLAGS, FORMAT),
-    "In report mode, these are the requests that would be refused.",
+    "In report mode, these are the requests that would be denied.",
 )
 SUGGEST: Final = Action(
     "acl suggest [options]",
     "Writes a policy for the requests that a token has sent",
     _suggest,
     (*SERVER_FLAGS, FORMAT, Flag("accessor", help="Accessor ID of the token. Default: requests without a token.")),
-    "Run the agents in report mode first, until all programs have done their usual work.",
+    "Run the agents in report mode first, until all applications have done their usual work.",
     examples=('-accessor="$ACCESSOR_ID"',),
 )

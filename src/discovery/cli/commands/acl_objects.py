@@ -1,4 +1,4 @@
-"""`acl token`, `policy` and `role`: objects of the access control lists."""
+"""`acl token`, `policy` and `role`: ACL objects."""
 
 import sys
 from collections.abc import Callable, Mapping, Sequence

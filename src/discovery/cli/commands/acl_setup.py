@@ -31,7 +31,8 @@ _NOT_DELETED: Final = (
     "A secret in acl.tokens.initial_management that no leader has used yet becomes a management token when its server leads."
 )
 _ANONYMOUS_HAS_ALL: Final = (
-    "Warning: requests without a token have all rights, because the anonymous token has the policy global-management. That token"
+    "Warning: requests without a token have all permissions, "
+    "because the anonymous token has the policy global-management. That token"
     f" cannot be deleted: change its policies and roles with `acl token update -id={_ANONYMOUS_ACCESSOR}`."
 )
 

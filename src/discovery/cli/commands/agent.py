@@ -186,7 +186,7 @@ def create_sources(parsed: Arguments) -> Sources:
     flags: dict[str, tuple[str, ...]] = {}
     for name, text in parsed.raw_flags:
         if key := _KEYS_BY_FLAG.get(name):
-            # Most keys of the configuration refuse days.
+            # Most configuration keys do not accept days.
             value = parsed.values[name]
             flags[key] = (*flags.get(key, ()), str(value) if isinstance(value, Duration) and "d" in text else text)
     return Sources(

@@ -1,6 +1,6 @@
 """`completion`: scripts with which shells complete commands and flags.
 
-A script contains all commands, so that completion need not wait for the start of this program. It matches the words before the
+A script contains all commands, so that completion need not wait for the binary to start. It matches the words before the
 cursor against one pattern for each command. Arguments and values of flags are completed as file names.
 """
 

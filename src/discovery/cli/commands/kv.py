@@ -1,4 +1,4 @@
-"""`kv`: the key-value store."""
+"""`kv`: the KV store."""
 
 import base64
 import json
@@ -311,7 +311,7 @@ _SNAPSHOT: Final = Flag(
 
 KV: Final = Group(
     "kv",
-    "Reads and writes the key-value store",
+    "Reads and writes the KV store",
     {
         "get": Action(
             "kv get [options] [KEY_OR_PREFIX]",

@@ -1,4 +1,4 @@
-"""`lock`: runs a program only while a lock is held."""
+"""`lock`: runs a command only while a lock is held."""
 
 import contextlib
 import os
@@ -31,7 +31,7 @@ _NOT_ACQUIRED: Final = "Shutdown triggered or timeout during lock acquisition"
 
 
 class _Stop:
-    """Reason for stopping the program. If several reasons occur, only the first is kept."""
+    """Reason for stopping the command. If several reasons occur, only the first is kept."""
 
     def __init__(self) -> None:
         self.guard: Guard | None = None
@@ -65,9 +65,9 @@ def _run_lock(args: Arguments) -> int:
 
 
 def _run_with_lock(args: Arguments, client: Client, prefix: str, name: str) -> tuple[DistributedLock, int]:
-    """Acquire the lock, run the program and release the lock. Return the lock for the cleanup, and the exit code.
+    """Acquire the lock, run the command and release the lock. Return the lock for the cleanup, and the exit code.
 
-    Raise `KeyboardInterrupt` if the command is interrupted before the program starts.
+    Raise `KeyboardInterrupt` if `lock` is interrupted before the command starts.
     """
     with contextlib.ExitStack() as opened:
 
@@ -159,11 +159,11 @@ def _clean_up(args: Arguments, lock: DistributedLock) -> None:
     _log(args, "Cleanup succeeded" if done else "Cleanup aborted, lock in use")
 
 
-# --- The program ----------------------------------------------------------------------------------------------------
+# --- The command ----------------------------------------------------------------------------------------------------
 
 
 def _run_program(args: Arguments, lock: DistributedLock, session: Session, stop: _Stop) -> int:
-    """Run the program until it has ended, and return the exit code."""
+    """Run the command until it exits, and return the exit code."""
     _log(args, "Starting handler")
     has_stdin = args.flag("pass-stdin")
     program = Program(args.positional[1:], args.flag("shell"), os.getpgrp() if has_stdin else 0, lock.acquired_at)
@@ -208,7 +208,7 @@ def _monitor_lock(lock: DistributedLock, session: Session, retries: int, guard: 
 
 
 def _report_end(args: Arguments, reports: dict[Report, int | str], stop_reason: str) -> int:
-    """Print how the program has ended, and return the exit code."""
+    """Print how the command exited, and return the exit code."""
     code = reports.get(Report.ENDED)
     if not isinstance(code, int):
         print(reports[Report.NOT_STARTED], file=sys.stderr)
@@ -226,22 +226,22 @@ def _report_end(args: Arguments, reports: dict[Report, int | str], stop_reason: 
 
 LOCK: Final = Action(
     "lock [options] prefix child...",
-    "Runs a program while holding a lock, and stops it when the lock is lost",
+    "Runs a command while holding a lock, and stops it when the lock is lost",
     _run_lock,
     (
         *SERVER_FLAGS,
         Flag("n", FlagType.INT, "Maximum number of lock holders. More than one makes it a semaphore.", default=1),
-        Flag("name", help="Name of the session. Default: a name with the prefix and the program."),
-        Flag("child-exit-code", FlagType.BOOL, "Whether to exit with code 2 if the program fails."),
+        Flag("name", help="Name of the session. Default: a name with the prefix and the child command."),
+        Flag("child-exit-code", FlagType.BOOL, "Whether to exit with code 2 if the child command fails."),
         Flag("monitor-retry", FlagType.INT, "Number of retries if checking the lock fails.", default=3),
-        Flag("pass-stdin", FlagType.BOOL, "Whether the program inherits stdin."),
-        Flag("shell", FlagType.BOOL, "Whether to run the program in a shell.", default=True),
+        Flag("pass-stdin", FlagType.BOOL, "Whether the child command inherits stdin."),
+        Flag("shell", FlagType.BOOL, "Whether to run the command in a shell.", default=True),
         Flag("timeout", FlagType.DURATION, "Time to wait for the lock. 0: no limit."),
         Flag("try", FlagType.DURATION, "Time to wait for the lock. Deprecated, use -timeout.", same_as="timeout"),
         Flag("verbose", FlagType.BOOL, "Whether to print each step."),
     ),
     "The lock is the key <prefix>/.lock. It is compatible with all clients of Consul. If the servers do not confirm the lock "
-    "for 10s, the program and its child processes get SIGTERM, and 3s later SIGKILL. So they do if this command is killed. "
+    "for 10s, the command and its child processes get SIGTERM, and 3s later SIGKILL. The same happens if `lock` is killed. "
     "While it waits for the lock, the command outlasts outages and restarts of the agent, with a new session if necessary.",
     own_arguments=1,
     examples=("locks/report ./report.sh",),

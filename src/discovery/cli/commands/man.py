@@ -17,7 +17,7 @@ _HEAD: Final = rf""".TH DISCOVERY 1 "" "discovery {__version__}" "User Commands"
 .nh
 .ad l
 .SH NAME
-discovery \- service discovery, health checks and a key-value store
+discovery \- service discovery, health checks and a KV store
 .SH SYNOPSIS
 .B discovery
 .I command

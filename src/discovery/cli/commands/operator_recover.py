@@ -35,7 +35,7 @@ _CONFIRMATION: Final = "yes"
 
 
 class _Salvage(NamedTuple):
-    """Recovery plan for a damaged Raft group other than the main one, such as `range 7`."""
+    """Recovery plan for a corrupt Raft group other than the main one, such as `range 7`."""
 
     name: str
     best: Survivor
@@ -87,7 +87,7 @@ def _create_plans(args: Arguments) -> tuple[RecoveryPlan | None, list[_Salvage],
         if not salvages:
             raise RecoveryRefused(
                 "\n".join(
-                    [f"{directories[0]} has no folder {RAFT_DIRECTORY}, and no damaged range that can be recovered", *notes]
+                    [f"{directories[0]} has no directory {RAFT_DIRECTORY}, and no corrupt range that can be recovered", *notes]
                 )
             )
         return None, salvages, notes
@@ -102,7 +102,7 @@ def _create_plans(args: Arguments) -> tuple[RecoveryPlan | None, list[_Salvage],
 def _plan_group(name: str, replicas: Mapping[Path, ServerId], notes: list[str]) -> _Salvage | None:
     """Return the recovery plan for one Raft group, or None if the group needs no change or cannot be recovered.
 
-    The reason for a refusal is added to `notes` instead of being raised, so that the other groups can continue.
+    The reason for a rejection is added to `notes` instead of being raised, so that the other groups can continue.
     """
     own, *copies = replicas.items()
     others = []
@@ -157,7 +157,7 @@ def _format_plan(plan: RecoveryPlan) -> str:
     if plan.damage is not None:
         damaged = ", ".join(survivor.id for survivor in plan.survivors if survivor.damaged)
         newest = (
-            f"These servers have damaged files: {damaged}.\nThe intact parts of all logs will become the log of {plan.best.id}."
+            f"These servers have corrupt files: {damaged}.\nThe intact parts of all logs will become the log of {plan.best.id}."
         )
     return "\n\n".join(
         (
@@ -225,7 +225,7 @@ def _format_result(plan: RecoveryPlan | None, copies: Sequence[Path]) -> str:
     return (
         f"Done. The log as it was is in {', '.join(map(str, copies))}.\n{start}\n"
         'If the cluster has ranges, run "discovery range recover -all" when all survivors run and have a leader.\n'
-        "Ranges that have lost their majority stay unavailable until then. It may lose writes too, and shows its plan first."
+        "Ranges that have lost quorum stay unavailable until then. It may lose writes too, and shows its plan first."
     )
 
 
@@ -279,7 +279,7 @@ RECOVER: Final = Action(
     ),
     "DATA_DIR are the data directories of the surviving servers, which must be stopped. The command refuses to run while a "
     "quorum may still exist. It creates a copy of the log before it changes it. Acknowledged writes may be lost; the plan "
-    "says which. If logs are damaged, pass the directories of all servers, as copies from other machines if necessary. Their "
+    "says which. If logs are corrupt, pass the directories of all servers, as copies from other machines if necessary. Their "
     "intact parts then become the log of the first DATA_DIR. The same holds for each range with a replica there. If "
     "ranges.data_dir is set, repeat the command with those directories.",
     examples=("-dry-run /var/lib/discovery",),

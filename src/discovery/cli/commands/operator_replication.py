@@ -63,7 +63,7 @@ REPLICATION: Final = Group(
             "Lets a secondary datacenter copy from a primary one that is another cluster",
             _accept_primary,
             SERVER_FLAGS,
-            "This deletes the policies, roles, global tokens, intentions and configuration entries that the primary datacenter "
+            "This deletes the policies, roles, global tokens, intentions and config entries that the primary datacenter "
             'does not have, also those that deny. Run "discovery snapshot save" first. It needs operator:write and acl:write, or '
             "a management token of the new primary datacenter.",
         ),

@@ -35,9 +35,7 @@ def _compare(args: Arguments) -> int:
 def advise_repair(names: list[str], *, has_majority: bool) -> str:
     """Return what an operator should do about the servers that differ."""
     if not has_majority:
-        return (
-            "No majority of the voters has the same state. Start all servers and compare again, or see docs/operations/troubleshooting.md."
-        )
+        return "No majority of voters has the same state. Start all servers and retry, or see docs/operations/troubleshooting.md."
     return (
         f'Run "discovery operator state repair {names[0]}". The cluster then loses what only that server has, '
         'so first save that with "discovery snapshot save -stale" at its agent.'
@@ -53,7 +51,9 @@ def _repair(args: Arguments) -> None:
     client = create_client(args)
     with error_context("Error repairing the server"):
         server = client.put("/v1/operator/state/repair", params={"node": args.positional[0]}).json()
-    print(f"Server {server['Node']} keeps its files in a folder differing-NUMBER, and gets the leader's state", file=sys.stderr)
+    print(
+        f"Server {server['Node']} keeps its files in a directory differing-NUMBER, and gets the leader's state", file=sys.stderr
+    )
     remaining = args.duration("timeout") / 1e9
     backoff = Backoff(first_seconds=2.0, max_seconds=_MAX_POLL_SECONDS)
     while True:
@@ -104,7 +104,7 @@ STATE: Final = Group(
                 FORMAT,
                 Flag("timeout", FlagType.DURATION, "Time to wait until the server agrees.", Duration.from_seconds(600)),
             ),
-            "The agent of the server restarts, keeps its log and snapshots in another folder, and receives the state of the "
+            "The agent of the server restarts, keeps its log and snapshots in another directory, and receives the state of the "
             "leader. The cluster loses what only this server has. It does not vote until it has the new state. If only its "
             "replica of a range differs, only that replica restarts.",
             examples=("host3",),

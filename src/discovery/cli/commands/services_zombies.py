@@ -28,7 +28,7 @@ from discovery.tasks import runtime
 class Zombie(NamedTuple):
     """Instance whose registration may be left over.
 
-    `why` explains this to people. `reason` is a code for programs: `dead-node`, `duplicate` or `critical`.
+    `why` explains this to people. `reason` is a code for scripts: `dead-node`, `duplicate` or `critical`.
     """
 
     service: str
@@ -65,7 +65,7 @@ def find_critical_checks(entries: Iterable[CheckServiceNode]) -> set[CriticalChe
 def find_critical_since(entries: Sequence[CheckServiceNode]) -> dict[CriticalCheck, float] | None:
     """Return the Unix time at which each critical check became critical, or None if no check has such a time.
 
-    Old data and Consul's data lack these times. So a check without a time changed before all checks that have one, and it
+    Old data and Consul's data do not have these times. So a check without a time changed before all checks that have one, and it
     gets the oldest known time.
     """
     times = {
@@ -110,7 +110,7 @@ def _find_duplicates(entries: Iterable[CheckServiceNode]) -> Iterable[Zombie]:
 
 
 def _is_one_program(group: Sequence[CheckServiceNode]) -> bool:
-    """Return whether the instances that share an address and port are probably one program, and so not duplicates.
+    """Return whether the instances that share an address and port are probably one application, and so not duplicates.
 
     That holds for a single instance, and for services with different names on one node without a critical check.
     """
@@ -155,8 +155,8 @@ def _list_zombies(args: Arguments) -> None:
 def _read_entries(client: Client) -> list[CheckServiceNode]:
     """Return all service instances of the catalog with their checks.
 
-    Consul's agents have no endpoint for this, so they get one request for each service. Their responses lack the time at which
-    each check changed its status.
+    Consul's agents have no endpoint for this, so they get one request for each service. Their responses do not have the time at
+    which each check changed its status.
     """
     with error_context("Error reading the catalog"):
         services = client.get("/v1/health/services", accept=(200, 404))

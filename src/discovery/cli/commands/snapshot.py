@@ -93,7 +93,7 @@ def _save(args: Arguments) -> None:
         chunks = create_client(args).with_progress(progress.advance).download("/v1/snapshot")
         meta, unknown = write_verified(args.load_schema(), path, chunks, progress)
     if unknown:
-        print(f"Warning: only the checksums were verified, because this program cannot decode it: {unknown}", file=sys.stderr)
+        print(f"Warning: only the checksums were verified, because this binary cannot decode it: {unknown}", file=sys.stderr)
     outcome = "Saved" if unknown else "Saved and verified"
     print_result(args, f"{outcome} snapshot to index {meta.index}", {"File": str(path), "Index": meta.index})
 
@@ -174,9 +174,9 @@ def _measure_keys(args: Arguments, file: BinaryIO, conversion: Any) -> list[dict
 
 
 def _find_format(schema: Schema, file: BinaryIO) -> SnapshotFormat | None:
-    """Return the format of a snapshot that another program, such as Consul, has written.
+    """Return the format of a snapshot that another product, such as Consul, has written.
 
-    Return None for our own snapshots, for a pipe, and for a damaged file, which the verification reports later.
+    Return None for our own snapshots, for a pipe, and for a corrupt file, which the verification reports later.
     """
     if not file.seekable():
         return None
@@ -188,7 +188,7 @@ def _find_format(schema: Schema, file: BinaryIO) -> SnapshotFormat | None:
 
 
 def _convert(schema: Schema, file: BinaryIO) -> Any:
-    """Return the `Conversion` of a snapshot of another program, or None. Raises `CommandError`."""
+    """Return the `Conversion` of another product's snapshot, or None. Raises `CommandError`."""
     foreign = _find_format(schema, file)
     try:
         return import_module(foreign.module).Conversion(file) if foreign else None
@@ -197,7 +197,7 @@ def _convert(schema: Schema, file: BinaryIO) -> Any:
 
 
 def _describe_conversion(schema: Schema, file: BinaryIO, conversion: Any) -> tuple[dict[str, object], str]:
-    """Describe which data a restore keeps and loses if another program, such as Consul, has written the snapshot.
+    """Describe which data a restore keeps and loses if another product, such as Consul, has written the snapshot.
 
     Return the description as fields for JSON and as text. Both are empty for our own snapshots.
     """
@@ -208,7 +208,7 @@ def _describe_conversion(schema: Schema, file: BinaryIO, conversion: Any) -> tup
 
 
 def _verify(schema: Schema, archive: BinaryIO) -> tuple[ArchiveMeta, str]:
-    """Check the checksums, and decode the state as a restore does, unless another program wrote it. Raises `CommandError`.
+    """Check the checksums, and decode the state as a restore does, unless another product wrote it. Raises `CommandError`.
 
     Return the metadata and a text. The text is empty, unless it explains that only a later release can decode the state.
     """
@@ -287,7 +287,7 @@ def _restore_all(args: Arguments, name: str) -> None:
 def _has_tokens(schema: Schema, file: BinaryIO, conversion: Any) -> bool:
     """Return whether a snapshot contains ACL tokens.
 
-    Return False if this program cannot read it, because the servers may still be able to.
+    Return False if this binary cannot read it, because the servers may still be able to.
     """
     try:
         return any(section == "acl_tokens" for section, _ in _read_sections(schema, file, conversion))
@@ -296,7 +296,7 @@ def _has_tokens(schema: Schema, file: BinaryIO, conversion: Any) -> bool:
 
 
 def _has_peerings(schema: Schema, file: BinaryIO) -> bool:
-    """Return whether the cluster of a snapshot has ever had a peering, or False if this program cannot read the snapshot."""
+    """Return whether the cluster of a snapshot has ever had a peering, or False if this binary cannot read the snapshot."""
     file.seek(0)
     try:
         return "peering" in read_capabilities(schema, read_state(file))
@@ -500,7 +500,7 @@ SNAPSHOT: Final = Group(
                 Flag(
                     "only",
                     FlagType.LIST,
-                    "Prefix of the keys to restore. Keys with this prefix that the snapshot lacks are deleted. "
+                    "Prefix of the keys to restore. Keys with this prefix that are not in the snapshot are deleted. "
                     "All other data remains. May be repeated.",
                     metavar="kv/prefix",
                 ),

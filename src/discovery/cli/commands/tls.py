@@ -1,4 +1,4 @@
-"""`tls`: certificate authorities and certificates for agents."""
+"""`tls`: CAs and certificates for agents."""
 
 import itertools
 from pathlib import Path
@@ -27,7 +27,7 @@ _SERVER_WARNING: Final = """\
 ==> WARNING: a server certificate allows its owner to act as a server
     and to read the complete state of the cluster, including keys and
     ACL tokens. Copy it to server nodes only, and protect it like the
-    key of the certificate authority."""
+    key of the CA."""
 
 
 def _save_certificate(args: Arguments, certificate: x509.Certificate, key: ec.EllipticCurvePrivateKey, stem: str) -> None:
@@ -98,21 +98,19 @@ def _find_free_stem(stem: str) -> str:
 
 _CA: Final = Group(
     "tls ca",
-    "Creates certificate authorities",
+    "Creates CAs",
     {
         "create": Action(
             "tls ca create [options]",
-            "Creates a certificate authority",
+            "Creates a CA",
             _create_ca,
             (
                 FORMAT,
                 Flag("days", FlagType.INT, "Validity in days.", default=1825),
                 Flag("domain", help="Domain of the agents.", default="consul"),
                 Flag("cluster-id", help="ID of the cluster, for a SPIFFE ID in the certificate."),
-                Flag("common-name", help="Name of the authority. Default: a name with its serial number."),
-                Flag(
-                    "name-constraint", FlagType.BOOL, "Whether to restrict the authority to names in the domain, and localhost."
-                ),
+                Flag("common-name", help="Common name of the CA. Default: a name with its serial number."),
+                Flag("name-constraint", FlagType.BOOL, "Whether to restrict the CA to names in the domain, and localhost."),
                 Flag("additional-name-constraint", FlagType.LIST, "Additional domain for -name-constraint. May be repeated."),
             ),
             "It writes the certificate to <domain>-agent-ca.pem and the key to <domain>-agent-ca-key.pem.",
@@ -138,8 +136,8 @@ _CERT: Final = Group(
                 Flag("domain", help="Domain of the agents.", default="consul"),
                 Flag("node", help="Node name, for the additional name <node>.server.<datacenter>.<domain>. Requires -server."),
                 Flag("days", FlagType.INT, "Validity in days.", default=365),
-                Flag("ca", help="File with the certificate of the authority.", default="#DOMAIN#-agent-ca.pem"),
-                Flag("key", help="File with the key of the authority.", default="#DOMAIN#-agent-ca-key.pem"),
+                Flag("ca", help="CA certificate file.", default="#DOMAIN#-agent-ca.pem"),
+                Flag("key", help="CA private key file.", default="#DOMAIN#-agent-ca-key.pem"),
                 Flag("additional-dnsname", FlagType.LIST, "Additional DNS name. May be repeated."),
                 Flag("additional-ipaddress", FlagType.LIST, "Additional IP address. May be repeated."),
             ),
@@ -154,7 +152,7 @@ _CERT: Final = Group(
 
 TLS: Final = Group(
     "tls",
-    "Creates certificate authorities and certificates",
+    "Creates CAs and certificates",
     {
         "ca": _CA,
         "cert": _CERT,

@@ -1,7 +1,7 @@
 """`tls init`: the certificates, the gossip key and the configuration files of a cluster.
 
-The command writes one folder for each host. If it runs again in the same directory, it creates only what is missing, with the
-same authority and gossip key. `init` writes a more complete setup. This command remains for clusters that were set up with it.
+The command writes one directory for each host. If it runs again in the same directory, it creates only what is missing, with the
+same CA and gossip key. `init` writes a more complete setup. This command remains for clusters that were set up with it.
 """
 
 import json
@@ -30,14 +30,12 @@ from discovery.cli.init.recommended_config import Cluster, format_tls
 from discovery.cli.output import FORMAT, print_result
 from discovery.cli.values import read_file
 
-# Less strict than in `init`, because the folders of earlier runs have these names.
+# Less strict than in `init`, because the directories of earlier runs have these names.
 _DNS_NAME: Final = re.compile(r"(?!-)[A-Za-z0-9-]+(\.[A-Za-z0-9-]+)*")
-_ADVICE: Final = (
-    "For a new cluster, use `discovery init`: it also sets up access control, the web interface, metrics and backups."
-)
+_ADVICE: Final = "For a new cluster, use `discovery init`: it also sets up ACLs, the web UI, metrics and backups."
 
 _TEMPLATE: Final = """\
-# Configuration of {title}. "discovery tls init" created it with the certificates in the folder tls.
+# Configuration of {title}. "discovery tls init" created it with the certificates in the directory tls.
 # It contains the gossip key, so only the user of the agent may read it.
 
 datacenter = {datacenter}
@@ -70,7 +68,7 @@ def _init(args: Arguments) -> None:
             # Its certificate may be for the other role.
             raise CommandError(f"{key} already exists.")
         files |= create_tls_files(cluster, authority, host, roles[host], args.number("days"))
-        # Written last, because it marks the folder as complete.
+        # Written last, because it marks the directory as complete.
         files[Path(host, f"{roles[host]}.hcl")] = _format_configuration(args, host, roles[host], gossip_key).encode()
     write_new_files(files)
     result = {"CA": f"{args.text('domain')}-agent-ca.pem", "Servers": servers, "Clients": clients, "Created": created}
@@ -78,7 +76,7 @@ def _init(args: Arguments) -> None:
 
 
 def _check_arguments(args: Arguments, servers: Sequence[str], clients: Sequence[str]) -> None:
-    """Refuse invalid arguments before the first file is written."""
+    """Reject invalid arguments before the first file is written."""
     check_names(servers, clients, args.text("dc"))
     if Path(RECORD_FILE).exists() and not Path(GOSSIP_KEY_FILE).exists() and list_hosts("server"):
         # A new gossip key would not fit the files that are there.
@@ -113,7 +111,7 @@ def _describe(args: Arguments, created: Sequence[str]) -> str:
         return "==> All hosts have their files already. Use `tls cert renew` to renew certificates."
     target = args.text("config-dir")
     name = program_name()
-    lines = ["==> Copy the content of each folder to its host:", ""]
+    lines = ["==> Copy the content of each directory to its host:", ""]
     for host in created:
         machine = "every machine with a client agent" if host == SHARED_CLIENT else host
         lines.append(f"      {host}/  ->  {machine}, {target}")
@@ -138,9 +136,9 @@ INIT: Final = Action(
         Flag("dc", help="Datacenter of the agents.", default="dc1"),
         Flag("domain", help="Domain of the agents.", default="consul"),
         Flag("days", FlagType.INT, "Validity of the certificates of agents in days.", default=365),
-        Flag("config-dir", help="Folder on the hosts to which you copy the files.", default="/etc/discovery"),
+        Flag("config-dir", help="Directory on the hosts to which you copy the files.", default="/etc/discovery"),
     ),
-    "Each HOST is the IP address or DNS name of a server. The command writes a certificate authority and a gossip key to the "
-    "current directory, and one folder for each host. Run it again with more hosts to add them to the cluster. " + _ADVICE,
+    "Each HOST is the IP address or DNS name of a server. The command writes a CA and a gossip key to the "
+    "current directory, and one directory for each host. Run it again with more hosts to add them to the cluster. " + _ADVICE,
     examples=("10.0.0.1 10.0.0.2 10.0.0.3",),
 )

@@ -66,7 +66,7 @@ def _renew(args: Arguments) -> None:
 def _find_certificates(authority_path: str) -> tuple[Sequence[str], dict[str, str]]:
     """Return the certificate files to renew below the current directory, and the reason for each file that is skipped.
 
-    The hosts' own certificates are always renewed. Any other certificate is renewed only if the hosts already trust the authority
+    The hosts' own certificates are always renewed. Any other certificate is renewed only if the hosts already trust the CA
     that issued it. Otherwise the renewal would give the certificate's owner access to the cluster.
     """
     hosts = set(Path().glob("*/tls/agent.pem"))
@@ -87,7 +87,7 @@ def _find_certificates(authority_path: str) -> tuple[Sequence[str], dict[str, st
         elif any(_is_issued_by(found[0], authority) for authority in trusted):
             paths.append(str(path))
         else:
-            others[str(path)] = "is from an authority that the hosts do not trust. To give it access, pass it as FILE."
+            others[str(path)] = "is from a CA that the hosts do not trust. To give it access, pass it as FILE."
     return paths, others
 
 
@@ -120,7 +120,7 @@ def _read_certificate(path: str) -> x509.Certificate:
     except ValueError:
         raise CommandError(f"{path} is not a PEM certificate") from None
     if is_authority(certificate):
-        raise CommandError(f"{path} is an authority. docs/operations/rotate-credentials.md explains how to replace it.")
+        raise CommandError(f"{path} is a CA. docs/operations/rotate-credentials.md explains how to replace it.")
     return certificate
 
 
@@ -146,9 +146,10 @@ RENEW: Final = Action(
         FORMAT,
         Flag("days", FlagType.INT, "Validity in days.", default=365),
         Flag("expires-within", FlagType.UINT, "Renew only certificates that expire within this number of days. 0: all."),
-        Flag("ca", help="File with the certificate of the authority.", default="consul-agent-ca.pem"),
-        Flag("key", help="File with the key of the authority.", default="consul-agent-ca-key.pem"),
+        Flag("ca", help="CA certificate file.", default="consul-agent-ca.pem"),
+        Flag("key", help="CA private key file.", default="consul-agent-ca-key.pem"),
     ),
-    "Without FILE, it renews all certificates of the cluster in this directory and its folders, and names the others. An agent "
+    "Without FILE, it renews all certificates of the cluster in this directory and its subdirectories, "
+    "and names the others. An agent "
     "uses a renewed certificate without a restart.",
 )

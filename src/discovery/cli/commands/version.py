@@ -1,4 +1,4 @@
-"""`version`: versions of this program and of the compatible Consul release."""
+"""`version`: versions of this binary and of the compatible Consul release."""
 
 from typing import Final
 
@@ -29,7 +29,7 @@ def _show_version(args: Arguments) -> None:
 
 VERSION: Final = Action(
     "version [options]",
-    "Shows the version of this program and of the compatible Consul release",
+    "Shows the version of this binary and of the compatible Consul release",
     _show_version,
     (FORMAT,),
 )

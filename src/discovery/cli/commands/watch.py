@@ -1,4 +1,4 @@
-"""`watch`: prints selected data once, or runs a program whenever the data changes."""
+"""`watch`: prints selected data once, or runs a command whenever the data changes."""
 
 import contextlib
 import json
@@ -86,7 +86,7 @@ def _warn_hidden(query: WatchQuery, token_source: str | None) -> None:
 
 
 def _run_program(args: Arguments, index: int, result: str) -> None:
-    """Run the program with the result on its stdin. Raise `CommandError` if it fails."""
+    """Run the command with the result on its stdin. Raise `CommandError` if it fails."""
     process: subprocess.Popen[bytes] | None = None
     is_interrupted = False
 
@@ -101,7 +101,7 @@ def _run_program(args: Arguments, index: int, result: str) -> None:
         process = subprocesses.start(args.positional, shell=args.flag("shell"), stdin=subprocess.PIPE, variables=variables)
         if is_interrupted:
             stop()
-        # `communicate` ignores the error if the program does not read its stdin.
+        # `communicate` ignores the error if the command does not read its stdin.
         process.communicate(result.encode(errors="surrogateescape"))
     if is_interrupted:
         raise KeyboardInterrupt
@@ -111,7 +111,7 @@ def _run_program(args: Arguments, index: int, result: str) -> None:
 
 WATCH: Final = Action(
     "watch [options] -type=TYPE [child...]",
-    "Shows selected data, or runs a program with the data on its stdin whenever it changes",
+    "Shows selected data, or runs a command with the data on its stdin whenever it changes",
     _watch,
     (
         *SERVER_FLAGS,
@@ -129,7 +129,7 @@ WATCH: Final = Action(
         Flag(
             "shell",
             FlagType.BOOL,
-            "Whether to run the program in a shell.",
+            "Whether to run the command in a shell.",
             default=True,
             needs=(ARGUMENTS,),
             is_dispensable=True,

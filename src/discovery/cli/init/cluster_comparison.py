@@ -40,7 +40,7 @@ class Comparison:
         """Reasons why the comparison is incomplete."""
 
     def compare_authority(self, client: Client, authority_file: str) -> None:
-        """Check that a host which trusts only the authority in `authority_file` accepts the server's certificate.
+        """Check that a host which trusts only the CA in `authority_file` accepts the server's certificate.
 
         This is the first request, so it also shows whether any server responds.
         """
@@ -52,7 +52,7 @@ class Comparison:
             if ": tls: " in error.problem:
                 self.differences.append(
                     f"The servers and {Path(tls.cert).parent} do not accept each other's certificates. One has expired, or they"
-                    " have different authorities. See docs/operations/rotate-credentials.md."
+                    " have different CAs. See docs/operations/rotate-credentials.md."
                 )
             raise
         endpoint = client.endpoint.move_to((client.endpoint.servers or [client.endpoint.authority])[0])
@@ -64,8 +64,8 @@ class Comparison:
             if ": tls: " not in error.problem:
                 raise
             self.differences.append(
-                f"The certificate of {endpoint.host} is not from the authority in {authority_file}, so new hosts cannot join."
-                " Finish the change of the authority (docs/operations/rotate-credentials.md), or restore that file and its key."
+                f"The certificate of {endpoint.host} is not from the CA in {authority_file}, so new hosts cannot join."
+                " Finish the CA rotation (docs/operations/rotate-credentials.md), or restore that file and its key."
             )
 
     def compare_tokens(self, client: Client, copies: Mapping[str, Sequence[str]]) -> None:
@@ -81,7 +81,7 @@ class Comparison:
                 self._replace_token(name, next((one for one in others if _find_missing_rights(client, name, one) == []), ""))
             elif missing:
                 effect = ", so Prometheus gets 403" if name == "metrics" else ""
-                self.differences.append(f"The token {name} lacks {', '.join(missing)}{effect}. {_advise_on_rights(name)}")
+                self.differences.append(f"The token {name} does not have {', '.join(missing)}{effect}. {_advise_on_rights(name)}")
 
     def _replace_token(self, name: str, secret: str) -> None:
         problem = f"The cluster does not know the token {name} of {RECORD_FILE}."
@@ -125,13 +125,13 @@ class Comparison:
             found |= matching
             if not matching:
                 self.differences.append(
-                    f"The server {server['Node']} ({address}) has no folder here. Name it too, unless you are replacing it."
+                    f"The server {server['Node']} ({address}) has no directory here. Name it too, unless you are replacing it."
                 )
         self.differences += [f"{host} is not a server of the cluster yet. Start it." for host in hosts if host not in found]
 
 
 def _find_missing_rights(client: Client, name: str, secret: str) -> list[str] | None:
-    """Return the rights that a token lacks, or None if the cluster does not know it."""
+    """Return the permissions that a token does not have, or None if the cluster does not know it."""
     rights = _RIGHTS.get(name, ())
     query = [dict(zip(("Resource", "Access"), right.split(":"), strict=True)) for right in rights]
     try:
@@ -152,7 +152,7 @@ def _advise_on_rights(name: str) -> str:
 
 
 def list_server_names(host: str) -> set[str]:
-    """Return the addresses and the node name by which the cluster may know the server of a folder."""
+    """Return the addresses and the node name by which the cluster may know the server of a directory."""
     return {host} if is_ip(host) else {host.partition(".")[0], *_resolve(host)}
 
 

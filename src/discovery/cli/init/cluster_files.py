@@ -1,4 +1,4 @@
-"""What `init` and `tls init` share: a directory with an authority, and a folder with certificates for each host."""
+"""What `init` and `tls init` share: a directory with a CA, and a directory with certificates for each host."""
 
 import base64
 import ipaddress
@@ -35,7 +35,7 @@ RECORD_FILE: Final = "cluster.json"
 GOSSIP_KEY_FILE: Final = "gossip.key"
 """File in which `tls init` stores the gossip key."""
 SHARED_CLIENT: Final = "client"
-"""Name of the folder with the files for all client agents that have no folder of their own."""
+"""Name of the directory with the files for all client agents that have no directory of their own."""
 _GOSSIP_KEY_BYTES: Final = 32
 _DATACENTER: Final = re.compile(r"[a-z0-9_-]+")
 _CA_DAYS: Final = 1825
@@ -88,9 +88,9 @@ def create_gossip_key() -> str:
 
 
 def open_authority(domain: str, *, may_create: bool) -> tuple[Authority, Files]:
-    """Return the certificate authority in the current directory, and the files that the caller must still write.
+    """Return the CA in the current directory, and the files that the caller must still write.
 
-    If there is no authority and `may_create` is set, create one. Only a new authority has files to write. Raises `CommandError`.
+    If there is no CA and `may_create` is set, create one. Only a new CA has files to write. Raises `CommandError`.
     """
     certificate = Path(f"{domain}-agent-ca.pem")
     key = Path(f"{domain}-agent-ca-key.pem")
@@ -103,9 +103,9 @@ def open_authority(domain: str, *, may_create: bool) -> tuple[Authority, Files]:
 def create_tls_files(
     cluster: Cluster, authority: Authority, folder: str, role: str, days: int, *, for_browser: bool = False
 ) -> Files:
-    """Return the TLS files to write to a host's folder. Raises `CommandError`.
+    """Return the TLS files to write to a host's directory. Raises `CommandError`.
 
-    The files are the authority's certificate, and a new key with its certificate if the folder has none yet.
+    The files are the CA's certificate, and a new key with its certificate if the directory has none yet.
     """
     key_path = Path(folder, "tls/agent-key.pem")
     certificate_path = Path(folder, "tls/agent.pem")

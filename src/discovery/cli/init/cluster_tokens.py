@@ -32,7 +32,7 @@ class HostToken(NamedTuple):
 
 
 def read_token(folder: str, datacenter: str) -> HostToken | None:
-    """Return the agent or replication token that is specific to this folder, or None if it has only shared tokens."""
+    """Return the agent or replication token that is specific to this directory, or None if it has only shared tokens."""
     path = Path(folder, "secrets.hcl")
     node = read_setting(path, "node_name")
     secret = read_setting(path, "agent" if node else "replication")
@@ -40,7 +40,7 @@ def read_token(folder: str, datacenter: str) -> HostToken | None:
 
 
 def create_operator_client(operator: str, servers: Sequence[str], token: str) -> Client:
-    """Return a client for the first of `servers` that responds. `operator` is the folder with the certificate."""
+    """Return a client for the first of `servers` that responds. `operator` is the directory with the certificate."""
     files = TlsFiles(f"{operator}/tls/ca.pem", cert=f"{operator}/tls/agent.pem", key=f"{operator}/tls/agent-key.pem")
     addresses = [format_https_address(host) for host in servers]
     endpoint = Endpoint(tls=files, token=token).move_to(addresses[0])._replace(servers=addresses)
@@ -50,10 +50,10 @@ def create_operator_client(operator: str, servers: Sequence[str], token: str) ->
 def create_missing(tokens: Sequence[HostToken], servers: Sequence[str], operator: str, management: str) -> list[HostToken]:
     """Create those of `tokens` that do not exist yet, and return them. The first of `servers` that responds is used.
 
-    `operator` is the folder with the operator's certificate. Raises `StatusError` if a server refuses, and `RequestError` if none
-    responds.
+    `operator` is the directory with the operator's certificate. Raises `StatusError` if a server rejects, and `RequestError` if
+    none responds.
     """
-    failure = RequestError("the primary datacenter has no folder of a server")
+    failure = RequestError("the primary datacenter has no directory of a server")
     created = []
     for host in servers:
         client = create_operator_client(operator, [host], management)

@@ -1,7 +1,7 @@
 """`init`: the certificates, secrets and configuration files of a production cluster.
 
-The command writes one folder for each host, one for the operator and one for Prometheus. If it runs again in the same directory,
-it creates what is missing, with the same authority and secrets. It prepares all files before it writes the first one.
+The command writes one directory for each host, one for the operator and one for Prometheus. If it runs again in the same
+directory, it creates what is missing, with the same CA and secrets. It prepares all files before it writes the first one.
 
 `site.hcl` and `prometheus.yml` belong to the operator, and are created once. `-overwrite` replaces the other settings, but stops
 if the operator has edited them (`generated_files.py`).
@@ -91,11 +91,11 @@ _DIRECTORY: Final = re.compile(r"(?:/[\w.@:+-]+)+")
 _DEFAULTS: Final = Cluster(())
 
 _ENVIRONMENT: Final = """\
-{notice} Your settings belong in site.sh in this folder.
+{notice} Your settings belong in site.sh in this directory.
 # Settings of the command line for this cluster. Load them in bash or zsh with:  . {operator}/env.sh
 discovery_files=$(CDPATH= cd "$(dirname "${{BASH_SOURCE[0]:-$0}}")" && pwd)
 export CONSUL_HTTP_ADDR="https://{address}"
-# If that server is down, the commands of discovery use the next one. Other programs read only CONSUL_HTTP_ADDR.
+# If that server is down, the commands of discovery use the next one. Other tools read only CONSUL_HTTP_ADDR.
 export {variable}="{urls}"
 export CONSUL_CACERT="$discovery_files/tls/ca.pem"
 export CONSUL_CLIENT_CERT="$discovery_files/tls/agent.pem"
@@ -113,22 +113,22 @@ _NEXT_STEPS: Final = """\
       . {operator}/env.sh
       {program} members
 
-==> Open the web interface through SSH, and log in with the token in {operator}/management.token:
+==> Open the web UI through SSH, and log in with the token in {operator}/management.token:
 
       ssh -N -L 8500:127.0.0.1:8500 {server}
       http://localhost:8500/ui/
 
-    Without SSH, import {operator}/{browser_file} (password: {password}) and the authority {operator}/tls/ca.pem in your browser:
+    Without SSH, import {operator}/{browser_file} (password: {password}) and the CA {operator}/tls/ca.pem in your browser:
 
       https://{address}/ui/
 
-==> To let all programs of a machine resolve NAME.service.{domain}, copy the file for its resolver, with mode 644, and restart it:
+==> To resolve NAME.service.{domain} system-wide, copy the file for your resolver with mode 644, and restart the resolver:
 
       {config_dir}/resolver/systemd-resolved.conf  ->  /etc/systemd/resolved.conf.d/discovery.conf
       {config_dir}/resolver/dnsmasq.conf           ->  /etc/dnsmasq.d/discovery.conf
       {config_dir}/resolver/unbound.conf           ->  /etc/unbound/unbound.conf.d/discovery.conf
 
-==> Put your own settings into site.hcl in the folder of an agent. It has suggestions, and later runs keep it.
+==> Put your own settings into site.hcl in the directory of an agent. It has suggestions, and later runs keep it.
 ==> Name your Alertmanager in {prometheus}/prometheus.yml, and import {prometheus}/dashboard.json into Grafana.
 ==> Each server saves a backup every hour in {backup_dir}.{backup_access}
 ==> Protect this directory, and keep a copy: it gives access to the whole cluster."""
@@ -138,7 +138,7 @@ _REPLACED_SECRETS: Final = """\
     serf/*.keyring in its data directory, and start it.
 """
 _BACKUP_ACCESS: Final = """
-    Create this folder for the user of the agent. With systemd, also enter these lines in "systemctl edit discovery":
+    Create this directory for the user of the agent. With systemd, also enter these lines in "systemctl edit discovery":
 
       [Service]
       ReadWritePaths={backup_dir}
@@ -169,10 +169,10 @@ class _Record(msgspec.Struct, frozen=True, omit_defaults=True):
         return self.promoted or self.datacenter
 
     def get_suffix(self, datacenter: str) -> str:
-        """Return the suffix of a datacenter's shared folders, such as `_dc2`.
+        """Return the suffix of a datacenter's shared directories, such as `_dc2`.
 
-        It is empty for the first datacenter. Such a folder cannot collide with a host's folder, because host names contain no
-        underscore.
+        It is empty for the first datacenter. Such a directory cannot collide with a host's directory, because host names contain
+        no underscore.
         """
         return "" if datacenter == self.datacenter else f"_{datacenter}"
 
@@ -199,7 +199,7 @@ def _init(args: Arguments) -> None:
 
 
 def _write_datacenter(args: Arguments, former: _Record | None) -> None:
-    """Write the folders of one datacenter, create the tokens of its new folders, and print the result."""
+    """Write the directories of one datacenter, create the tokens of its new directories, and print the result."""
     if args.flag("discard-edits") and not args.flag("overwrite"):
         raise UsageError("-discard-edits has no effect without -overwrite. Add that option")
     datacenters = _find_datacenters(former)
@@ -306,7 +306,8 @@ def _find_stale_datacenters(record: _Record, own: str) -> list[str]:
         if any(read_setting(Path(host, "secrets.hcl"), key) != value for key, value in expected.items())
     }
     return [
-        f"The folders of {name} have other secrets. Run:\n{program_name()} init -overwrite -dc={name} -domain={record.domain} "
+        f"The directories of {name} have other secrets. "
+        f"Run:\n{program_name()} init -overwrite -dc={name} -domain={record.domain} "
         + " ".join(host for host in servers if datacenters[host] == name)
         for name in sorted(stale - {own})
     ]
@@ -322,7 +323,7 @@ def _describe_comparison(comparison: Comparison) -> list[str]:
         if texts:
             lines += [title, "", *(f"      {text}".replace("\n", "\n        ") for text in texts), ""]
     return lines or [
-        f"==> The running cluster has the gossip key and the tokens of {RECORD_FILE}, this authority and these servers.",
+        f"==> The running cluster has the gossip key and the tokens of {RECORD_FILE}, this CA and these servers.",
         "",
     ]
 
@@ -374,7 +375,7 @@ def _require_record(args: Arguments, record: _Record | None, flag: str, *allowed
     Raise `UsageError` if hosts or other options are given too, and `CommandError` if there is no record.
     """
     if args.positional or set(args.explicit) - {flag, "format", *allowed}:
-        scope = "takes one machine" if flag == "retire" else "applies to all folders of this directory"
+        scope = "takes one machine" if flag == "retire" else "applies to all generated directories"
         raise UsageError(f"-{flag} {scope}. Leave out the hosts and the other options")
     if record is None:
         raise CommandError(f"{RECORD_FILE} is missing. Run the command in the directory of `{program_name()} init`.")
@@ -386,7 +387,7 @@ def _replace_tokens(args: Arguments, record: _Record) -> None:
     datacenters = _find_datacenters(record)
     servers = [host for host in list_hosts("server") if datacenters[host] == primary]
     if not servers:
-        raise CommandError(f"No folder is for a server of {primary}. Run `{program_name()} init` with the servers.")
+        raise CommandError(f"There is no server directory for {primary}. Run `{program_name()} init` with the servers.")
     client = create_operator_client(_OPERATOR + record.get_suffix(primary), servers, record.tokens["management"])
     own = {folder: read_token(folder, datacenter) for folder, datacenter in datacenters.items()}
     with error_context("Error replacing the tokens, no file was changed"):
@@ -413,7 +414,7 @@ def _retire(args: Arguments, record: _Record) -> None:
             raise CommandError(f"Several datacenters have a node {name}. Add -dc.")
         name = owners[0] if owners and name else name
     if not name or name in {SHARED_CLIENT + record.get_suffix(each) for each in datacenters.values()}:
-        raise CommandError("-retire needs the folder of one machine, or the node name of a machine that shares a folder")
+        raise CommandError("-retire needs the directory of one machine, or the node name of a machine that shares a directory")
     datacenter = datacenters[name] if name in folders else chosen or record.get_primary()
     servers = [host for host in list_hosts("server") if datacenters[host] == datacenter]
     target = Datacenter(datacenter, _OPERATOR + record.get_suffix(datacenter), servers, record.tokens["management"])
@@ -434,13 +435,13 @@ def _create_all_tokens(args: Arguments, record: _Record) -> None:
 
 
 def _find_datacenters(record: _Record | None) -> dict[str, str]:
-    """Return the datacenter of each folder with the files of an agent."""
+    """Return the datacenter of each directory with the files of an agent."""
     files = {host: Path(host, f"{role}.hcl") for role in ("server", "client") for host in list_hosts(role)}
     return {host: read_setting(file, "datacenter") or record.datacenter for host, file in files.items()} if record else {}
 
 
 def _parse_arguments(args: Arguments, former: _Record | None, datacenters: Mapping[str, str]) -> tuple[Cluster, dict[str, str]]:
-    """Return the cluster, and the folders of its client agents with their node names, including those of earlier runs."""
+    """Return the cluster, and the directories of its client agents with their node names, including those of earlier runs."""
     named = [(_parse_host(host), node) for node, _, host in (text.rpartition("=") for text in args.texts("client"))]
     servers = tuple(map(_parse_host, args.positional))
     clients = [host for host, _ in named]
@@ -505,7 +506,9 @@ def _choose_primary(args: Arguments, former: _Record | None, datacenters: Mappin
     if is_new or not args.flag("overwrite"):
         raise CommandError("-promote replaces the settings of an existing secondary datacenter. Check -dc, and add -overwrite.")
     if primary in servers:
-        raise CommandError(f"The servers of {primary} would remain primary too. Stop them for good, and delete their folders.")
+        raise CommandError(
+            f"The servers of {primary} would remain primary too. Stop them for good, and delete their directories."
+        )
     return ""
 
 
@@ -527,7 +530,7 @@ def _name_nodes(clients: Mapping[str, str], servers: Sequence[str]) -> dict[str,
 
 
 def _parse_host(text: str) -> str:
-    """Return the usual spelling of an IP address or DNS name, so that each host has one folder."""
+    """Return the usual spelling of an IP address or DNS name, so that each host has one directory."""
     if is_ip(text):
         address = ipaddress.ip_address(text)
         address = getattr(address, "ipv4_mapped", None) or address
@@ -545,7 +548,7 @@ def _parse_host(text: str) -> str:
 def _check_directory(cluster: Cluster, clients: Sequence[str]) -> None:
     """Raise `CommandError` if the hosts of this run conflict with the files in the current directory.
 
-    For example, a server of an earlier run is not named again. An even number of servers for a new datacenter is refused too.
+    For example, a server of an earlier run is not named again. An even number of servers for a new datacenter is rejected too.
     """
     known = [host for host in list_hosts("server") if host not in cluster.wan_servers]
     count = len(cluster.servers)
@@ -564,17 +567,17 @@ def _check_directory(cluster: Cluster, clients: Sequence[str]) -> None:
     if missing := [host for host in known if host not in cluster.servers]:
         # A new server that does not know the others would form a cluster of its own.
         raise CommandError(
-            f"The cluster in this directory has more servers: {' '.join(missing)}. Name them too, or delete their folders."
+            f"The cluster in this directory has more servers: {' '.join(missing)}. Name them too, or delete their directories."
         )
     if former := [host for host in list_hosts("client") if host in cluster.servers]:
-        raise CommandError(f"{former[0]} has the files of a client agent. To make it a server, delete its folder.")
+        raise CommandError(f"{former[0]} has the files of a client agent. To make it a server, delete its directory.")
 
 
 # --- Files ----------------------------------------------------------------------------------------------------------
 
 
 def _open_cluster(cluster: Cluster, former: _Record | None) -> tuple[_Record, Authority, Files]:
-    """Return the cluster's secrets, its certificate authority, and the files that must be written to store a new authority.
+    """Return the cluster's secrets, its CA, and the files that must be written to store a new CA.
 
     `former` is the record of an earlier `init` in the working directory. If it is None, the secrets are new.
     """
@@ -697,7 +700,10 @@ def _write_files(
     kept = [Path(RECORD_FILE)] * is_outdated + [path for path in different if path not in replaced]
     roles = _list_roles(cluster, clients)
     lost = _find_lost_files(cluster, roles, new, checksums)
-    steps += [f"{path} was missing, and now lacks your settings. Fetch it from the machine before you copy." for path in lost]
+    steps += [
+        f"{path} was missing, and was recreated without your settings. Fetch it from the machine before you copy."
+        for path in lost
+    ]
     steps += _describe_lacking_settings(roles, {path: data for path, data in new.items() if path not in lost})
     return _Changes(list(new), list(replaced), kept, steps)
 
@@ -705,7 +711,7 @@ def _write_files(
 def _choose_record(record: _Record, former: _Record | None, datacenter: str, *, overwrites: bool) -> tuple[Files, bool]:
     """Return `cluster.json` if it must be written, and whether it keeps outdated secrets.
 
-    The options of a run are always stored, because a later run would otherwise undo them in the folders that this one adds.
+    The options of a run are always stored, because a later run would otherwise undo them in the directories that this one adds.
     """
     stored = record
     if former and not overwrites and datacenter in _find_datacenters(former).values():
@@ -740,7 +746,7 @@ def _find_lost_files(cluster: Cluster, roles: Mapping[str, str], new: Files, che
 
 
 def _describe_lacking_settings(roles: Mapping[str, str], new: Files) -> list[str]:
-    """Return a note for each new folder if an older one of the same role has settings of the operator."""
+    """Return a note for each new directory if an older one of the same role has settings of the operator."""
     files = {Path(host, SITE_FILE): role for host, role in roles.items()}
     models = {files[path]: path for path, data in _read_existing(files).items() if list_settings(data)}
     return [
@@ -764,7 +770,7 @@ def _reject_old_files(cluster: Cluster) -> None:
 
 
 def _read_former_servers(suffix: str) -> tuple[str, ...]:
-    """Return the servers of the run that last wrote `env.sh` in a datacenter's folder for the operator."""
+    """Return the servers of the run that last wrote `env.sh` in a datacenter's directory for the operator."""
     urls = read_setting(Path(_OPERATOR + suffix, "env.sh"), f"export {SERVERS_VARIABLE}")
     return tuple(url.removeprefix("https://").rpartition(":")[0].strip("[]") for url in urls.split())
 
@@ -795,7 +801,7 @@ def _reproduce_settings(cluster: Cluster, clients: Mapping[str, str], former: _R
     """Return the settings that earlier runs can have written, for each possible primary datacenter.
 
     A run without `-overwrite` leaves older lists of servers in place, so each file may have its own. A list counts as generated
-    if it has only known servers, and lacks none that has belonged to the datacenter all along.
+    if it has only known servers, and includes every server that has belonged to the datacenter all along.
     """
     before = _read_former_servers(cluster.suffix) or cluster.servers
     suffixes = [path.name.removeprefix(_OPERATOR) for path in Path().glob(f"{_OPERATOR}*")]
@@ -822,9 +828,9 @@ def _read_record() -> _Record:
     try:
         record = msgspec.json.decode(read_file(RECORD_FILE, "Error reading the secrets"), type=_Record)
     except msgspec.DecodeError as error:
-        raise CommandError(f"{RECORD_FILE} is damaged: {error}. Restore it from your copy.") from None
+        raise CommandError(f"{RECORD_FILE} is corrupt: {error}. Restore it from your copy.") from None
     if missing := [name for name in _TOKENS if not record.tokens.get(name)]:
-        raise CommandError(f"{RECORD_FILE} is damaged: it lacks the token {missing[0]}. Restore it from your copy.")
+        raise CommandError(f"{RECORD_FILE} is corrupt: the token {missing[0]} is missing. Restore it from your copy.")
     return record
 
 
@@ -835,7 +841,7 @@ def _describe(cluster: Cluster, changes: _Changes, report: Sequence[str]) -> str
         _OPERATOR + cluster.suffix: "your workstation only",
         _PROMETHEUS + cluster.suffix: "the machine of Prometheus, /etc/prometheus (or add the jobs and the rules to yours)",
     }
-    lines = ["==> Copy the content of each folder:" if changed else "==> No file was written.", ""]
+    lines = ["==> Copy the content of each directory:" if changed else "==> No file was written.", ""]
     if changed:
         width = max(map(len, changed)) + 1
         lines += [f"      {f'{one}/':<{width}}  ->  {targets.get(one, f'{one}, {cluster.config_dir}')}" for one in changed] + [""]
@@ -874,24 +880,28 @@ INIT: Final = Action(
         Flag("dc", help="Datacenter of the agents. A new one becomes a secondary datacenter.", default=_DEFAULTS.datacenter),
         Flag("domain", help="Domain of the agents.", default=_DEFAULTS.domain),
         Flag("days", FlagType.INT, "Validity of new certificates in days.", default=365),
-        Flag("config-dir", help="Folder on the hosts to which you copy the files.", default=_DEFAULTS.config_dir),
-        Flag("backup-dir", help="Folder on the servers for scheduled backups.", default=_DEFAULTS.backup_dir),
+        Flag("config-dir", help="Directory on the hosts to which you copy the files.", default=_DEFAULTS.config_dir),
+        Flag("backup-dir", help="Directory on the servers for scheduled backups.", default=_DEFAULTS.backup_dir),
         Flag("history-prefix", FlagType.LIST, 'Prefix of keys whose values are recorded, for "kv rollback". May be repeated.'),
         Flag("overwrite", FlagType.BOOL, "Whether to update the command's own files. It stops if you have edited one."),
         Flag("discard-edits", FlagType.BOOL, "Whether -overwrite also replaces edited files, after it has saved a copy."),
         Flag("promote", FlagType.BOOL, "Whether the datacenter replaces a primary one that is lost. Needs -overwrite."),
-        Flag("create-tokens", FlagType.BOOL, "Whether to only create the tokens of all folders that the running cluster lacks."),
+        Flag("create-tokens", FlagType.BOOL, "Whether to only create the generated tokens that are missing from the cluster."),
         Flag(
             "replace-token",
             FlagType.LIST,
-            "Token to replace in the running cluster and in all files: management, agent, dns, metrics, or the folder of an "
+            "Token to replace in the running cluster and in all files: management, agent, dns, metrics, or the directory of an "
             "agent for its own tokens. May be repeated.",
         ),
-        Flag("retire", FlagType.LIST, "Machine whose tokens, member, node and folder are removed: its folder or its node name."),
+        Flag(
+            "retire",
+            FlagType.LIST,
+            "Machine whose tokens, member, node and directory are removed: its directory or its node name.",
+        ),
     ),
-    "Each HOST is the IP address or DNS name of a server. The command writes folders to the current directory: one for each "
+    "Each HOST is the IP address or DNS name of a server. The command creates subdirectories here: one for each "
     "server, and one each for client agents, for you and for Prometheus. Run it again with more hosts to add them, or "
-    "with another -dc to add a datacenter. It then creates the tokens of new folders at a server of the primary datacenter. "
+    "with another -dc to add a datacenter. It then creates the tokens of new directories at a server of the primary datacenter. "
     "Each later run compares the directory with the running cluster, adopts its gossip key, and names other differences. "
     "Your own settings belong in site.hcl and prometheus.yml, where later runs keep them.",
     examples=("10.0.0.1 10.0.0.2 10.0.0.3",),

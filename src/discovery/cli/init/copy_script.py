@@ -1,4 +1,4 @@
-"""The script `operator/copy.sh`, which copies a folder of `init` to a machine without undoing the edits that were made there.
+"""The script `operator/copy.sh`, which copies a directory of `init` to a machine without undoing the edits that were made there.
 
 It needs only sh, tar and diffutils on the machine, so that it works for Prometheus and for agents of any release. The machine
 keeps the last copy in `.copied`, which is the base of a three-way merge. A machine that was set up with `scp` has no base. There,
@@ -13,8 +13,9 @@ COPY_SCRIPT: Final = (
     NOTICE
     + r"""
 # Usage: sh operator/copy.sh FOLDER USER@HOST DIRECTORY
-# Copies a folder of "discovery init" to a machine. Edits that were made on the machine remain, and files that an earlier copy
-# brought and the folder no longer has are removed. If an edit conflicts with the folder, it is shown, and nothing is changed.
+# Copies a directory of "discovery init" to a machine. Edits that were made on the machine remain, and files that an earlier copy
+# brought and the directory no longer has are removed. If an edit conflicts with the directory, it is shown, and nothing is
+# changed.
 set -eu
 test $# = 3 && test -d "$1" || { echo "Usage: sh $0 FOLDER USER@HOST DIRECTORY" >&2; exit 2; }
 replaced=$(grep -sF " $(basename "$1")/" "$(dirname "$0")/../checksums.json" | grep -oE '[0-9a-f]{64}' | tr '\n' ' ')
@@ -45,9 +46,9 @@ while read -r file; do
   elif test ! -e "$file" || is_unedited "$file"; then
     if test -e "$new"; then cp -p "$new" "$result"; else echo "$file" >>$work/removed; fi
   elif test -e "$new" && test -e "$base" && diff3 -m "$file" "$base" "$new" >"$result"; then
-    echo "$host: $target/$file keeps an edit that the folder lacks."
+    echo "$host: $target/$file keeps an edit that is not in the directory."
   else
-    echo "$host: $target/$file has an edit that conflicts with the folder (<: machine, >: folder):" >&2
+    echo "$host: $target/$file has an edit that conflicts with the directory (<: machine, >: directory):" >&2
     case $file in
       *.token | *.pem) ;;
       *) diff -N "$file" "$new" | sed -E "s/[0-9a-fA-F-]{36}|[A-Za-z0-9+\/]{22,}=+/(hidden)/g" >&2 ;;
@@ -56,7 +57,7 @@ while read -r file; do
   fi
 done <$work/files
 if test -e $work/conflict; then
-  echo "Nothing was copied. Put the edit into your own file in the folder, move the file on the machine away, and repeat." >&2
+  echo "Nothing was copied. Put the edit into your own file in the directory, move the file on the machine away, and repeat." >&2
   exit 1
 fi
 

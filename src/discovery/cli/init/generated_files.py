@@ -65,7 +65,7 @@ def _read() -> _Checksums:
     try:
         return msgspec.json.decode(read_file(CHECKSUM_FILE, "Error reading the checksums"), type=_Checksums)
     except msgspec.DecodeError as error:
-        raise CommandError(f"{CHECKSUM_FILE} is damaged: {error}. Restore it from your copy, or delete it.") from None
+        raise CommandError(f"{CHECKSUM_FILE} is corrupt: {error}. Restore it from your copy, or delete it.") from None
 
 
 def read_checksums() -> dict[str, str]:
@@ -155,7 +155,7 @@ def describe_edits(edits: Mapping[Path, Sequence[str]]) -> str:
 
 
 def save_copies(paths: Iterable[Path]) -> list[Path]:
-    """Copy files into a new folder such as `replaced_1`, and return the copies. Raises `CommandError`."""
+    """Copy files into a new directory such as `replaced_1`, and return the copies. Raises `CommandError`."""
     folder = next(path for number in itertools.count(1) if not os.path.lexists(path := Path(f"replaced_{number}")))
     copies = {folder / path: read_file(str(path), "Error saving a copy") for path in paths}
     write_new_files(copies)

@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 
 HTTPS_PORT: Final = 8501
 SITE_FILE: Final = "site.hcl"
-"""The operator's file in the folder of an agent. Its name sorts after those of the generated files, so its values win."""
+"""The operator's file in the directory of an agent. Its name sorts after those of the generated files, so its values win."""
 NOTICE: Final = '# Do not edit: "discovery init" replaces this file.'
 _MONITORING_FOLDER: Final = Path(__file__).with_name("monitoring")
 _PRIVATE_IPV6: Final = '{{ GetPrivateInterfaces | include "type" "IPv6" | attr "address" }}'
@@ -33,7 +33,7 @@ class Cluster(NamedTuple):
     wan_servers: tuple[str, ...] = ()
     """Servers of the other datacenters."""
     suffix: str = ""
-    """Suffix of the folders that belong to no single host, such as the operator's. Each datacenter has its own suffix."""
+    """Suffix of the directories that belong to no single host, such as the operator's. Each datacenter has its own suffix."""
     history_prefixes: tuple[str, ...] = ()
     """Prefixes of the keys whose values the servers record."""
 
@@ -54,7 +54,7 @@ _COMMON: Final = """\
 {notice} Your settings belong in {site_file}, which overrides it.
 # {title}
 # Start:  discovery agent -config-dir {config_dir}
-# Local programs use localhost: HTTP on port 8500, DNS on port 8600.
+# Local applications use localhost: HTTP on port 8500, DNS on port 8600.
 
 datacenter = {datacenter}
 domain     = {domain}
@@ -64,7 +64,7 @@ retry_join = {servers}
 # Address for other agents. A template selects the private address of the machine.
 bind_addr = {address}
 
-# All TLS connections need a certificate of the cluster's authority on both sides.
+# All TLS connections need a certificate from the cluster's CA on both sides.
 {tls}
 # Requests need a token with a rule that allows them.
 acl {{
@@ -117,7 +117,7 @@ history {{
 {kv_prefixes}}}
 """
 _CLIENT: Final = """
-# Allow script checks, but only if they are defined in the files of this folder.
+# Allow script checks, but only if they are defined in the files of this directory.
 enable_local_script_checks = true
 
 # Keep the services of this machine in the catalog while the agent restarts. To remove the machine for good, see "init -retire".
@@ -243,7 +243,7 @@ def format_configuration(cluster: Cluster, role: str, *, address: str = "", name
     text = _COMMON.format(
         notice=NOTICE,
         site_file=SITE_FILE,
-        title="Server. The servers replicate the catalog and the key-value store, and work while a majority of them runs."
+        title="Server. The servers replicate the catalog and the KV store, and need a quorum to work."
         if role == "server"
         else "Client agent for a machine that runs services. It registers them, and forwards requests to the servers.",
         config_dir=cluster.config_dir,
@@ -277,7 +277,7 @@ def format_site(role: str) -> str:
 
 
 def format_tls(config_dir: str) -> str:
-    """Return the HCL block for mutual TLS with the files in the folder `tls` of `config_dir`."""
+    """Return the HCL block for mTLS with the files in the directory `tls` of `config_dir`."""
     return _TLS.format(config_dir=json.dumps(config_dir, ensure_ascii=False)[1:-1])
 
 

@@ -1,7 +1,7 @@
-"""`init -retire`: removal of one machine's tokens, member, node and folder, from the operator's workstation.
+"""`init -retire`: removal of one machine's tokens, member, node and directory, from the operator's workstation.
 
-Each step first looks at what is left, so a run can be repeated or continued. The folder goes last, because it names the node and
-has its token. The management token is sent only to the other servers.
+Each step first looks at what is left, so a run can be repeated or continued. The directory goes last, because it names the node
+and has its token. The management token is sent only to the other servers.
 
 A client agent gets a record that keeps its node out of the catalog (`model/retired_nodes.py`). A server gets none: as a member
 outside the Raft configuration, it could answer stale reads with its old data. Only a new gossip key keeps it from returning. The
@@ -39,7 +39,10 @@ _RUNNING: Final = ("alive", "leaving")
 
 
 class Datacenter(NamedTuple):
-    """Datacenter of the machine. `operator` is the folder with the operator's certificate, and `servers` are folders too."""
+    """Datacenter of the machine.
+
+    `operator` is the directory with the operator's certificate, and `servers` are directories too.
+    """
 
     name: str
     operator: str
@@ -48,7 +51,7 @@ class Datacenter(NamedTuple):
 
 
 class Retirement:
-    """Retirement of the machine `name`: the host of a folder, or the node name of a machine without a folder."""
+    """Retirement of the machine `name`: the host of a directory, or the node name of a machine without a directory."""
 
     def __init__(self, name: str, datacenter: Datacenter, *, has_folder: bool) -> None:
         self._name = name
@@ -58,7 +61,7 @@ class Retirement:
         self._is_server = name in datacenter.servers
         self._others = [host for host in datacenter.servers if host != name]
         if not self._others:
-            raise CommandError(f"{datacenter.name} has no folder of another server. Add a server first. Nothing was changed.")
+            raise CommandError(f"{datacenter.name} has no directory of another server. Add a server first. Nothing was changed.")
         self._client = create_operator_client(datacenter.operator, self._others, datacenter.management_token)
         self.removed: list[str] = []
         """Descriptions of what this run has removed."""
@@ -73,7 +76,7 @@ class Retirement:
         if node:
             is_peer = any(peer["Node"] == node for peer in self._list_peers())
             is_tagged = any(each.name == node and each.type == "server" for each in self._list_members())
-            # A stolen client can announce itself as a server, so its folder has precedence over the gossip tag.
+            # A stolen client can announce itself as a server, so its directory has precedence over the gossip tag.
             self._is_server = self._is_server or is_peer or (is_tagged and not self._has_folder)
             if self._is_server and not self._has_folder:
                 self._refuse_other_name(node, address)
@@ -113,10 +116,10 @@ class Retirement:
         return node, *known.get(node, ("", ""))
 
     def _refuse_other_name(self, node: str, address: str) -> None:
-        """Refuse the node name of a server that has a folder, which would remain."""
+        """Reject the node name of a server that has a directory, which would remain."""
         for host in self._datacenter.servers:
             if {node, address} & list_server_names(host):
-                raise CommandError(f"{node} is the server of the folder {host}. Use -retire={host}. Nothing was changed.")
+                raise CommandError(f"{node} is the server of the directory {host}. Use -retire={host}. Nothing was changed.")
 
     def _bar_client(self, node: str, node_id: str) -> None:
         """Take a client agent's node out of the catalog for good, even while the agent runs."""
@@ -136,7 +139,9 @@ class Retirement:
                 # A later step may fail, and then the summary is not printed.
                 print(f"Created the ACL policy {name}", file=sys.stderr)
                 # A secondary datacenter has to copy it from the primary one.
-                _wait(has_policy, f'{self._datacenter.name} lacks the policy {name}. Check "operator replication status".')
+                _wait(
+                    has_policy, f'{self._datacenter.name} does not have the policy {name}. Check "operator replication status".'
+                )
             self.policy = name
             self._notes.append(f"Keep the ACL policy {name}. It keeps {node} out of the catalog.")
         self._deregister(node)
@@ -165,7 +170,7 @@ class Retirement:
         return next(iter(owners), "")
 
     def _delete_tokens(self, node: str) -> None:
-        """Delete the token of the folder, and all whose only right is to be this node, such as replaced ones."""
+        """Delete the token of the directory, and all whose only permission is this node's identity, such as replaced ones."""
         tokens = {}
         for token in decode_reply(self._client.get("/v1/acl/tokens"), list[AclToken]):
             if (grants := _list_grants(token)) and all(self._is_node_identity(grant, node) for grant in grants):
@@ -230,7 +235,8 @@ class Retirement:
         voters = [server for server in servers if server["Voter"] and server["Name"] != node]
         if 2 * (healthy := sum(server["Healthy"] for server in voters)) <= len(voters):
             raise CommandError(
-                f"Without {node}, only {healthy} of {len(voters)} voters would be healthy, which is no majority. Repair or retire"
+                f"Without {node}, only {healthy} of {len(voters)} voters would be healthy, which is not a quorum. "
+                "Repair or retire"
                 " the failed servers first, or add a server. Nothing was changed."
             )
 
@@ -259,14 +265,17 @@ class Retirement:
             self.removed.append(f"node {node}, with its services, checks and sessions")
 
     def _move_folder(self) -> None:
-        """Move the folder to where `init` ignores it. It is not deleted, because it may have files and edits of the operator."""
+        """Move the directory to where `init` ignores it.
+
+        It is not deleted, because it may have files and edits of the operator.
+        """
         parent = next(path for number in itertools.count(1) if not os.path.lexists(path := Path(f"retired_{number}")))
         try:
             parent.mkdir(mode=0o700)
             self.saved_folder = str(Path(self._name).rename(parent / self._name))
         except OSError as error:
             raise CommandError(f"{self._name} cannot be moved to {parent}: {error.strerror}. Correct that, and repeat.") from None
-        self.removed.append(f"folder {self._name}. It is now {self.saved_folder}: take out your own files, and delete it.")
+        self.removed.append(f"directory {self._name}. It is now {self.saved_folder}: take out your own files, and delete it.")
 
     def _is_running(self, node: str) -> bool:
         return any(each.name == node and each.status in _RUNNING for each in self._list_members())
@@ -286,14 +295,16 @@ class Retirement:
     def describe(self) -> str:
         """Return what was removed, and the steps that remain."""
         if not self.removed:
-            return f"==> {self._name} is not a folder here, nor a member or node of {self._datacenter.name}. Nothing was changed."
+            return (
+                f"==> {self._name} is not a directory here, nor a member or node of {self._datacenter.name}. Nothing was changed."
+            )
         program = program_name()
         rotate = f'Run "{program_name()} keyring rotate".'
         if self._is_server:
             steps = [
                 f"Disable its service. {rotate} Until then, the server can join again.",
-                f'Run "{program} init -overwrite" with the remaining servers, and copy the folders.',
-                "Unless its disk is wiped, replace all tokens and the authority. It has the management token and all data.",
+                f'Run "{program} init -overwrite" with the remaining servers, and copy the directories.',
+                "Unless its disk is wiped, replace all tokens and the CA. It has the management token and all data.",
             ]
         else:
             steps = [f"Unless its disk is wiped, it can still join gossip. {rotate}"]

@@ -38,10 +38,10 @@ def replace_tokens(
     """Replace the tokens in `names` with new ones, in the cluster and in the files.
 
     Each name is either a key of `shared`, which has the secrets of the shared tokens, or a key of `own`, which has the token of
-    each agent's folder. The old tokens are not deleted. Raises `CommandError` and `RequestError`.
+    each agent's directory. The old tokens are not deleted. Raises `CommandError` and `RequestError`.
     """
     if unknown := [name for name in names if name not in shared and name not in own]:
-        raise CommandError(f"-replace-token={unknown[0]} is unknown, expected {', '.join(shared)} or the folder of an agent")
+        raise CommandError(f"-replace-token={unknown[0]} is unknown, expected {', '.join(shared)} or the directory of an agent")
     tokens: dict[str, str | HostToken] = {shared[name]: name for name in names if name in shared}
     folders = [name for name in names if name not in shared]
     tokens |= {found.secret: found for folder in folders if (found := own[folder])}
@@ -59,7 +59,9 @@ def replace_tokens(
         elif token in INITIAL_POLICIES:
             create_token(client, *INITIAL_POLICIES[token], SecretID=secrets[secret])
         else:
-            raise CommandError(f"The cluster does not know the management token in {RECORD_FILE}. See docs/operations/rotate-credentials.md.")
+            raise CommandError(
+                f"The cluster does not know the management token in {RECORD_FILE}. See docs/operations/rotate-credentials.md."
+            )
     return Replacement(_rewrite_files(secrets), accessors)
 
 

@@ -1,7 +1,7 @@
 """Interpreter of Go's template language, for address templates.
 
 It has pipelines, variables, `if`, `with`, `range`, comments, trimming and the predefined functions that apply to addresses.
-It lacks `define`, `template` and `block`. Values are texts, integers, booleans, lists, and records with fields.
+It does not support `define`, `template` and `block`. Values are texts, integers, booleans, lists, and records with fields.
 
 Source: the documentation of Go's package text/template.
 """
@@ -124,7 +124,7 @@ class _Parser:
         if end == ["else"]:
             otherwise, end = self.parse_list(depth, is_in_range=is_in_range)
         if end != ["end"]:
-            raise TemplateError(f"{keyword} lacks its {{{{end}}}}")
+            raise TemplateError(f"{keyword} is missing its {{{{end}}}}")
         return _Action(keyword, pipeline, body, otherwise)
 
     def _parse_pipeline(self, tokens: list[str], depth: int, *, is_nested: bool = False) -> _Pipeline:

@@ -1,7 +1,7 @@
 """Keys that a source has twice. As in Consul, the last value counts.
 
 In JSON, this holds for every value, so a second block replaces the whole first one. In HCL, it holds for single values, and
-`decode` joins lists and blocks. A source is refused only if a replaced block takes a protection or a health check with it.
+`decode` joins lists and blocks. A source is rejected only if a replaced block takes a protection or a health check with it.
 """
 
 import re

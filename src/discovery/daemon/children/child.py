@@ -22,9 +22,9 @@ from ..process_control import end_with_parent
 from .channel import Channel, LogLine
 
 NICENESS: Final = 3
-"""Nice value of a child process, which halves its share of a busy processor.
+"""Nice value of a child process, which halves its share of a busy CPU.
 
-With a higher value, a child would hardly run on a machine whose services use all processors.
+With a higher value, a child would hardly run on a machine whose services use all CPUs.
 """
 OOM_SCORE_ADJUSTMENT: Final = 800
 _BLOCKED_SECONDS: Final = 60
@@ -36,7 +36,7 @@ def run_child(serve: Callable[[Channel, Sequence[socket.socket]], Awaitable[None
 
     `serve` must return when the channel closes.
     """
-    # A signal to all processes of the program is meant for the agent, which ends its children itself.
+    # A signal to all our processes is meant for the agent, which ends its children itself.
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2):
         signal.signal(number, signal.SIG_IGN)
     # A child that does not run cannot notice that its channel has closed, and would keep the ports from the next agent.

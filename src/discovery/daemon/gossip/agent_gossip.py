@@ -453,7 +453,7 @@ class GossipPools:
 def _log_member_event(event: MemberJoined | MemberLeft | MemberFailed | MemberUpdated, member: Member, pool: str) -> None:
     level, text = _MEMBER_EVENTS[type(event)]
     _member_log.log(level, text, pool=pool, member=member.name, address=join_host_port(member.address, member.port))
-    # Any member can forge tags, so they must not make this agent refuse a server.
+    # Any member can forge tags, so they must not make this agent reject a server.
     if member.status == ALIVE and has_unsupported_release(member.tags):
         _limited_log.error(
             f"member runs a release that is too old for this agent, and may serve wrong data: {UPGRADE_ADVICE}",

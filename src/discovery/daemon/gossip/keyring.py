@@ -135,7 +135,7 @@ def _load(file: Path | None, encrypt: str, pool: str) -> list[bytes] | None:
         if file is not None and (other := next(file.parent.glob("*.keyring"), None)):
             raise KeyringError(
                 f"keyring file {file} is missing although {other} exists; restore it or set encrypt, "
-                "or delete both to turn encryption off"
+                "or delete both to disable encryption"
             )
         return None
     keys = [base64.b64decode(encrypt)]
@@ -166,7 +166,7 @@ def check_configured_key(file: Path, keys: Sequence[bytes], encrypt: str, *, poo
     """
     if not encrypt:
         _log.warning(
-            "gossip remains encrypted with the keys in the keyring file, delete the file on all agents to turn encryption off",
+            "gossip remains encrypted with the keys in the keyring file, delete the file on all agents to disable encryption",
             extra=fields(keyring=pool, file=file),
         )
     elif base64.b64decode(encrypt) not in keys:

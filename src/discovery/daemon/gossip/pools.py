@@ -119,7 +119,7 @@ class MergeRules:
         self._node_id = node_id
 
     def validate_lan(self, members: Sequence[Member]) -> None:
-        """Refuse members of another datacenter, segment or cluster, and node IDs that are used twice. Raises `RefusedMerge`."""
+        """Reject members of another datacenter, segment or cluster, and node IDs that are used twice. Raises `RefusedMerge`."""
         owners: dict[str, Member] = {}
         for member in members:
             if member.status is MemberStatus.LEFT:
@@ -164,7 +164,7 @@ def _log_duplicate_id(member: Member, *, other_name: str, other_address: str) ->
 
 
 def validate_wan(members: Sequence[Member]) -> None:
-    """Refuse members that are not servers, and messages that come from a LAN pool. Raises `RefusedMerge`."""
+    """Reject members that are not servers, and messages that come from a LAN pool. Raises `RefusedMerge`."""
     for member in members:
         if member.tags.get("role") != "consul":
             raise RefusedMerge(f"Member '{member.name}' is not a server")

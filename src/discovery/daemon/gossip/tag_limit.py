@@ -52,6 +52,6 @@ def fit_tags(tags: dict[str, str], later: dict[str, str]) -> dict[str, str]:
         return tags
     raise StartFailed(
         f"the gossip tags of this agent need up to {size} bytes, expected at most {MAX_META_BYTES}: "
-        f"shorten datacenter by {size - MAX_META_BYTES} characters, or turn off a setting that adds a tag, "
+        f"shorten datacenter by {size - MAX_META_BYTES} characters, or disable a setting that adds a tag, "
         "such as callers.enabled, enable_external_checks or ports.grpc"
     )

@@ -34,7 +34,7 @@ Normally, the agent has renewed the certificate before then.
 
 _RENEW_ISSUED: Final = "see the warnings about its renewal in this log; replace a root with PUT /v1/connect/ca/configuration"
 _RENEW: Final = 'renew it with "discovery tls cert renew", the agent uses the new one at once'
-_REPLACE: Final = "replace the authority as docs/operations/rotate-credentials.md describes, which takes several steps"
+_REPLACE: Final = "rotate the CA as docs/operations/rotate-credentials.md describes, which takes several steps"
 
 
 class Expiry(msgspec.Struct, frozen=True):
@@ -76,7 +76,7 @@ class Expiry(msgspec.Struct, frozen=True):
         if self.days_left() > 0:
             _log.warning("certificate expires soon", extra=fields(**values))
         else:
-            _log.error("certificate has expired, other agents refuse it", extra=fields(**values))
+            _log.error("certificate has expired, other agents reject it", extra=fields(**values))
 
 
 class CertificateMonitor:

@@ -80,7 +80,7 @@ _pauses = _PauseTimer()
 
 def configure_collector() -> None:
     """Configure the collector. Call this before the event loop starts."""
-    # The objects of the program itself are never garbage. The imports leave too little of it to justify a collection.
+    # The objects that the imports create are never garbage. The imports leave too little of it to justify a collection.
     gc.freeze()
     gc.set_threshold(_YOUNG_OBJECTS, _YOUNG_COLLECTIONS, _NEVER)
     _pauses.start()

@@ -22,7 +22,7 @@ LAG_WARNING_SECONDS: Final = 0.25
 _IDLE_SHARE: Final = 0.01
 """Threshold below which the agent counts as idle.
 
-The agent is idle if the event loop's processor time plus its lag is less than this fraction of the time since the last
+The agent is idle if the event loop's CPU time plus its lag is less than this fraction of the time since the last
 measurement.
 """
 

@@ -36,7 +36,7 @@ class _Service(NamedTuple):
 async def list_health_series(reader: StoreReader, datacenter: str, sees_instance: Callable[[str, str], bool]) -> list[Series]:
     """Return the health gauges, counting only the instances that `sees_instance(node, service)` accepts.
 
-    The names of the gauges lack the metrics prefix.
+    The names of the gauges omit the metrics prefix.
     """
     services, omitted = await reader.read_in_steps(lambda store: _select_services(store.catalog, sees_instance))
     labels = ("datacenter", "service")

@@ -67,7 +67,7 @@ class CommandReceiver:
         return any(AGENT_COMMANDS.name in server.capabilities for server in servers)
 
     async def _receive(self, refused_index: int) -> int:
-        """Wait for commands, and take them. Return their index after a refusal, so that they are not requested again."""
+        """Wait for commands, and take them. Return their index after a rejection, so that they are not requested again."""
         if not self._has_capable_servers():
             raise DiscoveryError("no live server supports commands")
         query = NodeSpecificRequest(node=self._node, min_query_index=refused_index, max_query_time=_WAIT_NS, allow_stale=True)
@@ -112,7 +112,7 @@ class CommandReceiver:
             _log.warning("result of a command not reported", extra=fields(action=stored.command.action, error=error))
 
     def _require_owner(self, stored: a.StoredCommand) -> None:
-        """Refuse a command whose ID belongs to a different service here than the one for which the server has permitted it."""
+        """Reject a command whose ID belongs to a different service here than the one for which the server has permitted it."""
         check = self._services.checks().get(stored.command.check_id)
         service = self._services.service((check or stored.command).service_id)
         if (check or service) and stored.owner not in (None, service.service if service else ""):

@@ -50,7 +50,7 @@ class _PendingCommand:
 def install(server: ServerContext) -> None:
     commands = _Commands(server)
     server.add_endpoint(a.AGENT_COMMAND_SEND, commands.send, rule=Rule(check=_check_send, prepare=_add_owner))
-    # The reply has only an index. Agents without a token would otherwise be refused all the time.
+    # The reply has only an index. Agents without a token would otherwise be rejected all the time.
     server.add_endpoint(a.AGENT_COMMAND_WAIT, commands.wait, rule=OPEN, allow_stale=True)
     server.add_endpoint(a.AGENT_COMMAND_TAKE, commands.take, rule=Rule(check=_check_node))
     server.add_endpoint(a.AGENT_COMMAND_REPORT, commands.report, rule=Rule(check=_check_node))

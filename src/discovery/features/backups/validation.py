@@ -10,4 +10,4 @@ def find_warnings(options: Options, _settings: Settings) -> Iterator[str]:
     if not options.server:
         yield "backup has no effect on a client agent. Move it to the configuration of the servers."
     elif not options.backup.directory:
-        yield "backup has no effect without backup.directory. Set it to turn backups on."
+        yield "backup has no effect without backup.directory. Set it to enable backups."

@@ -1,8 +1,8 @@
 """Answers to questions about callers, computed from the records of one datacenter. The module is pure.
 
 An answer must never suggest that a service has no callers where it cannot know. So each time in which an agent may have had
-lookups that its record lacks becomes a `Lack`. Lookups that are not due for a report yet are no `Lack`: the answer's period ends
-before them, with the oldest last report of a running agent. Times are whole seconds since 1970 until they enter the answer.
+lookups missing from its record becomes a `Lack`. Lookups that are not due for a report yet are not a `Lack`: the answer's period
+ends before them, with the oldest last report of a running agent. Times are whole seconds since 1970 until they enter the answer.
 """
 
 import heapq
@@ -168,14 +168,14 @@ class _Builder:
         self._numbers = count()
         self._used: set[str] = set()
         self._lacking: list[tuple[str, str, list[_Period]]] = []
-        """Node, datacenter, and the periods that it lacks for one reason."""
+        """Node, datacenter, and the periods that are missing for one reason."""
         self._lacking_elsewhere: list[s.Lack] = []
         self._is_truncated = False
         rules = identity.authorizer
         sees_service = self._sees_service(request.service) if request.service else rules.allows_any(Access.READ, (SERVICE,))
         self.may_ask = sees_service and (not request.node or self._may_read(NODE, request.node))
         """Whether the token may read what the request names. If not, the answer must not depend on the records."""
-        # The anonymous token must not learn whether hidden objects exist, but must know that the answer may lack some.
+        # The anonymous token must not learn whether hidden objects exist, but must know that the answer may be missing some.
         # The report mode hides nothing.
         is_anonymous = identity.is_anonymous and rules is rules.actual
         resources = [NODE] * (not request.unused) + [SERVICE] * (not request.service) if is_anonymous else []

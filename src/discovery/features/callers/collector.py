@@ -57,7 +57,7 @@ class _Source(NamedTuple):
 
 
 class Collector:
-    """Records on one server. `store` is None if the server has the feature off. It then passes reports on."""
+    """Records on one server. `store` is None if the server has the feature disabled. It then passes reports on."""
 
     def __init__(self, server: ServerContext) -> None:
         self._server = server
@@ -176,8 +176,8 @@ class Collector:
     async def note_other_agents(self) -> None:
         """Keep a record without periods for each agent that runs without counting, or without reporting.
 
-        Otherwise an answer could not tell an agent that has turned the feature on from one that has just joined, and would not
-        lack such an agent once gossip has forgotten it.
+        Otherwise an answer could not tell an agent that has enabled the feature from one that has just joined, and would not
+        report such an agent as missing once gossip has forgotten it.
         """
         store = self._require_store()
         earlier: set[str] = set()

@@ -44,7 +44,7 @@ def _show_callers(args: Arguments) -> None:
 
 
 def _warn_if_unregistered(client: Client, kind: str, name: str) -> None:
-    """Print a warning if the catalog lacks a service or node, because a mistyped name looks like an unused one."""
+    """Print a warning if the catalog does not have a service or node, because a mistyped name looks like an unused one."""
     is_dns_name = kind == "service" and "." in name
     path = "internal/ui/dns-status" if is_dns_name else f"catalog/{kind}"
     with suppress(RequestError):
@@ -128,7 +128,8 @@ CALLERS: Final = ArgumentFirstAction(
         ),
     ),
     "Without SERVICE or a question, it shows all lookups. Each answer ends with the period that it covers, and the agents that "
-    "it lacks. Behind a forwarding resolver, the caller is that resolver's machine, and a client that keeps an address does not "
+    "are missing. Behind a forwarding resolver, the caller is that resolver's machine, "
+    "and a client that keeps an address does not "
     "ask again. The agents need callers { enabled = true }.",
     examples=("db", "api.service.west.peer.consul", "-node=web1", "-unused", "-missing -since=1h"),
 )

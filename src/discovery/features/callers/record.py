@@ -69,7 +69,7 @@ class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
     datacenter: str = ""
     peer: str = ""
     address: str = ""
-    """IP address of the caller. It is empty for a program on the agent's machine."""
+    """IP address of the caller. It is empty for a process on the agent's machine."""
     accessor: str = ""
     count: int = 0
     first: int = 0

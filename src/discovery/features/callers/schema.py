@@ -29,7 +29,7 @@ class Caller(Record, frozen=True, kw_only=True, omit_defaults=False):
     """Lookups of one service that the agent `node` has seen from one client, in one way.
 
     - `datacenter` and `peer` say where the service is, and `node_datacenter` where the agent is.
-    - `address` is the client's IP address, or empty for a program on `node`. `address_node` is the node with that address.
+    - `address` is the client's IP address, or empty for a process on `node`. `address_node` is the node with that address.
     - `via` is `dns`, `http`, `watch`, `query` or `upstream`. `detail` names the prepared query, or the service whose proxy asks.
     - `accessor_id` and `token_description` are empty unless the reader has `acl:read`.
     - `count` has all lookups since `first`, even if the answer's period is shorter.
@@ -60,12 +60,12 @@ class Lack(Record, frozen=True, kw_only=True):
     `node` is empty if the token may not read it, and for the last two of these values of `reason`:
 
     - `down`: the agent has failed, or has left without a final report.
-    - `off`: the agent has the feature off.
+    - `off`: the agent has the feature disabled.
     - `consul`: the agent is Consul's.
     - `dropped`: the agent had to drop entries.
-    - `silent`: the agent counts, but its reports do not arrive, for example because its token lacks `node:write`.
+    - `silent`: the agent counts, but its reports do not arrive, for example because its token does not have `node:write`.
     - `gap`: the agent did not count for a time, or has lost counts in a crash.
-    - `datacenter`: that datacenter does not answer, has the feature off, or refuses the token.
+    - `datacenter`: that datacenter does not answer, has the feature disabled, or rejects the token.
     - `peers`: the service is exported to cluster peers, whose lookups this cluster does not see.
     """
 

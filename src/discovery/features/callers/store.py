@@ -1,6 +1,6 @@
 """The SQLite file in which a server keeps the records of all nodes.
 
-The other servers and the agents have copies of everything in it. So a damaged file is replaced by an empty one.
+The other servers and the agents have copies of everything in it. So a corrupt file is replaced by an empty one.
 """
 
 import asyncio
@@ -62,13 +62,13 @@ class RecordStore(SqliteFile):
         self.run_tags: dict[str, str] = {}
         """`run_tag` of each record that was merged since the start, by the folded name of its node."""
         self.is_behind = False
-        """Whether the last write has failed, so that the file lacks lookups."""
+        """Whether the last write has failed, so that lookups are missing from the file."""
         self._has_failed = False
         # No call may open a corrupt file again while it is being replaced.
         self._turn = asyncio.Lock()
 
     async def load(self, node: str = "") -> list[bytes]:
-        """Return the encoded records of all nodes, or of one. None of them is damaged."""
+        """Return the encoded records of all nodes, or of one. None of them is corrupt."""
         return await self._access(lambda connection: [data for data, _ in _select(connection, node)])
 
     async def read_times(self) -> dict[str, int]:
@@ -136,9 +136,9 @@ class RecordStore(SqliteFile):
             for suffix in ("-wal", "-shm", ""):
                 await DATA_THREADS.run(Path(f"{path}{suffix}").unlink, missing_ok=True)
         except OSError as error:
-            raise StoreUnavailable(f"this server cannot remove its damaged file {FILE_NAME}: {error}") from None
+            raise StoreUnavailable(f"this server cannot remove its corrupt file {FILE_NAME}: {error}") from None
         self.id = runtime.create_uuid()
-        _log.warning("file of the callers was damaged, other agents fill a new one", extra=fields(file=path, error=damage))
+        _log.warning("callers file was corrupt, refilling it from other agents", extra=fields(file=path, error=damage))
 
     def _put_report(self, record: r.Record, now: int, connection: sqlite3.Connection) -> int:
         old = _find(connection, record.node, now)
@@ -152,7 +152,7 @@ class RecordStore(SqliteFile):
             try:
                 record = r.decode(data)
             except r.DECODE_ERRORS as error:
-                _log.warning("another server has sent a damaged record of callers, check its disk", extra=fields(error=error))
+                _log.warning("another server has sent a corrupt record of callers, check its disk", extra=fields(error=error))
                 continue
             # Most copies arrive a second time, through a third server.
             row = fold(record.node), data
@@ -189,7 +189,7 @@ def _select(connection: sqlite3.Connection, node: str) -> Iterator[tuple[bytes, 
         try:
             yield data, r.decode(data)
         except (*r.DECODE_ERRORS, TypeError) as error:
-            raise sqlite3.DatabaseError(f"a record is damaged: {error}") from None
+            raise sqlite3.DatabaseError(f"a record is corrupt: {error}") from None
 
 
 def _read_page(after: int, connection: sqlite3.Connection) -> Page:

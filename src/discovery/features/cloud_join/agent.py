@@ -30,7 +30,7 @@ async def find_addresses(parameters: Mapping[str, str]) -> list[str]:
 
     Credentials are read again for each call, because they expire. Raises `RequestFailed`, whose text never contains them.
     """
-    # The messages of these libraries quote requests, responses and the output of credential programs.
+    # The messages of these libraries quote requests, responses and the output of credential plugins.
     for library in ("botocore", "kubernetes_asyncio", "urllib3"):
         logging.getLogger(library).setLevel(logging.CRITICAL)
     try:

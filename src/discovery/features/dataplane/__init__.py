@@ -1,4 +1,4 @@
-"""gRPC services of the servers, which `consul-dataplane` and the programs of `consul-k8s` call instead of a client agent."""
+"""gRPC services of the servers, which `consul-dataplane` and the components of `consul-k8s` call instead of a client agent."""
 
 from typing import Final
 

@@ -42,7 +42,7 @@ async def get_bootstrap_params(server: ServerContext, data: bytes, call: Call) -
         merged = await server.reader.read(lambda store: CentralSettings(store.config_entries).merge(service))
         return await _encode_params(node, merged, server.dispatcher.datacenter)
     if not is_current:
-        raise NoLeader("this server may lack recent registrations")
+        raise NoLeader("this server may be missing recent registrations")
     # One answer for both causes, so that a token cannot find out which IDs exist.
     raise GrpcError(
         Status.NOT_FOUND,
@@ -57,7 +57,7 @@ def _find_proxy(store: StateStore, node_id: str, node_name: str, proxy_id: str) 
 
 
 def _may_read(identity: Identity, service: NodeService) -> bool:
-    """Return whether the token may read the service. Unlike the authorizer, record a refusal for `acl denials`."""
+    """Return whether the token may read the service. Unlike the authorizer, record a denial for `acl denials`."""
     try:
         identity.require_stored(SERVICE, Access.READ, service.service)
     except PermissionDenied:

@@ -112,18 +112,18 @@ async def identify(server: ServerContext, secret: str) -> Identity:
         return await server.identities.resolve(secret)
     except TokenUnknown:
         if not await server.dispatcher.confirm_consistency():
-            raise NoLeader("this server does not know the token, and may lack recent changes") from None
+            raise NoLeader("this server does not know the token, and may be missing recent changes") from None
     return await server.identities.resolve(secret)
 
 
 async def require_token(server: ServerContext, call: Call) -> None:
-    """Refuse a call without a valid token, if ACLs are enforced. Raises `DiscoveryError` and `GrpcError`."""
+    """Reject a call without a valid token, if ACLs are enforced. Raises `DiscoveryError` and `GrpcError`."""
     if (await identify(server, call.metadata.token)).is_anonymous and not server.access.report_only:
         raise GrpcError(Status.UNAUTHENTICATED, "this method needs an ACL token, send one in the metadata x-consul-token")
 
 
 def require_default_tenancy(*, namespace: str, partition: str) -> None:
-    """Refuse a request for another namespace or partition than the only one. Raises `GrpcError`."""
+    """Reject a request for another namespace or partition than the only one. Raises `GrpcError`."""
     for name, value in (("namespace", namespace), ("partition", partition)):
         if value.lower() not in ("", "default"):
             text = f'the {name} is {value!r:.100}, expected "default": {name}s are a Consul Enterprise feature'

@@ -77,7 +77,7 @@ async def _query_dns(agent: AgentContext, server: ServerContext, data: bytes, ca
         )
     token = (call.metadata.token or agent.tokens.default) if server.identities.enabled else None
     if token:
-        # Wait for a new token. The lookup reports a refusal in DNS, because after an error the application gets no response.
+        # Wait for a new token. The lookup reports a rejection in DNS, because after an error the application gets no response.
         with suppress(DiscoveryError):
             await identify(server, token)
     responses: asyncio.Queue[bytes] = asyncio.Queue()

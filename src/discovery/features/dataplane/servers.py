@@ -76,8 +76,8 @@ class ServerWatch:
     def _encode_lists(self, store: StateStore) -> dict[bool, bytes]:
         """Encode the confirmed servers that are alive and in the Raft configuration.
 
-        A server that sees no majority alive lists the whole configuration. It may be the one that is cut off, and a client tries
-        only the servers of its last list, so it could never leave.
+        A server that does not see a quorum of live servers lists the whole configuration. It may be the one that is cut off, and
+        a client tries only the servers of its last list, so it could never leave.
         """
         server = self._server
         configuration = self._server.replica.configuration

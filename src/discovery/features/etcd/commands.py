@@ -60,7 +60,7 @@ _FLAGS_BY_VARIABLE: Final = {_PREFIX + flag.name.upper().replace("-", "_"): flag
 
 
 def create_sources(arguments: Sequence[str], environment: Mapping[str, str]) -> Sources:
-    """Return the sources of a server that replaces the etcd with these arguments, without the program's name.
+    """Return the sources of a server that replaces the etcd with these arguments, without the binary's name.
 
     Raises `ConfigError`.
     """
@@ -137,7 +137,8 @@ ETCD: Final = Action(
     "Runs a server with the flags and variables of etcd",
     _run,
     FLAGS,
-    f"Each flag also has a variable, such as ETCD_DATA_DIR. For settings that etcd lacks, {_OWN_PATH} names a configuration "
+    "Each flag also has a variable, such as ETCD_DATA_DIR. For settings that etcd does not have, "
+    f"{_OWN_PATH} names a configuration "
     f"file or directory, and {_OWN_HCL} contains HCL. A link named etcd runs this command.",
     flag_error_code=2,
     examples=("--name=m1 --data-dir=/var/lib/etcd",),

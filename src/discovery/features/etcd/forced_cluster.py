@@ -1,4 +1,4 @@
-"""etcd's `force-new-cluster`: the survivor of a lost majority continues as the only member.
+"""etcd's `force-new-cluster`: the survivor of a quorum loss continues as the only member.
 
 etcd repeats this at each start with the flag, and so drops the members that were added since. Here a file in the data directory
 records that the flag has been seen, also at a start without data. A start without the flag deletes the file.

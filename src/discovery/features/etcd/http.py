@@ -1,4 +1,4 @@
-"""`/v1/internal/etcd/`: etcd's keys and leases for the web interface."""
+"""`/v1/internal/etcd/`: etcd's keys and leases for the web UI."""
 
 import re
 from typing import Final

@@ -63,7 +63,7 @@ class GossipKey(Record, frozen=True, kw_only=True):
 
 
 class KeyListRequest(QueryOptions, frozen=True, kw_only=True):
-    """Request for the keys with `prefix`, from `cursor` on. With `text` or `lease`: for all that match, without folders.
+    """Request for the keys with `prefix`, from `cursor` on. With `text` or `lease`: for all that match, without directories.
 
     In these reads, keys are texts as `state.browsing.format_key` writes them, and replies have lease ids in hexadecimal.
     """
@@ -75,7 +75,7 @@ class KeyListRequest(QueryOptions, frozen=True, kw_only=True):
 
 
 class KeyRow(Record, frozen=True, kw_only=True):
-    """Version of a key, whose value has `size` bytes. Or a folder: a prefix up to a slash, with the number of its `keys`."""
+    """Version of a key, whose value has `size` bytes. Or a directory: a prefix up to a slash, with the number of its `keys`."""
 
     key: str
     keys: int = 0

@@ -87,7 +87,7 @@ def _list_initial_members(options: Options) -> dict[str, str]:
 def _derive(etcd: Etcd, derived: Derived) -> Derived:
     tags = {RESTORED_FOLDER_TAG: "1"} if etcd.has_restored_folder else {}
     if etcd.enabled:
-        # Tells the web interface of client agents that the API is on.
+        # Tells the web UI of client agents that the API is on.
         tags["etcd"] = "1"
     if etcd.cluster_name:
         tags[CLUSTER_NAME_TAG] = hashlib.sha256(etcd.cluster_name.encode()).hexdigest()[:16]
@@ -98,7 +98,7 @@ def _derive(etcd: Etcd, derived: Derived) -> Derived:
         election_timeout=etcd.election_timeout,
         heartbeat_interval=etcd.heartbeat_interval,
         advertise_server_port=etcd.advertise_peer_port,
-        # Even with mutual TLS, because etcd's clients often have certificates of the same authority.
+        # Even with mTLS, because etcd's clients often have certificates from the same CA.
         requires_address_proofs=etcd.require_member_add,
         verifies_server_address=etcd.verify_peer_address,
         client_cert_file=etcd.peer_client_cert_file,

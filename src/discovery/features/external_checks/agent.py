@@ -69,7 +69,7 @@ _NETWORK_FIELDS: Final = (
     "http", "header", "method", "body", "disable_redirects", "tcp", "tcp_use_tls", "udp", "grpc", "grpc_use_tls",
     "h2ping", "h2ping_use_tls", "tls_skip_verify", "tls_server_name",
 )  # fmt: skip
-"""Fields that are copied from a definition. A registration in the catalog must never start a program on an agent."""
+"""Fields that are copied from a definition. A registration in the catalog must never start a command on an agent."""
 
 
 class Target(NamedTuple):
@@ -163,7 +163,7 @@ class RunningCheck:
 class LocalAddresses:
     """Addresses of this machine, including the `advertised` ones. `allowed_networks` are exceptions in CIDR notation.
 
-    External checks must not reach them, because programs there trust requests from this machine.
+    External checks must not reach them, because services there trust requests from this machine.
     """
 
     def __init__(self, advertised: Iterable[str], allowed_networks: Iterable[str]) -> None:
@@ -362,7 +362,7 @@ class ExternalMonitor:
             if find_kind(error := reply.errors[0].what) is not ErrorKind.INDEX_STALE:
                 running.result = None
                 self._warn(
-                    "result of an external check refused; with ACLs, acl.tokens.agent needs write access", error=error, **values
+                    "result of an external check rejected; with ACLs, acl.tokens.agent needs write access", error=error, **values
                 )
         elif ops[-1].service is not None:
             running.result = None

@@ -104,7 +104,7 @@ class _Endpoints:
         identity.require(NODE, WRITE, request.node)
 
     def _validate(self, request: s.ErasuresRequest) -> None:
-        """Refuse a report that is too large or names an unknown node, so that reports cannot fill the state."""
+        """Reject a report that is too large or names an unknown node, so that reports cannot fill the state."""
         if sum(len(text) + 1 for text in (request.digest, *request.prefixes)) > _MAX_REPORT_CHARACTERS:
             raise InvalidRequest(f"history.kv_prefixes has more than {_MAX_REPORT_CHARACTERS} characters. Use fewer prefixes.")
         if not any(member.name == request.node for member in self._server.members.list_all()):

@@ -105,7 +105,7 @@ async def list_keys(context: RequestContext) -> Reply:
 
 
 @documented(
-    "Lists earlier changes of configuration entries, intentions, tokens, policies, roles, prepared queries and sessions.",
+    "Lists earlier changes of config entries, intentions, tokens, policies, roles, prepared queries and sessions.",
     params=(*_PAGING, "kind-of-object", "name"),
     reply=HistoryPage[list[schema.ObjectChange]],
 )

@@ -158,7 +158,7 @@ class KeyVersion(Record, frozen=True):
 
 
 class ObjectChange(Record, frozen=True):
-    """Change of a configuration entry, an intention from `source` to `name`, an ACL object, a prepared query or a session."""
+    """Change of a config entry, an intention from `source` to `name`, an ACL object, a prepared query or a session."""
 
     time: str
     sequence: int

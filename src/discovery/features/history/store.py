@@ -33,7 +33,7 @@ class DamagedVersion(RequestFailed):
 
     def __init__(self, key: str, agent: str) -> None:
         super().__init__(
-            f"a version of the key {key!r} is damaged in the history of {agent}; check its disk, and read the history of another "
+            f"a version of the key {key!r} is corrupt in the history of {agent}; check its disk, and read the history of another "
             f"agent. To begin a new one, stop {agent} and move the files {FILE_NAME}* away, which loses the recorded history"
         )
 

@@ -11,7 +11,7 @@ item from `time` until `ended`, which is the time of the item's next row. Times 
 Old rows are removed in the order of `ended`, so the current state of an item remains however old it is. A deletion and a row of
 `objects` describe only an event, and end at their own time. Columns whose names end in `_key` have names in lower case.
 
-SQLite does not detect damaged content, so each row of `kv` has a `checksum`. Rows from releases without that column have none,
+SQLite does not detect corrupt content, so each row of `kv` has a `checksum`. Rows from releases without that column have none,
 and are not checked.
 """
 
@@ -38,7 +38,7 @@ _NAMES: Final = """node TEXT, service TEXT, service_id TEXT,
     item TEXT, node_key TEXT, service_key TEXT, service_id_key TEXT"""
 _AUTHOR: Final = ("author_accessor", "author_description", "author_agent")
 _ADDED_COLUMNS: Final = ((KV, "checksum", "INTEGER"), *((CATALOG, name, "TEXT DEFAULT ''") for name in _AUTHOR))
-"""Table, name and type of each column that the files of earlier releases lack."""
+"""Table, name and type of each column that the files of earlier releases do not have."""
 _COLUMNS: Final = {
     OBJECTS: "item TEXT, kind TEXT, name TEXT, source TEXT, name_key TEXT",
     CHECKS: f"{_NAMES}, check_id TEXT, old_status TEXT, status TEXT, output TEXT",
@@ -109,7 +109,7 @@ def build_script() -> str:
 
 
 def add_columns(connection: sqlite3.Connection) -> None:
-    """Add the columns that the file lacks.
+    """Add the columns that the file does not have.
 
     The format version does not change, so that earlier releases can still use the file.
     """
@@ -126,18 +126,18 @@ def _compute_checksum(columns: Iterable[bytes]) -> int:
 
 
 def find_damaged_versions(connection: sqlite3.Connection, ids: Sequence[int], key: str) -> dict[int, str]:
-    """Verify the rows of `kv` with these `ids`, and return the key of each damaged row by its id.
+    """Verify the rows of `kv` with these `ids`, and return the key of each corrupt row by its id.
 
     `key` is the key that all rows are expected to have, or empty if they were not selected by one key.
     """
-    # Damaged columns may have any type and invalid UTF-8, which only `hex` accepts.
+    # Corrupt columns may have any type and invalid UTF-8, which only `hex` accepts.
     columns = ",".join(f"hex({name})" for name in ("checksum", *_CHECKED_COLUMNS))
     statement = f"SELECT json_group_array(json_array(id, {columns})) FROM {KV} WHERE id IN (SELECT value FROM json_each(?))"
     (text,) = connection.execute(statement, [str(list(ids))]).fetchone()
     damaged = {}
     for row_id, *encoded in msgspec.json.decode(text):
         checksum, *content = map(bytes.fromhex, encoded)
-        # A damaged index of SQLite can lead to an intact row of another key.
+        # A corrupt index of SQLite can lead to an intact row of another key.
         if checksum not in (b"", b"%d" % _compute_checksum(content)) or (key and key.encode() != content[0]):
             damaged[row_id] = key or content[0].decode(errors="replace")
     return damaged

@@ -18,7 +18,7 @@ from .synchronizer import Synchronizer
 
 @asynccontextmanager
 async def run(agent: AgentContext) -> AsyncIterator[None]:
-    # The messages of the library quote responses and the output of credential programs.
+    # The messages of the library quote responses and the output of credential plugins.
     logging.getLogger("kubernetes_asyncio").setLevel(logging.CRITICAL)
     options = agent.options
     settings = agent.options.kubernetes_sync

@@ -1,4 +1,4 @@
-"""Lists and watches of Kubernetes' API, as JSON. The library's model classes would need many times the processor time.
+"""Lists and watches of Kubernetes' API, as JSON. The library's model classes would need many times the CPU time.
 
 Source: Kubernetes API concepts (efficient detection of changes, watch bookmarks, retrieving large result sets in chunks).
 """

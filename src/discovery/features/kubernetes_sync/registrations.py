@@ -109,7 +109,7 @@ def build_wanted(
     for target in _list_targets(service, slices, nodes, settings, problems):
         ports = _list_ports(port_names, target.ports, choice)
         if ports is None:
-            problems.append(f'endpoints left out: they lack the port "{choice or port_names[0]}"')
+            problems.append(f'endpoints left out: they do not have the port "{choice or port_names[0]}"')
             continue
         port = find_default_port(ports)
         address = target.addresses[0]
@@ -193,7 +193,10 @@ def _describe_endpoint(endpoint: Endpoint) -> dict[str, str]:
 
 
 def _list_ports(names: Sequence[str], numbers: Mapping[str, int], choice: str) -> list[ServicePort] | None:
-    """Return the ports of an instance. None: it lacks the default port, as a pod does that has no container port of that name."""
+    """Return the ports of an instance.
+
+    None: it does not have the default port, as a pod does that has no container port of that name.
+    """
     if not names and not choice:
         return []
     numbers = {name: numbers[name] for name in names if name in numbers}
@@ -275,7 +278,7 @@ class Admission(NamedTuple):
     refused: set[Key]
     problems: dict[Key, str]
     lost: set[Claim]
-    """Claims that were refused because the name was in use."""
+    """Claims that were rejected because the name was in use."""
 
 
 def admit(

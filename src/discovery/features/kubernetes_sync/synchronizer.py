@@ -109,7 +109,7 @@ class Synchronizer:
         self._wanted: dict[Key, Wanted] = {}
         self._admission = Admission({}, set(), {}, set())
         self._lost: set[Claim] = set()
-        """Requests of Services for a catalog name that were refused because the name was in use (see `registrations.admit`).
+        """Requests of Services for a catalog name that were rejected because the name was in use (see `registrations.admit`).
 
         Only the last plan of each `_reconcile` call counts. Its earlier plans may be based on an outdated list of the names in
         use.
@@ -127,7 +127,7 @@ class Synchronizer:
         self._changed_by_others: set[Key] = set()
         """Services whose stored instances may be newer than the mirror."""
         self._errors: dict[Key, str] = {}
-        """Error for each Service whose write was refused. The write is repeated after the next read of the catalog."""
+        """Error for each Service whose write was rejected. The write is repeated after the next read of the catalog."""
         self._problems: dict[Key, list[str]] = {}
         self._is_started = False
         self._writes = metrics.counter(WRITES)
@@ -291,7 +291,7 @@ class Synchronizer:
         return sorted(writes, key=lambda write: write.verb == "cas")
 
     async def _write(self, writes: list[_Write]) -> None:
-        """Apply the writes in one transaction. If the servers refuse some of them, record the errors and retry without those."""
+        """Apply the writes in one transaction. If the servers reject some of them, record the errors and retry without those."""
         while True:
             node = self._require_own_node()
             # The first operation creates the node, or makes sure that it is still ours.
@@ -312,7 +312,9 @@ class Synchronizer:
                 raise _Conflict
             if 0 in errors:
                 raise RequestFailed(f"{errors[0]}. The token needs write access to the node {node.node}")
-            self._errors |= {writes[number - 1].owner: f"the servers refused a change: {text}" for number, text in errors.items()}
+            self._errors |= {
+                writes[number - 1].owner: f"the servers rejected a change: {text}" for number, text in errors.items()
+            }
             writes = [write for number, write in enumerate(writes, 1) if number not in errors]
             if not writes:
                 return

@@ -71,7 +71,7 @@ def log_in(client: Client, method: str, meta: object, address: str) -> Any:
         response = _wait_for_redirect(listener, url)
     if "code" not in response:
         reason = ": ".join(filter(None, map(response.get, ("error", "error_description"))))
-        raise CommandError(f"Error logging in: the identity provider has refused the login: {reason!r}")
+        raise CommandError(f"Error logging in: the identity provider rejected the login: {reason!r}")
     body = {**common, "State": listener.state, "Code": response["code"], "Issuer": response.get("iss", "")}
     return client.post("/v1/acl/oidc/callback", body).json()
 

@@ -51,7 +51,7 @@ def _log_in_with_file(args: Arguments) -> Any:
 
 
 def _write_secret(path: Path, secret: str) -> None:
-    """Write a file that only this user can read. Programs that read it see either the old secret or the new one."""
+    """Write a file that only this user can read. Processes that read it see either the old secret or the new one."""
     try:
         atomic_write(path, secret.encode())
     except OSError as error:

@@ -94,7 +94,7 @@ async def _set_method(service: AclService, request: schema.AuthMethodSetRequest)
 
 
 def _require_local_tokens(service: AclService) -> None:
-    """Refuse a method or rule that no login would use. Older ones can be read and deleted, because a promotion activates them."""
+    """Reject a method or rule that no login would use. Older ones can be read and deleted, because a promotion activates them."""
     if not service.has_local_tokens:
         raise InvalidRequest(
             "Token replication is required for auth methods to function. Set acl.enable_token_replication in"
@@ -127,7 +127,7 @@ async def _complete_method(service: AclService, method: AuthMethod) -> AuthMetho
 
 
 def _check_locality(service: AclService, method: AuthMethod) -> None:
-    """Refuse global tokens in a secondary datacenter, where the replication would delete them."""
+    """Reject global tokens in a secondary datacenter, where the replication would delete them."""
     if method.token_locality == _GLOBAL and not service.is_primary:
         raise InvalidRequest(
             "Invalid Auth Method: TokenLocality 'global' can only be used in the primary datacenter."
@@ -228,7 +228,7 @@ def _limit_fields(limit: int = _MAX_FIELD_LENGTH, /, **values: str) -> None:
 
 
 async def _create_token(service: AclService, method: AuthMethod, attributes: Attributes, origin: str, meta: str) -> a.AclToken:
-    """Create a token with the permissions that the binding rules grant. Without any, the login is refused."""
+    """Create a token with the permissions that the binding rules grant. Without any, the login is rejected."""
     row = await service.read(_build_token, service, method, attributes, f"{origin}: {meta}" if meta else origin)
     stored = await service.write(row)
     service.server.log.info("token created by login", extra=fields(auth_method=method.name, accessor=stored.accessor))

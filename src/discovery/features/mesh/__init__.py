@@ -1,7 +1,7 @@
-"""Service mesh: certificate authority, intentions, configuration entries, built-in proxy, Envoy and xDS.
+"""Service mesh: CA, intentions, config entries, built-in proxy, Envoy and xDS.
 
-In a mesh, services call each other through proxies, which encrypt the connections with mutual TLS. Each service has a *leaf
-certificate* with its name. *Intentions* say which service may call which. *Configuration entries* set routes, protocols and
+In a mesh, services call each other through proxies, which encrypt the connections with mTLS. Each service has a *leaf
+certificate* with its name. *Intentions* say which service may call which. *Config entries* set routes, protocols and
 gateways. Consul's older name for the mesh is *Connect*.
 
 Where to find what:
@@ -51,8 +51,8 @@ FEATURE: Final = Feature(
     keys=("connect.ca_", "config_entries.bootstrap"),
     extra="mesh",
     cli={
-        "config": "Manages central configuration entries",
-        "connect": "Runs proxies of the service mesh and manages its certificate authority",
+        "config": "Manages central config entries",
+        "connect": "Runs proxies of the service mesh and manages its CA",
         "intention": "Manages intentions, which allow or deny connections between services",
     },
     commands=(

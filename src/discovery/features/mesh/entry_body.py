@@ -1,4 +1,4 @@
-"""Decoder for configuration entries. An agent loads it with the first entry."""
+"""Decoder for config entries. An agent loads it with the first entry."""
 
 from collections.abc import Iterator
 from typing import Any, Final, get_args

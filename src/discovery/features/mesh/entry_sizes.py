@@ -1,4 +1,4 @@
-"""Limits for the work that configuration entries cause, alone and together. Pure.
+"""Limits for the work that config entries cause, alone and together. Pure.
 
 The leader checks a change before it enters the log (`entries/limits.py`). A backup or another datacenter can still bring entries
 above a limit, so readers also measure entries before they expand them.

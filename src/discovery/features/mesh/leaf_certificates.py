@@ -4,7 +4,7 @@ The agent creates each private key itself and holds it only in memory. It sends 
 keep requesting a certificate, the agent renews it before it expires, and after a change of the root.
 
 All instances of a service share its certificate, but each may have its own token, which is deleted when the instance ends. So the
-refusal of one client's token must not affect the others.
+rejection of one client's token must not affect the others.
 """
 
 import asyncio
@@ -77,7 +77,10 @@ class LeafCertificates:
         self._clock = clock
         self._entries: dict[_Subject, _Entry] = {}
         self._pending: dict[_Subject, asyncio.Task[_Entry]] = {}
-        """Tasks that are creating a certificate that the cache lacks. Concurrent requests for the same names share one task."""
+        """Tasks that are creating a certificate that the cache does not have.
+
+        Concurrent requests for the same names share one task.
+        """
 
     async def get(
         self, service: str | None, token: str, *, min_index: int = 0, wait_seconds: float = 0.0, dns_names: tuple[str, ...] = ()
@@ -193,7 +196,7 @@ class LeafCertificates:
             entry.changed.set()
             entry.changed = asyncio.Event()
             if entry.renew_at <= self._clock():
-                # With a wrong clock, or just before the authority expires, each new certificate is due at once.
+                # With a wrong clock, or just before the CA expires, each new certificate is due at once.
                 await asyncio.sleep(ROTATION_SECONDS)
         self._remove(subject, entry)
 

@@ -1,6 +1,6 @@
-"""Type conversions that Consul applies to configuration entries: `"5"` is accepted for 5, and a single item for a list.
+"""Type conversions that Consul applies to config entries: `"5"` is accepted for 5, and a single item for a list.
 
-Source: the documented weak conversions of mapstructure, the Go library with which Consul decodes configuration entries, and the
+Source: the documented weak conversions of mapstructure, the Go library with which Consul decodes config entries, and the
 behaviour of Consul 1.8.7.
 """
 

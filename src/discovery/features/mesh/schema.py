@@ -1,6 +1,6 @@
 """Records and RPC methods of the service mesh.
 
-They cover the certificate authority, intentions, configuration entries, discovery chains and the topology.
+They cover the CA, intentions, config entries, discovery chains and the topology.
 
 Field order and omitted fields are those of Consul's HTTP API. Messages that Consul 1.8.7 also has follow its observed format.
 """
@@ -68,7 +68,7 @@ class CaRoot(Record, frozen=True, kw_only=True):
 
 
 class CaAuthority(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """Settings of the authority, and the private key that signs. The key is a secret, so no reply may contain this record.
+    """Settings of the CA, and the private key that signs. The key is a secret, so no reply may contain this record.
 
     - `config` has the names and values of the HTTP API, without `PrivateKey`.
     - `private_key` is empty until the first root is created, and with Vault. `has_configured_key` says whether the operator has
@@ -101,7 +101,7 @@ class CaRoots(QueryMeta, frozen=True, kw_only=True):
 
 
 class CaConfiguration(Record, frozen=True, kw_only=True):
-    """Settings of the authority, as clients see and change them."""
+    """Settings of the CA, as clients see and change them."""
 
     cluster_id: str = ""
     provider: str = always(str)
@@ -144,7 +144,7 @@ class IssuedCertificate(Record, frozen=True, kw_only=True):
 class AgentCertificate(Record, frozen=True, kw_only=True):
     """Reply to a client agent that requests its certificate (`auto_encrypt`).
 
-    `manual_ca_roots` are the authorities in the files of the servers.
+    `manual_ca_roots` are the CAs in the files of the servers.
     """
 
     issued_cert: IssuedCertificate = always(IssuedCertificate)
@@ -322,7 +322,7 @@ class Topology(Record, frozen=True, kw_only=True):
 
     - `is_enabled` says whether the mesh is enabled, and `is_filtered` whether the token's rules could hide a neighbour.
     - `kind` is the kind of gateway, `destination` for an address outside the catalog, or empty for a plain service.
-    - `proxies` is the number of the service's proxies, including the instances that speak mutual TLS themselves.
+    - `proxies` is the number of the service's proxies, including the instances that speak mTLS themselves.
     - `gateway` is the service's terminating gateway.
     """
 
@@ -343,7 +343,7 @@ class IndexedTopology(QueryMeta, frozen=True, kw_only=True):
 
 
 class ClosedProxy(Record, frozen=True, kw_only=True):
-    """Instances of a proxy or gateway that refuse all traffic for one reason."""
+    """Instances of a proxy or gateway that reject all traffic for one reason."""
 
     name: str
     reason: str
@@ -488,9 +488,9 @@ class IntentionChange(Command[str], tag=8, frozen=True):
 
 
 class CaChange(Command[None], tag=17, frozen=True):
-    """Log command that replaces the settings and all roots of the certificate authority.
+    """Log command that replaces the settings and all roots of the CA.
 
-    It applies only if the stored authority still has `expected_version`, which is 0 if there is no authority yet.
+    It applies only if the stored CA still has `expected_version`, which is 0 if there is no CA yet.
     """
 
     authority: CaAuthority
@@ -499,7 +499,7 @@ class CaChange(Command[None], tag=17, frozen=True):
 
 
 class VaultCaChange(CaChange, tag=20, frozen=True):
-    """Change to an authority whose keys are in Vault. It differs from `CaChange` only in needing a capability."""
+    """Change to a CA whose keys are in Vault. It differs from `CaChange` only in needing a capability."""
 
 
 class CaSerial(Command[int], tag=18, frozen=True):
@@ -507,7 +507,7 @@ class CaSerial(Command[int], tag=18, frozen=True):
 
 
 class ReplicationStart(Command[None], tag=131, frozen=True):
-    """Record that the configuration entries and intentions are copies of those in `datacenter` from now on."""
+    """Record that the config entries and intentions are copies of those in `datacenter` from now on."""
 
     datacenter: str
 

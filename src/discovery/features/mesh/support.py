@@ -23,7 +23,7 @@ def find_kind_refusal(kind: str) -> str:
 def find_refusals(proxy: Proxy, defaults: Mapping[str, Any]) -> list[str]:
     """Return the reasons why a proxy must pass no traffic: the protections that it requests, but that are not implemented.
 
-    `proxy` must already be merged with the configuration entries. `defaults` is the `service-defaults` entry of its service. It
+    `proxy` must already be merged with the config entries. `defaults` is the `service-defaults` entry of its service. It
     is needed because the merge does not include `RateLimits`.
     """
     findings = (*_find_gaps(proxy), *find_gaps(SERVICE_DEFAULTS, {"RateLimits": defaults.get("RateLimits")}))

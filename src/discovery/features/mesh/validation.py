@@ -1,4 +1,4 @@
-"""Validation of the settings of the certificate authority, and of `config_entries.bootstrap`."""
+"""Validation of the CA configuration, and of `config_entries.bootstrap`."""
 
 from collections.abc import Iterator
 from importlib.util import find_spec

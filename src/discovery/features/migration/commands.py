@@ -1,4 +1,4 @@
-"""`migrate` moves a running cluster of another program to new servers, and `snapshot export` writes the data for a return."""
+"""`migrate` moves a running cluster of another product to new servers, and `snapshot export` writes the data for a return."""
 
 from collections.abc import Iterable, Iterator
 from functools import partial
@@ -103,7 +103,7 @@ _CONSUL: Final = Action(
         *AGENT_FLAGS,
         Flag("accept-losses", FlagType.BOOL, "Whether to continue although the listed data cannot be taken over."),
         Flag("accept-broken-agents", FlagType.BOOL, "Whether to continue although the listed agents may stop working."),
-        Flag("writers-stopped", FlagType.BOOL, "Whether no program writes to Consul. Required for a single server."),
+        Flag("writers-stopped", FlagType.BOOL, "Whether all writers to Consul are stopped. Required for a single server."),
         *_list_shared_flags("Consul"),
     ),
     "Run it once for each new server, with the flags of `agent` and an empty data directory. -http-addr and -token are "
@@ -118,7 +118,7 @@ _ETCD: Final = Action(
     (
         Flag("manifest", help="File with etcd's pod, such as /etc/kubernetes/manifests/etcd.yaml, from which to take its flags."),
         Flag("endpoints", help="Client URLs of etcd, separated by commas. Default: those of the new server."),
-        Flag("cacert", help="File with the authority of etcd's certificates. Default: trusted-ca-file."),
+        Flag("cacert", help="CA file for etcd's certificates. Default: trusted-ca-file."),
         Flag("cert", help="File with a client certificate for etcd. Default: cert-file."),
         Flag("key", help="File with the key of -cert."),
         Flag("user", help="User of etcd with the role root, as `NAME` or `NAME:PASSWORD`."),
@@ -146,11 +146,11 @@ EXPORT: Final = Action(
     "Converts a snapshot to one that Consul restores",
     _export,
     (
-        Flag("format", help="Program that will restore FILE.", default="consul", metavar="consul"),
+        Flag("format", help="Product that will restore FILE.", default="consul", metavar="consul"),
         Flag("release", help="Release of the Consul servers, such as 1.16.4. Required.", metavar="version"),
         Flag("accept-losses", FlagType.BOOL, "Whether to write FILE although Consul cannot hold the listed data."),
     ),
     "SNAPSHOT is a file of `snapshot save`, or a scheduled backup. No agent is needed. FILE contains all tokens and the key of "
-    "the certificate authority.",
+    "the CA.",
     examples=("-format=consul -release=1.16.4 backup.snap for-consul.snap",),
 )

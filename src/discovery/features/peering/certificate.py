@@ -1,4 +1,4 @@
-"""The certificate with which a server accepts the connections of peers. The mesh's authority signs it, and its key is in memory.
+"""The certificate with which a server accepts the connections of peers. The mesh CA signs it, and its key is in memory.
 
 A rotation of the root does not cause a renewal. A dialer that has missed the rotation knows only the old root, and all others
 know both. So the old certificate serves all of them, even if the old root could not cross-sign the new one.
@@ -92,7 +92,7 @@ class ServerCertificate:
         _log.info("certificate for the connections of peers issued", extra=fields(valid_until=issued.valid_before))
         received_at = runtime.time()
         used = roots.value[:1]
-        # With a wrong clock, or just before the authority expires, each new certificate is due at once.
+        # With a wrong clock, or just before the CA expires, each new certificate is due at once.
         renew_at = max(choose_renewal_time(issued, server.rng) / 1e9, received_at + ROTATION_SECONDS)
         while received_at <= (now := runtime.time()) < renew_at:
             seconds = min(renew_at - now, _MAX_WAIT_SECONDS)

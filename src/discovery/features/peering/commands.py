@@ -175,6 +175,6 @@ EXPORT: Final = Action(
         Flag("name", help="Name of the service, or * for all services."),
         Flag("consumer-peers", help="Names of the peers, separated by commas."),
     ),
-    "It adds the peers to the configuration entry exported-services. Edit that entry to end an export.",
+    "It adds the peers to the config entry exported-services. Edit that entry to end an export.",
     examples=("-name=api -consumer-peers=west",),
 )

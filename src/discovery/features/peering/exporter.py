@@ -42,7 +42,7 @@ from .status import PeerStatus
 ROUND_SECONDS: Final = 0.05
 """Minimum pause after the outdated resources were sent. It combines the changes that follow each other closely."""
 RETRY_SECONDS: Final = 30.0
-"""Time after which a resource that the peer has refused is sent again."""
+"""Time after which a resource that the peer has rejected is sent again."""
 _MAX_ROUND_SECONDS: Final = 2.0
 _MAX_CONTENT_BYTES: Final = MAX_MESSAGE_BYTES - 2**17
 
@@ -151,13 +151,13 @@ class Exporter:
             # A peer accepts only the services of the list, so it gets the list in any case.
             self._mark({wire.TRUST_BUNDLE: _BUNDLE, wire.SERVER_ADDRESSES: _ADDRESSES}.get(request.type_url, _LIST))
         elif resource := self._by_nonce.pop(request.nonce, None):
-            text = "" if request.error is None else f"the peer refuses {resource[1]!r:.100}: {request.error[1]}"
+            text = "" if request.error is None else f"the peer rejects {resource[1]!r:.100}: {request.error[1]}"
             self._status.set_problem("refused", resource[1], text)
             if text:
                 self._retry_at.setdefault(resource, runtime.monotonic() + RETRY_SECONDS)
 
     def retry_refused(self) -> None:
-        """Mark the refused resources that are due. The peer may have space for them now. Call it every few seconds."""
+        """Mark the rejected resources that are due. The peer may have space for them now. Call it every few seconds."""
         now = runtime.monotonic()
         for resource in [resource for resource, due in self._retry_at.items() if due <= now]:
             self._forget_response(resource)

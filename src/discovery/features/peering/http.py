@@ -55,7 +55,7 @@ async def generate_token(context: RequestContext) -> Reply:
     try:
         require_addresses(body.server_external_addresses or ())
     except InvalidRequest as error:
-        context.warn([f"The other cluster will refuse this token: {error.text}"])
+        context.warn([f"The other cluster will reject this token: {error.text}"])
     request = s.TokenRequest(
         peer_name=body.peer_name,
         meta=body.meta,

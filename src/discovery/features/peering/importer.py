@@ -1,7 +1,7 @@
 """The receiving half of a stream: it checks what a peer sends, and writes the changes to the log.
 
 A peer is not trusted. It can change only its own catalog, list, trust bundle and addresses, and within the limits below and those
-of `status.py`. If only some instances of a service are refused, the others are still imported. Otherwise one invalid instance
+of `status.py`. If only some instances of a service are rejected, the others are still imported. Otherwise one invalid instance
 would keep all others at their old health.
 
 Each message about a service replaces the previous one, so only the latest is imported. The stream is read on while messages wait,
@@ -220,7 +220,7 @@ class Importer:
             problem = f"the message is not valid: {error}"
         except InvalidRequest as error:
             problem = error.text
-        text = problem and f"refused {wire.RESOURCE_IDS.get(type_url, name)!r:.100} from the peer: {problem}"
+        text = problem and f"rejected {wire.RESOURCE_IDS.get(type_url, name)!r:.100} from the peer: {problem}"
         if type_url in wire.RESOURCE_IDS:
             self._status.set_problem(type_url, "", text)
         elif type_url == wire.SERVICE and fold(name) in self._allowed:
@@ -379,7 +379,7 @@ class Importer:
         from discovery.features.peering.roots import normalize_roots
 
         if not (own_domain := await self._reader.read(find_trust_domain)):
-            raise NoLeader("the certificate authority of this cluster is not initialized yet")
+            raise NoLeader("the CA of this cluster is not initialized yet")
         if domain == fold(own_domain):
             raise InvalidRequest("both clusters have the same trust domain, so their services cannot be told apart")
         if peering.is_dialer and not fold(peering.peer_server_name).endswith(f".peering.{domain}"):
@@ -488,7 +488,7 @@ def _validate(name: str, instance: CheckServiceNode) -> CheckServiceNode:
     elif service.kind != CONNECT_PROXY or fold(service.proxy.destination_service_name) + SIDECAR_SUFFIX != fold(name):
         raise InvalidRequest(f"{service.id!r:.100} is neither a plain instance nor the sidecar that its name stands for")
     elif not _is_usable(service.connect.peer_meta):
-        raise InvalidRequest(f"the sidecar {service.id!r:.100} lacks a valid server name, identity or protocol")
+        raise InvalidRequest(f"the sidecar {service.id!r:.100} does not have a valid server name, identity or protocol")
     return summarize_checks(node if is_uuid(node.id) else replace(node, id=""), service, instance.checks)
 
 

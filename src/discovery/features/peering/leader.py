@@ -307,7 +307,7 @@ def _describe_failures(failures: list[tuple[str, GrpcError]]) -> str:
     failures = sorted(failures, key=lambda each: (each[1].status is Status.FAILED_PRECONDITION, each[0]))
     for _, error in failures:
         if advice := _ADVICE.get(error.status):
-            return f"the acceptor refuses the stream: {error}. {advice}"
+            return f"the acceptor rejects the stream: {error}. {advice}"
     if not failures:
         return f"the peering has no addresses. {NEW_TOKEN_ADVICE}"
     reasons = (

@@ -15,7 +15,7 @@ MAX_ROOTS: Final = 32
 def normalize_roots(roots: Sequence[str]) -> list[str]:
     """Return the certificates in PEM texts, without anything else. Raises `InvalidRequest`.
 
-    Envoy refuses a whole listener for one invalid root, so the roots of a peer could otherwise stop the updates of local proxies.
+    Envoy rejects a whole listener for one invalid root, so the roots of a peer could otherwise stop the updates of local proxies.
     """
     try:
         certificates = [each for text in roots for each in x509.load_pem_x509_certificates(text.encode())]

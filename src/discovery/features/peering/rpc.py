@@ -248,7 +248,7 @@ async def _obtain_secret(peering: s.Peering, establishment_secret: str) -> str:
                         reasons[address] = f"its reply is invalid: {error}"
                     except GrpcError as error:
                         if error.status == Status.PERMISSION_DENIED:
-                            text = "a new peering token must be generated: the other cluster has refused its secret"
+                            text = "a new peering token must be generated: the other cluster has rejected its secret"
                             raise RequestFailed(text, status=403) from None
                         reasons[address] = str(error)
                 await asyncio.sleep(_RETRY_PAUSE_SECONDS)

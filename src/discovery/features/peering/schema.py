@@ -76,9 +76,12 @@ class Peering(Record, frozen=True, kw_only=True):
     modify_index: int = always(int)
     remote: Remote = always(Remote)
     last_contact: Timestamp | None = None
-    """Time of the last message from the peer. The stored time lags while the peering is active. Consul lacks this field."""
+    """Time of the last message from the peer.
+
+    The stored time lags while the peering is active. Consul does not have this field.
+    """
     error: str = ""
-    """Reason why the stream is down, or why data of the peer is refused. Consul lacks this field."""
+    """Reason why the stream is down, or why data of the peer is rejected. Consul does not have this field."""
 
     @property
     def is_dialer(self) -> bool:

@@ -134,7 +134,7 @@ class Session:
         restores = self._server.reader.watches.restores
         while True:
             exists = await self._server.reader.read(lambda store: self._peering.id in store.feature(State).peerings.rows)
-            # A peering that a backup lacks was not deleted, and the peer must keep its data.
+            # A peering that a backup does not have was not deleted, and the peer must keep its data.
             if self._server.reader.watches.restores != restores:
                 raise GrpcError(Status.UNAVAILABLE, "a backup was restored")
             if not exists:

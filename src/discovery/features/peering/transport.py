@@ -48,7 +48,7 @@ def _create_context(server_name: str, roots: Sequence[str]) -> ssl.SSLContext:
     context = AlertingContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     context.hostname_checks_common_name = False
-    # The root of a mesh can be an intermediate of another authority.
+    # The root of a mesh can be an intermediate of another CA.
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
     # Consul's servers select no protocol, so the result is not checked.
     context.set_alpn_protocols(["h2"])

@@ -33,7 +33,7 @@ _MAX_LIST_ITEMS: Final = 512
 """Maximum length of the short lists, such as an instance's tags."""
 _MAX_INSTANCE_FIELDS: Final = 4096
 _MAX_TEXT_LENGTH: Final = 16 * 1024
-"""Length at which a text is cut. The importer still refuses it as too long, but need not change the case of megabytes first."""
+"""Length at which a text is cut. The importer still rejects it as too long, but need not change the case of megabytes first."""
 
 
 @dataclass(frozen=True, slots=True)

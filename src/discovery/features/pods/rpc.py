@@ -112,7 +112,7 @@ class ServerPod:
             return ""
         if (quorum := await self._read_quorum()) is None:
             return _NO_LEADER
-        # This also holds for a server that lags, because the leader may have no majority without it.
+        # This also holds for a server that lags, because the leader may have no quorum without it.
         self._is_stopping = True
         replies = await asyncio.gather(*(self._ask(ServerId(each)) for each in quorum.list_current_voters()))
         staying = [reply.id for reply in replies if reply and not reply.is_stopping]

@@ -33,7 +33,10 @@ _PACING: Final = Pacing(max_retry_seconds=_RETRY_SECONDS)
 
 
 class _ClientGroups(AgentGroups):
-    """Groups of a client agent. Its `table` lacks the ranges that it cannot reach, so that their requests go to a server."""
+    """Groups of a client agent.
+
+    Its `table` does not have the ranges that it cannot reach, so that their requests go to a server.
+    """
 
     def __init__(self, client: ClientContext) -> None:
         super().__init__(lambda: self._complete, client.call_unmetered, client.dialer, client.members, client.options.datacenter)
@@ -109,7 +112,7 @@ async def run(client: ClientContext) -> None:
         if is_lasting_refusal(error):
             groups.set_table(RangeTable())
             _log.warning(
-                "requests for ranges pass through a server, because the agent token lacks node:write for this node",
+                "requests for ranges pass through a server, because the agent token does not have node:write for this node",
                 extra=fields(error=error),
             )
 

@@ -224,7 +224,7 @@ def _drain(args: Arguments) -> None:
 
 def _recover(args: Arguments) -> None:
     if "id" not in args.explicit and not args.flag("all"):
-        raise CommandError('Missing -id or -all: pass the ID of a range from "range list", or recover all without a majority')
+        raise CommandError('Missing -id or -all: pass the ID of a range from "range list", or recover all without a quorum')
     client = create_client(args)
     with error_context("Error recovering range"):
         rows = _select_ranges(args, client)
@@ -252,14 +252,14 @@ def _recover(args: Arguments) -> None:
     if hopeless:
         raise CommandError(
             f"These ranges have no surviving replica, and stay unavailable: {', '.join(str(row.id) for row in hopeless)}. "
-            "Start one of their servers, and repeat this command. If their replicas are damaged, stop the servers and see "
+            "Start one of their servers, and repeat this command. If their replicas are corrupt, stop the servers and see "
             '"discovery operator recover -help", which may lose writes. Otherwise restore a backup, which loses all changes of '
             "the cluster since then."
         )
 
 
 def _select_ranges(args: Arguments, client: Client) -> list[RangeStatus]:
-    """Return the range of `-id`, or all without a majority, after the running servers have opened their replicas."""
+    """Return the range of `-id`, or all without a quorum, after the running servers have opened their replicas."""
     with Progress("Waiting for replicas that are starting") as progress:
         while True:
             ranges = _read_list(client).ranges
@@ -364,13 +364,13 @@ RANGE: Final = Group(
             (
                 *_FLAGS,
                 Flag("id", FlagType.UINT, "ID of one range."),
-                Flag("all", FlagType.BOOL, "Whether to recover all ranges that have no majority.", excludes=("id",)),
+                Flag("all", FlagType.BOOL, "Whether to recover all ranges that have no quorum.", excludes=("id",)),
                 Flag("dry-run", FlagType.BOOL, "Whether to show the plan without changing anything."),
                 Flag(_CONFIRMATION, FlagType.BOOL, "Whether to skip the confirmation."),
                 _DETACH,
             ),
             "Acknowledged writes may be lost. If the failed servers can return, start them instead. The main group must have a "
-            'leader: if it has lost its majority too, run "operator recover" first.',
+            'leader: if it has lost quorum too, run "operator recover" first.',
             examples=("-all -dry-run",),
         ),
     },

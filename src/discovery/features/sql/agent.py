@@ -39,7 +39,7 @@ for _library in ("duckdb", "sqlglot"):
 
 @asynccontextmanager
 async def run(agent: AgentContext) -> AsyncIterator[None]:
-    """Bind the port. It stays open while the process restarts, so that new clients wait and are not refused."""
+    """Bind the port. It stays open while the process restarts, so that new clients wait and are not rejected."""
     options = agent.options
     with ExitStack() as sockets:
         listeners = [sockets.enter_context(_listen(host, options.ports.sql)) for host in expand_wildcard(options.addresses.sql)]

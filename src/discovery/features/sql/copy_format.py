@@ -71,7 +71,7 @@ class CopyFormat:
         return value
 
     def _require_distinct_marks(self) -> None:
-        """Refuse options with which a reader could not tell the values apart."""
+        """Reject options with which a reader could not tell the values apart."""
         taken = self._quote if self._is_csv else _END_MARK + string.ascii_lowercase + string.digits
         if self._delimiter in "\r\n" + taken:
             raise SqlError(State.INVALID_PARAMETER_VALUE, f'COPY delimiter cannot be "{self._delimiter}"')

@@ -346,7 +346,7 @@ class Session:
         return Result(tag, rows, partial(self._require_permissions, self._permissions_version))
 
     def _require_permissions(self, version: int) -> None:
-        """Refuse rows that were read with earlier permissions. Keys cannot be read again, because updates could be lost."""
+        """Reject rows that were read with earlier permissions. Keys cannot be read again, because updates could be lost."""
         if version != self._connect().instance.permissions_version:
             message = "the permissions of the token have changed since this transaction or cursor read its rows"
             raise SqlError(State.SERIALIZATION_FAILURE, message, "Roll back, and repeat the transaction.")
@@ -367,7 +367,7 @@ class Session:
             case commands.Begin():
                 if self.status == IN_TRANSACTION:
                     self._warnings.append("there is already a transaction in progress")
-                # If a mode is refused, the transaction fails, so that a script does not continue with separate commits.
+                # If a mode is rejected, the transaction fails, so that a script does not continue with separate commits.
                 self.status = IN_TRANSACTION
                 self._assign(command.modes, is_local=True)
                 return Result.public(command.tag)

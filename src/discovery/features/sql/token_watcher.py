@@ -14,7 +14,7 @@ from discovery.tasks import BackgroundTasks, cancel_task, keep_running
 from .control import Changed, Login, LoginResult, Revoked
 
 _POLL_SECONDS: Final = 0.5
-"""No event reports that a token has expired, or that `acl.down_policy` refuses it. The check needs no call to a server."""
+"""No event reports that a token has expired, or that `acl.down_policy` rejects it. The check needs no call to a server."""
 
 
 class TokenWatcher:

@@ -1,4 +1,4 @@
-"""`status`: the first page of the web interface in a terminal. The servers rate the services, even if no agent serves pages.
+"""`status`: the first page of the web UI in a terminal. The servers rate the services, even if no agent serves pages.
 
 With a name, it prints the agent's explanation of why that service or DNS name is or is not in DNS.
 """
@@ -186,7 +186,7 @@ def _read_report(client: Client) -> _Json:
 
 
 def _read_closed_proxies(client: Client) -> list[_Json]:
-    """Return the proxies that refuse all traffic. Earlier releases and programs without the mesh cannot list them."""
+    """Return the proxies that reject all traffic. Earlier releases and binaries without the mesh cannot list them."""
     try:
         proxies: list[_Json] = client.get("/v1/internal/ui/closed-proxies", {"stale": True}).json()
     except StatusError as error:
@@ -364,7 +364,7 @@ STATUS: Final = Action(
         Flag("watch", FlagType.BOOL, "Whether to continue, and print the state whenever it changes. JSON has one line for each."),
     ),
     "A service is down if it has no healthy instance, and degraded if some are critical. The exit code is 2 if a service is "
-    "down or a proxy refuses all traffic, 3 if a service is degraded or a node, server or peering is unhealthy, and otherwise 0. "
+    "down or a proxy rejects all traffic, 3 if a service is degraded or a node, server or peering is unhealthy, and otherwise 0. "
     "It is 1 if the state is unknown: after an error, without a leader, or if the token may not read all services and nodes. "
     "NAME is a service or any DNS name. The command then says why it is not in the DNS of the agent, and what to do. The exit "
     "code is then 0 if it is in DNS, 2 if it is not, and 1 if that is unknown. A further line names the recorded callers.",

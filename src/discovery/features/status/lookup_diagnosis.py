@@ -78,7 +78,7 @@ _REPAIR_CHECK: Final = {
         'consul-k8s copies the readiness of the pod into it, so run "kubectl describe pod". '
         "If the pod is ready or gone, read the log of consul-k8s"
     ),
-    HealthWriter.CATALOG_CLIENT: "no agent runs it, so let the program that has registered it write a new status to the catalog",
+    HealthWriter.CATALOG_CLIENT: "no agent runs it, so let the application that registered it write a new status to the catalog",
 }
 
 
@@ -357,7 +357,7 @@ class _Examination:
             if error.status != InvalidRequest.status:
                 raise
             step = "look the template up by a name that it matches"
-            return _Findings([Obstacle(Cause.QUERY, f"the servers refuse it ({error.text})", step)])
+            return _Findings([Obstacle(Cause.QUERY, f"the servers reject it ({error.text})", step)])
         try:
             own = await self._context.call(methods.PREPARED_QUERY_EXECUTE, request)
         except DiscoveryError as error:
@@ -574,9 +574,9 @@ class _Examination:
         named = f'the check "{check.check_id}" of {subject}'
         if check.status != CRITICAL:
             reason = f"{named} has a warning{detail} and {option} is set"
-            return Obstacle(Cause.ONLY_PASSING, reason, "remove the cause of the warning, or turn that option off")
+            return Obstacle(Cause.ONLY_PASSING, reason, "remove the cause of the warning, or disable that option")
         needs_heartbeats = writer is HealthWriter.AGENT and check.type == "ttl"
-        step = "let the program send its heartbeats" if needs_heartbeats else _REPAIR_CHECK[writer]
+        step = "let the application send its heartbeats" if needs_heartbeats else _REPAIR_CHECK[writer]
         return Obstacle(Cause.SERVICE_CHECK if check.service_id else Cause.NODE_CHECK, f"{named} is critical{detail}", step)
 
     def _examine_lookup(
@@ -628,7 +628,7 @@ class _Examination:
         if hosts and all(hosts) and not (self._dns.options.recursors or self._dns.zones.find(hosts[0])):
             yield f'Whether "{format_name(hosts[0])}" resolves. DNS returns this address as an alias.'
         if hosts and (reason := explain_dotted_name(format_name(self._name))):
-            yield f"Whether your programs accept this name: {reason}."
+            yield f"Whether your applications accept this name: {reason}."
         if hosts and self._serves_pods:
             yield "Whether consul-k8s runs. No agent checks its pods, so they keep their last status while it is stopped."
         if hosts:

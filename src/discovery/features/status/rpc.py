@@ -34,7 +34,7 @@ def _install_reports(server: ServerContext) -> None:
     reporter = Reporter(server, recorder)
     server.tasks.spawn(recorder.run())
     server.add_endpoint(schema.INTERNAL_SERVER_REPORTS, reporter.list_reports, rule=OPERATOR_READ, any_server=True)
-    # It returns nothing, and a refused call of any other method would start the recorder too.
+    # It returns nothing, and a rejected call of any other method would start the recorder too.
     server.add_endpoint(schema.INTERNAL_START_RECORDING, reporter.start_recording, rule=OPEN, any_server=True)
 
 

@@ -90,7 +90,7 @@ class RecentChangesRequest(ChangesRequest, frozen=True, kw_only=True):
     """Query for the latest changes after the index `since`.
 
     `is_part`: the Raft groups with keys under `key_prefix` shall reply, each with its own changes only.
-    `fold_below`: bursts shall be folded, those of keys by their first folder below this prefix. None: nothing is folded.
+    `fold_below`: bursts shall be folded, those of keys by their first directory below this prefix. None: nothing is folded.
     """
 
     since: int = 0
@@ -103,7 +103,7 @@ class Burst(Record, frozen=True, kw_only=True):
     """Similar changes that began at `since`, of which `changes` has the newest.
 
     `count` is the number of keys, nodes or instances; for flapping checks that of their changes. `is_partial`: there may have
-    been more than the server remembers. `prefix` is the folder that has all keys, and `services` the number of services.
+    been more than the server remembers. `prefix` is the directory that has all keys, and `services` the number of services.
     """
 
     count: int
@@ -234,7 +234,7 @@ class Timing(Record, frozen=True):
 class MetricsSample(Record, frozen=True, kw_only=True):
     """Metrics of a server for the ten seconds before the Unix time `time`. Rates are per second. None: there was no event.
 
-    Only a leader has `followers`: the number of log entries that each of them lacks, by name.
+    Only a leader has `followers`: the number of log entries that each of them is missing, by name.
     """
 
     time: int

@@ -1,4 +1,4 @@
-"""Serving of the web interface: the files in the folders `static/` of all features, or those of `ui_dir`.
+"""Serving of the web UI: the files in the directories `static/` of all features, or those of `ui_dir`.
 
 Addresses mirror the folders, so a relative import means the same on disk and in the browser. A feature declares its pages in
 `static/manifest.json`.

@@ -41,7 +41,7 @@ class HandlerFailed(Exception):
 
 
 async def run_script(args: Sequence[str], index: int, result: str) -> str:
-    """Run a program with `result` on its stdin, and return its output. Raises `HandlerFailed`, `OSError` and `ValueError`."""
+    """Run a command with `result` on its stdin, and return its output. Raises `HandlerFailed`, `OSError` and `ValueError`."""
     environment = {**os.environ, INDEX_VARIABLE: str(index)}
     code, output = await run_program(args, None, _OUTPUT_BYTES, stdin=result.encode(), environment=environment)
     if code:
@@ -50,7 +50,7 @@ async def run_script(args: Sequence[str], index: int, result: str) -> str:
 
 
 class HttpSender:
-    """Client for all HTTP handlers. It trusts the certificate authorities of the system."""
+    """Client for all HTTP handlers. It trusts the CAs of the system."""
 
     def __init__(self) -> None:
         self._tls = TlsContexts()

@@ -36,7 +36,7 @@ class HttpHandler(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class Watch(msgspec.Struct, frozen=True):
     query: WatchQuery
     handler: tuple[str, ...] | HttpHandler
-    """Program with its arguments, or HTTP request."""
+    """Command with its arguments, or HTTP request."""
 
 
 class _Block(msgspec.Struct, frozen=True):

@@ -26,7 +26,7 @@ IDLE_TIMEOUT_SECONDS: Final = 3630.0
 WRITE_TIMEOUT_SECONDS: Final = 60.0
 """Time after which a connection is closed if its client reads nothing of a response."""
 REFUSAL_TIMEOUT_SECONDS: Final = 5.0
-"""Time that a refused client has to send its request, and then to read the response and to disconnect."""
+"""Time that a rejected client has to send its request, and then to read the response and to disconnect."""
 
 
 class BaseConnection(asyncio.Protocol, ABC):
@@ -159,7 +159,7 @@ class BaseConnection(asyncio.Protocol, ABC):
 
     @abstractmethod
     def _on_deadline(self) -> None:
-        """Handle an expired deadline. A subclass refuses the request, closes the connection, or sets another deadline."""
+        """Handle an expired deadline. A subclass rejects the request, closes the connection, or sets another deadline."""
 
     # --- Flow control ------------------------------------------------------------------------------------------------
 

@@ -10,7 +10,7 @@ The *head* of a request is its request line and headers. There are three paths t
 - Requests with a long body, and those whose route streams, are handed to *aiohttp* (`aiohttp_bridge.py`), which can receive
   bodies and send responses in parts.
 
-The rule: this module owns the socket, whichever path answers. It refuses malformed requests, and applies `guard.py` and the
+The rule: this module owns the socket, whichever path answers. It rejects malformed requests, and applies `guard.py` and the
 deadlines of `base.py`. It processes one request at a time, so responses are sent in order. Data that arrives meanwhile is
 buffered, and reading pauses if the buffer grows too large.
 
@@ -203,7 +203,7 @@ class Connection(BaseConnection):
         super().connection_made(transport)
         self._shared.connections.add(self)
         if not self.remote and isinstance(transport.get_extra_info("sockname"), tuple):
-            # A TCP connection that was reset has no address. Its requests would get the rights of a socket file's client.
+            # A TCP connection that was reset has no address. Its requests would get the permissions of a socket file's client.
             self._drop()
             return
         limits = self._shared.limits
@@ -301,7 +301,7 @@ class Connection(BaseConnection):
             self._refuse(429, f"Too many large requests, try again later: {reason}")
             self.control_reading()
         else:
-            # A complete request may have been executed, so the client must not be told that it was refused.
+            # A complete request may have been executed, so the client must not be told that it was rejected.
             self._drop()
 
     def _release_body(self, exchange: Exchange) -> None:

@@ -140,7 +140,7 @@ class _LocalCatalog:
         return self._local.checks().get(check_id)
 
     def list_defaults(self, _service: str, /) -> list[Mapping[str, object]]:
-        """Return no default configuration entries: the agent merges those in only after accepting a registration."""
+        """Return no default config entries: the agent merges those in only after accepting a registration."""
         return []
 
 

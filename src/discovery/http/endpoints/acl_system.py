@@ -108,7 +108,7 @@ async def authorize(context: RequestContext) -> Reply:
 
 
 @documented(
-    "Lists the latest refused requests, and the permissions that requests with a token have needed in report mode.",
+    "Lists the latest denied requests, and the permissions that requests with a token have needed in report mode.",
     params=(*COMMON, "accessor"),
     reply=AccessDecisions,
 )

@@ -229,7 +229,7 @@ async def stream_logs(context: RequestContext) -> StreamResponse:
 def _selects_wan(context: RequestContext) -> bool:
     """Return whether `?wan` has a value. As in Consul, only `force-leave` accepts the flag without one."""
     if "wan" in context.params and not context.params.get("wan"):
-        context.warn(["The flag ?wan is off without a value. To turn it on, send ?wan=true."])
+        context.warn(["The flag ?wan is off without a value. To enable it, send ?wan=true."])
     return bool(context.params.get("wan"))
 
 

@@ -210,7 +210,7 @@ async def read_gateway_services(context: RequestContext) -> IndexedGatewayServic
 async def _prepare_node_request(context: RequestContext) -> NodeSpecificRequest:
     """Return the RPC request for the node in the path. For the agent's own node, first wait briefly for the agent's first sync.
 
-    Otherwise a program that starts together with the agent could find the node missing or without services.
+    Otherwise an application that starts together with the agent could find the node missing or without services.
     """
     request = NodeSpecificRequest(node=context.require_subpath("Missing node name"), **context.catalog_options())
     agent = context.api.agent

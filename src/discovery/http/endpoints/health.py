@@ -43,7 +43,7 @@ async def list_node_checks(context: RequestContext) -> Reply:
 
 @documented("Lists the checks of a service.", subpath="{service}", params=CHECKS, reply=list[HealthCheck])
 async def list_service_checks(context: RequestContext) -> Reply:
-    # This endpoint has no parameter `tag`, and Consul's servers refuse a request with tags.
+    # This endpoint has no parameter `tag`, and Consul's servers reject a request with tags.
     request = replace(build_service_request(context), service_tags=None, tag_filter=False, merge_central_config=False)
     return await _query_checks(context, methods.HEALTH_SERVICE_CHECKS, request)
 

@@ -74,7 +74,8 @@ async def _read_summaries(
 ) -> tuple[list[ServiceSummary], QueryMeta, CachePolicy | None]:
     """Return the summaries of all services.
 
-    If the server lacks the RPC method for them, as Consul's servers do, read all instances and compute the summaries here.
+    If the server does not have the RPC method for them, as Consul's servers do, read all instances and compute the summaries
+    here.
     """
     try:
         summaries, cache_policy = await context.read(methods.INTERNAL_SERVICE_SUMMARIES, QueryOptions(**options))

@@ -1,4 +1,4 @@
-"""`/v1/kv/`: handlers that read, write and delete the keys of the key-value store.
+"""`/v1/kv/`: handlers that read, write and delete the keys of the KV store.
 
 A handler turns an HTTP request into an RPC call, and the result of that call into an HTTP reply. It does not access the store or
 check the permissions for a key: the server that executes the call does both.

@@ -34,7 +34,7 @@ async def sort_by_distance(context: RequestContext, items: list[T], node_of: Cal
         return await sort_in_steps(items, lambda item: distance_to(node_of(item)))
     if not (context.api.identities.enabled and reply.coordinates):
         return items
-    # The token may lack the permission for this node, which Consul does not require. The servers have its coordinate.
+    # The token may be missing the permission for this node, which Consul does not require. The servers have its coordinate.
     source = QuerySource(datacenter=context.datacenter, node=context.near)
     nodes = (await context.call(methods.CATALOG_LIST_NODES, replace(request, source=source))).nodes or ()
     order = [fold(node.node) async for batch in in_batches(nodes) for node in batch]

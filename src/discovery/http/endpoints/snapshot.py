@@ -89,7 +89,7 @@ async def restore(context: RequestContext) -> Reply:
 
 
 async def _compress_foreign(schema: Schema, chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
-    """Yield an uploaded snapshot archive unchanged, but wrap another program's snapshot file in gzip.
+    """Yield an uploaded snapshot archive unchanged, but wrap another product's snapshot file in gzip.
 
     Agents that forward the upload rely on the gzip format to find its end.
     """

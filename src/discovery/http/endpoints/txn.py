@@ -141,7 +141,7 @@ def _count(operations: list[Operation]) -> int:
 
 
 def _require_addressable(context: RequestContext, operation: TxnOp) -> None:
-    """Refuse an operation that may create an object whose name clients could not put into a URL, such as `a/../b`.
+    """Reject an operation that may create an object whose name clients could not put into a URL, such as `a/../b`.
 
     Operations that read or delete an existing object with such a name are allowed.
     """

@@ -17,7 +17,7 @@ def _parameter(schema: dict[str, Any], description: str) -> dict[str, Any]:
 
 
 def _flag(description: str, *, needs_value: bool = False) -> dict[str, Any]:
-    usage = "Turn it on with `true`." if needs_value else "On without a value."
+    usage = "Enable it with `true`." if needs_value else "On without a value."
     return {"schema": _FLAG, "description": f"{description} {usage}", "allowEmptyValue": True}
 
 
@@ -65,11 +65,11 @@ PARAMETERS: Final[dict[str, dict[str, Any]]] = {
     "max_stale": _parameter(_DURATION, "Let any server reply whose data is not older than this."),
     "kind-of-object": {
         "name": "kind",
-        **_parameter(_TEXT, "Kind of a configuration entry, or intention, token, policy, role, query or session."),
+        **_parameter(_TEXT, "Kind of a config entry, or intention, token, policy, role, query or session."),
     },
     "maintenance": _flag("Only the checks that stand for maintenance mode."),
     "missing": _flag("Return the lookups of names that have no instance."),
-    "name": _parameter(_TEXT, "Name of the service, event or configuration entry."),
+    "name": _parameter(_TEXT, "Name of the service, event or config entry."),
     "merge-central-config": _flag("Merge `proxy-defaults` and `service-defaults` into proxies and gateways."),
     "near": _parameter(_TEXT, "Node by whose network distance the results are sorted. `_agent` is the node of the agent."),
     "node": _parameter(_TEXT, "Name of a node."),

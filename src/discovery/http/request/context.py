@@ -139,7 +139,7 @@ class RequestContext:
         *,
         is_added: bool = False,
     ) -> None:
-        """Parse the query string. Raises `InvalidRequest`. `is_added` tells that Consul lacks the route."""
+        """Parse the query string. Raises `InvalidRequest`. `is_added` tells that Consul does not have the route."""
         self.api = api
         self.request = request
         self.method = request.method

@@ -53,7 +53,7 @@ class HttpRequest(msgspec.Struct):
     streams_body: bool = False
     """Whether the handler passes the body on in parts, so that it does not accumulate in memory."""
     endpoint: str = "HTTP"
-    """Method and route, such as `GET /v1/kv/`, under which the scheduler records this request's processor time."""
+    """Method and route, such as `GET /v1/kv/`, under which the scheduler records this request's CPU time."""
     certificate_end: str = ""
     """End of the validity of the client's certificate, as OpenSSL writes it. Empty if no certificate was verified."""
     uses: dict[Use, bool] | None = None

@@ -441,7 +441,7 @@ def _type_error(value: Any, name: str, expected: str) -> DecodeError:
 
 
 def _refuse_constant(text: str) -> Any:
-    """Refuse `NaN` and `Infinity`, which only Python's JSON module accepts."""
+    """Reject `NaN` and `Infinity`, which only Python's JSON module accepts."""
     raise DecodeError(f"invalid character '{text[0]}' looking for beginning of value")
 
 
@@ -499,7 +499,7 @@ def parse_json(body: bytes, max_values: int = MAX_VALUES) -> Any:
 
 
 def _check_depth(body: bytes) -> None:
-    """Refuse a body with too many nested levels before any object is created. Malformed bodies are left to the parser.
+    """Reject a body with too many nested levels before any object is created. Malformed bodies are left to the parser.
 
     The body is processed in parts. Even in a thread, a single call for a long body would stop the event loop.
     """

@@ -1,6 +1,6 @@
 """Parser for HTTP requests, on httptools.
 
-httptools wraps llhttp, the parser of Node.js, which aiohttp uses as well. It refuses what two programs could understand
+httptools wraps llhttp, the parser of Node.js, which aiohttp uses as well. It rejects what two parsers could understand
 differently: control characters, line folding, contradictory lengths. This module adds the limits and the rules about single
 headers.
 

@@ -10,7 +10,7 @@ from discovery.syntax.go_text import go_quote, parse_bool
 
 BAD_ESCAPE: Final = re.compile("%(?![0-9A-Fa-f]{2})")
 _SEMICOLON_SEPARATOR: Final = re.compile(";[a-z_-]+=")
-"""Pattern for a semicolon that separates parameters, as in `?a=1;cas=2`. Such a query string is refused.
+"""Pattern for a semicolon that separates parameters, as in `?a=1;cas=2`. Such a query string is rejected.
 
 Older releases of Consul accept this separator. Reading it as part of a value would silently drop a condition such as `cas`.
 """
@@ -91,7 +91,7 @@ NO_PARAMS: Final = Params()
 def _parse_flag(name: str, text: str, is_read: bool) -> tuple[bool, bool | None]:
     """Return whether a flag is on, and what its value says: True if it is empty, and None if it is not a Boolean value.
 
-    The two differ where programs rely on Consul's reading. For example, some send `?recurse=false` and expect all keys.
+    The two differ where applications rely on Consul's reading. For example, some send `?recurse=false` and expect all keys.
     """
     try:
         said = not text or parse_bool(text)

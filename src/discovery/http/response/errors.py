@@ -36,6 +36,6 @@ def error_reply(error: DiscoveryError, *, with_meta: bool, token_source: str = "
 
 
 def internal_error_reply(error: Exception, method: str, path: str) -> Reply:
-    """Return the reply for a bug in this program. The traceback goes to the log, not to the client."""
+    """Return the reply for a bug in this binary. The traceback goes to the log, not to the client."""
     _log.error("request failed with an internal error", exc_info=error, extra=fields(method=method, path=path))
     return text_reply(500, f"Internal error ({type(error).__name__}); see the agent's log")

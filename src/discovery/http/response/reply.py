@@ -125,7 +125,7 @@ def header(name: str, value: str) -> bytes:
 
 
 def warning_headers(warnings: Iterable[str]) -> bytes:
-    """Return a header line in ASCII for each warning. Their size is limited, because reverse proxies refuse long heads."""
+    """Return a header line in ASCII for each warning. Their size is limited, because reverse proxies reject long heads."""
     texts = list(warnings)
     if len(texts) > _MAX_WARNINGS:
         texts[_MAX_WARNINGS - 1 :] = [f"{len(texts) - _MAX_WARNINGS + 1} more warnings are not shown"]

@@ -1,7 +1,7 @@
 """Alias checks: they have the worst status of the checks of another service and of its node.
 
 If the service belongs to this agent, every change of its checks updates the alias. If it belongs to another node, the alias
-watches the catalog with blocking queries. So does an alias of a local service that access control lists may hide from it.
+watches the catalog with blocking queries. So does an alias of a local service that ACLs may hide from it.
 
 The checks of that service can be aliases too, and can lead back to the first one. If each alias only copied the results of the
 others, such a cycle would repeat a failure forever, and each round would make the outputs longer. So the local aliases are

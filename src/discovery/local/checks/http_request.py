@@ -93,7 +93,7 @@ def encode_tunnel_request(url: Url, proxy: Url) -> bytes:
 
 
 def _encode_head(method: str, target: str, headers: CIMultiDict[str], proxy: Url | None) -> bytes:
-    """Encode the request line and the headers. `parse_url` and `require_valid_head` have already refused line breaks in them."""
+    """Encode the request line and the headers. `parse_url` and `require_valid_head` have already rejected line breaks in them."""
     if proxy is not None and proxy.authorization:
         headers["Proxy-Authorization"] = proxy.authorization
     lines = "".join([f"{name}: {value}\r\n" for name, value in headers.items()])

@@ -41,7 +41,7 @@ class Head(NamedTuple):
 
 
 class HeadReader:
-    """Reader of the head of one response. It skips informational responses, and refuses the heads that Consul refuses."""
+    """Reader of the head of one response. It skips informational responses, and rejects the heads that Consul rejects."""
 
     def __init__(self) -> None:
         self._received = 0

@@ -26,7 +26,7 @@ _ERROR_TEXTS: Final = {errno.ETIMEDOUT: "connection timed out", errno.EHOSTUNREA
 address_rule: Final[ContextVar[Callable[[str], str | None] | None]] = ContextVar("address_rule", default=None)
 """Function that restricts the IP addresses to which checks in the current task may connect. None means no restriction.
 
-The function receives an IP address, and returns the reason for refusing it, or None if it is allowed.
+The function receives an IP address, and returns the reason for rejecting it, or None if it is allowed.
 """
 
 

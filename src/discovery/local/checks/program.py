@@ -1,4 +1,4 @@
-"""Execution of programs for checks and watches, with limits for time and output. A timeout also kills the child processes."""
+"""Execution of commands for checks and watches, with limits for time and output. A timeout also kills the child processes."""
 
 import asyncio
 import errno
@@ -13,14 +13,14 @@ from .result import Tail
 
 _MIN_START_TIMEOUT_SECONDS: Final = 10.0
 _LATE_OUTPUT_SECONDS: Final = 0.1
-"""Maximum time to wait for a program's output pipe to close after the program has exited.
+"""Maximum time to wait for a command's output pipe to close after the command has exited.
 
-The limit is needed because a background process that the program has started may keep the pipe open.
+The limit is needed because a background process that the command has started may keep the pipe open.
 """
 
 
 class ProgramTimeout(Exception):
-    """Timeout of a program, which was killed. `output` is its output until then."""
+    """Timeout of a command, which was killed. `output` is its output until then."""
 
     def __init__(self, output: Tail) -> None:
         super().__init__("timed out")
@@ -35,13 +35,13 @@ async def run_program(
     stdin: bytes | None = None,
     environment: Mapping[str, str] | None = None,
 ) -> tuple[int | None, Tail]:
-    """Run a program. Return its exit code and the last `limit` bytes of its standard output and error.
+    """Run a command. Return its exit code and the last `limit` bytes of its standard output and error.
 
-    The exit code is negative if a signal ended the program. This function returns shortly after the program exits. Child
+    The exit code is negative if a signal ended the command. This function returns shortly after the command exits. Child
     processes that still have the output pipe open may run until the timeout, but their later output is dropped.
 
-    Raises `ProgramTimeout` after `timeout` seconds, and `OSError` or `ValueError` if the program cannot be started.
-    Without `environment`, the program inherits the agent's environment variables.
+    Raises `ProgramTimeout` after `timeout` seconds, and `OSError` or `ValueError` if the command cannot be started.
+    Without `environment`, the command inherits the agent's environment variables.
     """
     output = _Output(limit)
     process = await _start(args, timeout, output, stdin, environment)
@@ -56,13 +56,13 @@ async def run_program(
 
 
 class _Output(asyncio.Protocol):
-    """Receiver of one program's output. `closed` is set when the program and all its children have closed the pipe."""
+    """Receiver of one command's output. `closed` is set when the command and all its children have closed the pipe."""
 
     def __init__(self, limit: int) -> None:
         self.tail = Tail(limit)
         self.closed = asyncio.Event()
         self.draining: asyncio.Task[bool] | None = None
-        """Task that waits for the children of a program that has ended."""
+        """Task that waits for the children of a command that has ended."""
 
     def data_received(self, data: bytes) -> None:
         self.tail.add(data)
@@ -84,7 +84,7 @@ async def _start(
 
 
 async def _wait_or_kill(event: asyncio.Event, deadline: float | None, process: Process) -> bool:
-    """Wait for an event of a program, and return whether it came before `deadline`. Otherwise kill the program's group."""
+    """Wait for an event of a command, and return whether it came before `deadline`. Otherwise kill the command's group."""
     try:
         with suppress(TimeoutError):
             async with asyncio.timeout_at(deadline):

@@ -1,4 +1,4 @@
-"""Script checks: the exit code of a program determines the status. No shell is used, unless `args` starts one."""
+"""Script checks: the exit code of a command determines the status. No shell is used, unless `args` starts one."""
 
 import os
 from collections.abc import Sequence
@@ -20,7 +20,7 @@ def result_of_exit_code(code: int | None, output: str) -> Result:
 
 
 class ScriptProbe:
-    """Probe that runs a program. The result has the last `limit` bytes of the program's output.
+    """Probe that runs a command. The result has the last `limit` bytes of the command's output.
 
     `timeout` is in seconds. `timeout_text` is the same duration as text, such as "30s", for the message about a timeout.
     """

@@ -1,4 +1,4 @@
-"""TLS contexts for checks: trusted authorities and client certificates."""
+"""TLS contexts for checks: trusted CAs and client certificates."""
 
 import asyncio
 import ssl
@@ -20,7 +20,10 @@ _LOADER: Final = ThreadPool("check-tls", 1)
 _LOAD_TIMEOUT_SECONDS: Final = 10.0
 _HTTP2: Final = ["h2"]
 _CIPHERS: Final = "HIGH:!aNULL:!PSK:!SRP:@SECLEVEL=2"
-"""Cipher list for checks. Python's default lacks ciphers that Consul offers: those with SHA-1 as MAC or with RSA key exchange."""
+"""Cipher list for checks.
+
+Python's default does not have ciphers that Consul offers: those with SHA-1 as MAC or with RSA key exchange.
+"""
 
 
 class AgentTls(msgspec.Struct, frozen=True):
@@ -35,7 +38,7 @@ class TlsContexts:
     """TLS contexts that all checks share, because a context holds all trusted CA certificates and needs much memory."""
 
     def __init__(self, agent: AgentTls | None = None) -> None:
-        """Use the certificates in `agent`. If it is None, trust the system's authorities and present no client certificate."""
+        """Use the certificates in `agent`. If it is None, trust the system's CAs and present no client certificate."""
         self._agent = agent
         self._contexts: dict[tuple[bool, bool], ssl.SSLContext] = {}
 
@@ -78,7 +81,7 @@ class TlsContexts:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         for file in agent.ca_files:
             context.load_verify_locations(file)
-        # Even without verification, OpenSSL would search the system's folder for an unknown issuer in each handshake.
+        # Even without verification, OpenSSL would search the system's directory for an unknown issuer in each handshake.
         if not agent.ca_files and not skip_verify:
             # OpenSSL ignores a file that it cannot open, and the context would then never trust its CAs.
             require_free_descriptor()

@@ -16,7 +16,7 @@ from .config_entries import WILDCARD
 
 Entry: TypeAlias = Mapping[str, Any]
 EntryName: TypeAlias = tuple[str, str]
-"""Kind and name of a configuration entry."""
+"""Kind and name of a config entry."""
 
 _PROXY_DEFAULTS: Final = ("proxy-defaults", "global")
 _SERVICE_DEFAULTS: Final = "service-defaults"

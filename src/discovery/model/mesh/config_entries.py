@@ -1,4 +1,4 @@
-"""What the core reads of configuration entries. `features/mesh/entries/` defines the whole entries."""
+"""What the core reads of config entries. `features/mesh/entries/` defines the whole entries."""
 
 from collections.abc import Callable, Mapping
 from typing import Any, Final
@@ -30,7 +30,7 @@ def find_protocol(find: FindEntry, service: str) -> str:
     """Return the protocol of a service from its service-defaults, or else from proxy-defaults.
 
     A service-defaults entry without a protocol means TCP, as in Consul 1.8 to 1.16. But if the entry has a field that Consul 1.8
-    lacks, it inherits the protocol from proxy-defaults.
+    does not have, it inherits the protocol from proxy-defaults.
     """
     defaults = find("service-defaults", service)
     if defaults is None or (not defaults.get("Protocol") and not _OLDER_DEFAULTS.issuperset(defaults)):

@@ -1,4 +1,4 @@
-"""Services that a gateway exposes, from the gateway's configuration entry."""
+"""Services that a gateway exposes, from the gateway's config entry."""
 
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Final

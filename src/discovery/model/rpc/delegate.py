@@ -227,6 +227,6 @@ class Delegate(Protocol):
     ) -> None:
         """Replace the whole state by the snapshot in `archive`, which arrives in chunks.
 
-        If the request cannot succeed, refuse it before reading the first chunk. If the archive is damaged, refuse it before
+        If the request cannot succeed, reject it before reading the first chunk. If the archive is corrupt, reject it before
         anything changes.
         """

@@ -654,11 +654,11 @@ class PreparedQueryExplainResponse(QueryMeta, frozen=True, kw_only=True):
     query: PreparedQuery = always(PreparedQuery)
 
 
-# --- configuration entries, intentions -----------------------------------------------------------------------------
+# --- config entries, intentions -----------------------------------------------------------------------------
 
 
 class ConfigEntryRequest(Request, frozen=True, kw_only=True):
-    """Change of a configuration entry. `op` is upsert, upsert-cas, delete or delete-cas.
+    """Change of a config entry. `op` is upsert, upsert-cas, delete or delete-cas.
 
     `entry` is the entry with Go's field names, including its kind and name. `cas` is the expected modify index.
     """

@@ -62,7 +62,7 @@ class DnsConfig(Section, frozen=True, kw_only=True):
 
 class HttpConfig(Section, frozen=True, kw_only=True):
     block_endpoints: tuple[str, ...] = ()
-    """Prefixes of the HTTP paths for which requests are refused with status 403."""
+    """Prefixes of the HTTP paths for which requests are rejected with status 403."""
     response_headers: dict[str, str] = {}
     allow_write_http_from: tuple[str, ...] = ()
     """Networks, in CIDR notation, from which HTTP clients may send writes."""
@@ -75,7 +75,7 @@ class RequestLimits(Section, frozen=True, kw_only=True):
     """Limits for the requests that this server executes, per second. A negative value means no limit."""
 
     mode: str = "disabled"
-    """`enforcing` refuses requests above the limits, `permissive` only logs them."""
+    """`enforcing` rejects requests above the limits, `permissive` only logs them."""
     read_rate: float = -1.0
     write_rate: float = -1.0
 

@@ -68,11 +68,11 @@ class Call(msgspec.Struct, Generic[Request_co], frozen=True):
         return self.identity.authorizer.allows(resource, access, name)
 
     def require(self, resource: str, access: Access, name: str = "") -> None:
-        """Raise `PermissionDenied` if the token lacks this permission."""
+        """Raise `PermissionDenied` if the token does not have this permission."""
         self.identity.require(resource, access, name)
 
     def require_stored(self, resource: str, access: Access, name: str, requested: str = "") -> None:
-        """Raise `PermissionDenied` if the token lacks this permission for a name that was looked up in the store.
+        """Raise `PermissionDenied` if the token does not have this permission for a name that was looked up in the store.
 
         The error contains the name only if it equals the `requested` name, so that it reveals nothing new.
         """
@@ -105,7 +105,7 @@ class Rule(msgspec.Struct, Generic[Request_contra, Reply_co], frozen=True, kw_on
 
     - `check` raises `PermissionDenied` if the token may not make the request.
     - `find_refusals` checks long requests in steps. It may raise `PermissionDenied` too. If single operations
-      are refused, it returns the reply that lists them. Otherwise it returns None.
+      are rejected, it returns the reply that lists them. Otherwise it returns None.
     - `prepare` returns the request to execute, if `filter` or the endpoint needs a different one than the client sent.
     - `filter` removes from a reply what the token may not see. It can await, so it reads through `Call.reader`.
     - `may_hide` is for queries that select by a name or value. Reporting that `filter` has removed something would confirm that
@@ -116,9 +116,9 @@ class Rule(msgspec.Struct, Generic[Request_contra, Reply_co], frozen=True, kw_on
     - `is_open`: anyone may call the method, and not even the token is checked.
     - `servers_only`: only servers of this datacenter may call the method.
     - `checks_itself`: the endpoint checks the token, because the permission depends on the object that it finds. This applies to
-      the methods of the access control lists.
+      the ACL methods.
     - `keeps_index`: the reply keeps its own index. Normally the index of a filtered reply is raised to that of the last change to
-      the token's permissions. That is turned off for a method that never waits, or whose index is a position in the change feed
+      the token's permissions. That is disabled for a method that never waits, or whose index is a position in the change feed
       or belongs to another Raft group.
     """
 
@@ -168,7 +168,8 @@ def when_selecting(
     """Return a function for `Rule.may_hide`, for a method that lists objects of the types `resources`.
 
     `has_selector` returns whether a request asks for only a part of the list, for example by node metadata. For such a request,
-    the returned function says whether the token lacks read access to any such object. For other requests, it returns None.
+    the returned function says whether the token does not have read access to any such object. For other requests, it returns
+    None.
     """
     return lambda _store, call: not call.sees_all(resources) if has_selector(call.request) else None
 

@@ -1,4 +1,4 @@
-"""Rules for reads of configuration entries."""
+"""Rules for reads of config entries."""
 
 from typing import Final
 
@@ -22,7 +22,7 @@ def check_entry_read(_store: StateStore, call: Call[r.ConfigEntryQuery]) -> None
 
 
 async def filter_entry(call: Call[r.ConfigEntryQuery], reply: r.IndexedConfigEntries) -> r.IndexedConfigEntries:
-    """Require read access to a configuration entry's stored name, which may differ in letter case from the requested name."""
+    """Require read access to a config entry's stored name, which may differ in letter case from the requested name."""
     for entry in reply.entries:
         if entry["Name"] != call.request.name and entry["Kind"] not in PUBLIC_KINDS:
             call.require_stored(*find_read_permission(entry["Kind"], entry["Name"]))

@@ -159,7 +159,7 @@ async def filter_entries(call: Call[object], reply: r.IndexedDirEntries) -> r.In
 def prepare_list_keys(_store: StateStore, call: Call[r.KeyListRequest]) -> r.KeyListRequest:
     """Return the request without its separator, unless the token may read all keys.
 
-    The filter needs the whole keys, because a token sees a folder only if it may read a key in that folder.
+    The filter needs the whole keys, because a token sees a directory only if it may read a key in that directory.
     """
     request = call.request
     if not request.seperator or call.identity.authorizer.allows_all(KEY, READ):

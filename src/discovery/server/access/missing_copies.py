@@ -14,7 +14,7 @@ token is fetched again. For example:
 3. The server decides about the request with the rules of the original.
 4. Replication copies the policy. The server forgets the original, so that later changes and a deletion of the copy take effect.
 
-It would be wrong to treat a policy without a copy as deleted. The token would lack the policy's permissions, and also its
+It would be wrong to treat a policy without a copy as deleted. The token would be missing the policy's permissions, and also its
 denials, so it could get access that it must not have.
 """
 
@@ -99,7 +99,7 @@ class MissingCopies:
 async def _read_own(read: Callable[[list[str]], Awaitable[Iterable[Any]]], ids: list[str]) -> dict[str, Any]:
     """Fetch a token's policies or roles by id, and leave out those that the primary datacenter refuses to return.
 
-    It refuses ids that no longer belong to the token. An outdated copy of a role may still name such ids.
+    It rejects ids that no longer belong to the token. An outdated copy of a role may still name such ids.
     """
     try:
         return {row.id: row for row in await read(ids)} if ids else {}

@@ -7,14 +7,14 @@ The *cluster id* is a random secret that only the servers know. A *restriction* 
 list of methods that stay open.
 
 The rule: while there is a restriction, a caller must present the cluster id for every other method. Kinds of connections that
-cannot carry the id are refused. For example:
+cannot carry the id are rejected. For example:
 
 1. An operator enables etcd's authentication, so the feature returns a restriction.
 2. Callers without the id that are still waiting for a reply are disconnected, so that they see no later changes.
 3. A client calls `KVS.Get` on the server port without the id, and gets "Permission denied".
 4. A follower forwards a request to the leader. It presents the id, so the leader executes the request.
 
-Certificates and addresses would not tell servers from other callers: clients may have certificates of the same authority, and any
+Certificates and addresses would not tell servers from other callers: clients may have certificates from the same CA, and any
 host can gossip that it is a server.
 
 Raft connections need the cluster id even without a restriction (`replication/peer_access.py`).
@@ -48,7 +48,7 @@ class Restriction(msgspec.Struct, frozen=True):
     """Rule that callers of the server port need the cluster id for all methods except `open_methods`.
 
     `reason` explains the rule to callers and operators. `is_provisional` means that the server cannot tell yet whether the rule
-    applies. The server refuses calls in that case too, because it would add its own cluster id to the calls that it forwards.
+    applies. The server rejects calls in that case too, because it would add its own cluster id to the calls that it forwards.
     """
 
     open_methods: frozenset[str]
@@ -81,7 +81,7 @@ class Protection(Protocol):
         """
 
     def is_removed(self, server_id: ServerId) -> bool:
-        """Return whether the Raft connections of a former server are refused."""
+        """Return whether the Raft connections of a former server are rejected."""
 
 
 class Protections:
@@ -144,7 +144,7 @@ class PortGate:
         return hmac.compare_digest(presented.encode(errors="replace"), self._get_cluster_id().encode())
 
     def check_call(self, name: str, presented: str) -> None:
-        """Refuse a call of the method `name` if it needs the cluster id and `presented` is not that id.
+        """Reject a call of the method `name` if it needs the cluster id and `presented` is not that id.
 
         Raises `PermissionDenied`, or `NoLeader` if the caller should try again.
         """
@@ -154,11 +154,13 @@ class PortGate:
             raise NoLeader(rule.reason)
         if presented == PENDING_ID:
             raise NoLeader("the caller does not know the cluster id yet")
-        self._log.warning("refusing call without the cluster id", client=client_address.get(), method=name, reason=rule.reason)
+        self._log.warning("rejecting call without the cluster id", client=client_address.get(), method=name, reason=rule.reason)
         raise PermissionDenied(f"Permission denied: {rule.reason}")
 
     def end_refused_calls(self, rpc: RpcServer) -> bool:
-        """Return whether a new restriction of the port has begun. If so, disconnect the waiting callers that lack the cluster id.
+        """Return whether a new restriction of the port has begun.
+
+        If so, disconnect the waiting callers that do not have the cluster id.
 
         Call this method whenever the restriction may have changed.
         """

@@ -63,9 +63,9 @@ def find_token(store: StateStore, secret: str) -> TokenRow | None:
 class ServerIdentityResolver:
     """Finds the token and the permissions for a secret on one server (`acl.identity.IdentityResolver`).
 
-    - `log` records refused requests, and `uses` records when each token was used. `clock` returns seconds since 1970.
-    - `wait_for_state` returns when the store may be read. While a restarted server applies its log, the store lacks valid tokens
-      and has revoked ones.
+    - `log` records rejected requests, and `uses` records when each token was used. `clock` returns seconds since 1970.
+    - `wait_for_state` returns when the store may be read. While a restarted server applies its log, the store does not have valid
+      tokens and has revoked ones.
     - `find_source` returns whose state may check tokens (`replication.condition`). If that is the leader's state, `ask_leader`
       returns the permissions of a secret, or raises `NoLeader`.
     - `primary` looks up tokens in the primary datacenter. It is None in that datacenter itself.

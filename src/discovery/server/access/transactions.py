@@ -1,4 +1,4 @@
-"""Rules for transactions: each operation is checked by itself, and the reply lists all that are refused."""
+"""Rules for transactions: each operation is checked by itself, and the reply lists all that are rejected."""
 
 from typing import Final
 

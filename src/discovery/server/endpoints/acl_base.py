@@ -163,7 +163,7 @@ class AclService:
         return with_indexes(row, stored.create_index, stored.modify_index)
 
     async def delete(self, command: AclDelete) -> None:
-        """Delete objects, and refuse writes to them meanwhile. Raises `DiscoveryError`."""
+        """Delete objects, and reject writes to them meanwhile. Raises `DiscoveryError`."""
         keys = Counter([
             *(("token", accessor) for accessor in command.tokens),
             *(("policy", key) for key in command.policies),

@@ -45,7 +45,7 @@ async def _bootstrap(service: AclService, request: a.BootstrapTokensRequest) -> 
     file = service.server.options.bootstrap_reset_file
     is_bootstrapped = await service.read(lambda acl: bool(acl.bootstrap_index))
     reset_index = await _read_reset_index(service, file) if file is not None and is_bootstrapped else 0
-    # A refused request must not enter the log, where it could follow the restore of a state without a bootstrap index.
+    # A rejected request must not enter the log, where it could follow the restore of a state without a bootstrap index.
     await service.read(AccessControl.check_bootstrap, reset_index)
     token = a.AclToken(secret_id=request.bootstrap_secret, description=_DESCRIPTION, policies=[a.AclLink(GLOBAL_MANAGEMENT.id)])
     row = await service.read(create_token, token, runtime.time_ns())
@@ -79,7 +79,7 @@ async def _authorize(service: AclService, request: a.AuthorizeRequest) -> list[a
     """Return whether a token has each of the requested permissions.
 
     The token is the caller's own, unless the request names another token, for which the caller needs `acl:read`. The results show
-    what the rules say, even if this server is configured to report refusals without enforcing them. They are not recorded as
+    what the rules say, even if this server is configured to report rejections without enforcing them. They are not recorded as
     access decisions.
     """
     queries = request.requests or ()

@@ -78,7 +78,7 @@ async def _operate_keyrings(server: ServerContext, gossip: Gossip, request: Keyr
     others = [] if request.local_only or request.forwarded else sorted(known - {"", server.options.datacenter})
     failed = [name for name in others if name not in server.datacenters.list_reachable()]
     if failed and request.operation in ("use", "remove"):
-        # These datacenters may lack the new key, and could then never join again.
+        # These datacenters may be missing the new key, and could then never join again.
         error = (
             f"{NoPathToDatacenter().text}, so no key was changed. Start its servers, or remove them from the WAN pool with"
             ' "force-leave -wan", which loses the connection to that datacenter'

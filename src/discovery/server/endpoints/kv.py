@@ -1,4 +1,4 @@
-"""RPC methods of the key-value store (`KVS.*`) and of transactions (`Txn.*`).
+"""RPC methods of the KV store (`KVS.*`) and of transactions (`Txn.*`).
 
 `install` adds each method with its access rule. A read is only a query of the store. A write has a handler, which runs on the
 leader after the token has been checked. For example, `_apply` handles `PUT /v1/kv/a`:
@@ -8,7 +8,7 @@ leader after the token has been checked. For example, `_apply` handles `PUT /v1/
 3. The command's result is the reply: True, or False if the condition of a check-and-set or a lock did not hold.
 
 All servers must get the same result from a command. So whatever depends on a clock is decided here, before the log. For example,
-the leader refuses a lock during a *lock-delay*, the waiting time after the session of the previous holder has ended.
+the leader rejects a lock during a *lock-delay*, the waiting time after the session of the previous holder has ended.
 
 The error texts are Consul's.
 """
@@ -134,7 +134,7 @@ async def _apply(server: GroupContext, prepare: Prepare, request: r.KVSRequest) 
         await admit([request.dir_ent])
     await server.reader.read(require_writable, request.op, request.dir_ent)
     if request.op == "lock":
-        # The leader may refuse a lock without writing to the log, and must not do so on outdated data.
+        # The leader may reject a lock without writing to the log, and must not do so on outdated data.
         await server.dispatcher.wait_until_readable()
         prepared = await prepare(command)
         if await server.reader.read(_must_refuse_lock, server, request.dir_ent, prepared is command):
@@ -148,7 +148,7 @@ def _must_refuse_lock(store: StateStore, server: GroupContext, wanted: DirEntry,
 
 
 def _may_skip_delay(store: StateStore, server: GroupContext, wanted: DirEntry, has_all_sessions: bool) -> bool:
-    """Return whether a lock must be refused now, because proposing it could bypass a lock-delay.
+    """Return whether a lock must be rejected now, because proposing it could bypass a lock-delay.
 
     That is the case if another session holds the key while some writes are not applied yet. One of these writes may end that
     session. Lock-delays are not checked when the log is applied, so the new lock would then succeed at once.

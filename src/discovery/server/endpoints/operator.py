@@ -125,7 +125,7 @@ async def _transfer_leader(server: ServerContext, request: r.TransferLeaderReque
 
 
 def _require_peer(server: ServerContext, text: str) -> ServerId:
-    """Return the id of a server from a request. Refuse it if the Raft configuration does not contain the server."""
+    """Return the id of a server from a request. Reject it if the Raft configuration does not contain the server."""
     server_id = ServerId(text)
     if server.replica.configuration.get(server_id) is None:
         raise InvalidRequest(f'id "{server_id}" was not found in the Raft configuration')

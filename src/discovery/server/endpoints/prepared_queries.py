@@ -330,7 +330,7 @@ def _validate_change(store: StateStore, request: r.PreparedQueryRequest) -> c.Pr
         query = replace(query, id=fold(query.id))
     if request.op in ("create", "update"):
         _validate_query(query)
-        # A query without a name needs no token, so one that the state would refuse must not reach the log.
+        # A query without a name needs no token, so one that the state would reject must not reach the log.
         store.queries.validate(query)
     elif request.op == "delete":
         query = PreparedQuery(id=query.id)

@@ -24,7 +24,8 @@ _PARTIAL: Final = "partial-"
 """Prefix of the mark that identifies a datacenter which was promoted to primary before it had copied all data.
 
 Other datacenters must not mistake it for the former primary datacenter, or they would delete their copies of the data that it
-lacks. So it presents only this mark. It hides the mark of its anonymous token, which may be a copy from the former primary.
+does not have. So it presents only this mark. It hides the mark of its anonymous token, which may be a copy from the former
+primary.
 """
 
 

@@ -23,7 +23,7 @@ from discovery.state.store import StateStore
 from discovery.tasks import run_in_steps, runtime
 
 RELEASE: Final = f"{__version__} with msgspec {msgspec.__version__}"
-"""Versions of this program and its encoder. Equal states certainly have equal digests only if these versions are equal."""
+"""Versions of this binary and its encoder. Equal states certainly have equal digests only if these versions are equal."""
 WAIT_SECONDS: Final = 5.0
 """Maximum time that one call waits for the requested log entry to be applied, or for the digests to be computed."""
 _PREPARE_SECONDS: Final = 0.02
@@ -60,7 +60,7 @@ class StateDigests:
         if replica.server_id in replica.followers.find_rebuilding_servers():
             raise RequestFailed("the leader is still sending it the log")
         if not hmac.compare_digest(request.cluster_id.encode(errors="replace"), replica.configuration.cluster_id.encode()):
-            raise PermissionDenied("Permission denied: the caller lacks the cluster id that this server has")
+            raise PermissionDenied("Permission denied: the caller does not have the cluster id that this server has")
 
     async def capture(self, request: DigestRequest) -> CaptureReply:
         """Wait until the entry is applied, and begin to compute the digests. Raises `DiscoveryError`."""

@@ -89,7 +89,7 @@ async def _convert(name: str, call: _Call) -> Any:
     return await call.execute(name, await call.read())
 
 
-# --- Configuration entries ---
+# --- Config entries ---
 
 
 async def _read_entry_change(call: _Call) -> Document:
@@ -136,7 +136,7 @@ class _ListAllRequest(msgspec.Struct, rename="pascal"):
 
 
 async def _list_all_entries(call: _Call) -> bytes:
-    """Return the configuration entries of the requested kinds.
+    """Return the config entries of the requested kinds.
 
     A request of Consul 1.8 lists no kinds, and that version fails on kinds that it does not know. So a request without kinds gets
     only the kinds that exist in Consul 1.8.
@@ -204,12 +204,12 @@ async def _get_chain(call: _Call) -> Any:
 async def _list_intentions(has_tag_on_all_servers: Callable[[str], bool], call: _Call) -> Document:
     """Return the intentions in the form that the calling version of Consul expects.
 
-    Consul 1.8 stores intentions in a table of their own. Later versions store them as configuration entries. The request's field
+    Consul 1.8 stores intentions in a table of their own. Later versions store them as config entries. The request's field
     `Legacy` shows what the caller needs:
 
     - The field is missing: the caller stores or shows the old table, and gets the intentions in that form.
     - It is true: a new secondary datacenter asks for the old table. It gets an empty list with index 1, which makes it copy the
-      intentions as configuration entries instead.
+      intentions as config entries instead.
     - It is false: the caller gets the current form.
     """
     request = await call.read()
@@ -227,7 +227,7 @@ async def _list_legacy_intentions(call: _Call, request: Document) -> Document:
         reply = await call.execute("Intention.List", request)
         request = {**request, "MinQueryIndex": 0}
         entries = await call.execute("ConfigEntry.List", {**request, "Kind": "service-intentions"} | _NO_FILTER)
-        # Otherwise an intention may be older than its entry, and lack the JWT requirement that it had.
+        # Otherwise an intention may be older than its entry, and be missing the JWT requirement that it had.
         if entries["Index"] <= max(reply["Index"], known_index):
             break
         known_index = entries["Index"]
@@ -303,7 +303,7 @@ async def _get_intention(call: _Call) -> Any:
 async def _match_intentions(members: Callable[[], Iterable[Member]], call: _Call) -> Any:
     """Return the intentions that a Consul agent uses to allow or deny connections.
 
-    - The JWT requirement of a configuration entry is copied to each of its intentions, where Consul's agents expect it.
+    - The JWT requirement of a config entry is copied to each of its intentions, where Consul's agents expect it.
     - Intentions whose source is in a cluster peer are left out for Consul before 1.13, which would mistake the source for a local
       service. Those with a sameness group are always left out.
     - Intentions with newer conditions are adapted to the caller's version of Consul. The request does not contain that version,

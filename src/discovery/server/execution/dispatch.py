@@ -7,7 +7,7 @@ its sorting by distance:
 1. A request for a different datacenter is forwarded there.
 2. A request for keys that another Raft group stores goes to `Dispatcher.key_router`.
 3. A follower forwards the request to the leader, unless the method or the consistency mode lets a follower execute it.
-4. With access control lists, `access.guard` checks the token on the server that executes the request.
+4. With ACLs, `access.guard` checks the token on the server that executes the request.
 5. A read queries the state store. All other methods have a handler. `server.context.ServerContext` adds both kinds.
 
 The leader's *lease* is a short time after a quorum has answered its heartbeats, during which no other leader can be elected. The
@@ -107,7 +107,7 @@ class Dispatcher:
 
     `hold_time` is the time in seconds for which a request waits for a leader. `no_leader_reason` explains why there is none.
     `load_method` installs the features that a method needs: its own, and the one that sets `key_router`.
-    `guard` checks the tokens of requests. None: there are no access control lists.
+    `guard` checks the tokens of requests. None: there are no ACLs.
     """
 
     def __init__(
@@ -482,7 +482,7 @@ class Dispatcher:
                     return forwarded
             # Only this server's state is left, but a client that has seen newer data must not get older data.
             is_older = getattr(request, "min_query_index", 0) > self._store.index
-            # A refusal of the token would make client agents drop the permissions and replies that they keep for an outage.
+            # A rejection of the token would make client agents drop the permissions and replies that they keep for an outage.
             if is_older or (self._guard is not None and replica.freshness.find_token_source() == "leader"):
                 raise NoLeader(self._no_leader_reason())
         if replica.freshness.condition.stale_reads in ("leader", "refused"):

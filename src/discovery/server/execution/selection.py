@@ -39,8 +39,8 @@ class Selection(msgspec.Struct, Generic[Request_contra, Reply], frozen=True):
     """Describes how the reply of one RPC method is filtered by an expression and sorted by distance.
 
     `filter` takes the request and the unfiltered reply, and returns the filtered reply. `node_of` returns the node of a row, if
-    the method sorts by distance. `find_source` is set if the method's own reply lacks fields that an expression can use. It
-    returns a different method and request, whose reply `filter` then gets.
+    the method sorts by distance. `find_source` is set if the method's own reply does not have fields that an expression can use.
+    It returns a different method and request, whose reply `filter` then gets.
     """
 
     filter: Callable[[Request_contra, Any], Awaitable[Reply]]

@@ -89,7 +89,7 @@ def _to_problems(found: Iterable[Excess | None]) -> Problems:
 def _find_stored_excess(catalog: Catalog, request: object) -> Iterator[Excess | None]:
     """Yield the values above the size limits that are already stored in the nodes, services and checks that a request names.
 
-    The request may contain these values without being refused.
+    The request may contain these values without being rejected.
     """
     seen: set[int] = set()
     for each in _list_registrations(request):

@@ -22,7 +22,7 @@ from .selection import Selection
 T = TypeVar("T")
 
 _MAX_READS: Final = 4
-"""Maximum number of long lists that are read at once. They share one processor, so more would only use more memory."""
+"""Maximum number of long lists that are read at once. They share one CPU, so more would only use more memory."""
 _MAX_READS_PER_CLIENT: Final = 2
 _LARGE_ROWS: Final = 4096
 """Length above which a list counts as a large response before it is encoded."""

@@ -25,7 +25,7 @@ async def propose(replica: Replica, command: Command[R], mark: Mark | None = Non
 
 
 async def propose_groups(replica: Replica, groups: Sequence[Sequence[Command[object]]], mark: Mark | None = None) -> list[str]:
-    """Execute groups of commands in order, and return the errors of refused commands. Later commands run despite a refusal.
+    """Execute groups of commands in order, and return the errors of rejected commands. Later commands run despite a rejection.
 
     Each group is in one log entry, so no reader and no later leader sees only a part of it. If all groups fit into one entry,
     they share it. That matters when a rule that denies access moves from one policy to another: the rule must not be missing in

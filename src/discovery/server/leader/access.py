@@ -1,4 +1,4 @@
-"""Duties of the leader for the access control lists: built-in objects, the configured tokens, and expired tokens."""
+"""Duties of the leader for ACLs: built-in objects, the configured tokens, and expired tokens."""
 
 import asyncio
 import logging
@@ -31,7 +31,7 @@ _RETRY_SECONDS: Final = 0.1
 _WARN_AFTER_SECONDS: Final = 60.0
 READY_TIMEOUT: Final = 5.0
 REMOVAL_INTERVAL: Final = 30.0
-"""Seconds between two removals of expired tokens. An expired token is refused at once, even before it is removed."""
+"""Seconds between two removals of expired tokens. An expired token is rejected at once, even before it is removed."""
 _BATCH: Final = 1000
 
 
@@ -183,7 +183,7 @@ class AccessDuty:
         self._log.info("management token created from the configuration", extra=fields(accessor=token.accessor))
 
     async def report_unreadable_policies(self) -> None:
-        """Log each policy whose rules cannot be parsed, because all requests with such a policy are refused.
+        """Log each policy whose rules cannot be parsed, because all requests with such a policy are rejected.
 
         We do not accept such rules, but Consul does, so a restored snapshot may contain them.
         """
@@ -192,7 +192,7 @@ class AccessDuty:
                 await asyncio.to_thread(parse, policy.rules, strict=False)
             except InvalidRules as error:
                 self._log.error(
-                    "all requests with tokens of this policy are refused, because its rules cannot be read: correct them with"
+                    "all requests with tokens of this policy are rejected, because its rules cannot be read: correct them with"
                     " `discovery acl policy update` and a management token",
                     extra=fields(policy=policy.name, error=error),
                 )

@@ -104,7 +104,7 @@ class OtherGroups:
     """State of the further Raft groups that a feature runs on the servers. Only the leader calls these functions."""
 
     explain_need: Callable[[ServerId], str] = lambda server_id: ""
-    """Returns why a Raft group would lack a majority without this server, and what to do. Empty if the server may be removed."""
+    """Returns why a Raft group would lose quorum without this server, and what to do. Empty if the server may be removed."""
     are_healthy: Callable[[], bool] = lambda: True
     list_failure_tolerances: Callable[[], Iterable[int]] = tuple
 

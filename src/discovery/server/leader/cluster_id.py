@@ -44,7 +44,7 @@ class ClusterIdCreator:
     async def _create(self) -> None:
         """Write a random cluster id.
 
-        If that is refused because another membership change is in progress, the caller tries again.
+        If that is rejected because another membership change is in progress, the caller tries again.
         """
         try:
             await self._replica.changes.set_cluster_id(runtime.create_secret(16).hex())

@@ -15,7 +15,7 @@ registration does, because it needs a token with `node:write`. So the rule depen
 
 An agent that restarts at a new address therefore moves its node itself:
 
-1. Gossip reports the new address. The leader refuses the claim, and checks it again each second.
+1. Gossip reports the new address. The leader rejects the claim, and checks it again each second.
 2. The agent finds its old address in the catalog, and registers the node with its token. Consul's agents do that too.
 3. The member now has the registered address, so the leader accepts the claim.
 

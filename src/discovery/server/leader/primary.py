@@ -271,7 +271,7 @@ class Primary:
 
     async def _add_marks(self, known: list[str], found: list[str]) -> None:
         async with self._change_lock:
-            # A refusal, such as for a full disk, must not stop the replication. The next check tries again.
+            # A rejection, such as for a full disk, must not stop the replication. The next check tries again.
             with suppress(RequestFailed):
                 stored = await self._reader.read(lambda store: store.origin.get())
                 if await self._reader.read(_list_known_marks) == known and not set(found) <= set(stored.marks):
@@ -307,7 +307,7 @@ class Primary:
         except DiscoveryError as error:
             if error.kind is ErrorKind.ACL_DISABLED:
                 return []
-            # If a refusal were passed on, the caller would conclude that the client's token was refused.
+            # If a rejection were passed on, the caller would conclude that the client's token was rejected.
             if not is_refusal(error):
                 raise
             token = None

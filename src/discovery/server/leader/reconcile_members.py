@@ -16,7 +16,7 @@
 - Servers also get the service `consul`, and become members of the Raft configuration without a vote. `autopilot` promotes them.
 - A server that returns as a client, with its ID or its name, loses both.
 - A failed server that is removed from the Raft configuration loses only the service. Its node remains like that of a failed
-  client, because programs there may still run, and rely on sessions with a TTL.
+  client, because applications there may still run, and rely on sessions with a TTL.
 - A member that was retired (`model/retired_nodes.py`) is not registered.
 - External nodes remain unchanged. `node_claims` decides which other nodes a member may change.
 
@@ -124,7 +124,7 @@ class Reconciler:
     - `has_contact` returns whether a server replies in Raft, and `address_of` returns its address. Both take a server id.
     - `is_trusted` returns whether a server may move to the address of a member.
     - `keeps_server` returns whether a server with this gossip status stays in the Raft configuration although it is gone.
-    - `is_needed` returns whether another Raft group would have no majority without a server.
+    - `is_needed` returns whether another Raft group would have no quorum without a server.
     - `has_leave_intent` and `report_past_failure` are described in `Gossip`, and `reconnect_timeout` in `ServerOptions`.
     - `awaits_members` is described in `AutopilotHooks`.
     """
@@ -243,7 +243,7 @@ class Reconciler:
     async def _reconcile_unknown_node(self, node: Node, known_deadline: float | None) -> None:
         """Mark a node that gossip does not list as failed, or deregister it if its time is up.
 
-        A node stays while it has a session with a TTL, because its programs may still run and rely on that session.
+        A node stays while it has a session with a TTL, because its applications may still run and rely on that session.
         `known_deadline` is the node's entry of `_unknown` from the previous pass.
         """
         if await self._keep_if_reachable(node.node):
@@ -251,7 +251,7 @@ class Reconciler:
             return
         now = runtime.time()
         check = await self._reader.read(_get_timed_serf_check, node.node)
-        # Another output shows that a program has registered the check, for a node that never was a member.
+        # Another output shows that an application has registered the check, for a node that never was a member.
         if self.is_catalog_restored or check.output not in (_ALIVE_OUTPUT, _DEAD_OUTPUT):
             deadline = 0.0
         elif check.status == CRITICAL and check.status_changed_at and known_deadline != 0:
@@ -314,7 +314,7 @@ class Reconciler:
                 await self._log_refusal(name, self._reconcile_unknown_node(node, self._unknown.pop(name)))
 
     async def reconcile_member(self, member: Member) -> None:
-        """Reconcile one member. If a change is refused, log the error: the next full reconciliation tries again."""
+        """Reconcile one member. If a change is rejected, log the error: the next full reconciliation tries again."""
         started = runtime.monotonic()
         await self._log_refusal(member.name, self._reconcile(member))
         self._metrics.leader_reconcile_member.observe(runtime.monotonic() - started)
@@ -659,7 +659,7 @@ class Reconciler:
     async def _add_to_raft(self, server: ServerMember, member: Member) -> bool:
         """Add a new server to the Raft configuration as a non-voter, or update the address of a known server.
 
-        Return False if the change is refused, for example because another server still replies at that address.
+        Return False if the change is rejected, for example because another server still replies at that address.
         """
         configuration = self._replica.configuration
         known = configuration.get(server.id)

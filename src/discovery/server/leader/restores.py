@@ -50,7 +50,7 @@ class Restores:
         duties.add(self._discard_unfinished)
 
     async def restore(self, archive: BinaryIO) -> None:
-        """Replace the state by that of our own archive, or of a snapshot of another program.
+        """Replace the state by that of our own archive, or of a snapshot of another product.
 
         Raises `RequestFailed` if the state is unchanged, and the errors of `Replica.propose` for the last chunk.
         """
@@ -125,7 +125,7 @@ class Restores:
         As long as a restore is unfinished, no server can compact its log.
         """
         if await self._reader.read(lambda store: store.is_restoring) and not self._lock.locked():
-            # An empty snapshot is invalid, so all servers refuse it and forget the chunks before it.
+            # An empty snapshot is invalid, so all servers reject it and forget the chunks before it.
             await self._replica.propose(c.RestoreChunk(runtime.create_uuid(), b"", last=True))
             _log.warning("unfinished restore discarded, the state is unchanged; repeat the restore if it is still needed")
 

@@ -16,8 +16,8 @@ list it.
 Roles are used because they are copied to each secondary datacenter, also one that runs Consul, and are part of an export to
 Consul. A table of its own would need code for both, and a conversion of the stored records that ends the rollback.
 
-Records of secrets that are known to be configured are permanent. Of the other records only the newest are kept, because programs
-such as Vault may create and delete management tokens all day.
+Records of secrets that are known to be configured are permanent. Of the other records only the newest are kept, because
+applications such as Vault may create and delete management tokens all day.
 """
 
 import asyncio

@@ -35,7 +35,7 @@ The subscription, its topic and the store's watch each keep a copy of the servic
 
 
 def create_router(publisher: Publisher, admit: Callable[[], Awaitable[None]]) -> Router:
-    """Return a router with the stream. `admit` delays a call, or refuses it with `DiscoveryError`."""
+    """Return a router with the stream. `admit` delays a call, or rejects it with `DiscoveryError`."""
     router = Router()
     router.add_server_stream(SUBSCRIBE_PATH, partial(_subscribe, publisher, admit))
     return router

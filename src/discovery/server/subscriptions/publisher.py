@@ -98,7 +98,10 @@ class Subscription:
         self._digest = 0
         self._hidden_count = 0
         self._missed: Update | None = None
-        """Changes that a resuming subscriber has missed and that the topic's history lacks. They are sent as its next update."""
+        """Changes that a resuming subscriber has missed and that the topic's history does not have.
+
+        They are sent as its next update.
+        """
         self._wakeup = asyncio.Event()
         self._error: DiscoveryError | None = None
         self._interrupts: OrderedSet[Callable[[], None]] = OrderedSet()

@@ -60,7 +60,7 @@ _FORMAT: Final = Format(_encode_instance, _encode_parts)
 class RpcSubscriptions:
     """Handlers of the RPC streams for updates and heartbeats.
 
-    `admit` delays a subscription, or refuses it with `DiscoveryError`.
+    `admit` delays a subscription, or rejects it with `DiscoveryError`.
     """
 
     def __init__(self, publisher: Publisher, replica: Replica, admit: Callable[[], Awaitable[None]]) -> None:

@@ -61,7 +61,8 @@ async def follow_store(server: ServerContext, topic: Topic, request: ServiceSpec
 class _Differences:
     """Finds the differences between a service's instances in the store and its published instances.
 
-    The store's change feed shows which instances must be read again. It lacks those of cluster peers, so all of them are read.
+    The store's change feed shows which instances must be read again. It does not have those of cluster peers, so all of them are
+    read.
     """
 
     def __init__(self, store: StateStore, topic: Topic, request: ServiceSpecificRequest) -> None:

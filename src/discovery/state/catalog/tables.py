@@ -173,7 +173,7 @@ def _add_tag_bytes(sizes: Counter[str], service: str, size: int) -> None:
 def with_status_time(check: HealthCheck, time: str | None) -> HealthCheck:
     """Return `check` with its field `status_changed_at` set to `time`. If `time` is empty, return `check` unchanged.
 
-    Consul has no such field, so only snapshots and the endpoints that Consul lacks use this function.
+    Consul has no such field, so only snapshots and the endpoints that Consul does not have use this function.
     """
     return check if not time else replace(check, status_changed_at=time)
 

@@ -113,7 +113,7 @@ class Catalog:
         self.status_times: Table[Key, str] = Table(changes, is_large=True)
         """Time (RFC 3339) at which each check got its status.
 
-        It is stored apart from the checks, because Consul's replies lack it.
+        It is stored apart from the checks, because Consul's replies do not have it.
         """
         self.virtual_ips = VirtualIpTable(changes, topics)
         self.health_cache: dict[str, list[CheckServiceNode]] = {}
@@ -240,7 +240,7 @@ class Catalog:
         self._topics.touch(node_id_prefix_topic(node_id[:MIN_ID_PREFIX]))
 
     def _require_free_name(self, node: Node, problem: str, *, may_adopt: bool) -> None:
-        """Refuse the name of `node` if a live agent with a different node id already uses the name.
+        """Reject the name of `node` if a live agent with a different node id already uses the name.
 
         With `may_adopt`, the name may be taken from an existing node that has no id. `problem` is the first part of the error
         text.

@@ -133,7 +133,7 @@ class Call(ABC):
 
     def __init__(self, route: Route, metadata: Metadata, client: str = "") -> None:
         self.client = client
-        """IP address of the client, to which the `WorkScheduler` charges the processor time of this call."""
+        """IP address of the client, to which the `WorkScheduler` charges the CPU time of this call."""
         self.route = route
         self.metadata = metadata
         self.has_ended = False

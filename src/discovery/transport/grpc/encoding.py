@@ -32,7 +32,7 @@ class RequestHead:
 def interpret_headers(
     router: Router, options: GrpcOptions, common_name: str, headers: Mapping[bytes, bytes]
 ) -> RequestHead | bytes:
-    """Return the route and the metadata of a request. If the request must be refused, return the encoded response headers."""
+    """Return the route and the metadata of a request. If the request must be rejected, return the encoded response headers."""
     if not _CONTENT_TYPE.match(headers.get(b"content-type", b"")):
         return _refuse(415, Status.INVALID_ARGUMENT, "expected the content type application/grpc, use HTTP/1.1 for JSON")
     if headers.get(b":method") != b"POST":

@@ -61,7 +61,7 @@ class Channel:
 class GrpcCall(Call):
     # Defaults in the class cost nothing for the small unary calls, which never use them.
     _missing_bytes = 0
-    """Number of bytes that the incomplete request message still lacks, once its length is known."""
+    """Number of bytes that the incomplete request message is still missing, once its length is known."""
     _queued_bytes = 0
     """Size of the complete requests that the handler has not taken."""
     _counted_bytes = 0

@@ -177,5 +177,5 @@ class _Connection(asyncio.Protocol):
 
     def refuse(self, reason: str) -> None:
         options = self._owner._options
-        options.log.warning(f"refused {options.name} connection", client=self.host, reason=reason)
+        options.log.warning(f"rejected {options.name} connection", client=self.host, reason=reason)
         self.transport.abort()

@@ -147,7 +147,7 @@ class TlsListener:
                     connection.recv(_MAX_DISCARDED_BYTES)
                     connection.send(_PLAIN_HTTP)
         except HandshakeRefused as refusal:
-            _log.warning("refused TLS connection", port=self._name, client=client, reason=refusal, setting=refusal.setting)
+            _log.warning("rejected TLS connection", port=self._name, client=client, reason=refusal, setting=refusal.setting)
         except OSError as error:
             _log.warning("TLS handshake failed", port=self._name, client=client, error=error)
         finally:

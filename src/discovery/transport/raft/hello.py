@@ -35,7 +35,7 @@ class Hello(msgspec.Struct, frozen=True):
     receiver: str | None = None
     """Raft node for which the connection is meant, if the process has several. It is empty for the server's main node.
 
-    A server that omits this field is too old, and is refused.
+    A server that omits this field is too old, and is rejected.
     """
 
 

@@ -1,7 +1,7 @@
 """Transfer of one snapshot on a connection between two servers.
 
 After the `Hello`, the sender sends an offer with the metadata, then the chunks, then an end frame. The receiver acknowledges each
-frame with the offset that it has reached, or refuses the snapshot with a reason. The acknowledgement of the offer is greater than
+frame with the offset that it has reached, or rejects the snapshot with a reason. The acknowledgement of the offer is greater than
 0 if the receiver has the beginning of the snapshot from an interrupted transfer, which then continues at this offset.
 
 The sender waits only for the first and the last acknowledgement, so that only TCP limits the data in flight.
@@ -39,13 +39,13 @@ _IDLE_TIMEOUT_SECONDS: Final = 120.0
 
 
 class SnapshotRefused(Exception):
-    """Refusal of a snapshot by the receiver. The text is the reason."""
+    """Rejection of a snapshot by the receiver. The text is the reason."""
 
 
 class SnapshotSink(Protocol):
     """Destination of an incoming snapshot.
 
-    If a method raises an exception, the snapshot is refused, with the exception's text as the reason.
+    If a method raises an exception, the snapshot is rejected, with the exception's text as the reason.
     """
 
     @property
@@ -62,7 +62,7 @@ class SnapshotSink(Protocol):
         """Prepare to resume the transfer, because the connection was lost."""
 
     async def abort(self) -> None:
-        """Discard the snapshot, because it was refused."""
+        """Discard the snapshot, because it was rejected."""
 
 
 ReceiveSnapshot = Callable[[str, bytes], Awaitable[SnapshotSink]]
@@ -163,7 +163,7 @@ class InboundSnapshot:
     def handle_frames(self, frames: list[bytes]) -> None:
         """Queue received frames.
 
-        After a refusal, frames are still read but dropped, because closing a connection with unread data could keep the reason
+        After a rejection, frames are still read but dropped, because closing a connection with unread data could keep the reason
         from reaching the sender.
         """
         if self._is_refused:
@@ -184,7 +184,7 @@ class InboundSnapshot:
             self._sink = None
 
     async def _process_frames(self) -> None:
-        """Handle the queued frames, and acknowledge each or refuse the snapshot."""
+        """Handle the queued frames, and acknowledge each or reject the snapshot."""
         while self._frames and not self._connection.closing:
             frame = self._frames.popleft()
             self._queued_bytes -= len(frame) + _CHECKED_HEADER.size
@@ -236,7 +236,7 @@ class InboundSnapshot:
 
     async def _refuse(self, reason: str) -> bytes:
         """Discard the snapshot, and return the reason for the acknowledgement."""
-        log.warning("refusing snapshot", extra=fields(sender=self._sender, peer=self._connection.peer, reason=reason))
+        log.warning("rejecting snapshot", extra=fields(sender=self._sender, peer=self._connection.peer, reason=reason))
         self._is_refused = True
         self._queued_bytes = 0
         self._frames.clear()

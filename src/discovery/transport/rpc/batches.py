@@ -10,7 +10,7 @@ server executes each request like a separate call, with its own token, limits an
 1. Three HTTP clients each write a key through the same agent, at the same moment. The first write opens a batch, and the other
    two join it.
 2. The next event loop iteration adds no write, so the agent sends the batch.
-3. The server executes the three writes concurrently. The token of the second write lacks the permission.
+3. The server executes the three writes concurrently. The token of the second write does not have the permission.
 4. One reply contains the three outcomes. The first and third clients get a success, and the second gets its error.
 
 It would be simpler to collect requests for a fixed time. But then every request would be delayed, even on an idle agent.
@@ -19,7 +19,7 @@ Reads of keys share a batch only if they ask for the same consistency, so that a
 read that would delay the others or make the reply too long gets the outcome `SendAlone`, and the agent repeats it in a separate
 call.
 
-Consul's servers do not know `Internal.Batch`. A server that has refused it gets separate calls for the next ten minutes.
+Consul's servers do not know `Internal.Batch`. A server that has rejected it gets separate calls for the next ten minutes.
 """
 
 import asyncio
@@ -59,7 +59,7 @@ _UNCOUNTED_BYTES: Final = 4096
 _MAX_BATCHES_PER_CLIENT: Final = 256
 """Maximum number of batches from one IP address that a server executes at the same time."""
 _REFUSAL_SECONDS: Final = 600.0
-"""Time for which a server gets separate calls after it has refused a batch.
+"""Time for which a server gets separate calls after it has rejected a batch.
 
 Afterwards it gets batches again, because it may have been replaced or upgraded.
 """
@@ -137,7 +137,7 @@ class BatchClient:
         self._open: dict[_BatchKey, _Batch] = {}
         """Batches that have not been sent yet, so that further requests can join them."""
         self._refused_until: dict[str, float] = {}
-        """Time until which a server that has refused a batch gets separate calls, by address."""
+        """Time until which a server that has rejected a batch gets separate calls, by address."""
         self._is_reading = False
         """Whether a single read is in progress that was sent at once, without a batch. Further reads then go in batches."""
         self._tasks = BackgroundTasks()

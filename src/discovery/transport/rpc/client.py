@@ -55,9 +55,9 @@ MAX_REPLY_BYTES: Final = 256 << 20
 _SHORT_REPLY_BYTES: Final = 4096
 """Size up to which a forwarded reply is not counted in the memory limits, to keep ordinary calls fast."""
 _OWN_METHOD: Final = "Internal.Batch"
-"""Method that all our releases have and Consul lacks, so that a call shows whether a server is Consul.
+"""Method that all our releases have and Consul does not have, so that a call shows whether a server is Consul.
 
-Our servers refuse an empty request for it without asking the leader.
+Our servers reject an empty request for it without asking the leader.
 """
 _NAMING_PEERS: Final = PEER_READS | {PREPARED_QUERY_APPLY}
 _MAX_IDLE_STREAMS: Final = 32
@@ -271,7 +271,7 @@ class RpcPool:
     async def _is_consul(self, connection: "ServerConnection") -> bool:
         """Return whether the server is Consul.
 
-        Each new connection is tested again, because a different program may have taken over the address.
+        Each new connection is tested again, because a different application may have taken over the address.
         """
         async with connection.identifying:
             if connection.is_consul is None:

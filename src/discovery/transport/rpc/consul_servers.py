@@ -167,7 +167,7 @@ async def _read_usage(send: Send, request: Document) -> Document:
 
 
 async def _read_mesh_configuration(send: Send, request: Document) -> Document:
-    """Return all configuration entries, and also the intentions if the Consul server stores them in a separate table."""
+    """Return all config entries, and also the intentions if the Consul server stores them in a separate table."""
     query = {"Datacenter": request["Datacenter"], "Token": request["Token"]}
     await _require_full_view(send, query)
     waited = request["MinQueryIndex"]
@@ -188,7 +188,7 @@ async def _read_mesh_configuration(send: Send, request: Document) -> Document:
 
 
 async def _wait_for_change(send: Send, request: Document) -> int:
-    """Wait for a change of the configuration entries or the intentions, with one blocking query for each.
+    """Wait for a change of the config entries or the intentions, with one blocking query for each.
 
     Return the index in the first reply that arrives.
     """
@@ -213,7 +213,7 @@ def _read_all_entries(body: bytes | memoryview) -> Document:
 
 
 async def _require_full_view(send: Send, query: Document, *replies: Document) -> None:
-    """Raise `RequestFailed` if Consul hides some configuration entries or intentions from the token.
+    """Raise `RequestFailed` if Consul hides some config entries or intentions from the token.
 
     Replicating an incomplete list would delete the hidden intentions here, including those that deny connections. Consul marks a
     filtered reply only since 1.11, so this function also tests that the token can read an arbitrary service.
@@ -252,15 +252,15 @@ IMPORTED_DUMP: Final = Method(str(INTERNAL_SERVICE_DUMP), ServiceDumpRequest, _I
 """Consul's form of `Internal.ServiceDump` for a peer, whose instances are in a field of their own."""
 
 
-# --- Kinds that a server lacks ---
+# --- Kinds that a server does not have ---
 
 
 ENTRY_READS: Final = ("ConfigEntry.Get", "ConfigEntry.List")
-"""Methods that fail if the server's release lacks the kind of entry, such as `mesh` in 1.8."""
+"""Methods that fail if the server's release does not have the kind of entry, such as `mesh` in 1.8."""
 
 
 async def read_unknown_kind(request: Document) -> Document:
-    """Return an empty reply for a kind of configuration entry that the server does not know.
+    """Return an empty reply for a kind of config entry that the server does not know.
 
     A blocking query first waits for its whole wait time, because the result never changes.
     """

@@ -299,8 +299,9 @@ class Forwarder(_Sender):
         leader of the local datacenter.
 
         Raises `DiscoveryError` when it ends: an unknown method if the server is Consul, `ViewInvalid`, or status 403 for
-        a refused token. The first update of the next subscription makes the instances valid again, so resuming is safe after each
-        error. If the server has failed, the next subscription uses another server. The caller must pause between its attempts.
+        a rejected token. The first update of the next subscription makes the instances valid again, so resuming is safe after
+        each error. If the server has failed, the next subscription uses another server. The caller must pause between its
+        attempts.
         """
         message = SubscribeRequest(
             datacenter=request.datacenter or self._datacenter,

@@ -138,7 +138,7 @@ class RpcServer:
     """RPC server, which creates the protocol for each connection and executes its calls.
 
     `is_server` returns whether an IP address belongs to a server. Servers have higher limits. `admit` is called with the method
-    name and the cluster ID of each call, before the body is decoded. It may raise `DiscoveryError` to refuse the call.
+    name and the cluster ID of each call, before the body is decoded. It may raise `DiscoveryError` to reject the call.
     """
 
     def __init__(

@@ -53,7 +53,7 @@ _KEEPALIVE: Final = b"\xc0"
 """Byte that a server sends before its reply to show that it is still working: MessagePack's nil."""
 _KEEPALIVE_SECONDS: Final = 10.0
 _LINGER_SECONDS: Final = 2.0
-"""Time for which the rest of a refused archive is read, so that the client can receive the reply."""
+"""Time for which the rest of a rejected archive is read, so that the client can receive the reply."""
 _SAVE, _RESTORE = range(2)
 
 
@@ -135,7 +135,7 @@ async def restore_snapshot(
 ) -> None:
     """Make the server at `ip:port` replace its state by that of an archive.
 
-    Raises `RpcError`, `NoReply`, and `RequestFailed` if the archive is damaged.
+    Raises `RpcError`, `NoReply`, and `RequestFailed` if the archive is corrupt.
     """
     request = SnapshotRequest(datacenter=datacenter, op=_RESTORE, token=token, wants_keepalive=True)
     connection = await _dial(dialer, address)
@@ -183,7 +183,7 @@ async def _read_reply(connection: "_ClientConnection", address: str, timeout: fl
 
 
 async def _read_to_end(chunks: AsyncIterable[bytes]) -> AsyncIterator[bytes]:
-    """Yield the chunks up to the end of the archive. Raises `RequestFailed` if the archive is damaged or incomplete."""
+    """Yield the chunks up to the end of the archive. Raises `RequestFailed` if the archive is corrupt or incomplete."""
     end = EndFinder()
     async for chunk in chunks:
         is_last = await asyncio.to_thread(end.is_in, chunk)

@@ -130,7 +130,7 @@ class Receiver(Generic[Request]):
         return True
 
     def go_away(self, code: ErrorCode = ErrorCode.NO_ERROR, reason: str = "") -> None:
-        """Send GOAWAY, and refuse all further streams."""
+        """Send GOAWAY, and reject all further streams."""
         self._final_stream_id = min(self._final_stream_id, self.last_stream_id)
         self._sender.send_frame(frames.GOAWAY, 0, 0, self._final_stream_id.to_bytes(4) + code.to_bytes(4) + reason.encode())
 

@@ -15,7 +15,7 @@ UNLOADABLE = {
     "no frames": (b"state", "the header is missing"),
     "wrong type": (HEADER + frame(2, [{"Key": 5}]) + ONE_ROW, "Expected `str`, got `int`"),
     "missing node": (HEADER + frame(6, [SERVICE]) + ONE_ROW, 'services: node "n" is missing'),
-    "damaged range": (HEADER + NO_ROWS + HEADER, "the footer is missing"),
+    "corrupt range": (HEADER + NO_ROWS + HEADER, "the footer is missing"),
 }
 
 

@@ -165,14 +165,14 @@ def test_renew_refuses_an_expired_authority(
     before, end = read_all(folder), load_certificate(folder / "consul-agent-ca.pem").not_valid_after_utc
     monkeypatch.setattr(runtime, "now", lambda: end + datetime.timedelta(days=1))
     assert TLS(["cert", "renew"]) == 1
-    assert capsys.readouterr().err.startswith(f"The authority expired on {end:%Y-%m-%d}")
+    assert capsys.readouterr().err.startswith(f"The CA expired on {end:%Y-%m-%d}")
     assert read_all(folder) == before
 
 
 @pytest.mark.parametrize(
     ("path", "text"),
     [
-        ("client/tls/ca.pem", "client/tls/ca.pem is an authority. docs/operations/rotate-credentials.md explains how to replace it."),
+        ("client/tls/ca.pem", "client/tls/ca.pem is a CA. docs/operations/rotate-credentials.md explains how to replace it."),
         ("client/tls/agent-key.pem", "client/tls/agent-key.pem is not a PEM certificate"),
         ("nosuch", "Error reading the certificate: open nosuch: no such file or directory"),
     ],

@@ -1,6 +1,7 @@
-"""The operator's edits under the routine procedures, in the working folder and on the machines.
+"""The operator's edits under the routine procedures, in the working directory and on the machines.
 
-The machines are folders, and `ssh` is replaced. `tests/release/docs/test_credentials.py` runs the procedures on a real cluster.
+The machines are directories, and `ssh` is replaced. `tests/release/docs/test_credentials.py` runs the procedures on a real
+cluster.
 """
 
 import errno
@@ -59,7 +60,7 @@ def run_released_init(folder: Path) -> Path:
 
 @pytest.fixture(scope="module")
 def released_folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Return a folder that the previous release has written."""
+    """Return a directory that the previous release has written."""
     return run_released_init(tmp_path_factory.mktemp("folder"))
 
 
@@ -145,7 +146,7 @@ def list_suggestions(path: Path) -> list[str]:
 
 
 def list_page_edits() -> list[str]:
-    """Return the settings that the commands of the pages write into a server's folder."""
+    """Return the settings that the commands of the pages write into a server's directory."""
     pattern = re.compile(r"(?ms)^cat >>?10\.77\.0\.[1-3]/[\w-]+\.hcl <<'?END'?\n(.*?)^END$")
     return [found[1] for page in sorted(DOCS.glob("*.md")) for found in pattern.finditer(page.read_text())]
 

@@ -117,7 +117,7 @@ def _create(kind: inspect.Type | None) -> Any:
 
 
 def _vary(item: Any, number: int) -> Any:
-    """Return an element that differs from `item` in what identifies it, because duplicates are often refused early."""
+    """Return an element that differs from `item` in what identifies it, because duplicates are often rejected early."""
     if isinstance(item, str):
         return f"{item}{number}"
     if not isinstance(item, dict):

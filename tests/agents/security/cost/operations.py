@@ -213,7 +213,7 @@ def _list_routes() -> Iterator[Operation]:
 
 
 def _create_entry(kind: Any) -> Any:
-    """Return the smallest configuration entry of a type, or None for other types."""
+    """Return the smallest config entry of a type, or None for other types."""
     if isinstance(kind, type) and issubclass(kind, msgspec.Struct) and ".entries." in kind.__module__:
         return {"Kind": re.sub(r"(?<=[a-z])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z])", "-", kind.__name__).lower(), "Name": "web"}
     return None

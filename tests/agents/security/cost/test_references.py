@@ -91,7 +91,7 @@ class Generator:
         yield _request(client, "PUT", "config", defaults)
         for name in _SERVICES:
             for entry in self._create_entries(name):
-                # The leader refuses some cycles, and that is work too.
+                # The leader rejects some cycles, and that is work too.
                 yield f"{entry}", partial(client.status_of, "PUT", "/v1/config", entry | {"Name": name})
 
     def _pick_service(self) -> str:

@@ -1,6 +1,6 @@
 """Data that many legal requests have stored causes no work above a budget when it is read, changed or deleted.
 
-Each case stores large data once, and then repeats a request that adds small objects to it, until the agent refuses that. The
+Each case stores large data once, and then repeats a request that adds small objects to it, until the agent rejects that. The
 budgets grow with the bytes and the objects that were sent, so a case fails if the agent multiplies two of them. The limit for
 copies is lower than the real one, so that little data reaches it. `test_entries.py` checks the pauses in a log entry.
 """
@@ -218,7 +218,7 @@ def test_watched_service_fails_alone_while_it_repeats_too_much(tmp_path: Path) -
         put(*register(Service={"Service": "db"}))
         assert has_status(200)
         put(*register(Check=LARGE_CHECK))
-        until(partial(has_status, 400), "the refusal")
+        until(partial(has_status, 400), "the rejection")
         assert len(agent.http("GET", "/v1/health/service/db")) == 1
         put("catalog/deregister", {"Node": "n1", "CheckID": "large"})
         until(partial(has_status, 200), "the instances")
@@ -226,7 +226,7 @@ def test_watched_service_fails_alone_while_it_repeats_too_much(tmp_path: Path) -
 
 @pytest.mark.parametrize("shape", ["instance", "map"])
 async def test_stored_copies_are_sent_without_being_held(monkeypatch: pytest.MonkeyPatch, shape: str) -> None:
-    """Earlier releases have accepted any number of copies, and an agent has them even if the servers refuse them."""
+    """Earlier releases have accepted any number of copies, and an agent has them even if the servers reject them."""
     monkeypatch.setattr(long_json, "_MAX_HELD_BYTES", COPIED_BYTES)
     checks = [HealthCheck(check_id=str(number), service_tags=TAGS) for number in range(1000)]
     value = [CheckServiceNode(Node(), NodeService(), checks)] if shape == "instance" else {each.check_id: each for each in checks}

@@ -3,7 +3,7 @@
 For each text, list and map of each operation:
 
 1. A text gets each filler at a moderate size. The filler that causes the most calls is the one that the agent parses.
-2. The place grows to the size that the port accepts, and shrinks until the request is no longer refused for its size.
+2. The place grows to the size that the port accepts, and shrinks until the request is no longer rejected for its size.
 3. After a large write, the test reads the objects and renews the sessions. After a list of records or a parsed text, it
    also restarts both servers, which replay the log and elect a leader.
 4. Each list of records then grows together with each other place that was stored, because their sizes may be multiplied.
@@ -101,7 +101,7 @@ class Search:
             request = grow(self._operation.request, place, size, filler)
             return self._try(f"{place.name} of {size} x {filler!r}", request, OWNER, 0).work.calls
 
-        # Many operations share their fields. Those that refuse the token may not get as far as the parser.
+        # Many operations share their fields. Those that reject the token may not get as far as the parser.
         key = (self._operation.method is None, self._is_accepted, *place.path[-2:])
         if key not in _parsed_fillers:
             calls = {filler: count_calls(filler) for filler in FILLERS}
@@ -137,7 +137,7 @@ class Search:
                 break
         if cost.status == 200 and cost.log_bytes > size:
             self._stored.setdefault(place.name, (place, size))
-        # The largest size takes long to send, and adds nothing if a smaller one is refused for its size, or is not used.
+        # The largest size takes long to send, and adds nothing if a smaller one is rejected for its size, or is not used.
         is_used = is_parsed or cost.log_bytes > size or cost.reply_bytes > size
         if largest <= limit and size == sizes[0] and is_used and attempt(largest).work.interrupted_at:
             return
@@ -145,7 +145,7 @@ class Search:
             attempt(size, "")
 
     def _find_port_limit(self, place: Place) -> int:
-        """Return the size above which the port would refuse the request without reading it."""
+        """Return the size above which the port would reject the request without reading it."""
         is_text = place.item is None
         if self._operation.method is None and place.path[0] != "Body":
             return 60_000 if is_text else 16_384

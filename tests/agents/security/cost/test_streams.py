@@ -42,7 +42,7 @@ LONG_HEADERS: Final = ("x-consul-token", "min-query-index", "max-query-time", "u
 LONG: Final = (pytest.mark.long, pytest.mark.timeout(600))
 MAIN_SHAPES: Final = ((1, 0.25), (999, 0.25))
 SHAPES: Final = ((1, 1.0), (999, 1.0), (99, 0.1), (999, 0.1), (19_000, 1.0))
-"""Number of items, and their size together as a part of the largest request. Each passes limits that refuse the others."""
+"""Number of items, and their size together as a part of the largest request. Each passes limits that reject the others."""
 
 
 def grow(place: Place, items: int, size: int, number: int) -> bytes:

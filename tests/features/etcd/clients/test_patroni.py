@@ -77,7 +77,7 @@ class Node:
 
 @pytest.fixture(scope="module")
 def postgres() -> Path:
-    """Return the folder with the programs of PostgreSQL."""
+    """Return the directory with the programs of PostgreSQL."""
     if not INITDB:
         pytest.skip("PostgreSQL's initdb is neither in PATH nor in /usr/lib/postgresql")
     if not shutil.which("unshare") or subprocess.run([*ISOLATED, "true"], capture_output=True).returncode != 0:

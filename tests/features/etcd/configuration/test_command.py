@@ -72,7 +72,7 @@ def test_own_settings_come_from_two_variables(tmp_path: Path) -> None:
         ("--election-timeout=5s", {}, "invalid value"),
         ("--client-cert-auth false", {}, "'false' is not a valid flag"),
         ("--unknown", {}, "not defined"),
-        ("--name=a --initial-cluster=b=http://localhost:2380", {}, "lacks this member"),
+        ("--name=a --initial-cluster=b=http://localhost:2380", {}, "does not include this member"),
         ("--feature-gates=InitialCorruptCheck", {}, "feature-gates"),
         ("--tls-max-version=TLS1.2", {}, "not supported"),
         ("--enable-v2", {}, "no v2 API"),

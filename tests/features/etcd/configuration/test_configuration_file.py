@@ -54,7 +54,7 @@ def test_production_file_forms_a_cluster_once_all_certificates_match(tmp_path: P
                 assert (member.data_dir / "wal/raft.db").exists()
                 assert "no effect" not in member.log()
             etcdctl("https://10.0.1.10:2379", tls[0], "--command-timeout=1s", "get", "a", succeeds=False)
-            members[0].wait_for_log("refused TLS connection")
+            members[0].wait_for_log("rejected TLS connection")
 
 
 def create_neighbour(folder: Path, address: str, number: int, token: str) -> Member:

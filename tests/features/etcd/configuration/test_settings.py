@@ -179,7 +179,7 @@ def test_client_that_pings_too_often_is_disconnected(tmp_path: Path, back_end: B
     settings = 'grpc_keepalive_min_time = "10s"'
     with run_member(tmp_path, settings) as member, socket.create_connection((member.address, ETCD_PORT)) as opened:
         connection = Connection(opened)
-        until(ping, "the refusal", 60)
+        until(ping, "the rejection", 60)
 
 
 @pytest.mark.effect_of("etcd.election_timeout", "etcd.heartbeat_interval")

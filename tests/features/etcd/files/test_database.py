@@ -1,4 +1,4 @@
-"""The reader of etcd's database, with files of the real etcd, and with unusual and damaged ones."""
+"""The reader of etcd's database, with files of the real etcd, and with unusual and corrupt ones."""
 
 import io
 from contextlib import suppress

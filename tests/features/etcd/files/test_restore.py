@@ -1,4 +1,4 @@
-"""Restores of etcd's snapshots: into a running cluster, and through a folder of etcdutl."""
+"""Restores of etcd's snapshots: into a running cluster, and through a directory of etcdutl."""
 
 import os
 import shutil

@@ -1,6 +1,6 @@
 """Hosts of a control plane, with the certificates and the manifest of etcd that the real kubeadm writes.
 
-Each host is a network namespace and a folder. A thread replaces the kubelet, which would need a container runtime.
+Each host is a network namespace and a directory. A thread replaces the kubelet, which would need a container runtime.
 """
 
 import contextlib
@@ -62,7 +62,7 @@ class Host:
         return log.read_text()
 
     def run_kubeadm(self, etcd_flags: dict[str, str]) -> None:
-        """Write the certificates and the manifest. An existing authority is used."""
+        """Write the certificates and the manifest. An existing CA is used."""
         version = {"apiVersion": "kubeadm.k8s.io/v1beta4"}
         node = {
             "kind": "InitConfiguration",
@@ -95,7 +95,7 @@ class Host:
 
     def add_member(self, host: "Host") -> None:
         def is_added() -> bool:
-            # etcd refuses this until its members have been connected for five seconds.
+            # etcd rejects this until its members have been connected for five seconds.
             with contextlib.suppress(AssertionError):
                 self.etcdctl("member", "add", host.name, f"--peer-urls={host.peer_url}")
                 return True

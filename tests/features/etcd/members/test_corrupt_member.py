@@ -1,4 +1,4 @@
-"""A member whose log is damaged while it is stopped."""
+"""A member whose log is corrupt while it is stopped."""
 
 from pathlib import Path
 

@@ -134,7 +134,7 @@ def test_members_change_without_loss_of_the_quorum(cluster: Cluster, tmp_path: P
 
     leader.kill()
     etcdctl(alive.address, "snapshot", "save", str(tmp_path / "backup.db"))
-    until(lambda: "may lack recent writes" in alive.log(), "the log line")
+    until(lambda: "may be missing recent writes" in alive.log(), "the log line")
 
 
 async def test_removal_needs_a_quorum_that_stores_entries(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

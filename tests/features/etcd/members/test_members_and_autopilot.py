@@ -112,7 +112,7 @@ async def test_dead_member_stays_until_it_is_removed_and_cannot_return(
     emptied = servers.add_node(dead.name)
     emptied.host = dead.host
     await emptied.start()
-    await wait_until(lambda: "server not added" in caplog.text, "the refusal of the empty server")
+    await wait_until(lambda: "server not added" in caplog.text, "the rejection of the empty server")
     await emptied.stop()
 
     # The new member has the same address, so only the id of the server tells the old data from it.

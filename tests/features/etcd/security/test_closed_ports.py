@@ -31,7 +31,7 @@ _LISTENING = {"tcp": "0A", "tcp6": "0A", "udp": "07", "udp6": "07"}
 
 
 def create_member(folder: Path, name: str, cluster: dict[str, str], authority: Authority | None, *flags: str) -> Link:
-    """Return a member of `cluster`, which maps names to addresses. With an authority, it has the flags that kubeadm writes."""
+    """Return a member of `cluster`, which maps names to addresses. With a CA, it has the flags that kubeadm writes."""
     host, scheme = cluster[name], "https" if authority else "http"
     flags += (f"--listen-client-urls={scheme}://{host}:2379", f"--advertise-client-urls={scheme}://{host}:2379")
     flags += (f"--listen-peer-urls={scheme}://{host}:2380", f"--initial-advertise-peer-urls={scheme}://{host}:2380")
@@ -173,7 +173,9 @@ def test_with_peer_tls_gossip_needs_a_certificate_and_data_needs_member_add(tmp_
         wait_until_ready(first)
         etcdctl(*client, "put", "key", SECRET)
         assert list_ports(first) == {"tcp 2379", "tcp 2380", "tcp 2381", "tcp 8301", "udp 8301"}
-        until(lambda: re.search(rf"Failed to join {first.address}: (?!dial)", attacker.log()), "the refusal of the attacker", 120)
+        until(
+            lambda: re.search(rf"Failed to join {first.address}: (?!dial)", attacker.log()), "the rejection of the attacker", 120
+        )
         assert "member=x" not in first.log() + second.log()
         for tls in (None, Tls(anonymous)):
             with pytest.raises((NoReply, RpcError)):
@@ -186,7 +188,7 @@ def test_with_peer_tls_gossip_needs_a_certificate_and_data_needs_member_add(tmp_
         start = len(second.log())
         with run_members([second, certified]):
             wait_for_log(second, "member=a", start)
-            until(lambda: "server not added" in first.log() + second.log(), "the leader to refuse the server", 120)
+            until(lambda: "server not added" in first.log() + second.log(), "the leader to reject the server", 120)
             wait_until_ready(first)
             assert etcdctl(*client, "member", "list").count("started") == 2
     assert [has_secret(each) for each in (first, attacker, certified)] == [True, False, False]

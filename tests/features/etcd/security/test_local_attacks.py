@@ -85,7 +85,7 @@ def test_snapshots_need_the_socket_file_of_a_server(members: list[Member], tmp_p
             subprocess.run([sys.executable, "-m", "discovery", "snapshot", action, address, file], check=True, timeout=120)
     with run_agent(tmp_path, "intruder", f"-retry-join={members[0].address}") as intruder:
         for agent in (*members[1:], intruder):
-            # The archive is valid, because a client agent may notice damage before the server has refused the request.
+            # The archive is valid, because a client agent may notice damage before the server has rejected the request.
             requests = (("GET", "", None), ("GET", "?stale&dc=dc1", None), ("PUT", "?token=a", file.read_bytes()))
             for method, target, body in requests:
                 status, _, text = agent.status_of(method, f"/v1/snapshot{target}", body)
@@ -124,7 +124,7 @@ def test_new_server_needs_member_add(tmp_path: Path) -> None:
         joining = create_member(tmp_path, "m4", {"m1": members[0].address, "m4": fresh_address()}, "existing")
         etcdctl(members[0].address, ROOT, "member", "add", "m4", f"--peer-urls=http://{joining.address}:2380")
         with run_members([intruder, joining]):
-            until(lambda: any("etcdctl member add" in member.log() for member in members), "the refusal", 60)
+            until(lambda: any("etcdctl member add" in member.log() for member in members), "the rejection", 60)
             until(lambda: f"{joining.address}:2380" in members[1].http("GET", "/v1/status/peers"), "the announced member", 60)
             assert f"{intruder.address}:8300" not in members[1].http("GET", "/v1/status/peers")
 
@@ -134,7 +134,7 @@ def test_client_agent_cannot_remove_members(members: list[Member], tmp_path: Pat
         for member in members:
             status, _, text = intruder.status_of("DELETE", f"/v1/operator/raft/peer?address={member.address}:2380")
             assert (status, b"cluster id" in text) == (403, True)
-    assert any("refusing call without the cluster id" in member.log() for member in members)
+    assert any("rejecting call without the cluster id" in member.log() for member in members)
 
 
 async def test_range_processes_serve_only_servers(members: list[Member]) -> None:

@@ -44,7 +44,7 @@ def test_only_members_with_an_allowed_name_connect(tmp_path: Path, back_end: Bac
         certify(third, authority, "client", "client")
         for member in (first, third):
             member.start()
-        first.wait_for_log("refusing connection: peer=" + third.address)
+        first.wait_for_log("rejected connection: peer=" + third.address)
         first.wait_for_log(f"TLS handshake with {third.address}:2380 failed: the peer's certificate")
         assert f"peer_cert_allowed_{kind}" in first.log()
         assert "member=c" not in first.log()

@@ -60,7 +60,7 @@ def log_in(client: Client, name: str, password: str = PASSWORD) -> str:
 
 
 def attempt(client: Client, name: str, /, **fields: Any) -> str:
-    """Call any method. Return `OK`, the status and text of its error, or the reason for which a watch was refused."""
+    """Call any method. Return `OK`, the status and text of its error, or the reason for which a watch was rejected."""
     method = next(each for each in METHODS.values() if each.name == name)
     try:
         if method.streams_requests:

@@ -1,4 +1,4 @@
-"""Refusals, quota, restores, steps and memory of the etcd store."""
+"""Rejections, quota, restores, steps and memory of the etcd store."""
 
 import gc
 import tracemalloc

@@ -173,7 +173,7 @@ async def test_page_ends_before_a_damaged_version(rig: Rig, damage: str, omits_v
     reply = await rig.read(KV, omits_values=omits_values)
     assert [row["Index"] for row in msgspec.json.decode(reply.rows)] == [3]
     assert reply.more
-    with pytest.raises(RequestFailed, match=r"a version of the key 'config/.' is damaged in the history of s\.1"):
+    with pytest.raises(RequestFailed, match=r"a version of the key 'config/.' is corrupt in the history of s\.1"):
         await rig.read(KV, cursor=reply.cursor, omits_values=omits_values)
 
 

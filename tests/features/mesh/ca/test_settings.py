@@ -1,4 +1,4 @@
-"""Settings of the authority."""
+"""Settings of the CA."""
 
 from typing import Any
 

@@ -1,4 +1,4 @@
-"""Endpoints of configuration entries."""
+"""Endpoints of config entries."""
 
 from typing import Any
 

@@ -165,4 +165,4 @@ def test_store_checks_only_the_shape_of_an_admitted_entry() -> None:
         assert harness.apply(schema.ConfigEntryChange(request, is_admitted=True)) is True
     for kind, field in (("service-router", "Routes"), ("service-intentions", "Sources")):
         command = schema.ConfigEntryChange(replace(entry(kind), entry={field: [1]}), is_admitted=True)
-        assert "malformed configuration entry" in harness.expect_error(command)
+        assert "malformed config entry" in harness.expect_error(command)

@@ -1,4 +1,4 @@
-"""Paths of all fields of configuration entries, and of `Proxy` and `Connect` in a registration, such as `mesh/TLS.Incoming`."""
+"""Paths of all fields of config entries, and of `Proxy` and `Connect` in a registration, such as `mesh/TLS.Incoming`."""
 
 from collections.abc import Iterator
 from typing import Any, Final

@@ -27,7 +27,7 @@ DEPTHS: Final = (1, 2, 6)
 MEANINGFUL: Final = {"SidecarService", "ExtAuthz"}
 """Objects that mean something although they are empty: a sidecar with default settings, and a disabled authorization."""
 REFUSED: Final = {"Weights", "Redirect", "Destination", "RingHashConfig", "LeastRequestConfig", "AI"}
-"""Objects that Consul also refuses if they are empty."""
+"""Objects that Consul also rejects if they are empty."""
 
 _TCP_LISTENER: Final = {"Port": 8000, "Protocol": "tcp", "Services": [{"Name": "db"}]}
 SITUATIONS: Final = {situation.name: situation for situation, _ in list_cases()} | {

@@ -1,4 +1,4 @@
-"""Each field of a configuration entry, and of `Proxy` and `Connect` in a registration, has its effect or tells its writer.
+"""Each field of a config entry, and of `Proxy` and `Connect` in a registration, has its effect or tells its writer.
 
 `paths.py` takes the fields from the record types, so a new field fails the suite until it has a row in `cases.py` or another test
 with the mark `effect_of`. A row observes what a whole agent sends to Envoy. The tests in `xds` show that Envoy acts on it.

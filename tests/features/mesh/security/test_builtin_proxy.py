@@ -102,10 +102,10 @@ def test_tls_settings_of_the_mesh_apply_to_clients(setup: Setup) -> None:
     old, new = ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3
     until(lambda: negotiate(old), "TLS 1.2 to be accepted")
     with setup.mesh.entry("mesh", "mesh", TLS={"Incoming": {"TLSMinVersion": "TLSv1_3"}}):
-        until(lambda: not negotiate(old), "TLS 1.2 to be refused")
+        until(lambda: not negotiate(old), "TLS 1.2 to be rejected")
         assert negotiate(new)
         setup.mesh.write("mesh", "mesh", TLS={"Incoming": {"TLSMaxVersion": "TLSv1_2", "CipherSuites": [AES_256]}})
-        until(lambda: not negotiate(new), "TLS 1.3 to be refused")
+        until(lambda: not negotiate(new), "TLS 1.3 to be rejected")
         assert (negotiate(old, "ECDHE+AES256"), negotiate(old, "ECDHE+AES128")) == (True, False)
 
 

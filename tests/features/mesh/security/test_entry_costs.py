@@ -1,4 +1,4 @@
-"""Configuration entries cause limited work, alone and together, and stored ones above a limit do not stop a server.
+"""Config entries cause limited work, alone and together, and stored ones above a limit do not stop a server.
 
 Each shape is a list of entries with two lengths. The tests grow both, and count the calls and the memory of all agents.
 """

@@ -191,7 +191,7 @@ def test_rejected_intentions_close_the_sidecar_until_they_are_corrected(mesh: Me
 def test_rejected_listener_closes_the_sidecar(mesh: Mesh) -> None:
     with mesh.entry("service-defaults", "api", Protocol="http", MaxRequestHeadersKB=10**6):
         until(lambda: mesh.read_stat("api", "listener_manager.total_listeners_active") == 0, "the removal of the listener")
-        until(lambda: mesh.get(API) in ("403", "503"), "a refusal")
+        until(lambda: mesh.get(API) in ("403", "503"), "a rejection")
 
 
 def test_rejected_routes_close_the_port_of_a_gateway(mesh: Mesh) -> None:

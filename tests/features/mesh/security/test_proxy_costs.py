@@ -1,4 +1,4 @@
-"""Configuration entries cause limited work at the agents of proxies and gRPC clients, and close no more than they must."""
+"""Config entries cause limited work at the agents of proxies and gRPC clients, and close no more than they must."""
 
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
@@ -111,7 +111,7 @@ def test_stored_permissions_above_the_limit_refuse_their_sources(agent: Agent) -
     with without_limits():
         write(agent, *SHAPES["denials x permissions"](400, 400))
     with connect_proxy(agent, "connect-proxy", LISTENERS, Proxy=SIDECAR) as size:
-        until(lambda: "sources with Permissions are refused" in agent.log(), "the warning")
+        until(lambda: "sources with Permissions are rejected" in agent.log(), "the warning")
     assert size < 10_000
 
 

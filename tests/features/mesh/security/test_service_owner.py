@@ -70,7 +70,7 @@ def mesh(tmp_path_factory: pytest.TempPathFactory) -> Iterator[OwnedMesh]:
         mesh.callback(mesh.agent.kill)
         mesh.agent.start().ready()
         mesh.owner = mesh.create_policy_token("owner", OWNER)
-        # The folder of the test may be too long for the path of a socket.
+        # The directory of the test may be too long for the path of a socket.
         mesh.socket_file = f"{mesh.enter_context(tempfile.TemporaryDirectory())}/admin"
         mesh.write("service-intentions", "*", Sources=[{"Name": "web", "Action": "allow"}])
         mesh.write("terminating-gateway", "exit", Services=LINKED)

@@ -1,4 +1,4 @@
-"""Certificate authority in the state store."""
+"""CA in the state store."""
 
 import pytest
 

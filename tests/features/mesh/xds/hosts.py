@@ -74,7 +74,7 @@ def repeating(*calls: Callable[[], str]) -> Iterator[Counter[str]]:
 
 
 def create_root_settings() -> dict[str, object]:
-    """Return a configuration of the certificate authority that rotates its root."""
+    """Return a configuration of the CA that rotates its root."""
     return {"Provider": "consul", "Config": {"PrivateKey": create_signing_request(service_uri("a.consul", "dc1", "any"))[1]}}
 
 

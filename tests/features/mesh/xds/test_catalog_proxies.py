@@ -1,4 +1,4 @@
-"""xDS streams of proxies that are only in the catalog, in virtual time: kinds, rights, limits and failures of servers."""
+"""xDS streams of proxies that are only in the catalog, in virtual time: kinds, permissions, limits and failures of servers."""
 
 import signal
 from collections.abc import Callable, Iterator
@@ -144,7 +144,7 @@ def test_stream_follows_a_restored_registration(mesh: Mesh, connect: Connect) ->
     proxy.expect("port_value=20000")
 
 
-# --- Rights ----------------------------------------------------------------------------------------------------------
+# --- Permissions ----------------------------------------------------------------------------------------------------------
 
 
 def test_token_cannot_tell_a_forbidden_proxy_from_a_missing_one(mesh: Mesh, connect: Connect) -> None:

@@ -144,7 +144,7 @@ def test_too_many_exceptions_close_only_their_service_in_a_gateway(
         until(other.is_greeted, "the permission")
         names += [hashlib.shake_128(b"long%d" % number).hexdigest(100) for number in range(300 if others == "allow" else 1)]
         mesh.write(INTENTIONS, "other", Sources=list_sources(others, exception, *names))
-        until(lambda: not other.is_greeted(), "the refusal")
+        until(lambda: not other.is_greeted(), "the rejection")
         with mesh.entry(INTENTIONS, "log", Sources=list_sources("allow", "deny")):
             until(log.is_greeted, "the other service of the gateway")
     assert f"TCP callers have {sum(map(len, names))} characters" in mesh.agent.log()

@@ -132,7 +132,7 @@ def test_unlinked_service_refuses_also_open_connections(mesh: Mesh) -> None:
     with mesh.connect(EXT) as connection:
         assert request(connection) == "ext-v1"
         mesh.write("terminating-gateway", "exit", Services=[{"Name": "db"}])
-        until(lambda: request(connection) != "ext-v1", "the refusal")
+        until(lambda: request(connection) != "ext-v1", "the rejection")
     assert mesh.get(DB) == "db"
 
 
@@ -247,7 +247,7 @@ def test_no_request_gets_around_an_unsupported_protection(mesh: Mesh) -> None:
 def test_missing_certificate_closes_only_its_listener(mesh: Mesh, tmp_path: Path) -> None:
     authority = Authority(tmp_path)
     context = ssl.create_default_context(cafile=authority.file)
-    # The client would accept these certificates for the closed listeners, so that only the gateway can refuse those.
+    # The client would accept these certificates for the closed listeners, so that only the gateway can reject those.
     texts, paths = (authority.issue(name, f"{name}.example", "late.example", "lost.example") for name in ("inline", "file"))
     mesh.write("inline-certificate", "inline", Certificate=Path(texts[0]).read_text(), PrivateKey=Path(texts[1]).read_text())
     mesh.write("file-system-certificate", "file", Certificate=paths[0], PrivateKey=paths[1])
@@ -309,7 +309,7 @@ def test_closed_listener_refuses_open_connections_and_spares_its_port(mesh: Mesh
         mesh.expect("403", HTTP, Host="a.example")
         opened = connection.sock
         listen(mesh, {"Port": HTTP, "Override": {"JWT": {"Providers": [{"Name": "login"}]}}})
-        until(lambda: request(connection) == "403", "the refusal")
+        until(lambda: request(connection) == "403", "the rejection")
         assert connection.sock is opened
 
 

@@ -112,7 +112,7 @@ class Site(Mesh):
         return self.call(GATEWAY, exported_host(self.domain, self.peer, service), identity, **headers)
 
     def rotate_root(self) -> tuple[x509.Certificate, str]:
-        """Give the authority a new root, and return it with its key."""
+        """Give the CA a new root, and return it with its key."""
         key = create_key("ec", 256)
         self.api("PUT", "connect/ca/configuration", {"Provider": "consul", "Config": {"PrivateKey": key}})
         root = next(each["RootCert"] for each in self.api("GET", "connect/ca/roots")["Roots"] if each["Active"])
@@ -125,7 +125,7 @@ class Direction(NamedTuple):
 
 
 def issue(root: x509.Certificate, root_key: str, *uris: str) -> str:
-    """Return a certificate with its key, as an authority that follows no rules can issue it."""
+    """Return a certificate with its key, as a CA that follows no rules can issue it."""
     key, signer = ec.generate_private_key(ec.SECP256R1()), serialization.load_pem_private_key(root_key.encode(), None)
     assert isinstance(signer, ec.EllipticCurvePrivateKey)
     now, hour = datetime.datetime.now(datetime.UTC), datetime.timedelta(hours=1)

@@ -265,7 +265,7 @@ def test_intentions_with_a_peer_are_checked_and_shown_apart_from_local_ones(site
         result = run("intention", *flags, address=f"{client.agent.address}:{HTTP_PORT}")
         return result.out + result.err
 
-    until(lambda: list_allowed() == ["west shop"], "the refusal of a peer without the export")
+    until(lambda: list_allowed() == ["west shop"], "the rejection of a peer without the export")
     west.side.export("east", "api")
     until(lambda: list_allowed() == ["west shop", "east web"], "the decision for the peer")
     assert client.api("GET", "connect/intentions/exact?source=peer:east/web&destination=api")["SourcePeer"] == "east"

@@ -1,4 +1,4 @@
-"""The xDS stream and `connect envoy` with an agent in development mode: access control, limits and refusals."""
+"""The xDS stream and `connect envoy` with an agent in development mode: access control, limits and rejections."""
 
 import json
 import subprocess

@@ -230,7 +230,7 @@ def test_jwt_requirement_fails_closed(mesh: Mesh) -> None:
 def test_unusable_protection_fails_closed(mesh: Mesh, settings: dict) -> None:
     with mesh.entry("proxy-defaults", "global", **settings):
         mesh.expect(REFUSED, DB)
-        until(lambda: "all traffic is refused" in mesh.agent.log(), "the log line")
+        until(lambda: "all traffic is rejected" in mesh.agent.log(), "the log line")
 
 
 # --- Discovery chains -------------------------------------------------------------------------------------------------

@@ -335,7 +335,7 @@ def test_checks_change_nothing(tmp_path: Path, stack: contextlib.ExitStack) -> N
     cluster.wait_for("Alarm", action="ACTIVATE", memberID=1, alarm="NOSPACE")
     with socket.create_server((member.address, 8310)):
         output = check("-user=root:secret")
-    assert "raft, expected only etcd's folder member: delete these, which a killed migration has left" in output
+    assert "raft, expected only etcd's directory member: delete these, which a killed migration has left" in output
     assert f"{member.address}:8310 is in use" in output
     assert "alarm NOSPACE" in output
 

@@ -51,7 +51,7 @@ def test_entries_with_a_missing_protection_are_taken_over_and_listed() -> None:
     ]
     conversion = Conversion(build_archive(records))
     extension, jwt = describe_protections(conversion)
-    assert "EnvoyExtensions[builtin/lua] is not supported, so the proxy refuses all traffic" in extension
+    assert "EnvoyExtensions[builtin/lua] is not supported, so the proxy rejects all traffic" in extension
     assert extension.endswith("service-defaults/a, service-defaults/b")
     assert "Sources[web].Permissions.JWT" in jwt
     assert not conversion.losses
@@ -71,14 +71,14 @@ def test_damaged_state_is_refused(rest: bytes) -> None:
         (encode_record(2, {"Key": "a", "Future": "secret", "Unset": {"A": 0}}), "field DirEntry.Future"),
         (encode_record(2, {"Key": "a", "Namespace": "team"}), "object with Namespace 'team'"),
         (encode_record(3, [1]), "record of type 3 (session) that cannot be read: unexpected structure"),
-        (encode_entry("future", Name="a"), "configuration entry 'a' of the unknown kind 'future'"),
+        (encode_entry("future", Name="a"), "config entry 'a' of the unknown kind 'future'"),
         (
             encode_entry("service-splitter", Name="a", Splits=[1]),
-            "configuration entry of the kind 'service-splitter' with the name 'a' that cannot be read: unexpected structure",
+            "config entry of the kind 'service-splitter' with the name 'a' that cannot be read: unexpected structure",
         ),
         (
             encode_entry("tcp-route", Name="a", Map="??").replace(pack("??"), b"\x81\x80\x01"),
-            "configuration entry of the kind 'tcp-route' with the name 'a' that cannot be read: unexpected structure",
+            "config entry of the kind 'tcp-route' with the name 'a' that cannot be read: unexpected structure",
         ),
         (
             encode_record(32, {"Service": {"ServiceName": {"Name": "a"}}, "IP": b"\0\0\0\1", "ManualIPs": ["240.0.0.9"]}),

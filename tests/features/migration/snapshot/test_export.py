@@ -301,18 +301,18 @@ ALWAYS_LOST = {
     "all data of etcd's API",
     "auth methods and their binding rules of the type oidc: sso",
     "binding rules of the type policy: rule",
-    "configuration entries of the kind rate-limit: global",
+    "config entries of the kind rate-limit: global",
     "effect of service_match in policies, so their tokens may get less or MORE access: p",
     "field Ports of services: gw",
     "field TemplatedPolicies of tokens: templated",
     "peering that must be established again, with a new token and the same name: east, west",
 }
 LOST_BEFORE_NEW = {
-    "configuration entries of the kind mesh: mesh",
+    "config entries of the kind mesh: mesh",
     "effect of mesh in policies, so their tokens may get less or MORE access: p",
     "field RequestTimeout of service-resolver entries: web",
     "kind of service api-gateway: gw",
-    "settings of Vault, without which the authority may not sign: Namespace",
+    "settings of Vault, without which the CA may not sign: Namespace",
 }
 LOST_AFTER_OLD = {"intentions of other namespaces: other", "permissions of tokens from before Consul 1.4: old"}
 

@@ -24,7 +24,7 @@ from .reshaping import CHANGES, Reshaper
 _SHORT_TIMEOUTS = "-hcl=performance { raft_multiplier = 2 }"
 _MAX_EXTRA_SECONDS = 240.0
 """Time for which a run continues if the ranges have not changed in all ways yet."""
-_INTERNAL_ERROR = re.compile(r"(?m)^.*(Traceback|internal error|replica failed|replica is damaged|has lost its Raft log).*")
+_INTERNAL_ERROR = re.compile(r"(?m)^.*(Traceback|internal error|replica failed|replica is corrupt|has lost its Raft log).*")
 
 
 def main() -> int:

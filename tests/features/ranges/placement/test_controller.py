@@ -128,7 +128,7 @@ def test_ranges_split_and_merge_under_writes(cluster: RangeCluster) -> None:
     def is_full(tenant: str) -> bool:
         return b"no space" in agent.status_of("PUT", f"/v1/kv/t/{tenant}/probe-{next(numbers)}", b"")[2]
 
-    # Each range must have seen the limit before its end, or it could refuse one of the later writes.
+    # Each range must have seen the limit before its end, or it could reject one of the later writes.
     for tenant in "abcdefghz":
         until(partial(is_full, tenant), "the limit of the prefix")
     agent.http("PUT", "/v1/operator/range/prefix/t/", {"MaxSize": 0})
@@ -193,7 +193,7 @@ def test_range_without_majority_keeps_its_servers_until_it_is_recovered(tmp_path
             server.kill()
 
         def is_removal_refused() -> bool:
-            return any("has no majority without server" in server.log() for server in cluster.servers)
+            return any("has no quorum without server" in server.log() for server in cluster.servers)
 
         until(is_removal_refused, "autopilot to keep the dead servers", SETTLE_SECONDS)
         until(lambda: not get_range(cluster)["Leader"], "the leader of the range to step down")

@@ -122,7 +122,7 @@ def check_that_bad_archives_are_refused(agent: Agent, archive: Path) -> None:
     difference = Snapshot(SCHEMA, 1, {"scope": lambda: [ScopeRow(["a/key"], [])]})
     for state, text in (
         (b"".join(snapshots)[:-1], b"ends within a frame"),
-        (b"".join(snapshots[:-1]), b"it lacks the range"),
+        (b"".join(snapshots[:-1]), b"it does not have the range"),
         (b"".join(difference.chunks()), b"cannot migrate from Consul into a cluster with ranges"),
     ):
         with pytest.raises(urllib.error.HTTPError) as refusal:

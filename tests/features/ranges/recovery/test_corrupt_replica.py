@@ -1,4 +1,4 @@
-"""A replica whose log is damaged while its server is stopped."""
+"""A replica whose log is corrupt while its server is stopped."""
 
 from pathlib import Path
 

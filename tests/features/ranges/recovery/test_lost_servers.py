@@ -163,7 +163,7 @@ def test_process_that_starts_with_an_unusable_key_has_the_certificate_of_its_ser
         assert cluster.clients[0].put(PREFIX + "key", b"value")
         Path(cluster.server_pair[1]).write_text("not a key")
         for server in cluster.servers:
-            until(lambda: "can't be used" in server.log(), "the server to refuse the key")  # noqa: B023
+            until(lambda: "can't be used" in server.log(), "the server to reject the key")  # noqa: B023
             (process,) = list_range_processes(server)
             process.kill()
         for server in cluster.servers:

@@ -1,4 +1,4 @@
-"""The event stream, `LISTEN`, the history and the web interface while real agents move keys into a range and back."""
+"""The event stream, `LISTEN`, the history and the web UI while real agents move keys into a range and back."""
 
 import json
 import signal

@@ -1,4 +1,4 @@
-"""Requests for ranged keys at real agents with access control lists: at servers, and through a client agent."""
+"""Requests for ranged keys at real agents with ACLs: at servers, and through a client agent."""
 
 import base64
 import contextlib

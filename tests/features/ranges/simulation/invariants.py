@@ -1,4 +1,7 @@
-"""The invariants of docs/contributing/testing.md. The state changes only when a group applies a command, so they are checked after each."""
+"""The invariants of docs/contributing/testing.md.
+
+The state changes only when a group applies a command, so they are checked after each.
+"""
 
 from dataclasses import dataclass, field
 from typing import Any, Final

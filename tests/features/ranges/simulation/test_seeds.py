@@ -12,7 +12,7 @@ from tests.framework.plugins.tiers import split_cases
 
 from .__main__ import simulate
 
-# 200 seeds need 20 seconds of processor time, of which a busy machine gives little.
+# 200 seeds need 20 seconds of CPU time, of which a busy machine gives little.
 pytestmark = pytest.mark.timeout(900)
 
 SECONDS = 5

@@ -54,7 +54,7 @@ def main() -> None:
     print(f"seed {arguments.seed}", flush=True)
     faulthandler.dump_traceback_later(60 + arguments.messages / 1000, exit=True)
     fuzz(arguments.messages, arguments.seed)
-    print(f"{arguments.messages} messages without a fault, in {time.process_time():.0f} s of processor time")
+    print(f"{arguments.messages} messages without a fault, in {time.process_time():.0f} s of CPU time")
 
 
 if __name__ == "__main__":

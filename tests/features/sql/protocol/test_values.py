@@ -23,7 +23,7 @@ def reference(postgres: str) -> Iterator[PGconn]:
 
 
 def echo(reference: PGconn, number: int, data: bytes, is_binary: bool, returns_binary: bool) -> bytes | None:
-    """Return the value as PostgreSQL returns it, or None if it refuses the value."""
+    """Return the value as PostgreSQL returns it, or None if it rejects the value."""
     result = reference.exec_params(b"SELECT $1", [data], [number], [is_binary], returns_binary)
     return result.get_value(0, 0) or b"" if result.status == ExecStatus.TUPLES_OK else None
 

@@ -90,7 +90,7 @@ def vary(value: Any, count: int | None) -> Iterator[Any]:
 
 
 def write_extremes(agent: SqlAgent, count: int | None) -> None:
-    """Send all variants of the requests. The agent may refuse any of them, except the usual one."""
+    """Send all variants of the requests. The agent may reject any of them, except the usual one."""
     for path, usual in REQUESTS:
         for number, body in enumerate([usual, *vary(usual, count)]):
             data = json.dumps(body).replace(UNIQUE, f"n{number}").replace("\\udcff", "\xff").encode("latin-1")
@@ -123,7 +123,7 @@ def test_accepted_value_fails_at_most_its_own_row(tmp_path: Path, count: int | N
         for path in LISTS:
             agent.http("GET", path)
         for group in agent.http("GET", "/v1/discovery/prometheus"):
-            # Prometheus refuses the whole list for one invalid name.
+            # Prometheus rejects the whole list for one invalid name.
             assert all(re.fullmatch(r"\w+", name, re.ASCII) for name in group["labels"])
         for kind, is_tcp in itertools.product(("A", "SRV", "ANY"), (False, True)):
             assert agent.dns("web.service.consul", kind, tcp=is_tcp).rr

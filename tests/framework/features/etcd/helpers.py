@@ -35,7 +35,7 @@ def run_etcd_agent(folder: Path, settings: str = "", *flags: str) -> contextlib.
 
 def require(program: str) -> str:
     """Return the path of a program, or skip the test."""
-    return find(program) or pytest.skip(f"{program} is neither in PATH nor in the folder that PEERS names")
+    return find(program) or pytest.skip(f"{program} is neither in PATH nor in the directory that PEERS names")
 
 
 def etcdctl_command(address: str, *words: str) -> list[str]:

@@ -39,7 +39,7 @@ def request(connection: http.client.HTTPConnection, path: str = "/", method: str
         response = connection.getresponse()
         body = response.read().decode()
     except ConnectionError:
-        # Otherwise a connection that failed while it connected or sent would refuse all further requests.
+        # Otherwise a connection that failed while it connected or sent would reject all further requests.
         connection.close()
         return REFUSED
     return body if response.status == 200 else str(response.status)

@@ -51,7 +51,7 @@ CATALOG = ("nodes", "services", "instances", "checks")
 
 
 def change_catalog(agent: SqlAgent, rng: random.Random) -> None:
-    """Register, rename or remove something. The agent may refuse it."""
+    """Register, rename or remove something. The agent may reject it."""
     node, service_id, check_id = rng.choice(NODES), rng.choice(IDS), rng.choice(IDS)
     if rng.random() < 0.2:
         removed = rng.choice([{}, {"ServiceID": service_id}, {"CheckID": check_id}])

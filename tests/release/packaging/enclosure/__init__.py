@@ -28,7 +28,7 @@ def require(*programs: str) -> None:
 
 
 class Enclosure:
-    """Running enclosure. Its programs can write only to temporary folders, and have no network beyond it."""
+    """Running enclosure. Its programs can write only to temporary directories, and have no network beyond it."""
 
     def __init__(self, folder: Path, process_id: int) -> None:
         self.folder, self.process_id = folder, process_id

@@ -42,7 +42,7 @@ OTHER_VALUES = {
 
 class Installation(NamedTuple):
     folder: Path
-    """Working folder of the operator."""
+    """Working directory of the operator."""
     objects: dict[str, Any]
     """Content of the API server, by "KIND/NAME"."""
     other_objects: dict[str, Any]

@@ -1,4 +1,4 @@
-"""The options of the Helm chart that need kubelets: a single server, backups, the web interface, metrics and zones."""
+"""The options of the Helm chart that need kubelets: a single server, backups, the web UI, metrics and zones."""
 
 import base64
 import json
@@ -48,7 +48,7 @@ def check_web_interface(namespace: Namespace, origin: str) -> None:
         return enclosure.run("curl", "-sS", *connection, "-H", host, *flags, f"https://discovery-server{path}", check=False)
 
     write = ("/v1/kv/greeting", "-XPUT", "-d", "hello", "-H", f"Origin: {origin}", "-H", "Sec-Fetch-Site: same-origin")
-    wait_for(lambda: "<title>" in request("/ui/"), "the web interface")
+    wait_for(lambda: "<title>" in request("/ui/"), "the web UI")
     wait_for(lambda: request(*write, "-H", f"X-Consul-Token: {token}").strip() == "true", "a write of the browser")
     assert "Permission denied" in request(*write)
 
@@ -103,8 +103,10 @@ def check_metrics(namespace: Namespace, count: int) -> None:
 
 
 def read_page_values() -> dict[str, Any]:
-    """Return the examples of values for backups and for the web interface."""
-    sections = re.findall(r"^## (?:Backups|Web interface)$.*?```yaml(.*?)```", (DOCS / "kubernetes/helm.md").read_text(), re.S | re.M)
+    """Return the examples of values for backups and for the web UI."""
+    sections = re.findall(
+        r"^## (?:Backups|Web interface)$.*?```yaml(.*?)```", (DOCS / "kubernetes/helm.md").read_text(), re.S | re.M
+    )
     return dict(yaml.safe_load("".join(sections)))
 
 

@@ -61,7 +61,7 @@ def create_workload(image: str) -> list[dict[str, Any]]:
 
 
 def prepare_machine(namespace: Namespace, folder: Path) -> list[str]:
-    """Fill the folder that stands for /etc/discovery, and return the page's command for the agent."""
+    """Fill the directory that stands for /etc/discovery, and return the page's command for the agent."""
     for secret, target in {"discovery-client": folder, "discovery-client-tls": folder / "tls"}.items():
         target.mkdir(mode=0o700)
         for name, content in json.loads(namespace.kubectl("get", "secret", secret, "--output=json"))["data"].items():

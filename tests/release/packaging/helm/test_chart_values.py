@@ -95,7 +95,7 @@ def test_values_add_to_the_pods(defaults: dict[str, Any], objects: dict[str, Any
 
 @needs("helm")
 def test_jobs_run_only_on_nodes_for_servers(objects: dict[str, Any]) -> None:
-    """They handle the key of the authority, and other nodes may be unable to run the image."""
+    """They handle the key of the CA, and other nodes may be unable to run the image."""
     server = objects["StatefulSet/discovery-server"]["spec"]["template"]["spec"]
     for job in (objects["Job/discovery-setup"], objects["CronJob/discovery-renew"]["spec"]["jobTemplate"]):
         pod = job["spec"]["template"]["spec"]

@@ -64,7 +64,7 @@ def describe_intention(action: str) -> dict[str, Any]:
 
 
 def prepare_server(kubernetes: Kubernetes) -> Path:
-    """Run `init` in the folder of the enclosure, add the settings of the page, and return the folder of the server."""
+    """Run `init` in the directory of the enclosure, add the settings of the page, and return the directory of the server."""
     folder = kubernetes.enclosure.folder / enclosure.ADDRESS
     kubernetes.enclosure.run("discovery", "init", "-config-dir", folder, enclosure.ADDRESS)
     (folder / "site.hcl").write_text(read_block("hcl", "grpc_tls"))

@@ -108,6 +108,6 @@ def test_forwarded_port_has_the_web_interface(installation: Installation, tmp_pa
     enclosure = installation.client.enclosure
     with enclosure.running(*find_in_page("kubectl .* port-forward .*").split(), log=tmp_path / "forward.log"):
         url = find_in_page("http://localhost:8500/ui/")
-        wait_for(lambda: "<title>" in enclosure.run("curl", "-sS", url, check=False), "the web interface")
+        wait_for(lambda: "<title>" in enclosure.run("curl", "-sS", url, check=False), "the web UI")
         token = f"X-Consul-Token: {installation.client.token}"
         assert json.loads(enclosure.run("curl", "-fsS", "-H", token, "http://localhost:8500/v1/acl/token/self"))["Policies"]

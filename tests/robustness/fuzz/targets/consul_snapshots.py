@@ -1,7 +1,7 @@
 """Records in snapshots of Consul. The target `archives` covers the archive around them.
 
 - The division of the data into chunks does not change the records.
-- Damaged snapshots raise `InvalidSnapshot`, in the conversion or when a server restores its result.
+- Corrupt snapshots raise `InvalidSnapshot`, in the conversion or when a server restores its result.
 - The result is the same whether the keys stay in the file or in memory, and with the records of an earlier conversion.
 - The rows can be sent in replies, and a snapshot of the restored state can be restored again.
 """

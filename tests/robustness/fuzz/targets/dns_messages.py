@@ -86,7 +86,7 @@ def _check_query(packet: bytes, reference: dns.message.Message | None, records: 
 def _check_encoding(query: Query, response: Response, compress: bool, is_known_to_reference: bool) -> None:
     """Check an encoded response, also with the second implementation if that could decode the query.
 
-    The response repeats the client subnet of the query, whose address family 0 the second implementation refuses.
+    The response repeats the client subnet of the query, whose address family 0 the second implementation rejects.
     """
     encoded = encode_response(query, response, compress=compress)
     assert parse_response(encoded).answer == response.answer

@@ -1,6 +1,6 @@
 """Database files of etcd without a SHA-256, which would hide the parser from the fuzzer.
 
-- Damaged files raise `DamagedFile`, and only in the constructor of the conversion.
+- Corrupt files raise `DamagedFile`, and only in the constructor of the conversion.
 - A server restores all other files, and a snapshot of the restored state can be restored again.
 """
 

@@ -43,7 +43,7 @@ _VARIABLE_PARTS: Final = re.compile(
 
 
 class KeyDelegate(FakeDelegate):
-    """Fake cluster that knows only the methods of the key-value store."""
+    """Fake cluster that knows only the methods of the KV store."""
 
     async def call(self, method: str, request: Any) -> Any:
         if method not in self.replies:

@@ -2,7 +2,7 @@
 
 - The division of the stream into packets does not change the messages.
 - Invalid data raises `MalformedStream` or `DecodeError`.
-- The fast and the general decoder return the same value, if both accept the data. The general one refuses maps as keys, even in
+- The fast and the general decoder return the same value, if both accept the data. The general one rejects maps as keys, even in
   unknown fields.
 - Encoding and decoding a value again returns the same value.
 """

@@ -50,7 +50,7 @@ def main() -> int:
     parser.add_argument("--minutes", type=float, default=float("inf"), help="time after which no further seed begins")
     parser.add_argument("--reduce", type=float, default=120, metavar="SECONDS", help="time for the reduction of each failure")
     parser.add_argument("--replay", type=parse_steps, metavar="STEPS", help="steps to run instead of generated ones")
-    parser.add_argument("--keep", type=Path, metavar="FOLDER", help="new folder for the logs and data of each seed")
+    parser.add_argument("--keep", type=Path, metavar="FOLDER", help="new directory for the logs and data of each seed")
     parser.add_argument("--plant", choices=ALL_BUGS, help="bug to plant")
     arguments = parser.parse_args()
     started, seeds = time.monotonic(), range(arguments.seed, arguments.seed + arguments.seeds)

@@ -1,4 +1,4 @@
-"""Servers and client agents with TLS and access control lists in virtual time, their current faults, and requests to them."""
+"""Servers and client agents with TLS and ACLs in virtual time, their current faults, and requests to them."""
 
 import asyncio
 import contextlib
@@ -464,7 +464,7 @@ class Fleet:
         return fault
 
     def try_damage(self, machine: Machine) -> bool:
-        """Count a server as damaged and return True, unless the damaged ones would no longer be a minority."""
+        """Count a server as corrupt and return True, unless the corrupt ones would no longer be a minority."""
         if machine.is_server:
             damaged = {each for each in self.damaged if each.datacenter == machine.datacenter} | {machine}
             if self._may_vote_twice(machine) or 2 * len(damaged) >= self.sizes[machine.datacenter]:

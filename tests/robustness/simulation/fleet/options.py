@@ -230,7 +230,7 @@ class Options(Part):
         await asyncio.sleep(latest_end + 0.01 - fleet.now())
         is_excused = was_disturbed or fleet.is_disturbed or restores < self._restores
         for path, before in zip(paths, early, strict=True):
-            assert before.status != 403 or is_excused, f"{path} on {machine} refuses a token before its end: {before}"
+            assert before.status != 403 or is_excused, f"{path} on {machine} rejects a token before its end: {before}"
             after = await machine.send("GET", path, token=secret)
             assert after.status not in (200, 404), f"{path} on {machine} accepts a token after its end"
             self.count("expired token refused", (before.status, after.status) == (200, 403))

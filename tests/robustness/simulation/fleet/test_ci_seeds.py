@@ -22,7 +22,7 @@ from .workloads.ranges import Ranges
 from .workloads.sessions import Sessions
 from .workloads.tokens import Tokens
 
-pytestmark = pytest.mark.timeout(2400)  # The seeds need minutes of processor time, and get a fraction of a core.
+pytestmark = pytest.mark.timeout(2400)  # The seeds need minutes of CPU time, and get a fraction of a core.
 
 
 class _Histories(NamedTuple):

@@ -34,7 +34,7 @@ def list_seeds(first: int, count: int) -> range:
 
 
 @pytest.mark.long
-@pytest.mark.timeout(2400)  # Some seeds need 200 s of processor time, and get a fraction of a core.
+@pytest.mark.timeout(2400)  # Some seeds need 200 s of CPU time, and get a fraction of a core.
 @pytest.mark.parametrize(
     "seed",
     [

@@ -218,7 +218,7 @@ class Nemesis:
             self._cluster.network.cut(self._cluster.nodes, [node.name])
 
     def _change_members(self) -> None:
-        """Request a membership change that would have an effect. The leader may refuse it."""
+        """Request a membership change that would have an effect. The leader may reject it."""
         name = self._cluster.rng.choice(list(self._cluster.nodes))
         for node in self._leaders():
             server = node.raft.configuration.get(name)

@@ -19,7 +19,7 @@ class Bounds(NamedTuple):
 
 SMALL: Final = Bounds(3, 2, 3, 1)
 LARGE: Final = (Bounds(3, 3, 3, 2), Bounds(4, 2, 3, 1), Bounds(4, 3, 2, 1), Bounds(5, 2, 2, 1))
-"""Each of these takes up to three minutes of processor time."""
+"""Each of these takes up to three minutes of CPU time."""
 
 
 def search(folder: Path, bounds: Bounds, rule: str) -> str:

@@ -18,7 +18,7 @@ from tests.robustness.simulation.raft.mutants import MUTANTS
 
 from .cluster import SimulatedCluster, SimulationFailed
 
-# The seeds need up to four minutes of processor time on a slow machine.
+# The seeds need up to four minutes of CPU time on a slow machine.
 pytestmark = pytest.mark.timeout(900)
 
 STEPS = 4000

@@ -15,7 +15,7 @@ DAY = 24 * 3600
     [
         (300, 65, logging.INFO, "certificate is valid"),
         (340, 25, logging.WARNING, "certificate expires soon"),
-        (366, -1, logging.ERROR, "certificate has expired, other agents refuse it"),
+        (366, -1, logging.ERROR, "certificate has expired, other agents reject it"),
         # A certificate with a short validity is renewed later.
         (1, 2, logging.INFO, "certificate is valid"),
         (2.5, 0.5, logging.WARNING, "certificate expires soon"),

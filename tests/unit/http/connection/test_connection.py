@@ -1,4 +1,4 @@
-"""Connections: what they refuse, their deadlines, and requests that are processed in different ways on one connection."""
+"""Connections: what they reject, their deadlines, and requests that are processed in different ways on one connection."""
 
 import asyncio
 import gc

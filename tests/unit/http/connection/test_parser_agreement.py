@@ -1,6 +1,6 @@
-"""Comparison with aiohttp's parser: both understand the same requests, or the connection refuses them.
+"""Comparison with aiohttp's parser: both understand the same requests, or the connection rejects them.
 
-`test_connection.py` has the requests that only aiohttp refuses: repeated descriptive headers, and targets that are not ASCII.
+`test_connection.py` has the requests that only aiohttp rejects: repeated descriptive headers, and targets that are not ASCII.
 """
 
 import asyncio

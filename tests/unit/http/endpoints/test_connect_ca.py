@@ -1,4 +1,4 @@
-"""Certificate authority over HTTP."""
+"""CA over HTTP."""
 
 from typing import Any
 

@@ -1,4 +1,4 @@
-"""Endpoint of the key-value store."""
+"""Endpoint of the KV store."""
 
 import asyncio
 import gzip

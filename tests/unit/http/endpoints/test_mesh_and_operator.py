@@ -232,7 +232,7 @@ async def test_exact_intention_is_deleted_by_service_names(api: ApiHarness) -> N
     assert (request.op, request.intention.source_name, request.intention.destination_name) == ("delete", "a", "b")
 
 
-# --- Discovery chains, certificate authority, namespaces -----------------------------------------------------------
+# --- Discovery chains, CA, namespaces -----------------------------------------------------------
 
 CHAIN = Chain(
     service_name="web",

@@ -1,4 +1,4 @@
-"""Endpoints of the web interface that summarize nodes and services."""
+"""Endpoints of the web UI that summarize nodes and services."""
 
 from discovery.model.records import (
     CheckServiceNode,

@@ -44,7 +44,7 @@ async def test_each_server_checks_what_it_executes(tmp_path: Path) -> None:
             with pytest.raises(DiscoveryError, match="ACL not found") as refusal:
                 await follower.call(methods.KVS_GET, r.KeyRequest(key="a", token="none", allow_stale=allow_stale))
             assert refusal.value.status == 403
-        # A forwarded request is refused once, by the leader.
+        # A forwarded request is rejected once, by the leader.
         assert sum(node.server.identities.log.counts.total() for node in cluster.nodes) == 2
         assert leader.server.identities.log.counts.total() == 1
 

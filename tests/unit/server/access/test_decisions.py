@@ -1,4 +1,7 @@
-"""Decisions of the rules about single requests, on a store without a server. Source: docs/operations/security-model.md and Consul's ACL rules."""
+"""Decisions of the rules about single requests, on a store without a server.
+
+Source: docs/operations/security-model.md and Consul's ACL rules.
+"""
 
 import asyncio
 import inspect

@@ -190,13 +190,13 @@ async def _list_problems(server: Server, case: Filter) -> AsyncIterator[str]:
     for resource in case.resources:
         selected = requested.intersection(NAMES[resource])
         if not present >= (selected or set(NAMES[resource])):
-            yield f"the whole reply lacks objects of the resource {resource}"
+            yield f"the whole reply does not have objects of the resource {resource}"
         for name in NAMES[resource]:
             try:
                 reply = await server.call(case.method, case.request, f"{resource}:{name}")
             except PermissionDenied:
                 if selected != {name}:
-                    yield f"refused without {resource}:{name}"
+                    yield f"rejected without {resource}:{name}"
                 continue
             found = _find_texts(reply)
             if selected == {name}:

@@ -41,7 +41,7 @@ OPERATIONS: Final = (
 UNNAMED_QUERY: Final = PreparedQuery(session=UNKNOWN_ID, service=QueryService(service="web"))
 REPORT: Final = ErasuresRequest(node="c1", prefixes=("k/",), max_query_time=1)
 WRITE_ONCE: Final = {
-    "ACL.BootstrapTokens": "it creates the first token of a cluster, and is refused afterwards",
+    "ACL.BootstrapTokens": "it creates the first token of a cluster, and is rejected afterwards",
     "Internal.Origin": "the first call stores the mark by which other datacenters recognize this cluster",
 }
 """Methods whose first call adds an entry without a token, with the reason."""

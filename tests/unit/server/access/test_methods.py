@@ -1,6 +1,6 @@
 """Every RPC method with a token without permissions, and with only the permissions that it names.
 
-A refusal adds no entry to the log. `test_log_entries.py` checks that for more requests.
+A rejection adds no entry to the log. `test_log_entries.py` checks that for more requests.
 """
 
 import inspect
@@ -53,7 +53,7 @@ async def _describe_problem(server: Server, case: Case) -> str:
             reply = await server.call(case.method, case.request, token)
         except expected:
             if token != "unknown" and case.field:
-                return f"refused with token {token!r}, but should be filtered"
+                return f"rejected with token {token!r}, but should be filtered"
             continue
         if token == "unknown" or not case.field:
             return f"allowed with token {token!r}"
@@ -75,7 +75,7 @@ async def _describe_problem(server: Server, case: Case) -> str:
     try:
         reply = await server.call(case.method, case.request, "enough")
     except (PermissionDenied, TokenUnknown) as error:
-        return f"refused with {case.permissions}: {error}"
+        return f"rejected with {case.permissions}: {error}"
     except Exception as error:  # The request is permitted, but cannot succeed.
         return "" if any(text in str(error) for text in ("none", "keyring", "Unknown range")) else f"failed: {error}"
     return f"filtered with {case.permissions}" if case.field and not _read(reply, case.field) else ""

@@ -38,7 +38,7 @@ class Attacker:
         await self.call(methods.CATALOG_REGISTER, r.RegisterRequest(**{"address": "10.0.0.1", **fields}), token)
 
     async def refused(self, *ops: TxnOp) -> list[int]:
-        """Return the positions of the refused operations."""
+        """Return the positions of the rejected operations."""
         reply = await self.call(methods.TXN_APPLY, r.TxnRequest(ops=list(ops)))
         assert all(error.what.startswith("Permission denied") for error in reply.errors or ())
         return [error.op_index for error in reply.errors or ()]

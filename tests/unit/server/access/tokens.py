@@ -1,4 +1,4 @@
-"""Tokens with a few permissions, for tests of servers with access control lists."""
+"""Tokens with a few permissions, for tests of servers with ACLs."""
 
 import uuid
 from collections.abc import AsyncIterator
@@ -28,7 +28,7 @@ session_prefix "" { policy = "write" }
 async def start_protected_cluster(
     folder: Path, size: int = 1, *, access: AccessOptions | None = None, **options: Any
 ) -> AsyncIterator[tuple[Cluster, "Tokens"]]:
-    """Start servers that refuse everything by default, with the token `ROOT`."""
+    """Start servers that reject everything by default, with the token `ROOT`."""
     access = access or AccessOptions(enabled=True, allow_by_default=False)
     async with start_cluster(folder, size, access=access, **options) as cluster:
         await cluster.wait_for_reconciliation()

@@ -1,4 +1,4 @@
-"""Reads that combine the catalog with configuration entries: services of gateways, and proxies with their central settings."""
+"""Reads that combine the catalog with config entries: services of gateways, and proxies with their central settings."""
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable

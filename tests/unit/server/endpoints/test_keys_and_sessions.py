@@ -1,4 +1,4 @@
-"""`KVS.*`, `Txn.*` and `Session.*` on one server with access control lists. Source: Consul's documentation of these endpoints."""
+"""`KVS.*`, `Txn.*` and `Session.*` on one server with ACLs. Source: Consul's documentation of these endpoints."""
 
 import asyncio
 from pathlib import Path

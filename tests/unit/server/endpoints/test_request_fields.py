@@ -1,4 +1,4 @@
-"""A field that Consul's agents send, and that changes the result, is applied or refused."""
+"""A field that Consul's agents send, and that changes the result, is applied or rejected."""
 
 import contextlib
 import sys
@@ -25,7 +25,7 @@ NOT_FOR_SERVERS: Final = {
         (f"QueryOptions.{name}" for name in ("use_cache", "max_age", "must_revalidate", "stale_if_error", "max_stale_duration")),
         "the agent that sends the request applies it",
     ),
-    "BootstrapTokensRequest.bootstrap_secret": "the server of the test has had its bootstrap, and refuses the request before",
+    "BootstrapTokensRequest.bootstrap_secret": "the server of the test has had its bootstrap, and rejects the request before",
     "CaConfigurationRequest.op": "Consul's servers overwrite it",
     **dict.fromkeys(("KeyringRequest.key", "KeyringRequest.relay_factor"), "the gossip pool reads it, which is simulated here"),
 }
@@ -69,7 +69,7 @@ async def test_servers_read_every_decoded_field(server: Server, monkeypatch: pyt
     for base in (Request, PingRequest):
         monkeypatch.setattr(base, "__getattribute__", record)
     for method, request in calls:
-        # To refuse a request because of a field is to read it.
+        # To reject a request because of a field is to read it.
         with contextlib.suppress(DiscoveryError):
             await server.call(method, request)
     kinds = {method.request_type for method in CONSUL_METHODS}

@@ -1,4 +1,4 @@
-"""Certificate authority on real servers: creation, signatures, rotation, and restored snapshots."""
+"""CA on real servers: creation, signatures, rotation, and restored snapshots."""
 
 import logging
 import time

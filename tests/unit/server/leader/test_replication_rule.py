@@ -250,7 +250,7 @@ def test_token_that_cannot_be_stored_delays_no_revocation(hides_secrets: bool) -
     asyncio.run(run())
 
 
-# --- Configuration entries and intentions ---
+# --- Config entries and intentions ---
 
 
 def copy_mesh(primary: StateStore, log: Log) -> None:

@@ -62,7 +62,7 @@ async def test_pitfall_silent_expiry_of_the_intermediate(link: Link, tmp_path: P
         assert active(await read_roots(link.secondary)).signing_key_id != before.signing_key_id
 
         link.error, days = NoPathToDatacenter(), 600
-        with pytest.raises(RequestFailed, match="the certificate of the authority expired"):
+        with pytest.raises(RequestFailed, match="the CA certificate expired"):
             await sign(link.secondary)
         link.error = None
         await wait_until(lambda: metrics.gauge(SIGNER_EXPIRY).value > 0, "the renewal after the expiry")

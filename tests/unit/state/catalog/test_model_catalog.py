@@ -32,7 +32,7 @@ Key = tuple[str, str]
 
 
 class CommandRefused(Exception):
-    """The model expects that the store refuses the command."""
+    """The model expects that the store rejects the command."""
 
 
 class CatalogModel(msgspec.Struct):

@@ -146,7 +146,7 @@ async def return_large_list(method: str, request: object) -> object:
 
 
 class Certificates:
-    """Certificates of two authorities. `tls` returns TLS contexts that trust the first one."""
+    """Certificates of two CAs. `tls` returns TLS contexts that trust the first one."""
 
     def __init__(self, directory: Path) -> None:
         self.authority = Authority(directory)

@@ -22,7 +22,7 @@ SINGLE_STREAM, MULTIPLEXED = bytes([RPC]), bytes([RPC_MULTIPLEXED])
 
 
 class Store:
-    """Key-value store that executes calls. A read of the key `blocked` waits until `release` is set."""
+    """KV store that executes calls. A read of the key `blocked` waits until `release` is set."""
 
     def __init__(self) -> None:
         self.values: dict[str, bytes] = {}
@@ -512,7 +512,7 @@ async def test_request_of_tiny_values_is_refused(element: bytes) -> None:
     async with start_rpc_server(Store()) as address, RawConnection.open(address, SINGLE_STREAM) as connection:
         connection.write(msgpack_rpc.encode_request(1, "KVS.Get", body))
         header, _ = await connection.receive_reply()
-    assert header.error.startswith("codec.decoder: request refused: one of its lists has 6000000 elements")
+    assert header.error.startswith("codec.decoder: request rejected: one of its lists has 6000000 elements")
 
 
 @pytest.mark.parametrize("levels", [100, 986])

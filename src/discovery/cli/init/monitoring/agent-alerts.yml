@@ -116,7 +116,7 @@ groups:
     labels:
       severity: critical
     annotations:
-      summary: A server refuses writes because its disk is almost full
+      summary: A server rejects writes because its disk is almost full
       description: Free space, but delete nothing in data_dir. The server recovers by itself.
   - alert: DiscoveryDiskSlow
     expr: rate(consul_raft_leader_dispatchLog_sum{job="discovery"}[5m]) / rate(consul_raft_leader_dispatchLog_count{job="discovery"}[5m]) > 50
@@ -125,7 +125,7 @@ groups:
       severity: warning
     annotations:
       summary: Disk writes of the leader take more than 50 ms on average
-      description: Move data_dir to an SSD that no other program keeps busy.
+      description: Move data_dir to an SSD that no other application keeps busy.
   - alert: DiscoveryAgentOverloaded
     expr: rate(consul_runtime_loop_lag_sum{job="discovery"}[5m]) / rate(consul_runtime_loop_lag_count{job="discovery"}[5m]) > 50
     for: 5m
@@ -133,7 +133,7 @@ groups:
       severity: warning
     annotations:
       summary: The event loop is more than 50 ms late on average
-      description: Check processor and swap. Find busy clients with "discovery monitor -log-level=debug".
+      description: Check CPU usage and swapping. Find busy clients with "discovery monitor -log-level=debug".
   - alert: DiscoveryAgentSaturated
     expr: '{job="discovery",__name__=~"consul_(.+_)?runtime_saturation"} > 0.8'
     for: 5m
@@ -177,7 +177,7 @@ groups:
       severity: warning
     annotations:
       summary: A certificate expires within 30 days
-      description: Renew the certificate in the label "file" with "discovery tls cert renew". If it is the authority, change the authority.
+      description: Renew the certificate in the label "file" with "discovery tls cert renew". If it is the CA, rotate the CA.
   - alert: DiscoveryTokenExpiring
     expr: '{job="discovery",__name__=~"consul_(.+_)?acl_token_days_left"} != 0 < 30'
     for: 10m

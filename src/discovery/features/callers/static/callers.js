@@ -1,4 +1,4 @@
-/** @file The tab Callers of a service, and the tab Uses of a node. Both begin with the period and with what the answer lacks. */
+/** @file The tab Callers of a service, and the tab Uses of a node. Both begin with the period and with the missing data. */
 import { List } from "../../ui/static/components/list.js";
 import { Empty, Loaded, useNow } from "../../ui/static/components/page.js";
 import { Off } from "../../ui/static/components/parts.js";

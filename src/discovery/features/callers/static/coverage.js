@@ -1,4 +1,4 @@
-/** @file Period of an answer, and what it lacks. `api_client/callers.py` has the same for the commands. */
+/** @file Period of a result, and its missing data. `api_client/callers.py` has the same for the commands. */
 import { Shape } from "../../ui/static/components/page.js";
 import { duration } from "../../ui/static/core/format.js";
 import { html } from "../../ui/static/core/html.js";
@@ -12,7 +12,7 @@ const REASONS = {
   dropped: "dropped entries",
   silent: "does not report",
   gap: "did not count for a time",
-  datacenter: "does not answer, or has the feature off",
+  datacenter: "does not answer, or has the feature disabled",
   peers: "their lookups are not visible here",
 };
 
@@ -38,12 +38,12 @@ export function Coverage({ answer: { From, To, Lacking, Hidden, Truncated } }) {
   const warnings = [
     ...latest.map(describeLack),
     Lacking.length > MAX_LISTED && `Data from ${Lacking.length - MAX_LISTED} more sources is missing.`,
-    Hidden && "It lacks the services and nodes that the token may not read.",
+    Hidden && "Services and nodes that your token cannot read are omitted.",
     Truncated && "It has only the latest lookups, because there are too many.",
   ].filter(Boolean);
   return html`
     <div class="coverage scroll" tabindex="0">
-      <p>The list covers ${formatPeriod(From, To)}.${!warnings.length && " It lacks no agent."}</p>
+      <p>The list covers ${formatPeriod(From, To)}.${!warnings.length && " All agents have reported."}</p>
       ${hasOnlyGaps && html`<p>It is complete since ${formatTime(latest[0].To)}.</p>`}
       ${warnings.map((text) => html`<p class="warning"><${Shape} state="warning" /> ${text}</p>`)}
       <p class="quiet">

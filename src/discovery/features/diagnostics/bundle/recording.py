@@ -40,7 +40,7 @@ _FREE_TEXT_NAME: Final = re.compile(
     re.IGNORECASE,
 )
 _PROGRAM_MESSAGE: Final = re.compile(r"\b(handler|script|command)\b")
-"""Log messages about programs of the operator, whose errors quote their output."""
+"""Log messages about the operator's scripts, whose errors quote their output."""
 _URL: Final = re.compile(r"(https?://)(?:[^/\s\"]*@)?([^/?\s\"']*)([^\s\"]*)")
 _QUERY_VALUE: Final = re.compile(r"([?&][\w-]+=)[^&\s\"]+")
 

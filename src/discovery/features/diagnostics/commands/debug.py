@@ -65,7 +65,7 @@ def _read_seconds(args: Arguments, flag: str) -> float:
 
 
 def _choose_path(args: Arguments) -> Path:
-    """Return the path of the bundle. Refuse an unusable one now, because the problem may not occur in a second recording."""
+    """Return the path of the bundle. Reject an unusable one now, because the problem may not occur in a second recording."""
     name = args.text("output") or time.strftime("discovery-debug-%Y-%m-%dT%H-%M-%SZ", time.gmtime())
     path = Path(name.rstrip("/").removesuffix(_EXTENSION) + _EXTENSION if args.flag("archive") else name)
     if os.path.lexists(path):

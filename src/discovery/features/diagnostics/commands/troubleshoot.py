@@ -34,7 +34,7 @@ def _parse_port(text: str) -> int:
 
 
 def _read_host(args: Arguments) -> str:
-    """Return the host to check. Refuse an unknown name, for which all ports would seem closed."""
+    """Return the host to check. Reject an unknown name, for which all ports would seem closed."""
     host = args.text("host").strip("[]")
     address = os.environ.get("CONSUL_HTTP_ADDR", "")
     try:

@@ -18,8 +18,7 @@ from .findings import Finding, Findings, Level, format_names
 from .target import REPAIR_DISK, OtherNodeError, Target
 
 _ACTION: Final = (
-    "Give both agents certificates of the same authority, and that authority in ca_file. "
-    'See "Failed connections" in docs/operations/tls.md.'
+    'Give both agents certificates from the same CA, and that CA in ca_file. See "Failed connections" in docs/operations/tls.md.'
 )
 
 
@@ -89,7 +88,7 @@ def check_agent(target: Target) -> Findings:
             action += " Only acl.tokens.agent_recovery works without one."
         else:
             action = "Pass a token with agent:read in -token-file. Without a leader, use acl.tokens.agent_recovery."
-        yield Finding(Level.ERROR, f"The agent refuses the request: {error.text}", action, is_symptom=True)
+        yield Finding(Level.ERROR, f"The agent rejects the request: {error.text}", action, is_symptom=True)
     else:
         action = error.advice or _suggest_action(error.problem)
         yield Finding(Level.ERROR, f"Cannot query the agent: {error.problem}", action, is_symptom=target.is_config_hung)
@@ -151,7 +150,9 @@ def _rate_days_left(file: str, subject: str, days_left: float) -> Finding:
     text = describe_validity(f"{file} ({subject})", days_left)
     if days_left > (0 if file == "auto_encrypt" else WARNING_DAYS):
         return Finding(Level.OK, text)
-    return Finding(Level.WARNING if days_left > 0 else Level.ERROR, text, "Renew it as docs/operations/rotate-credentials.md describes.")
+    return Finding(
+        Level.WARNING if days_left > 0 else Level.ERROR, text, "Renew it as docs/operations/rotate-credentials.md describes."
+    )
 
 
 def _rate_mesh_root(seconds_left: float) -> Finding:

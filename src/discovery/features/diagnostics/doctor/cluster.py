@@ -162,7 +162,7 @@ def _check_replication(target: Target) -> Findings:
     for each in report["Replications"]:
         if has_problem(each):
             text = f"Replication from {primary} is up to {lag} s behind for {SUBJECTS}: {each['Error'] or 'no reply'}."
-            action = f"Check the connection to the servers of {primary}, and acl.tokens.replication (docs/operations/troubleshooting.md)."
+            action = f"Check the connection to {primary}, and acl.tokens.replication (docs/operations/troubleshooting.md)."
             yield Finding(Level.WARNING, text, action, each["Kind"], is_failure=True)
         else:
             yield Finding(Level.OK, f"Replication from {primary} works for {SUBJECTS}.", subject=each["Kind"])
@@ -202,7 +202,7 @@ def _explain_missing_leader(target: Target) -> Finding:
         return Finding(
             Level.ERROR,
             f"{text} This machine reaches {len(peers) - len(missing)} of {len(peers)} servers, but not {format_names(missing)}.",
-            "Start these servers or repair their network: an election needs a majority. "
+            "Start these servers or repair their network: an election needs a quorum. "
             'Only if a majority will never return, see "discovery operator recover -help"; that may lose writes.',
         )
     action = "Wait a few seconds for an election. Then run this command on each server to check certificates, disks and ports."

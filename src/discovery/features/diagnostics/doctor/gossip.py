@@ -148,7 +148,7 @@ def _test_keys(peer: tuple[str, int], options: Options, keys: Sequence[bytes]) -
                 return None
             text = f"Large packets between this machine and {SUBJECTS} are lost, although small ones arrive."
             return Finding(Level.ERROR, text, "Correct the MTU on that path, and allow ICMP for path MTU discovery.", address)
-        text = f"The gossip keys differ: this agent lacks the primary key of {SUBJECTS}."
+        text = f"The gossip keys differ: this agent does not have the primary key of {SUBJECTS}."
         return Finding(Level.ERROR, text, _REPAIR_KEYS, address)
     if _is_silent(peer, options, keys):
         text = f"The agent at {SUBJECTS} hangs: its machine accepts connections, but the process does not respond."

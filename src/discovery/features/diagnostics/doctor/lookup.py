@@ -19,7 +19,7 @@ from .target import Target
 _MAX_OTHER_SERVICES: Final = 10
 _SET_TOKEN: Final = (
     'Set acl.tokens.dns to a token that may read node_prefix "" and service_prefix "", and run "discovery reload". '
-    "If no program uses DNS here, set ports.dns = -1."
+    "If no application uses DNS here, set ports.dns = -1."
 )
 
 

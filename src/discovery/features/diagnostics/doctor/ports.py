@@ -170,7 +170,7 @@ def _try_listener(listener: _Listener) -> tuple[int | None, Finding] | None:
 
 def _suggest_action(error: OSError, listener: _Listener) -> str:
     if error.errno == errno.EADDRINUSE:
-        return f'Stop the program that "ss -tulpn" shows for this port, or change ports.{listener.name}.'
+        return f'Stop the process that "ss -tulpn" shows for this port, or change ports.{listener.name}.'
     if error.errno == errno.EACCES:
         return f"Give the agent the capability CAP_NET_BIND_SERVICE, or set ports.{listener.name} to 1024 or more."
     return f"Replace {listener.host} in the configuration by an address of this machine."

@@ -37,8 +37,8 @@ def _check_range(row: dict[str, Any]) -> Findings:
     if not row["Leader"]:
         recover = 'run "discovery range recover -all", which may lose writes'
         action = (
-            f"Start its servers: {servers}. If they run, look in their logs for damaged replicas. "
-            f"Only if a majority is damaged or will never return, {recover}."
+            f"Start its servers: {servers}. If they run, look in their logs for corrupt replicas. "
+            f"Only if a majority is corrupt or will never return, {recover}."
         )
         yield Finding(Level.ERROR, f"{name} has no leader, so its keys are unavailable.", action)
     elif not row["Healthy"]:

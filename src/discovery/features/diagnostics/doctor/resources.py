@@ -62,7 +62,7 @@ def check_disk(target: Target) -> Findings:
                 Level.ERROR if target.options else Level.SKIPPED, f"Cannot write to {directory}: {error.strerror}.", action
             )
     if any(gauge["Value"] for gauge in target.read_gauges("raft.disk_low")):
-        yield Finding(Level.ERROR, "The server refuses writes because its disk is almost full.", _FREE_SPACE)
+        yield Finding(Level.ERROR, "The server rejects writes because its disk is almost full.", _FREE_SPACE)
 
 
 def _find_hung_directories(target: Target, data_dir: Path | None) -> list[str]:

@@ -1,4 +1,4 @@
-"""Check that the catalog has the services of the agent and their recoveries, and that no proxy refuses all traffic."""
+"""Check that the catalog has the services of the agent and their recoveries, and that no proxy rejects all traffic."""
 
 import time
 from typing import Final
@@ -33,7 +33,7 @@ def check_services(target: Target) -> Findings:
 def _check_proxies(target: Target) -> Findings:
     proxies = read_if_supported(target.client, "/v1/internal/ui/closed-proxies", stale=True) or ()
     for each in proxies:
-        text = f"Proxies refuse all traffic, although their checks may pass: {SUBJECTS}."
+        text = f"Proxies reject all traffic, although their checks may pass: {SUBJECTS}."
         yield Finding(Level.ERROR, text, f"{each['Reason']}.", subject=each["Name"])
 
 

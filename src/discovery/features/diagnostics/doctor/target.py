@@ -65,7 +65,7 @@ class Target:
         self.members: list[Member] = []
         self.agent_error: RequestError | None = None
         self.token_error: StatusError | None = None
-        """Refusal of the given token, if the recovery token was used instead."""
+        """Rejection of the given token, if the recovery token was used instead."""
         self._agent_client = self.client
         try:
             self._read_agent()
@@ -160,13 +160,13 @@ class Target:
             return False
 
     def may_read_node(self) -> bool:
-        """Return whether the caller's token may read the agent's node. If not, the catalog seems to lack it."""
+        """Return whether the caller's token may read the agent's node. If not, the catalog seems to be missing it."""
         name = self.description["Config"]["NodeName"]
         return any(member.name == name for member in read_members(self.client))
 
     @property
     def is_responding(self) -> bool:
-        """Whether an agent responds, even if with an error. Status 404 and HTML come from a different program."""
+        """Whether an agent responds, even if with an error. Status 404 and HTML come from a different application."""
         error = self.agent_error
         return bool(self.description) or (isinstance(error, StatusError) and error.status != 404 and not error.is_html)
 

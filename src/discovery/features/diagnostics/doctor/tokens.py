@@ -166,7 +166,7 @@ def _try_token(target: Target, options: Options, use: _Use, tried: dict[str, str
     tried[name] = secret
     if not missing:
         return Finding(Level.OK, f"Usable: {SUBJECTS}.", subject=name)
-    problem = f"{name} lacks {SUBJECTS}"
+    problem = f"{name} does not have {SUBJECTS}"
     action = "Add the permission to a policy of the token, or replace the token."
     if not use.secret and slot != use.slots[0]:
         problem = f"acl.tokens.{use.slots[0]} is not set, and {problem}"
@@ -180,7 +180,7 @@ def _try_token(target: Target, options: Options, use: _Use, tried: dict[str, str
 
 
 def _find_missing(target: Target, secret: str, use: _Use) -> list[_Permission]:
-    """Return the permissions that a token lacks. Raise `StatusError` if it is unknown, even if it needs none."""
+    """Return the permissions that a token does not have. Raise `StatusError` if it is unknown, even if it needs none."""
     client = target.client.with_token(secret)
     missing = []
     for start in range(0, len(use.needs) or 1, MAX_AUTHORIZATIONS):
@@ -197,4 +197,4 @@ def _try_recovery_token(target: Target, options: Options) -> Findings:
     if target.client.with_token(secret).get("/v1/agent/self", accept=(200, 403)).status == 200:
         yield Finding(Level.OK, f"Usable: {SUBJECTS}.", subject="acl.tokens.agent_recovery")
     else:
-        yield Finding(Level.WARNING, "The agent refuses acl.tokens.agent_recovery of these files.", 'Run "discovery reload".')
+        yield Finding(Level.WARNING, "The agent rejects acl.tokens.agent_recovery of these files.", 'Run "discovery reload".')

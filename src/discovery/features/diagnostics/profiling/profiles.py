@@ -65,7 +65,7 @@ class _ProfileType(NamedTuple):
 
 
 _TYPES: Final = {
-    "profile": _ProfileType(record_processor_time, 30, "Processor time of each stack during ?seconds"),
+    "profile": _ProfileType(record_processor_time, 30, "CPU time of each stack during ?seconds"),
     "heap": _ProfileType(record_allocations, 1, "Memory that is allocated during ?seconds and remains in use"),
     "allocs": _ProfileType(record_allocations, 1, "Same as heap"),
     "goroutine": _ProfileType(lambda _seconds: list_tasks(), 0, "Current stacks of all tasks and threads"),

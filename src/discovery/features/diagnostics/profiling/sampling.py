@@ -19,11 +19,11 @@ from .stacks import list_threads, read_stack
 _PERIOD_SECONDS: Final = 0.01
 _SIGNALS: Final = {signal.ITIMER_PROF: signal.SIGPROF, signal.ITIMER_REAL: signal.SIGALRM}
 _THREAD_CLOCK_BITS: Final = 0b110
-"""Last bits of the ID of a clock that measures the processor time of a thread (Linux, `posix-timers.h`)."""
+"""Last bits of the ID of a clock that measures the CPU time of a thread (Linux, `posix-timers.h`)."""
 
 
 async def record_processor_time(seconds: int) -> Profile:
-    """Return the processor time of each stack during the next `seconds`."""
+    """Return the CPU time of each stack during the next `seconds`."""
     clocks = {thread: _read_processor_ns(thread) for thread in threading.enumerate()}
     totals: Counter[tuple[Stack, str]] = Counter()
 
@@ -87,7 +87,7 @@ async def _sample(timer: int, seconds: int, record: Callable[[threading.Thread, 
 
 
 def _read_processor_ns(thread: threading.Thread) -> int:
-    """Return the processor time of a thread, or 0 if it is not running."""
+    """Return the CPU time of a thread, or 0 if it is not running."""
     if thread.native_id is None:
         return 0
     try:

@@ -24,7 +24,7 @@ _MAX_DEPTH: Final = 64
 
 
 class DamagedFile(InvalidRequest):
-    """The file is incomplete, damaged, or not etcd's."""
+    """The file is incomplete, corrupt, or not etcd's."""
 
     def __init__(self, reason: str) -> None:
         super().__init__(f"failed to read snapshot file of etcd: {reason}", kind=ErrorKind.INVALID_ARCHIVE)
@@ -44,7 +44,7 @@ class BoltFile:
         self._file = file
         self.size = file.seek(0, os.SEEK_END)
         first = self._read_meta(0)
-        # bbolt would use the other meta page if one is damaged, and so might lose the last transaction.
+        # bbolt would use the other meta page if one is corrupt, and so might lose the last transaction.
         meta = max(first, self._read_meta(first.page_size))
         self._page_size = meta.page_size
         self._page_count = meta.page_count
@@ -73,7 +73,7 @@ class BoltFile:
         encoded = self._read(position + PAGE_HEADER.size, META.size)
         magic, version, page_size, root, _, page_count, transaction = META.unpack(encoded)
         if magic != layout.MAGIC or self._read(position + PAGE_HEADER.size + META.size, 8) != layout.compute_checksum(encoded):
-            raise DamagedFile(f"the meta page at byte {position} is damaged")
+            raise DamagedFile(f"the meta page at byte {position} is corrupt")
         if version != layout.FORMAT_VERSION:
             raise DamagedFile(f"it has version {version} of bbolt's format, expected {layout.FORMAT_VERSION}")
         if page_size not in _PAGE_SIZES:
@@ -120,7 +120,7 @@ class BoltFile:
         stated_page, _, _, overflow = PAGE_HEADER.unpack(self._read(position, PAGE_HEADER.size))
         count = 1 + overflow
         if stated_page != page or page + count > self._page_count or count * self._page_size > _MAX_NODE_BYTES:
-            raise DamagedFile(f"the header of page {page} is damaged")
+            raise DamagedFile(f"the header of page {page} is corrupt")
         if any(visited[page : page + count]):
             raise DamagedFile(f"page {page} occurs twice in a tree")
         visited[page : page + count] = b"\x01" * count
@@ -134,7 +134,7 @@ def _find_elements(node: bytes, kind: int, element_size: int) -> range:
     page, found_kind, count, _ = PAGE_HEADER.unpack_from(node)
     end = PAGE_HEADER.size + count * element_size
     if found_kind != kind or end > len(node) or (kind == layout.BRANCH_PAGE and not count):
-        raise DamagedFile(f"the header of page {page} is damaged")
+        raise DamagedFile(f"the header of page {page} is corrupt")
     return range(PAGE_HEADER.size, end, element_size)
 
 
@@ -165,4 +165,4 @@ def _decode_leaf(node: bytes, *, has_buckets: bool) -> Iterator[Row]:
 
 
 def _describe_damaged_element(node: bytes) -> DamagedFile:
-    return DamagedFile(f"an element of page {PAGE_HEADER.unpack_from(node)[0]} is damaged")
+    return DamagedFile(f"an element of page {PAGE_HEADER.unpack_from(node)[0]} is corrupt")

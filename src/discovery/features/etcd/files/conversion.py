@@ -60,7 +60,7 @@ class Conversion:
         lines = [
             "Taken over, in place of all data of etcd's API:",
             textwrap.indent(format_fields(rows, 2), "  "),
-            "Unchanged: the catalog, the keys of /v1/kv, access control lists, and all other data of Consul's API.",
+            "Unchanged: the catalog, the keys of /v1/kv, ACLs, and all other data of Consul's API.",
             "Users, passwords and permissions that were revoked after the snapshot was saved are valid again after a restore.",
         ]
         return "\n".join(lines if self.database.file.has_digest else [*lines, _NO_CHECKSUM])

@@ -34,7 +34,7 @@ class Database:
     def __init__(self, file: BinaryIO) -> None:
         self.file = BoltFile(file)
         if not (self.file.has_bucket(layout.KEYS) and self.file.has_bucket(layout.SETTINGS)):
-            raise DamagedFile('it lacks the bucket "key" or "meta", so another program has written it')
+            raise DamagedFile('it does not have the bucket "key" or "meta", so etcd did not write it')
         settings = dict(self.file.read_bucket(layout.SETTINGS))
         self.consistent_index = _decode_number(settings, layout.APPLIED_INDEX)
         """Index of the last entry of etcd's log that the database contains."""

@@ -67,7 +67,7 @@ class EtcdFolder:
             atomic_write(self._claim, self._identify_database().encode())
 
     def read_members(self) -> list[Member]:
-        """Return the members that `etcdutl snapshot restore` has named. Empty for other folders. Raises `DamagedFile`."""
+        """Return the members that `etcdutl snapshot restore` has named. Empty for other directories. Raises `DamagedFile`."""
         if not ((self.is_new or self.is_claimed) and self._is_freshly_restored()):
             return []
         with self.database.open("rb") as file:
@@ -91,12 +91,12 @@ class EtcdFolder:
             advice = "Restore it from a backup, which loses the writes since then"
             raise UnusableFolder(f"{self.database}: {error.text}. It was left unchanged. {advice}") from None
         except InvalidMessage as error:
-            reason = f"its write-ahead log is damaged ({error})"
+            reason = f"its write-ahead log is corrupt ({error})"
         if reason:
             raise UnusableFolder(f"{self._data_dir} belongs to an etcd server and was left unchanged: {reason}. {_ADVICE}")
 
     def _find_missing_writes(self) -> str:
-        """Return why the database may lack writes that etcd has acknowledged, or an empty text if it has all."""
+        """Return why the database may be missing writes that etcd has acknowledged, or an empty text if it has all."""
         if not self.database.exists():
             return f"{self.database} is missing"
         with self.database.open("rb") as file:

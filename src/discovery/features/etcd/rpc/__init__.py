@@ -2,7 +2,7 @@
 
 `backend.py` finds the leader for the API, and `leader.py` executes what arrives there and ends leases. `compaction.py` decides
 when history ends. `membership.py` changes the members.
-`takeover.py` restores the database in a folder of `etcdutl snapshot restore`. `reader.py` serves the web interface.
+`takeover.py` restores the database in a directory of `etcdutl snapshot restore`. `reader.py` serves the web UI.
 """
 
 from discovery.acl.identity import PermissionDenied
@@ -25,7 +25,7 @@ def install(server: ServerContext) -> ServerBackend:
     protection = EtcdProtection(server, backend)
 
     async def handle(request: schema.EtcdWriteRequest | schema.EtcdLeasesRequest | schema.EtcdMemberRequest) -> schema.EtcdReply:
-        # Even without access control lists, because the caller would bypass the client certificates of the etcd port.
+        # Even without ACLs, because the caller would bypass the client certificates of the etcd port.
         if not server.is_called_by_server():
             raise PermissionDenied("Permission denied: only servers may forward etcd requests, from their advertised address")
         protection.require_server(request)
@@ -69,7 +69,7 @@ def create_hooks(server: ServerContext, backend: Backend) -> AutopilotHooks:
 
     return AutopilotHooks(
         keeps_dead_servers=is_api_offered,
-        # Gossip needs no cluster id, so it must not do what the port refuses.
+        # Gossip needs no cluster id, so it must not do what the port rejects.
         keeps_votes=lambda: server.protections.find_restriction() is not None,
         may_promote=may_promote,
         skips_stabilization=was_added,

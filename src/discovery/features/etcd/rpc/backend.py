@@ -53,7 +53,7 @@ _MAX_FORWARDED_BYTES: Final = 16 << 20
 
 
 class StoredId:
-    """Copy of the own member id, in the folder of the Raft log. `value` is `default` if the file is missing or damaged.
+    """Copy of the own member id, in the directory of the Raft log. `value` is `default` if the file is missing or corrupt.
 
     A restarted server applies its log only when it has a leader, but reports its id before.
     """

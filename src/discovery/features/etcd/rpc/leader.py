@@ -243,7 +243,7 @@ class EtcdLeader:
             self._renew(lease_ids)
         await self._replica.barriers.confirm_leadership()
         while True:
-            # The store may refuse a revocation, so only its result tells whether the lease still exists.
+            # The store may reject a revocation, so only its result tells whether the lease still exists.
             while proposals := [each for each, changed in self._lease_changes.items() if not changed.isdisjoint(lease_ids)]:
                 await asyncio.wait(proposals)
             timers = self._require_timers()

@@ -312,7 +312,7 @@ def describe_dismissal(member_id: int) -> str:
 
 
 def raise_refusal(reply: EtcdReply) -> None:
-    """Raise `EtcdError` if another server has refused an `EtcdMemberRequest`."""
+    """Raise `EtcdError` if another server has rejected an `EtcdMemberRequest`."""
     for result in o.decode_results(reply.results):
         if isinstance(result, o.Failure):
             raise EtcdError(result)

@@ -71,7 +71,7 @@ class EtcdProtection:
         return None if is_current else _UNDECIDED
 
     def require_server(self, request: EtcdWriteRequest | EtcdLeasesRequest | EtcdMemberRequest) -> None:
-        """Refuse a forwarded call of a caller without the cluster id. Raises `NoLeader`, so that a new server tries again."""
+        """Reject a forwarded call of a caller without the cluster id. Raises `NoLeader`, so that a new server tries again."""
         cluster_id = self._replica.configuration.cluster_id
         is_required = (self._is_protected() and cluster_id) or self.find_restriction() is not None
         if not is_required or self._is_cluster_id(request.token):
@@ -81,7 +81,7 @@ class EtcdProtection:
             raise NoLeader("the caller does not know the cluster id")
 
     def check_snapshot(self, token: str) -> None:
-        """Refuse a snapshot request of another agent, unless ACLs decide about it. Raises `PermissionDenied`."""
+        """Reject a snapshot request of another agent, unless ACLs decide about it. Raises `PermissionDenied`."""
         if not self._is_guarding() or self._is_cluster_id(token):
             return
         if self._is_protected():
@@ -94,7 +94,7 @@ class EtcdProtection:
             raise NoLeader("the server does not know yet whether etcd's authentication is on; its Unix socket serves snapshots")
 
     def check_read(self) -> None:
-        """Refuse a read of keys or leases if a snapshot would be refused. Raises `PermissionDenied` and `NoLeader`."""
+        """Reject a read of keys or leases if a snapshot would be rejected. Raises `PermissionDenied` and `NoLeader`."""
         try:
             self.check_snapshot("")
         except PermissionDenied:
@@ -110,7 +110,7 @@ class EtcdProtection:
         if via_socket_file:
             return self._replica.configuration.cluster_id
         if not self._backend.has_caught_up and self._replica.known_leader:
-            # After a failure, the check below refuses the request.
+            # After a failure, the check below rejects the request.
             with suppress(EtcdError):
                 await self._backend.barrier()
         # Without the cluster id, the leader checks again, with its newer state.

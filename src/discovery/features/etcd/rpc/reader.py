@@ -1,4 +1,4 @@
-"""Reads of keys and leases for the web interface. They avoid etcd's users and roles, so the rules for snapshots apply."""
+"""Reads of keys and leases for the web UI. They avoid etcd's users and roles, so the rules for snapshots apply."""
 
 from discovery.base.errors import RequestFailed
 from discovery.features.etcd import schema

@@ -38,7 +38,7 @@ class Takeover:
     def require_finished(self) -> None:
         """Raise `NoLeader` while the data is still to come. Clients would take the empty store for the deletion of all keys."""
         if self.is_pending and not self._is_store_in_use() and (self._has_database or self._find_restored_servers()):
-            raise NoLeader("the data of etcd's folder is not taken over yet")
+            raise NoLeader("the data of etcd's directory is not taken over yet")
 
     async def run(self) -> None:
         """Wait until the cluster has data. If this server leads before that, restore the database, or let another one do it."""
@@ -61,11 +61,14 @@ class Takeover:
             )
 
     def _is_restored_since_folder(self) -> bool:
-        """Return whether the cluster has had a restore since the folder was written. Only a restore catches up with the clock."""
+        """Return whether the cluster has had a restore since the directory was written.
+
+        Only a restore catches up with the clock.
+        """
         return self._backend.store.revision >= choose_revision(0, self._written_at)
 
     def _find_restored_servers(self) -> list[ServerMember]:
-        """Return the servers that have a restored folder, also those that have failed."""
+        """Return the servers that have a restored directory, also those that have failed."""
         members = (member for member in self._server.members.list_all() if RESTORED_FOLDER_TAG in member.tags)
         return find_servers(members, self._server.options.datacenter)
 
@@ -74,7 +77,7 @@ class Takeover:
         if alive := [server.id for server in servers if server.status == ALIVE]:
             await self._server.replica.transfer_leadership(self._server.rng.choice(alive))
         elif servers:
-            raise NoLeader(f"this member has no restored folder, and {servers[0].name}, which has one, is not running")
+            raise NoLeader(f"this member has no restored directory, and {servers[0].name}, which has one, is not running")
 
     async def _restore(self) -> None:
         server = self._server

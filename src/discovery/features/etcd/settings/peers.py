@@ -46,7 +46,7 @@ def translate_peers(values: Values, name: str, data_dir: Path) -> None:
     if not is_listed:
         problem = f"expected the entry {name}={own}, from name and {_ADVERTISE}"
         if is_first_start:
-            raise values.refuse(_CLUSTER, f"lacks this member: {problem}")
+            raise values.refuse(_CLUSTER, f"does not include this member: {problem}")
         values.warn(_CLUSTER, problem)
     others = [urls[0] for urls in members.values()]
     if is_listed and len({own, *others}) <= len(others):
@@ -57,7 +57,7 @@ def translate_peers(values: Values, name: str, data_dir: Path) -> None:
         if is_first_start and others:
             raise values.refuse(_CLUSTER, f"has peer URLs with different schemes. {problem}: use one scheme for all")
         values.warn(_CLUSTER, f"the schemes of the peer URLs differ. {problem}")
-    # Even with TLS, because clients often have certificates of the same authority.
+    # Even with TLS, because clients often have certificates from the same CA.
     values.set("etcd.require_member_add", True, _LISTEN)
     if listen.has_tls:
         _translate_tls(values, [own, *others])
@@ -149,7 +149,7 @@ def _translate_tls(values: Values, members: list[Url]) -> None:
     values.set("tls.internal_rpc.ca_file", authority or ssl.get_default_verify_paths().cafile or "", _AUTHORITY)
     values.set("tls.internal_rpc.verify_outgoing", True, _AUTHORITY)
     if authority:
-        # In etcd, an authority alone makes certificates mandatory. They name the host, and not the role of a server.
+        # In etcd, a CA alone makes certificates mandatory. They name the host, and not the role of a server.
         values.set("tls.internal_rpc.verify_incoming", True, _AUTHORITY)
         values.set("verify_raft_hostname", False, "peer-cert-file")
         values.set("etcd.exchange_gossip_keys", True, _AUTHORITY)

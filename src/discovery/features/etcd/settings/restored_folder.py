@@ -1,7 +1,7 @@
-"""Settings that a folder of `etcdutl snapshot restore` determines.
+"""Settings that a directory of `etcdutl snapshot restore` determines.
 
-etcd takes the members from such a folder and ignores `initial-cluster`. kubeadm relies on that: in its manifests, the flag names
-only the members that existed when each one joined.
+etcd takes the members from such a directory and ignores `initial-cluster`. kubeadm relies on that: in its manifests, the flag
+names only the members that existed when each one joined.
 """
 
 from collections.abc import Mapping
@@ -21,7 +21,7 @@ _SOURCE: Final = "initial-cluster"
 
 
 def read_restored_folder(settings: Settings) -> Settings:
-    """Return the settings that follow from a restored folder. Empty if there is none."""
+    """Return the settings that follow from a restored directory. Empty if there is none."""
     values = {key: setting.value for key, setting in settings.items()}
     if not values.get("data_dir"):
         return {}

@@ -85,16 +85,14 @@ SETTINGS: Final[Mapping[str, EtcdSetting]] = {
     ),
     **_translated(Kind.BOOL, "Whether members need certificates", "peer-client-cert-auth"),
     **_refused(Kind.BOOL, "certificates are not generated. Remove it, and set the files of one", "auto-tls", "peer-auto-tls"),
-    **_refused(
-        Kind.TEXT, "revocation lists are not checked. Remove it, and replace the authority", "client-crl-file", "peer-crl-file"
-    ),
+    **_refused(Kind.TEXT, "revocation lists are not checked. Remove it, and replace the CA", "client-crl-file", "peer-crl-file"),
     **_refused(
         Kind.LIST,
-        "all certificates of the authority are accepted. Remove it, and use a separate authority",
+        "all certificates from the CA are accepted. Remove it, and use a separate CA",
         *("client-cert-allowed-cn", "client-cert-allowed-hostname"),
     ),
     **_refused(Kind.LIST, "remove it, and require client certificates", "host-whitelist"),
-    **_refused(Kind.TEXT, "TLS 1.3 cannot be turned off. Remove it", "tls-max-version"),
+    **_refused(Kind.TEXT, "TLS 1.3 cannot be disabled. Remove it", "tls-max-version"),
     **_refused(Kind.BOOL, _NO_V2, "enable-v2"),
     **_refused(Kind.TEXT, _NO_V2, "enable-v2v3"),
     **_refused(Kind.TEXT, "there is no proxy mode. Point the clients to the servers", "proxy"),

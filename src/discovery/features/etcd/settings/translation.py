@@ -22,7 +22,8 @@ _DEFAULTS: Final = {
     "etcd.enabled": True,
     "etcd.election_timeout": 1.0,
     "etcd.auto_compaction_retention": "0",
-    # etcd lacks these ports, and members do not need them. A snapshot from the HTTP port would avoid etcd's authentication.
+    # etcd does not have these ports, and members do not need them. A snapshot from the HTTP port would avoid etcd's
+    # authentication.
     "ports.http": -1,
     "ports.dns": -1,
     "ports.serf_wan": -1,
@@ -32,7 +33,7 @@ _ZERO_IS_DEFAULT: Final = (
     "auth-token-ttl", "bcrypt-cost", "max-request-bytes", "max-txn-ops", "snapshot-count", "watch-progress-notify-interval",
 )  # fmt: skip
 _NO_RESTRICTION: Final = ("false", "off", "*", "TLS1.3")
-"""Values with which a refused setting asks for nothing."""
+"""Values with which a rejected setting asks for nothing."""
 _LOG_LEVELS: Final = {"debug": "debug", "info": "info", "warn": "warn"} | dict.fromkeys(("error", "panic", "fatal"), "error")
 _CHECKPOINT_GATES: Final = ("LeaseCheckpoint", "LeaseCheckpointPersist")
 _CLIENT_FILES: Final = ("cert-file", "key-file", "trusted-ca-file")

@@ -61,7 +61,10 @@ class Authorizer:
         self._leases = leases
         self._rights: dict[str, Rights] = {}
         self._lease_writers: dict[int, Rights] = {}
-        """For some leases, rights that allow writing all their keys. Without it, each put would check all keys of its lease."""
+        """For some leases, permissions that allow writing all their keys.
+
+        Without it, each put would check all keys of its lease.
+        """
 
     def clear_caches(self) -> None:
         """Take notice of a change of users or roles."""
@@ -69,7 +72,7 @@ class Authorizer:
         self._lease_writers.clear()
 
     def find_rights(self, caller: o.Caller | None) -> Rights:
-        """Return the current rights of a caller. Raises `EtcdError` if it has no credentials, or outdated ones."""
+        """Return the current permissions of a caller. Raises `EtcdError` if it has no credentials, or outdated ones."""
         auth = self._auth
         if not auth.is_enabled:
             return _ROOT_RIGHTS
@@ -132,7 +135,7 @@ class Authorizer:
             self._lease_writers.clear()
         for lease_id in lease_ids:
             yield from self.check_lease(rights.writable, lease_id)
-            # This stays true until a caller with other rights attaches a key, and that caller passes here first.
+            # This stays true until a caller with other permissions attaches a key, and that caller passes here first.
             self._lease_writers[lease_id] = rights
             yield
 

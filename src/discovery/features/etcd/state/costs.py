@@ -136,7 +136,7 @@ def find_refusal(
         reason = f"{cost.overlap} ranges of the txn request cover the same keys, and visit more than {limit} of them again"
     elif not (reason := _describe_repeated_bytes(store, operation, pending_bytes + cost.put_bytes)):
         return None
-    # The refusal says something about the stored keys, so it is only for a caller that may use them.
+    # The rejection says something about the stored keys, so it is only for a caller that may use them.
     try:
         store.authorizer.check_read(caller, operation)
     except EtcdError as error:

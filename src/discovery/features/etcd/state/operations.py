@@ -295,7 +295,7 @@ class Request(Record, frozen=True):
 
 
 class Failure(Record, tag=0, frozen=True):
-    """Result of a refused operation: a gRPC status and the complete message. See `errors.py`."""
+    """Result of a rejected operation: a gRPC status and the complete message. See `errors.py`."""
 
     status: int
     text: str

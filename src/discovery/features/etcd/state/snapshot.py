@@ -79,7 +79,7 @@ def encode_version(pair: Pair) -> bytes:
 
 
 class Loader:
-    """Loader that fills a new store. Its methods raise `ValueError` or `msgspec.DecodeError` for damaged rows."""
+    """Loader that fills a new store. Its methods raise `ValueError` or `msgspec.DecodeError` for corrupt rows."""
 
     def __init__(self, store: EtcdStore) -> None:
         self.store = store
@@ -122,7 +122,7 @@ class Loader:
             add(convert_version(row))
 
     def check_versions(self, rows: list[bytes]) -> None:
-        """Refuse the rows that `load_versions` refuses, but do not store them."""
+        """Reject the rows that `load_versions` rejects, but do not store them."""
         for row in rows:
             self._decode_version(row)
 

@@ -18,7 +18,7 @@ Every server checks them at each level without a pause, and `max_txn_ops` alone 
 
 
 def validate(operation: o.Operation) -> None:
-    """Raise `EtcdError` if this operation is refused in any state."""
+    """Raise `EtcdError` if this operation is rejected in any state."""
     if type(operation) is o.Put:
         if not operation.key:
             raise EtcdError(errors.EMPTY_KEY)

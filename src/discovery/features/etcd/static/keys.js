@@ -1,4 +1,4 @@
-/** @file Keys and folders below a prefix, or those that match a search or have a lease. */
+/** @file Keys and directories below a prefix, or those that match a search or have a lease. */
 import { List } from "../../ui/static/components/list.js";
 import { Empty, FilterInput, Headline } from "../../ui/static/components/page.js";
 import { count, number } from "../../ui/static/core/format.js";

@@ -26,7 +26,7 @@ export function useEtcd(endpoint, params) {
 
 export const keysLink = (params) => withParams(params, link("etcd", "keys"));
 
-/** Return label and address of the folders above a key or folder. */
+/** Return label and address of the directories above a key or directory. */
 export function listParents(key) {
   const names = key.match(/[^/]*\/(?=.)/gs) ?? [];
   const folders = names.map((name, last) => [name.slice(0, -1), keysLink({ prefix: names.slice(0, last + 1).join("") })]);

@@ -113,7 +113,7 @@ HISTORY: Final = Group(
         ),
         "objects": Action(
             "history objects [options]",
-            "Shows the changes of configuration entries, intentions, ACLs and prepared queries",
+            "Shows the changes of config entries, intentions, ACLs and prepared queries",
             _show_objects,
             (
                 *LIST_FLAGS,

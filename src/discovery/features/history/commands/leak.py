@@ -45,7 +45,8 @@ _LIMITS: Final = (
     "Keys are listed only under the history.kv_prefixes of {agent}.",
     "Never recorded: what a token has read, which with acl:write includes the secrets of all tokens; its logins, events and "
     "operator requests; changes of a check other than its status; the token of a deregistration or a check result at an agent.",
-    "An agent can hold instances and checks that the catalog lacks. After the token's deletion, its log names them as blocked.",
+    "An agent can hold instances and checks that the catalog does not have. After the token's deletion, "
+    "its log names them as blocked.",
 )
 
 
@@ -112,7 +113,7 @@ class TokenReport:
         try:
             objects = [row for row in reader.read("objects", {}) if row["Kind"] != SESSION_KIND]
         except CommandError as error:
-            raise CommandError(f"{error}\nOnly a history knows what a token has done, and only since it was turned on.") from None
+            raise CommandError(f"{error}\nOnly a history knows what a token has done, and only since it was enabled.") from None
         self._add_renamable()
         self._created_instances: set[tuple[str, str, int]] = set()
         self._accessors = _add_descendants(given, objects)
@@ -141,7 +142,7 @@ class TokenReport:
         for each in self._remaining:
             summary = f"{each['Item']}: {each['Action']} at {format_time(each['Time'])}; {each['Details']}".removesuffix("; ")
             print(format_table([("", summary), ("", f"  {each['Removal'] or 'Check its content, and correct it.'}")]))
-        print("\nWhat this list may lack:")
+        print("\nWhat this list may be missing:")
         for line in self._unknown:
             print(f"  - {escape_unprintable(line)}")
 
@@ -222,7 +223,7 @@ class TokenReport:
             self._unknown.append(f"Cannot read the permissions of your token: {error}")
             sees_all = False
         if not sees_all:
-            self._unknown.append("Your token lacks the policy global-management. What it may not read is missing.")
+            self._unknown.append("Your token does not have the policy global-management. What it may not read is missing.")
         for path, subject, kinds, add in (
             ("/v1/internal/ui/nodes", "the catalog", ("node", "instance", "check"), self._add_nodes),
             ("/v1/session/list", "the sessions", (SESSION_KIND,), self._add_sessions),

@@ -124,7 +124,7 @@ def _find_previous(reader: Reader, key: str) -> tuple[Row | None, Target]:
     if newest is None or (target := _select_previous(Content.of(entry), chain([newest], versions))) is None:
         start = f"It begins at {format_time(reader.start)}, or at the last erasure of the key."
         raise CommandError(f"Error! The history has no earlier version of this key. {start}")
-    doubts = [] if is_current else ["the history has not recorded the current value, so it may lack others too"]
+    doubts = [] if is_current else ["the history has not recorded the current value, so it may be missing others too"]
     if newest["AfterGap"]:
         doubts.append(f"the history has a gap: versions of this key before index {newest['Index']} may be missing")
     harmless = (*_SHOWN_BY_VERSIONS, *(_SHOWN_BY_INDEX if is_same_write else ()))

@@ -17,7 +17,7 @@ _MAX_DETAIL_CHARACTERS: Final = 100
 
 
 def with_type(name: str, rows: Iterable[Row]) -> Iterator[Row]:
-    """Yield `rows` with the field `Type`, by which programs tell the tables apart."""
+    """Yield `rows` with the field `Type`, by which scripts tell the tables apart."""
     return ({"Type": name, **row} for row in rows)
 
 

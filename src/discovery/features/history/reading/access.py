@@ -16,7 +16,7 @@ from discovery.state.acl import OBJECT_KINDS
 def sees_authors(identity: Identity) -> bool:
     """Return whether a token may read who made each change, which needs `acl:read`.
 
-    This uses the token's actual rules. Otherwise the ACLs' report mode, which allows and records what it would refuse, would list
+    This uses the token's actual rules. Otherwise the ACLs' report mode, which allows and records what it would reject, would list
     `acl:read` as missing for every reader of the history.
     """
     return identity.authorizer.actual.allows(ACL, Access.READ, "")

@@ -110,7 +110,7 @@ class HistoryReader:
         found = await self._search(selection, visibility, ids, request.limit) if visibility.sees_selection() else None
         page, remaining = found or _Found([], ids[:0])
         if request.table == KV and (damaged := await self._run(partial(find_damaged_versions, ids=page, key=request.key))):
-            # The page ends before the damage, so that a rollback to a newer version remains possible.
+            # The page ends before the corruption, so that a rollback to a newer version remains possible.
             first = next(each for each in page if each in damaged)
             if first == page[0]:
                 raise DamagedVersion(damaged[first], self._node)

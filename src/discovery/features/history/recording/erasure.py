@@ -34,7 +34,7 @@ def remove_keys(connection: sqlite3.Connection, is_removed: Callable[[str], bool
 def overwrite_removed(store: HistoryStore, connection: sqlite3.Connection) -> None:
     """Overwrite the bytes of the rows that `remove_keys` has deleted, if any. Call `Limits.shrink_file` afterwards.
 
-    Raises `OSError` if the disk lacks the space.
+    Raises `OSError` if the disk has too little space.
 
     Even with `secure_delete`, a page may retain the bytes of a row that SQLite has moved to another page. So this function moves
     all rows out of the table and back. That frees all its pages, and SQLite fills freed pages with zeros. `VACUUM` would do that
@@ -56,7 +56,7 @@ def overwrite_removed(store: HistoryStore, connection: sqlite3.Connection) -> No
     store.load_id(connection)
     is_busy, *_ = connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()
     if is_busy:
-        raise sqlite3.OperationalError("erased values remain in the log, because another program reads the file")
+        raise sqlite3.OperationalError("erased values remain in the log, because another process reads the file")
     connection.execute("DELETE FROM meta WHERE name = ?", [_MARK])
 
 

@@ -153,7 +153,7 @@ class Followers:
             await asyncio.sleep(0 if reply.has_more else _PAUSE_SECONDS)
 
     async def follow_objects(self, position: Position | None) -> None:
-        """Record the changes of configuration entries, intentions and ACLs after `position`."""
+        """Record the changes of config entries, intentions and ACLs after `position`."""
         is_resuming = True
         while True:
             request = QueryOptions(
@@ -194,7 +194,7 @@ class Followers:
     async def _follow_part(self, part: str, position: Position | None, start_time: int) -> None:
         """Record the keys under the prefix `part`, which ranges serve.
 
-        Retry after errors, because a failed range must not stop the rest of the history. Only a lasting ACL refusal is raised.
+        Retry after errors, because a failed range must not stop the rest of the history. Only a lasting ACL rejection is raised.
         """
         interruption = self._interruption
         while True:

@@ -14,7 +14,7 @@ from discovery.replication.disk_space import SpaceReserve
 from discovery.storage.disk import measure_space
 
 _RESERVE_FACTOR: Final = 4
-"""Disk space that the history leaves free, as a multiple of Raft's reserve. So it stops long before a server refuses writes."""
+"""Disk space that the history leaves free, as a multiple of Raft's reserve. So it stops long before a server rejects writes."""
 _SPARE_BYTES: Final = 1 << 20
 """Part of `max_bytes` that stays free for the rows of gaps, and for the growth of indexes."""
 _MAX_REMOVED_ROWS: Final = 2000

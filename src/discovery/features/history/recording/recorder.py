@@ -44,7 +44,7 @@ _JOB_BYTES: Final = 8 << 10
 _ADVICE: Final = {
     Reason.DISK_FULL: "history has stopped for lack of disk space, and continues when there is more; free disk space",
     Reason.FILE_ERROR: (
-        "history has stopped because its file cannot be used; correct its permissions, or move it away if damaged, "
+        "history has stopped because its file cannot be used; correct its permissions, or move it away if it is corrupt, "
         "which loses the recorded history"
     ),
     Reason.PERMISSION_DENIED: (
@@ -89,7 +89,7 @@ class Recorder:
             except* (DiscoveryError, sqlite3.Error, OSError) as errors:
                 self._report_failure(_find_first(errors))
             except* Exception as errors:
-                # SQLite returns damaged values unchecked, so a damaged file can cause any exception.
+                # SQLite returns corrupt values unchecked, so a corrupt file can cause any exception.
                 report_failure("history cannot be recorded", _find_first(errors))
                 self._report_failure(_find_first(errors))
             else:

@@ -61,7 +61,7 @@ def install_key_reads(group: GroupContext) -> None:
 def _require(group: GroupContext, check: Callable[[StateStore, Call[Request]], None]) -> Rule[Request, Reply]:
     """Return the access rule for recorders on client agents.
 
-    The rule refuses a token that fails `check`. It does not filter rows, because the history would be incomplete without a gap.
+    The rule rejects a token that fails `check`. It does not filter rows, because the history would be incomplete without a gap.
     """
     rule: Rule[Request, Reply] = Rule(filter=_hide_authors, keeps_index=True)
     return rule if group.access.report_only else replace(rule, check=check)
@@ -88,7 +88,7 @@ async def _hide_objects(call: Call[object], reply: r.ObjectChanges) -> r.ObjectC
 
 
 def require_recorder(call: Call[object]) -> None:
-    """Require `operator:read`, which the token of an application usually lacks.
+    """Require `operator:read`, which the token of an application usually does not have.
 
     Servers hold earlier values of keys even if no agent records a history. Consul never shows these, so the permission to read a
     key must not be enough to get them.
@@ -393,7 +393,7 @@ def _describe_registration(node: str, row: Node | NodeService, action: str, inde
 def _select_continued(versions: Iterable[KeyChange], index: int) -> Iterator[KeyChange]:
     """Yield the changes of those keys whose first change in `versions` directly follows the key's state at `index`.
 
-    Any other key had a version in between that `versions` lacks, for example in another Raft group.
+    Any other key had a version in between that `versions` does not have, for example in another Raft group.
     """
     is_continued: dict[str, bool] = {}
     return (each for each in versions if is_continued.setdefault(each.key, each.old is None or each.old.modify_index <= index))

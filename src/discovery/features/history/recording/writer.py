@@ -212,7 +212,7 @@ class Writer:
     def begin_keys(self, now: int) -> None:
         """Record that the table of keys is complete only from `now` on.
 
-        A new history gets earlier changes of the catalog from the server, but the server may lack those of keys.
+        A new history gets earlier changes of the catalog from the server, but the server may be missing those of keys.
         """
         self._connection.execute("UPDATE totals SET complete_since = max(complete_since, ?) WHERE name = ?", [now, r.KV])
 
@@ -360,7 +360,7 @@ def _read_meta(connection: sqlite3.Connection, name: str, kind: Any) -> Any:
     try:
         return None if row is None else msgspec.json.decode(row[0], type=kind)
     except msgspec.DecodeError as error:
-        raise sqlite3.DatabaseError(f'"{name}" is damaged: {error}') from None
+        raise sqlite3.DatabaseError(f'"{name}" is corrupt: {error}') from None
 
 
 def _is_next(row: r.KeyRow, known: r.KeyRow | None) -> bool:

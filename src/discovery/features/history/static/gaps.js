@@ -8,7 +8,7 @@ const GAP_CAUSES = {
   overwritten: "The key had too many versions.",
   disk_full: "The disk of the history was full.",
   file_error: "The history could not be written.",
-  permission_denied: "The token of the history lacked a permission.",
+  permission_denied: "The history's token was missing a permission.",
   size_limit: "The history has reached its size limit.",
 };
 

@@ -33,7 +33,7 @@ function toInputTime(time) {
 
 const exists = (version) => Boolean(version) && version.Action !== "deleted";
 
-/** Return the first line that the previous version lacks. This is much cheaper than the differences. */
+/** Return the first line that the previous version does not have. This is much cheaper than the differences. */
 function findExcerpt(version, previous) {
   if (!exists(version)) return "";
   const { size, format, text, lines } = describeValue(version.Value);

@@ -145,7 +145,7 @@ export function buildTimeline(health, gapRows, range) {
   const instances = listInstances(periods, range);
   const gaps = listGaps(health, gapRows);
   const spans = instances.flatMap((instance) => instance.segments);
-  // A gap lacks only some changes. A problem that lies within it was recorded all the same, and must not be hidden.
+  // A gap omits only some changes. A problem that lies within it was recorded all the same, and must not be hidden.
   const recorded = spans
     .filter((span) => isProblem(span) && gaps.some(({ start, end }) => start < span.start && span.end < Math.min(end, range.to)))
     .map((span) => ({ ...span, state: "recorded" }));

@@ -35,7 +35,7 @@ class Attributes(msgspec.Struct, frozen=True):
     fields: JwtFields | KubernetesFields
     variables: Mapping[str, str]
     missing: Sequence[str] = ()
-    """Names of the mapped single values that a JWT lacks. They are not in `fields`, and their variables are empty."""
+    """Names of the mapped single values that a JWT does not have. They are not in `fields`, and their variables are empty."""
 
 
 def from_claims(values: dict[str, str], lists: dict[str, list[str]], missing: Sequence[str] = ()) -> Attributes:

@@ -70,7 +70,7 @@ def _is_selected(selector: str, attributes: Attributes) -> bool:
     """Return whether a selector matches both as in Consul, and if its comparisons read missing claims as empty text.
 
     In Consul, a missing claim satisfies `value.team != ""` and every `matches`, although operators write these to require the
-    claim. The second reading refuses such logins. In both readings, `"team" in value` tells whether the JWT has the claim.
+    claim. The second reading rejects such logins. In both readings, `"team" in value` tells whether the JWT has the claim.
     """
     fields = attributes.fields
     if not isinstance(fields, JwtFields):

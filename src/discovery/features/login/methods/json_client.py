@@ -16,7 +16,7 @@ _ERROR_CODE: Final = re.compile(rb'"error"\s*:\s*"((?:invalid|unauthorized|unsup
 
 
 class ProviderFailed(DiscoveryError):
-    """Failed request to an identity provider. The login must be refused."""
+    """Failed request to an identity provider. The login must be rejected."""
 
     status = 403
 
@@ -33,7 +33,7 @@ async def request_json(
 ) -> dict[str, Any]:
     """Return the JSON object at `url`, or the response to `body` or to an encoded `form`. Raises `ProviderFailed`.
 
-    Without `ca_pem`, the CAs of the system are trusted. Redirects are refused, because they could lead the credentials to a
+    Without `ca_pem`, the CAs of the system are trusted. Redirects are rejected, because they could lead the credentials to a
     different host.
     """
     try:

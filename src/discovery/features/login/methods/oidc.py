@@ -138,7 +138,7 @@ class CodeFlow:
             # A selector may depend on the absence of a group.
             if find_missing(config, claims):
                 raise
-            # AD FS and Entra ID refuse access tokens that are meant for another API.
+            # AD FS and Entra ID reject access tokens that are meant for another API.
             return claims, {}
         if user.get("sub") != claims["sub"]:
             raise InvalidClaim('claim "sub" of the UserInfo endpoint is not that of the ID token')

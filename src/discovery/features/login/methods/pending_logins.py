@@ -28,7 +28,7 @@ class PendingLogin(msgspec.Struct, frozen=True, kw_only=True):
 class PendingLogins:
     """Logins by their state.
 
-    A login needs no token, so any client can reach the limits. A refusal would then stop all logins for ten minutes. Instead,
+    A login needs no token, so any client can reach the limits. A rejection would then stop all logins for ten minutes. Instead,
     a further login replaces the oldest one of the client that has the most.
     """
 

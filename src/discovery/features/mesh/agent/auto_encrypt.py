@@ -1,7 +1,7 @@
 """Certificates that servers issue to client agents (`auto_encrypt`).
 
 A client agent without a certificate file requests its certificate on a type of connection that needs none. It renews the
-certificate before it expires, and after a change of the root. Servers trust the authority of Connect for this purpose.
+certificate before it expires, and after a change of the root. Servers trust the mesh CA for this purpose.
 
 Source: Consul documentation, auto-encryption.
 """
@@ -115,7 +115,7 @@ class CertificateRequester:
         received_at = runtime.time()
         renew_at = choose_renewal_time(reply.issued_cert, self._rng) / 1e9
         if renew_at <= received_at:
-            # With a wrong clock, or just before the authority expires, each new certificate is due at once.
+            # With a wrong clock, or just before the CA expires, each new certificate is due at once.
             await asyncio.sleep(ROTATION_SECONDS)
 
         async def read(index: int) -> int | None:

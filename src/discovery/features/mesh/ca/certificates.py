@@ -129,10 +129,10 @@ def describe_root(root_cert: str, private_key: str, cluster_id: str) -> CaRoot:
         certificate = x509.load_pem_x509_certificate(root_cert.encode())
         is_authority = certificate.extensions.get_extension_for_class(x509.BasicConstraints).value.ca
     except (ValueError, x509.ExtensionNotFound):
-        raise InvalidSettings("RootCert is not the certificate of an authority in PEM") from None
+        raise InvalidSettings("RootCert is not a CA certificate in PEM format") from None
     key = _load_key(private_key)
     if not is_authority or _key_id(certificate.public_key()) != _key_id(key.public_key()):
-        raise InvalidSettings("RootCert is not the certificate of an authority with this PrivateKey")
+        raise InvalidSettings("RootCert is not a CA certificate for this PrivateKey")
     return describe_authority(root_cert, cluster_id)
 
 
@@ -141,7 +141,7 @@ def describe_authority(root_cert: str, cluster_id: str, name: str = _ROOT_NAME) 
     certificate = x509.load_pem_x509_certificate(root_cert.encode())
     key = certificate.public_key()
     if not isinstance(key, ec.EllipticCurvePublicKey | rsa.RSAPublicKey):
-        raise InvalidSettings("the certificate of the authority must have an EC or an RSA key")
+        raise InvalidSettings("the CA certificate must have an EC or an RSA key")
     return CaRoot(
         id=_format_hex(certificate.fingerprint(hashes.SHA1())),
         name=name,
@@ -192,7 +192,7 @@ def join_certificates(*texts: str) -> str:
     try:
         found = [each for text in texts if text for each in x509.load_pem_x509_certificates(text.encode())]
     except ValueError:
-        raise RequestFailed("the authority has returned something else than a certificate in PEM") from None
+        raise RequestFailed("the CA has returned something other than a PEM certificate") from None
     return "".join(dict.fromkeys(map(_to_pem, found)))
 
 
@@ -244,7 +244,7 @@ def check_intermediate_request(request: str, cluster_id: str) -> CertificatePubl
 
 
 def sign_intermediate(request: str, root: CaRoot, authority: CaAuthority, serial: int, now: int, lifetime: int) -> str:
-    """Return the certificate of an authority that can only sign leaf certificates. Raises `RequestFailed`."""
+    """Return the certificate of a CA that can only sign leaf certificates. Raises `RequestFailed`."""
     public_key = check_intermediate_request(request, authority.cluster_id)
     domain = trust_domain(authority.cluster_id)
     issuer = x509.load_pem_x509_certificate(root.root_cert.encode())
@@ -299,7 +299,7 @@ def _load_signing_request(text: str) -> tuple[CertificatePublicKeyTypes, x509.Su
     except x509.ExtensionNotFound:
         raise InvalidRequest("URI must be either service or agent") from None
     except (ValueError, InvalidSignature, UnsupportedAlgorithm, x509.DuplicateExtension):
-        raise InvalidRequest("the certificate signing request is damaged") from None
+        raise InvalidRequest("the certificate signing request is corrupt") from None
     if not is_valid:
         raise InvalidRequest("the certificate signing request has a wrong signature")
     return public_key, names
@@ -366,7 +366,7 @@ def describe_leaf(chain: str, request: SigningRequest, index: int) -> IssuedCert
         certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value if _has_names(certificate) else ()
     )
     if x509.UniformResourceIdentifier(uri) not in names or not names <= set(_create_alternative_names(*approved)):
-        raise RequestFailed(f"the authority has signed other names than those of {uri}: check the requested DNS names")
+        raise RequestFailed(f"the CA has signed other names than those of {uri}: check the requested DNS names")
     return IssuedCertificate(
         serial_number=_format_hex(serial.to_bytes((serial.bit_length() + 7) // 8, "big")),
         cert_pem=chain,
@@ -402,7 +402,7 @@ def _begin_certificate(issuer: x509.Certificate, serial: int, now: int, lifetime
     latest = issuer.not_valid_after_utc
     if latest <= start:
         raise RequestFailed(
-            f"the certificate of the authority expired at {latest.isoformat()}: rotate the root, or restore the connection to "
+            f"the CA certificate expired at {latest.isoformat()}: rotate the root, or restore the connection to "
             "the primary datacenter"
         )
     return (
@@ -433,7 +433,7 @@ def _create_key_usage(*, is_authority: bool) -> x509.KeyUsage:
 
 
 def _get_key_id(certificate: x509.Certificate) -> bytes:
-    """Return the key identifier in a certificate. Authorities from other programs may have one that is computed differently."""
+    """Return the key identifier in a certificate. CAs from other tools may have one that is computed differently."""
     try:
         return certificate.extensions.get_extension_for_class(x509.SubjectKeyIdentifier).value.digest
     except x509.ExtensionNotFound:

@@ -45,7 +45,7 @@ class GatewayIdentity(msgspec.Struct, frozen=True):
 
 
 class ServerIdentity(msgspec.Struct, frozen=True):
-    """Parts of the URI with which a server accepts cluster peers. `parse_uri` refuses it, so no client can request it."""
+    """Parts of the URI with which a server accepts cluster peers. `parse_uri` rejects it, so no client can request it."""
 
     trust_domain: str
     datacenter: str

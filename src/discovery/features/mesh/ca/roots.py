@@ -1,8 +1,8 @@
-"""The stored list of the authority's certificates, and its conversion to the list of roots that clients see.
+"""The stored list of the CA's certificates, and its conversion to the list of roots that clients see.
 
 A *root* is a certificate that proxies trust. An *intermediate* is a certificate that a root has signed, and that signs leaf
 certificates in its place. The *signer* is the certificate that signs leaf certificates in this datacenter. It is the root in a
-primary datacenter with the built-in authority, and an intermediate in a secondary datacenter or with Vault.
+primary datacenter with the built-in CA, and an intermediate in a secondary datacenter or with Vault.
 
 The store has one row for each certificate, and only the signer's row is `active`. Consul's API instead lists only roots, and
 shows an intermediate as a part of its root. For example, in a secondary datacenter:

@@ -1,4 +1,4 @@
-"""Settings of the authority (`ca_config` in files, `Config` in the HTTP API).
+"""Settings of the CA (`ca_config` in files, `Config` in the HTTP API).
 
 Source of the limits and the errors: Consul 1.8.7.
 """
@@ -15,13 +15,13 @@ from discovery.base.redaction import HIDDEN, has_private_key, hide_credentials, 
 from discovery.syntax.duration import MAX_DURATION_LENGTH, Duration, InvalidDuration
 
 PROVIDER: Final = "consul"
-"""Name of the built-in authority."""
+"""Name of the built-in CA."""
 VAULT: Final = "vault"
 PROVIDERS: Final = (PROVIDER, VAULT)
 
 PRIVATE_KEY: Final = "PrivateKey"
 SHOWN_DEFAULTS: Final = {"IntermediateCertTTL": "8760h", "LeafCertTTL": "72h", "RootCertTTL": "87600h"}
-"""Values that a new authority shows, unless the configuration file has others."""
+"""Values that a new CA shows, unless the configuration file has others."""
 _NAMES: Final = {
     "leaf_cert_ttl": "LeafCertTTL",
     "intermediate_cert_ttl": "IntermediateCertTTL",
@@ -100,7 +100,7 @@ class VaultSettings(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class AuthoritySettings(msgspec.Struct, frozen=True, kw_only=True):
-    """Validated settings of the authority.
+    """Validated settings of the CA.
 
     `root_ttl` is the lifetime of new roots, and a limit `csr_max_*` of 0 means no limit.
     """
@@ -122,7 +122,7 @@ class AuthoritySettings(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class InvalidSettings(InvalidRequest):
-    """Error for settings of the authority that cannot be used. The text never contains a secret."""
+    """Error for settings of the CA that cannot be used. The text never contains a secret."""
 
     def __init__(self, text: str) -> None:
         super().__init__(f"error configuring provider: {text}")
@@ -141,7 +141,7 @@ class VaultUnavailable(RequestFailed):
 
 
 class VaultRefused(RequestFailed):
-    """Error for a request that Vault has refused, or that cannot be sent with the current settings."""
+    """Error for a request that Vault has rejected, or that cannot be sent with the current settings."""
 
 
 def to_api_names(config: Mapping[str, object]) -> dict[str, Any]:

@@ -1,7 +1,7 @@
 """Compilation of discovery chains from config entries.
 
 A chain starts at the service's router, continues with splitters and ends at resolvers. A resolver may redirect to a different
-service and may have failover targets. The compiler refuses entries that contradict each other. Sources: Consul's documentation of
+service and may have failover targets. The compiler rejects entries that contradict each other. Sources: Consul's documentation of
 service-router, service-splitter, service-resolver and the discovery chain API; the order of the checks and their errors are those
 of Consul 1.8.7.
 
@@ -40,7 +40,7 @@ from .records import (
 )
 
 NO_TRUST_DOMAIN: Final = "00000000-0000-0000-0000-000000000000.consul"
-"""Trust domain in the names of targets when there is no certificate authority."""
+"""Trust domain in the names of targets when there is no CA."""
 
 _NAMESPACE: Final = "default"
 _PARTITION: Final = "default"
@@ -326,14 +326,14 @@ class _Compiler:
     # --- Protocols ----------------------------------------------------------------------------------------------------
 
     def _require_same_protocol(self, service: str) -> None:
-        """Refuse a service whose protocol differs from that of the rest of the chain."""
+        """Reject a service whose protocol differs from that of the rest of the chain."""
         protocol = find_protocol(self._find, service)
         self._protocol = self._protocol or protocol
         if protocol != self._protocol:
             refuse_protocol(self._service, service, protocol, self._protocol)
 
     def _override_protocol(self) -> None:
-        """Apply the protocol override, and refuse routers and splitters if the protocol is not HTTP."""
+        """Apply the protocol override, and reject routers and splitters if the protocol is not HTTP."""
         override = self._overrides.override_protocol.lower()
         if override and override != self._protocol:
             self._effective_overrides = replace(self._effective_overrides, override_protocol=override)
@@ -344,7 +344,7 @@ class _Compiler:
     # --- Result -------------------------------------------------------------------------------------------------------
 
     def _refuse_cycle(self, node: str, path: Sequence[str], acyclic: set[str]) -> None:
-        """Refuse a cycle of splitters. `path` has the nodes that lead to `node`; `acyclic` nodes need no second visit."""
+        """Reject a cycle of splitters. `path` has the nodes that lead to `node`; `acyclic` nodes need no second visit."""
         refuse_cycle(node, path)
         if node not in acyclic:
             for split in self._splits.get(node, ()):
@@ -421,21 +421,21 @@ def list_failover_changes(failover: ConfigEntry) -> list[ConfigEntry]:
 
 
 def refuse_protocol(chain: str, service: str, protocol: str, expected: str) -> NoReturn:
-    """Refuse a chain whose services have different protocols. Raises `InvalidRequest`."""
+    """Reject a chain whose services have different protocols. Raises `InvalidRequest`."""
     raise InvalidRequest(
         f'discovery chain "{chain}" uses inconsistent protocols; service "{service}" has "{protocol}" which is not "{expected}"'
     )
 
 
 def refuse_routing(chain: str, protocol: str) -> NoReturn:
-    """Refuse a chain that has a router or splitter, but no HTTP protocol. Raises `InvalidRequest`."""
+    """Reject a chain that has a router or splitter, but no HTTP protocol. Raises `InvalidRequest`."""
     raise InvalidRequest(
         f'discovery chain "{chain}" uses a protocol "{protocol}" that does not permit advanced routing or splitting behavior'
     )
 
 
 def refuse_redirect_cycle(path: Sequence[Target]) -> NoReturn:
-    """Refuse redirects that return to an earlier target. Raises `InvalidRequest`."""
+    """Reject redirects that return to an earlier target. Raises `InvalidRequest`."""
     raise InvalidRequest(f"detected circular resolver redirect: [{' -> '.join(step.id for step in path)}]")
 
 
@@ -446,7 +446,7 @@ def refuse_cycle(node: str, path: Sequence[str]) -> None:
 
 
 def require_subset(target: Target, entry: ConfigEntry) -> None:
-    """Refuse a target whose resolver lacks its subset. Raises `InvalidRequest`."""
+    """Reject a target whose resolver does not have its subset. Raises `InvalidRequest`."""
     if target.subset and target.subset not in (entry.get("Subsets") or {}):
         raise InvalidRequest(f'service "{target.service}" does not have a subset named "{target.subset}"')
 

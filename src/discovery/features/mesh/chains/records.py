@@ -152,7 +152,7 @@ class Chain(Record, frozen=True, kw_only=True):
 
 
 class ChainOverrides(Record, frozen=True, kw_only=True):
-    """Settings of a request that replace those of the configuration entries."""
+    """Settings of a request that replace those of the config entries."""
 
     override_mesh_gateway: MeshGateway = always(MeshGateway)
     override_protocol: str = always(str)

@@ -1,4 +1,4 @@
-"""`config`: central configuration entries, which the servers store."""
+"""`config`: central config entries, which the servers store."""
 
 import sys
 from typing import Any, Final
@@ -90,7 +90,7 @@ def _delete(args: Arguments) -> None:
 
 CONFIG: Final = Group(
     "config",
-    "Manages central configuration entries",
+    "Manages central config entries",
     {
         "write": Action(
             "config write [options] FILE",

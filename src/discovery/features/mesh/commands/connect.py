@@ -1,4 +1,4 @@
-"""`connect`: proxies and the certificate authority of the service mesh."""
+"""`connect`: proxies and the CA of the service mesh."""
 
 from typing import Final
 
@@ -8,10 +8,10 @@ _PACKAGE: Final = __name__.rpartition(".")[0]
 
 CONNECT: Final = Group(
     "connect",
-    "Runs proxies of the service mesh and manages its certificate authority",
+    "Runs proxies of the service mesh and manages its CA",
     {
-        "ca": LazyCommand("connect_ca:CA", "Manages the certificate authority of the service mesh", _PACKAGE),
-        "proxy": LazyCommand("connect_proxy:PROXY", "Runs the built-in proxy, which connects services with mutual TLS", _PACKAGE),
+        "ca": LazyCommand("connect_ca:CA", "Manages the mesh CA", _PACKAGE),
+        "proxy": LazyCommand("connect_proxy:PROXY", "Runs the built-in proxy, which connects services with mTLS", _PACKAGE),
         "redirect-traffic": LazyCommand(
             "connect_redirect:REDIRECT_TRAFFIC", "Redirects the TCP connections of a network namespace to its sidecar", _PACKAGE
         ),

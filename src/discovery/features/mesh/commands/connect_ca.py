@@ -1,4 +1,4 @@
-"""`connect ca`: settings of the certificate authority for services."""
+"""`connect ca`: settings of the CA for services."""
 
 import json
 from typing import Final
@@ -38,17 +38,17 @@ def _set_config(args: Arguments) -> None:
 
 CA: Final = Group(
     "connect ca",
-    "Manages the certificate authority of the service mesh",
+    "Manages the mesh CA",
     {
         "get-config": Action(
             "connect ca get-config [options]",
-            "Shows the settings of the certificate authority",
+            "Shows the CA configuration",
             _get_config,
             (*SERVER_FLAGS, FORMAT),
         ),
         "set-config": Action(
             "connect ca set-config [options]",
-            "Replaces the settings of the certificate authority",
+            "Replaces the CA configuration",
             _set_config,
             (
                 *SERVER_FLAGS,

@@ -79,7 +79,7 @@ def _validate_flags(args: Arguments) -> None:
         raise CommandError("Auto-Registration can only be used for gateways")
     if gateway and args.text("sidecar-for"):
         raise CommandError("Only one of -gateway or -sidecar-for may be provided")
-    # Orchestrators pass these flags in every mode, so they are not refused.
+    # Orchestrators pass these flags in every mode, so they are not rejected.
     unused = {flag.name for flag in _FLAGS_WITHOUT_EFFECT}
     unused |= set() if args.flag("register") else {"address", "wan-address", "bind-address", "deregister-after-critical"}
     unused.add("envoy-binary" if args.flag("bootstrap") else "envoy-version")
@@ -209,7 +209,7 @@ def _is_own_address(host: str) -> bool:
 
 
 def _read_proxy(args: Arguments, client: Client, service: NodeService) -> Proxy:
-    """Return the settings of a proxy with the central configuration. Refuse a proxy that is not supported."""
+    """Return the settings of a proxy with the central configuration. Reject a proxy that is not supported."""
     if refusal := find_kind_refusal(service.kind):
         raise CommandError(f"Cannot run Envoy for {service.id}: {refusal}")
     proxy = service.proxy
@@ -261,7 +261,9 @@ def find_grpc_address(args: Arguments, client: Client, read_options: Callable[[]
     host = client.endpoint.host or LOOPBACK
     options = read_options()
     if not options:
-        print(f"Warning: the token lacks agent:read, assuming the gRPC port {_GRPC_PORT}. Set -grpc-addr.", file=sys.stderr)
+        print(
+            f"Warning: the token does not have agent:read, assuming the gRPC port {_GRPC_PORT}. Set -grpc-addr.", file=sys.stderr
+        )
         return join_host_port(host, _GRPC_PORT)
     tls = options.get("TLS", {}).get("GRPC", {})
     has_certificate = tls.get("CertFile") or (tls.get("UseAutoCert") and options.get("AutoEncryptTLS"))
@@ -282,7 +284,7 @@ def find_grpc_address(args: Arguments, client: Client, read_options: Callable[[]
 
 
 def find_grpc_authorities(args: Arguments, client: Client, address: str) -> tuple[str, str] | None:
-    """Return the file and the directory with the authorities of the gRPC port, which may be empty, or None if it has no TLS.
+    """Return the file and the directory with the CAs of the gRPC port, which may be empty, or None if it has no TLS.
 
     An address without a scheme uses TLS if HTTP does, or if it has a CA.
     """
@@ -338,7 +340,7 @@ def _read_version(program: str) -> str:
 
 
 def _check_version(version: str) -> None:
-    """Refuse an older Envoy. Its own error would name only an unknown field."""
+    """Reject an older Envoy. Its own error would name only an unknown field."""
     found, oldest = ([int(number) for number in re.findall(r"\d+", each)] for each in (version, _OLDEST_ENVOY))
     if found and found < oldest:
         raise CommandError(
@@ -365,7 +367,7 @@ GRPC_FLAGS: Final = (
     Flag("grpc-ca-path", help="Directory with trusted CA certificates for gRPC. Default: CONSUL_GRPC_CAPATH, or -ca-path."),
 )  # fmt: skip
 _FLAGS_WITHOUT_EFFECT: Final = (
-    Flag("ignore-envoy-compatibility", FlagType.BOOL, "No effect: only a version that cannot work is refused."),
+    Flag("ignore-envoy-compatibility", FlagType.BOOL, "No effect: only a version that cannot work is rejected."),
     Flag("omit-deprecated-tags", FlagType.BOOL, "No effect: metrics never have Consul's deprecated tags."),
     Flag("enable-config-gen-logging", FlagType.BOOL, "No effect: -bootstrap prints the configuration."),
 )
@@ -389,7 +391,7 @@ ENVOY: Final = Action(
         Flag("proxy-id", help="ID of the registered proxy to run. Default: CONNECT_PROXY_ID."),
         Flag("bootstrap", FlagType.BOOL, "Whether to print the configuration, with the token, instead of running Envoy.",
              excludes=(ARGUMENTS,), is_dispensable=True),
-        Flag("envoy-binary", help="Name or path of the Envoy program.", default="envoy"),
+        Flag("envoy-binary", help="Name or path of the Envoy binary.", default="envoy"),
         Flag("envoy-version", help=f"Version of the Envoy that will read the output of -bootstrap, at least {_OLDEST_ENVOY}."),
         Flag("admin-bind", help="Address and port of Envoy's admin interface, which is read-only and shows no secrets.",
              default="localhost:19000"),

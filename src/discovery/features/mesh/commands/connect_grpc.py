@@ -35,7 +35,7 @@ def _run(args: Arguments) -> None:
 def _build_tls(args: Arguments, ca_file: str, ca_path: str) -> Json:
     files = resolve_tls_files(args)
     if ca_path and not ca_file:
-        raise CommandError("gRPC reads its authorities from one file, not from a directory. Pass -grpc-ca-file.")
+        raise CommandError("gRPC reads its CAs from one file, not from a directory. Pass -grpc-ca-file.")
     if files.server_name:
         print("Warning: -tls-server-name has no effect on gRPC, which expects the host of -grpc-addr", file=sys.stderr)
     paths = {"ca_certificate_file": ca_file, "certificate_file": files.cert, "private_key_file": files.key}

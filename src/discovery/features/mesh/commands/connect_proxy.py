@@ -84,7 +84,7 @@ def _parse_flags(args: Arguments) -> Settings:
 
 PROXY: Final = Action(
     "connect proxy [options]",
-    "Runs the built-in proxy, which connects services with mutual TLS",
+    "Runs the built-in proxy, which connects services with mTLS",
     _run,
     (
         *SERVER_FLAGS,

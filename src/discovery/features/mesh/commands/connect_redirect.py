@@ -157,7 +157,7 @@ def _add_registration(settings: Redirection, service: NodeService, proxy: Proxy,
 
 def _apply(script: str, namespace: str) -> None:
     command = [*(("nsenter", f"--net={namespace}", "--") if namespace else ()), "nft", "-f", "-"]
-    advice = "The rules are unchanged. The command needs Linux, the program nft of the package nftables, and root."
+    advice = "The rules are unchanged. The command needs Linux, nft from the nftables package, and root."
     try:
         result = subprocess.run(command, input=script, capture_output=True, text=True, check=False)
     except OSError as error:
@@ -191,6 +191,6 @@ REDIRECT_TRAFFIC: Final = Action(
         Flag("exclude-uid", FlagType.LIST, "ID or name of a user whose outgoing traffic is unchanged. May be repeated."),
     ),
     "It needs root and nftables. A second run replaces the rules. Connections that would avoid the sidecar, such as those over "
-    "IPv6, are refused. With -proxy-id, the token needs service:read for the sidecar and for its service.",
+    "IPv6, are rejected. With -proxy-id, the token needs service:read for the sidecar and for its service.",
     examples=("-proxy-uid=envoy -proxy-id=web-sidecar-proxy -netns=/run/netns/web", "-proxy-uid=1234 -proxy-inbound-port=20000"),
 )  # fmt: skip

@@ -34,7 +34,7 @@ class Redirection(NamedTuple):
 def build_script(settings: Redirection) -> str:
     """Return the input for `nft -f`, which replaces the table in one transaction.
 
-    The NAT rules redirect only new IPv4 connections. So filter rules refuse the traffic that would otherwise bypass the sidecar:
+    The NAT rules redirect only new IPv4 connections. So filter rules reject the traffic that would otherwise bypass the sidecar:
     IPv6, connections that were already open, and connections that another table has translated first.
     """
     open_ports = [f"{settings.inbound_port:d}", *map(_format_ports, settings.inbound_exclusions)]

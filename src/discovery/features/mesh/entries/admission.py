@@ -1,4 +1,4 @@
-"""The rules by which the leader admits a change of a configuration entry or an intention. The store checks none of them.
+"""The rules by which the leader admits a change of a config entry or an intention. The store checks none of them.
 
 To loosen or tighten a rule, change `list_rules` or a function that it calls. `rules.py` has already checked the form of the
 request, which needs no stored data.

@@ -1,4 +1,4 @@
-"""Base records of configuration entries, and checks that several kinds use. All checks raise `InvalidRequest`."""
+"""Base records of config entries, and checks that several kinds use. All checks raise `InvalidRequest`."""
 
 from collections import Counter
 from collections.abc import Iterable
@@ -31,7 +31,7 @@ class Part(Record, frozen=True, kw_only=True, rename=_to_api_name):
 
 
 class ConfigEntry(Part, frozen=True, kw_only=True):
-    """Base of all configuration entries."""
+    """Base of all config entries."""
 
     kind: str = always(str)
     name: str = always(str)
@@ -96,7 +96,7 @@ def require_set(record: Record, *fields: str) -> None:
 
 
 def require_choice(record: Record, field: str, *choices: str) -> None:
-    """Refuse a text, or an item of a list, that is not one of `choices`. The field may be empty."""
+    """Reject a text, or an item of a list, that is not one of `choices`. The field may be empty."""
     value = getattr(record, field) or []
     for item in value if isinstance(value, list) else [value]:
         require(item in choices, f'{_to_api_name(field)} "{item}" is not supported, expected one of: {", ".join(choices)}')

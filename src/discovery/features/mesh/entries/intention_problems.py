@@ -53,7 +53,7 @@ def find_source_problems(entry: ConfigEntry) -> Problems:
 
 
 def find_unmet_requirements(entries: ConfigEntries, kind: str, name: str, new: ConfigEntry | None) -> Problems:
-    """Yield what the intentions lack once the entry of this kind and name is `new`: an HTTP protocol, or a JWT provider."""
+    """Yield what the intentions are missing once this entry is `new`: an HTTP protocol, or a JWT provider."""
     find = entries.overlay(kind, name, new)
     services = [fold(name)] if kind in (SERVICE_INTENTIONS, SERVICE_DEFAULTS) else []
     if kind in ("proxy-defaults", _JWT_PROVIDER):

@@ -1,4 +1,4 @@
-"""Record type of each kind of configuration entry."""
+"""Record type of each kind of config entry."""
 
 from typing import Final
 

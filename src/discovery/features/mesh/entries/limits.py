@@ -40,7 +40,7 @@ MAX_STEPS: Final = 250_000
 
 
 class Rule(NamedTuple):
-    """Problems that one rule finds after a change and before it. Without `before`, each problem refuses the change."""
+    """Problems that one rule finds after a change and before it. Without `before`, each problem rejects the change."""
 
     after: Problems = ()
     before: Problems = ()
@@ -68,7 +68,7 @@ def compare_sources(intentions: Intentions, entry: ConfigEntry | None, intention
 
 
 def compare_protections(entries: ConfigEntries, intentions: Intentions, request: ConfigEntryRequest | IntentionRequest) -> Rule:
-    """Return the rule that a change must not add a protection that our proxies lack."""
+    """Return the rule that a change must not add a protection that our proxies do not have."""
     if isinstance(request, ConfigEntryRequest):
         if request.op.startswith("upsert"):
             return Rule(

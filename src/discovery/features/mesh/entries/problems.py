@@ -1,4 +1,4 @@
-"""Rules of Consul 1.16 for configuration entries, which `admission.py` applies.
+"""Rules of Consul 1.16 for config entries, which `admission.py` applies.
 
 Stored entries may break them, so they never stop the start of an agent.
 """

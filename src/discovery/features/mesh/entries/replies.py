@@ -97,7 +97,7 @@ def _convert_node(chain: Chain, node: ChainNode) -> ProxyNode:
 
 class Permission(IntentionPermission, frozen=True, kw_only=True):
     jwt: Any = None
-    """Not converted, because no proxy verifies tokens. Any content, even an unknown field, refuses the requests."""
+    """Not converted, because no proxy verifies tokens. Any content, even an unknown field, rejects the requests."""
 
 
 class IntentionsEntry(ConfigEntry, frozen=True, kw_only=True):
@@ -107,7 +107,7 @@ class IntentionsEntry(ConfigEntry, frozen=True, kw_only=True):
 
 
 class ProxyIntention(NamedTuple):
-    """Intention with its permissions as records. Without permissions, a source is refused unless the action is `allow`."""
+    """Intention with its permissions as records. Without permissions, a source is rejected unless the action is `allow`."""
 
     row: Intention
     permissions: Sequence[Permission] = ()
@@ -124,7 +124,7 @@ def convert_intention(row: Intention) -> ProxyIntention:
 
 class BoundRule(HTTPRouteRule, frozen=True, kw_only=True):
     unsupported: str = ""
-    """Result of `find_unsupported`: a protection that the gateway lacks, so that it must refuse the traffic."""
+    """Result of `find_unsupported`: a protection that the gateway does not have, so that it must reject the traffic."""
 
 
 class BoundRoute(ConfigEntry, frozen=True, kw_only=True):

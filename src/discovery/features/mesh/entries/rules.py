@@ -55,7 +55,7 @@ def normalize_config_entry(
             {**document, "Kind": kind, "Name": FIXED_NAMES.get(kind, name)}, KINDS[kind], dec_hook=decode_duration
         )
     except msgspec.ValidationError as error:
-        raise InvalidRequest(f"malformed configuration entry: {error}") from None
+        raise InvalidRequest(f"malformed config entry: {error}") from None
     if isinstance(entry, ServiceRouter | ServiceSplitter | ServiceResolver | NewerEntry):
         require(entry.name, "Name is required")
     entry = fill_defaults(entry)
@@ -194,7 +194,7 @@ def _validate_resolver(entry: ServiceResolver) -> ServiceResolver:
 
 
 def _limit_filters(filters: list[str]) -> None:
-    """Refuse expensive filters, because agents compile each one again whenever the instances of the service change."""
+    """Reject expensive filters, because agents compile each one again whenever the instances of the service change."""
     longest = max(map(len, filters), default=0)
     total = sum(map(len, filters))
     require(longest <= MAX_FILTER, f"the Filter of a subset has {longest} characters, and the limit is {MAX_FILTER}")

@@ -1,4 +1,4 @@
-"""Conversion of stored configuration entries to records, for the code that configures proxies.
+"""Conversion of stored config entries to records, for the code that configures proxies.
 
 The store and the RPC replies hold an entry as a *document*: a dictionary with the field names of the HTTP API. A misspelled key
 in code that reads a document would drop a setting without an error. So an agent converts each document once, when it arrives,
@@ -6,7 +6,7 @@ and mypy checks the attributes of the record.
 
 The conversion applies no validation rules, because a stored entry may come from an older release, a snapshot or Consul. It
 ignores unknown fields, and accepts nulls and both forms of a duration. An entry is *unreadable* if a value still has the wrong
-type. The conversion then returns an error text, and the caller must refuse the traffic that the entry applies to. Raising an
+type. The conversion then returns an error text, and the caller must reject the traffic that the entry applies to. Raising an
 exception would not work: the query would fail, and the proxy would continue with its previous settings.
 """
 
@@ -66,7 +66,7 @@ def to_document(record: Record | None) -> dict[str, Any]:
 
 
 def if_set(record: R | None) -> R | None:
-    """Return None for a record without any field, which programs in Go send for a block that the user has omitted."""
+    """Return None for a record without any field, which Go clients send for a block that the user has omitted."""
     return None if record is None or record == type(record)() else record
 
 

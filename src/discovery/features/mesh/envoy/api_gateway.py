@@ -11,7 +11,7 @@ Terms:
 - A rule of an `http-route` has matches (conditions for a request) and services with weights.
 - A chain is a service's discovery chain: its compiled router, splitter and resolver. A filter chain is the part of an Envoy
   listener that handles a connection.
-- A closed listener, route or service refuses its traffic. `Resources.problems` has the reason.
+- A closed listener, route or service rejects its traffic. `Resources.problems` has the reason.
 
 Each port becomes an Envoy listener. With TLS, each listener of the port gets its own filter chain, which Envoy selects by the
 server name. Without TLS, they share one. Each combination of a rule's match and service is converted to a route of a
@@ -287,7 +287,7 @@ def _build_rule(
     condition = build_match(http)
     services = rule.services or []
     if setting := rule.unsupported:
-        resources.problems.append(f"{setting} is not supported, so the route {name} refuses the requests that it applies to")
+        resources.problems.append(f"{setting} is not supported, so the route {name} rejects the requests that it applies to")
         return [_respond(condition, 403)]
     limits = list(accumulate(max(1, service.weight) for service in services))
     routes = []

@@ -67,7 +67,7 @@ class Intentions(msgspec.Struct, frozen=True):
     denies_by_default: bool = False
     """Whether the servers deny connections that match none of them."""
     problems: Sequence[str] = ()
-    """Reasons why requests that the intentions allow are refused."""
+    """Reasons why requests that the intentions allow are rejected."""
     peers: Sequence[MeshPeer] = ()
     """Cluster peers to which the service is exported."""
     has_peers: bool = False

@@ -64,7 +64,7 @@ def identify_requests(peers: Iterable[MeshPeer]) -> list[Callers]:
 def identify_by_header(peer: MeshPeer, *, via_gateway: bool) -> Callers:
     """Return the services of a peer as `CALLER_HEADER` names them. Without `via_gateway`, this proxy must have replaced it.
 
-    A certificate with several URIs matches nothing, so that no program behind the proxy can mistake it for another caller.
+    A certificate with several URIs matches nothing, so that no application behind the proxy can mistake it for another caller.
     """
 
     def match(ending: str) -> Json:
@@ -107,13 +107,13 @@ def match_tcp_callers(
     action, limit = ("denied", _MAX_DENIED_CHARACTERS) if for_others else ("allowed", _MAX_ALLOWED_CHARACTERS)
     if (size := sum(len(ending.partition("/")[2]) for ending in endings)) > limit:
         raise ValueError(f"the names of its {action} TCP callers have {size} characters, expected at most {limit}; name fewer")
-    # Without any name, this matches a URI that ends after the datacenter. The authority signs no such URI.
+    # Without any name, this matches a URI that ends after the datacenter. The CA signs no such URI.
     pattern = _build_complement(endings) if for_others else f"(?:{'|'.join(map(re.escape, endings))})"
     return {"safe_regex": {"regex": f"{re.escape(service_uri_prefix(trust_domain))}[^/]+/{pattern}"}}
 
 
 def match_services(trust_domain: str) -> Json:
-    """Return a matcher for the URIs of all services. The same authority also signs the certificates of agents."""
+    """Return a matcher for the URIs of all services. The same CA also signs the certificates of agents."""
     return {"prefix": service_uri_prefix(trust_domain)}
 
 

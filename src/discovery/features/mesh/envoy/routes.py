@@ -38,7 +38,7 @@ def build_routes(chain: ProxyChain) -> list[Json]:
 
 
 def guard_rewrite(route: Json) -> list[Json]:
-    """Return the route, after a route that refuses the paths which its rewrite would move out of the target folder.
+    """Return the route, after a route that rejects the paths which its rewrite would move out of the target directory.
 
     For example, a rewrite from `/a` to `/b/` would turn `/a../x` into `/b/../x`.
     """

@@ -80,7 +80,7 @@ def build_gateway_tls(parameters: TLSParameters, protocol: str, secrets: Iterabl
 
 
 def build_external_tls(name: str, ca_file: str, cert_file: str, key_file: str) -> Json:
-    """Return a transport socket for a server outside the mesh. Without `name`, it accepts any certificate of the authority."""
+    """Return a transport socket for a server outside the mesh. Without `name`, it accepts any certificate of the CA."""
     names = []
     if name:
         names.append({"san_type": "IP_ADDRESS" if is_ip_address(name) else "DNS", "matcher": {"exact": name}})

@@ -55,7 +55,7 @@ def list_destination_addresses(external: ExternalDestination) -> list[str]:
         if (other := by_name.setdefault(get_destination_name(address, ""), address)) != address:
             raise ValueError(f"a gateway cannot distinguish its addresses {other} and {address}, give each its own Destination")
     if not addresses or not external.port:
-        raise ValueError("its Destination lacks Addresses or Port")
+        raise ValueError("its Destination is missing Addresses or Port")
     return addresses
 
 

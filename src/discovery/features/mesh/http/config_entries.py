@@ -1,4 +1,4 @@
-"""`/v1/config` and `/v1/config-entries`: central configuration entries."""
+"""`/v1/config` and `/v1/config-entries`: central config entries."""
 
 import asyncio
 import hashlib
@@ -36,7 +36,7 @@ _EMPTY_BLOCKS: Final[dict[str, dict[str, Any]]] = {
 }
 """Blocks that Consul returns even if they are empty, by kind. Terraform's provider crashes without them."""
 _HASH_BYTES: Final = 6
-"""Size of an entry's hash. It is small enough to stay exact in programs that read JSON numbers as floats."""
+"""Size of an entry's hash. It is small enough to stay exact in clients that read JSON numbers as floats."""
 
 
 async def decode_entry(body: bytes) -> dict[str, Any]:
@@ -48,7 +48,7 @@ async def decode_entry(body: bytes) -> dict[str, Any]:
 
 
 @documented(
-    "Creates or updates a configuration entry.",
+    "Creates or updates a config entry.",
     params=(*COMMON, "cas"),
     body=tuple(KINDS.values()),
     reply=bool,
@@ -62,7 +62,7 @@ async def write(context: RequestContext) -> Reply:
 
 
 @documented(
-    "Checks whether the servers would accept a configuration entry, and changes nothing.",
+    "Checks whether the servers would accept a config entry, and changes nothing.",
     params=(*COMMON, "delete"),
     body=dict[str, Any],
     reply=ConfigEntryLocation,
@@ -81,7 +81,7 @@ async def _read_change(context: RequestContext, operation: str) -> ConfigEntryRe
 
 
 @documented(
-    "Lists kind and name of the configuration entries of all kinds.",
+    "Lists kind and name of the config entries of all kinds.",
     params=(*READ, "name"),
     reply=list[dict[str, str]],
 )
@@ -117,13 +117,11 @@ def _define_shown_type(kind: str) -> type:
 
 
 @documented(
-    "Reads a configuration entry.",
+    "Reads a config entry.",
     subpath="{kind}/{name}",
     params=READ,
     reply=dict[str, Any],
-    variants={
-        "{kind}": Operation("Lists the configuration entries of a kind.", params=(*READ, "filter"), reply=list[dict[str, Any]])
-    },
+    variants={"{kind}": Operation("Lists the config entries of a kind.", params=(*READ, "filter"), reply=list[dict[str, Any]])},
 )
 async def read(context: RequestContext) -> Reply:
     kind, slash, name = context.subpath.partition("/")
@@ -143,7 +141,7 @@ async def read(context: RequestContext) -> Reply:
     return await context.query_reply(_to_record(reply.entries[0]), reply, cache_policy=cache_policy)
 
 
-@documented("Deletes a configuration entry.", subpath="{kind}/{name}", params=(*COMMON, "cas"), reply=bool | dict[str, Any])
+@documented("Deletes a config entry.", subpath="{kind}/{name}", params=(*COMMON, "cas"), reply=bool | dict[str, Any])
 async def delete(context: RequestContext) -> Reply:
     kind, slash, name = context.subpath.partition("/")
     if not kind or not slash:

@@ -1,4 +1,4 @@
-"""`/v1/connect/ca/` and `/v1/agent/connect/ca/`: root certificates, settings of the authority, and certificates of services."""
+"""`/v1/connect/ca/` and `/v1/agent/connect/ca/`: root certificates, settings of the CA, and certificates of services."""
 
 from typing import Any, Final
 
@@ -40,7 +40,7 @@ class Roots(Record, frozen=True, kw_only=True):
 
 
 class Configuration(Record, frozen=True, kw_only=True):
-    """New settings of the authority."""
+    """New settings of the CA."""
 
     provider: str = always(str)
     config: dict[str, Any] | None = always(null)
@@ -53,7 +53,7 @@ class Configuration(Record, frozen=True, kw_only=True):
 _configuration_body: Final = Decoder(Configuration)
 
 
-@documented("Lists the root certificates of the authority. `?pem=true` returns text.", params=(*READ, "pem"), reply=Roots)
+@documented("Lists the root certificates of the CA. `?pem=true` returns text.", params=(*READ, "pem"), reply=Roots)
 async def list_roots(context: RequestContext) -> Reply:
     reply = await context.call(CONNECT_CA_ROOTS, DCSpecificRequest(**context.query_options()))
     if "pem" in context.params:
@@ -77,13 +77,13 @@ async def _reply_with_roots(context: RequestContext, reply: CaRoots, *, headers:
     return await context.query_reply(body, reply, headers=headers)
 
 
-@documented("Reads the settings of the authority. They never contain its private key.", params=COMMON, reply=CaConfiguration)
+@documented("Reads the CA configuration, without the private key.", params=COMMON, reply=CaConfiguration)
 async def read_configuration(context: RequestContext) -> Reply:
     reply = await context.call(CONNECT_CA_CONFIGURATION_GET, DCSpecificRequest(**context.request_fields()))
     return context.json_reply(msgspec.structs.replace(reply, cluster_id=""))
 
 
-@documented("Replaces the settings of the authority. A new private key rotates its root.", params=COMMON, body=Configuration)
+@documented("Replaces the CA configuration. A new private key rotates its root.", params=COMMON, body=Configuration)
 async def update_configuration(context: RequestContext) -> Reply:
     body = await context.decode_body(_configuration_body, "Request decode failed: ")
     if body.state:

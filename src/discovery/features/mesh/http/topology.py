@@ -1,4 +1,4 @@
-"""Views of the mesh for our web interface, `status` and `doctor`. Consul does not have these endpoints."""
+"""Views of the mesh for our web UI, `status` and `doctor`. Consul does not have these endpoints."""
 
 from typing import Final
 
@@ -21,7 +21,7 @@ async def read(context: RequestContext) -> Reply:
     return await context.query_reply(reply.topology, reply)
 
 
-@documented("Lists the proxies that refuse all traffic.", params=(*COMMON, *CONSISTENCY), reply=list[ClosedProxy])
+@documented("Lists the proxies that reject all traffic.", params=(*COMMON, *CONSISTENCY), reply=list[ClosedProxy])
 async def list_closed_proxies(context: RequestContext) -> Reply:
     reply = await context.call(INTERNAL_CLOSED_PROXIES, DCSpecificRequest(**context.query_options()))
     return await context.query_reply(reply.proxies, reply)

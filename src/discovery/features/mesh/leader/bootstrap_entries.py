@@ -1,4 +1,4 @@
-"""Creation of the configuration entries in `config_entries.bootstrap`."""
+"""Creation of the config entries in `config_entries.bootstrap`."""
 
 import asyncio
 from collections.abc import Sequence
@@ -35,13 +35,13 @@ class EntryBootstrap:
             self._reloaded.clear()
             for request, error in await self._create_all():
                 self._log.error(
-                    "configuration entry not created, correct config_entries.bootstrap and reload",
+                    "config entry not created, correct config_entries.bootstrap and reload",
                     extra=fields(kind=request.kind, entry=request.name, error=error),
                 )
             await self._reloaded.wait()
 
     async def _create_all(self) -> list[tuple[ConfigEntryRequest, DiscoveryError]]:
-        """Return the refused requests. Repeat them while others succeed, because an entry may depend on a later one."""
+        """Return the rejected requests. Repeat them while others succeed, because an entry may depend on a later one."""
         pending = self._requests
         if pending and not self._is_primary:
             self._log.warning("config_entries.bootstrap has no effect in a secondary datacenter, set it in the primary one")

@@ -1,8 +1,8 @@
-"""The mesh's certificate authority, which runs on the leader: its creation, its settings, the rotation of its root, and signing.
+"""The mesh CA, which runs on the leader: its creation, its settings, the rotation of its root, and signing.
 
 Its state is in the log, so every later leader can continue. It has three forms:
 
-- In the primary datacenter, the built-in authority has a root certificate, and signs with the root's key.
+- In the primary datacenter, the built-in CA has a root certificate, and signs with the root's key.
 - A secondary datacenter has no root of its own. It signs with an *intermediate* certificate, which the primary datacenter signs.
 - With the provider `vault`, the keys are in Vault (`vault.py`), and the log has only the settings and the certificates.
 
@@ -88,11 +88,11 @@ _NO_OWN_ROOT: Final = (
     '"PUT /v1/connect/ca/configuration" in the primary datacenter'
 )
 _MAX_DELAY_SECONDS: Final = 0.5
-"""Maximum time for which `SigningLimit` delays a request. A request that would wait longer is refused."""
+"""Maximum time for which `SigningLimit` delays a request. A request that would wait longer is rejected."""
 
 
 class SigningLimit:
-    """Limit for signing, so that the renewals after a rotation do not take all the leader's processor time."""
+    """Limit for signing, so that the renewals after a rotation do not take all the leader's CPU time."""
 
     def __init__(self) -> None:
         self._next_start = 0.0
@@ -134,7 +134,7 @@ class SigningLimit:
 
 
 class CertificateAuthority:
-    """Operations of the certificate authority on the leader.
+    """Operations of the CA on the leader.
 
     `provider` and `config` are the initial settings from the configuration file, with the names of the HTTP API. `primary` is
     None in the primary datacenter.
@@ -158,7 +158,7 @@ class CertificateAuthority:
         self._check_requested = asyncio.Event()
         """Set when the mounts in Vault may need a repair."""
         self.failure: RequestFailed | None = None
-        """Error of this leader's last attempt to set up the authority, for example in Vault, or None if it succeeded."""
+        """Error of this leader's last attempt to set up the CA, for example in Vault, or None if it succeeded."""
         self._warn_at: dict[str, float] = {}
         self._replication = (
             None
@@ -167,7 +167,7 @@ class CertificateAuthority:
                 "roots",
                 partial(primary.read, schema.CONNECT_CA_ROOTS),
                 partial(self._store_roots, primary),
-                "certificate authority not updated from the primary datacenter, will retry: it must be reachable "
+                "CA not updated from the primary datacenter, will retry: it must be reachable "
                 "and have Connect enabled, and the replication token needs operator:write",
             )
         )
@@ -203,7 +203,7 @@ class CertificateAuthority:
                 raise
             except RequestFailed as error:
                 self._log.error(
-                    "certificate authority not created, correct connect.ca_config on all servers and restart them",
+                    "CA not created, correct connect.ca_config on all servers and restart them",
                     extra=fields(error=error, retry_seconds=_RETRY_SETTINGS_SECONDS),
                 )
                 await asyncio.sleep(_RETRY_SETTINGS_SECONDS)
@@ -250,7 +250,7 @@ class CertificateAuthority:
             await work()
         except RequestFailed as error:
             self.failure = error
-            self._warn("certificate authority not set up, will retry", error)
+            self._warn("CA not set up, will retry", error)
             await asyncio.sleep(_VAULT_RETRY_SECONDS)
             return False
         self.failure = None
@@ -286,9 +286,7 @@ class CertificateAuthority:
             private_key, root = await self._create_root(settings, authority.cluster_id)
             authority = replace(authority, private_key=private_key, has_configured_key=bool(settings.private_key))
             await self._propose(schema.CaChange(authority, [root], authority.version))
-        self._log.info(
-            "certificate authority created", extra=fields(root=root.id, trust_domain=trust_domain(authority.cluster_id))
-        )
+        self._log.info("CA created", extra=fields(root=root.id, trust_domain=trust_domain(authority.cluster_id)))
 
     def _compare_with_file(self, authority: schema.CaAuthority) -> None:
         """Warn if the settings in the file differ from those in use, because a change of the file has no effect."""
@@ -300,7 +298,7 @@ class CertificateAuthority:
             differing.append("Provider")
         if differing := sorted(set(differing) - ignored):
             self._log.warning(
-                'connect.ca_config was only used to create the certificate authority: use "PUT /v1/connect/ca/configuration" to '
+                'connect.ca_config was only used to create the CA: use "PUT /v1/connect/ca/configuration" to '
                 "change these settings",
                 extra=fields(settings=", ".join(differing)),
             )
@@ -314,7 +312,7 @@ class CertificateAuthority:
                 self._log.info("old root certificates removed", extra=fields(count=len(roots) - len(remaining)))
 
     async def _store_change(self, authority: schema.CaAuthority, roots: list[schema.CaRoot]) -> None:
-        """Store new settings and roots. The command fails unless the stored authority still has `authority.version`."""
+        """Store new settings and roots. The command fails unless the stored CA still has `authority.version`."""
         command = schema.VaultCaChange if authority.provider == VAULT else schema.CaChange
         await self._propose(command(authority, roots, authority.version))
 
@@ -488,7 +486,7 @@ class CertificateAuthority:
                 if VAULT in (current.provider, authority.provider):
                     self._check_requested.set()
         if unknown := find_unknown(config, authority.provider):
-            self._log.warning("unknown settings of the certificate authority stored", extra=fields(settings=", ".join(unknown)))
+            self._log.warning("unknown settings of the CA stored", extra=fields(settings=", ".join(unknown)))
 
     async def _replace(
         self, authority: schema.CaAuthority, settings: AuthoritySettings, current: schema.CaAuthority, roots: list[schema.CaRoot]
@@ -553,7 +551,7 @@ class CertificateAuthority:
     async def _cross_sign(
         self, new: schema.CaRoot, old: schema.CaRoot, current: schema.CaAuthority, is_optional: bool
     ) -> list[str]:
-        """Let the current authority sign the key of `new`, and return a list with that certificate, or an empty list.
+        """Let the current CA sign the key of `new`, and return a list with that certificate, or an empty list.
 
         `old` is the active row. An intermediate cannot sign a root. If Vault fails, raise `RequestFailed` unless `is_optional` is
         true.
@@ -569,7 +567,7 @@ class CertificateAuthority:
                 self._log.warning("new root not signed by the old one, connections may fail", extra=fields(error=error))
                 return []
         if is_intermediate(old):
-            # An intermediate cannot sign another authority.
+            # An intermediate cannot sign another CA.
             return []
         serial = await self._propose(schema.CaSerial())
         await load_module("discovery.features.mesh.ca.certificates")
@@ -599,7 +597,7 @@ class CertificateAuthority:
             return await asyncio.to_thread(sign, request, root, authority.private_key, serial, runtime.time_ns(), lifetime)
 
     async def sign_intermediate(self, csr: str) -> str:
-        """Return the certificate for the authority of a secondary datacenter. Raises `RequestFailed`."""
+        """Return the certificate for the CA of a secondary datacenter. Raises `RequestFailed`."""
         await load_module("discovery.features.mesh.ca.certificates")
         from discovery.features.mesh.ca.certificates import sign_intermediate as sign
 

@@ -1,4 +1,4 @@
-"""Differences between the configuration entries and intentions of a secondary datacenter and those of the primary one. Pure.
+"""Differences between the config entries and intentions of a secondary datacenter and those of the primary one. Pure.
 
 The primary datacenter has admitted its entries, so a secondary one stores them as they are, without any rule.
 """

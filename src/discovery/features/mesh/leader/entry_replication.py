@@ -1,4 +1,4 @@
-"""Replication of configuration entries and intentions from the primary datacenter. It runs on the leader of each secondary one.
+"""Replication of config entries and intentions from the primary datacenter. It runs on the leader of each secondary one.
 
 Usually each round makes the local entries and intentions equal to those of the primary datacenter. But a datacenter may have *own
 objects*, which it wrote under an earlier release or while it had no primary datacenter. It then copies too, but keeps some of
@@ -52,7 +52,7 @@ class EntryReplicator:
             "entries",
             self._read_remote,
             self._replicate,
-            "configuration entries and intentions not copied from the primary datacenter, will retry",
+            "config entries and intentions not copied from the primary datacenter, will retry",
         )
 
     async def run(self) -> None:
@@ -133,7 +133,7 @@ class EntryReplicator:
         await self._replica.propose(ReplicationStart(self._primary.name))
         self._copies = set()
         self._log.info(
-            "replication of configuration entries and intentions started", extra=fields(primary_datacenter=self._primary.name)
+            "replication of config entries and intentions started", extra=fields(primary_datacenter=self._primary.name)
         )
 
     async def _apply(self, wanted: MeshConfiguration) -> None:

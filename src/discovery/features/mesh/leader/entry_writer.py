@@ -52,7 +52,7 @@ class EntryWriter:
     @overload
     async def write(self, command: IntentionChange) -> str: ...
     async def write(self, command: Change) -> object:
-        """Return the result of a normalized change. Raises the error of the first rule that refuses it, and those of a write."""
+        """Return the result of a normalized change. Raises the error of the first rule that rejects it, and those of a write."""
         replica = self._server.replica
         reader = self._server.reader
         with ExitStack() as locks:

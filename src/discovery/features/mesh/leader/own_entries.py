@@ -2,7 +2,7 @@
 
 A plain copy would delete them, and so allow what they deny. Waiting until an operator has moved them would hold back the denials
 of the primary datacenter. So everything is copied at once, and the datacenter keeps two things of its own: its denials, and the
-entries that the primary one lacks. A connection is allowed only if the primary datacenter allows it and no own intention
+entries that are not in the primary one. A connection is allowed only if the primary datacenter allows it and no own intention
 denies it.
 
 The union of both lists would not do that, because an exact allow in one list outranks a wildcard denial in the other. So
@@ -39,7 +39,8 @@ _Rows = Mapping[ServicePair, Intention]
 class Merge(NamedTuple):
     """Result of `merge`. `wanted` is what the datacenter must store.
 
-    `intentions` and `entries` are the parts of it that the primary datacenter lacks. `entries` has kinds and lower-case names.
+    `intentions` and `entries` are the parts of it that the primary datacenter does not have. `entries` has kinds and lower-case
+    names.
     """
 
     wanted: MeshConfiguration

@@ -1,4 +1,4 @@
-"""Client for HashiCorp Vault as the certificate authority. Only this module needs the extra `vault`.
+"""Client for HashiCorp Vault as the CA. Only this module needs the extra `vault`.
 
 A *mount* is one instance of Vault's PKI secrets engine. It holds a private key, and signs with it. The root mount signs the
 certificate of the intermediate mount, which signs the leaf certificates. Paths and permissions are those of Consul's provider.
@@ -46,7 +46,7 @@ _POOL: Final = ThreadPool("vault", _THREADS)
 
 
 class _TlsAdapter(HTTPAdapter):
-    """Connections that trust only the configured authorities, or else those of the system. Raises `OSError`."""
+    """Connections that trust only the configured CAs, or else those of the system. Raises `OSError`."""
 
     def __init__(self, settings: VaultSettings) -> None:
         super().__init__(pool_maxsize=_THREADS)
@@ -76,7 +76,7 @@ class _TlsAdapter(HTTPAdapter):
         return super().build_connection_pool_key_attributes(request, verify, cert)[0], self._options
 
     def cert_verify(self, conn: Any, url: Any, verify: Any, cert: Any) -> None:
-        """Do nothing. The base class would add the authorities of the package `certifi`."""
+        """Do nothing. The base class would add the CAs of the package `certifi`."""
 
 
 class Vault:
@@ -141,7 +141,7 @@ class Vault:
     def _decode(self, response: requests.Response, path: str, *needed: str) -> dict[str, Any]:
         if not response.ok:
             advice = "; check the token and its policy" if response.status_code == 403 else ""
-            raise VaultRefused(f"Vault refused the request for {path}: {self._describe(response)}{advice}")
+            raise VaultRefused(f"Vault rejected the request for {path}: {self._describe(response)}{advice}")
         try:
             document = response.json() if response.content else {}
             data = dict(document.get("auth") or document.get("data") or {})
@@ -203,7 +203,7 @@ class Vault:
         """Create a mount if it is missing. Return its certificate, or an empty text."""
         certificate = self._read_pem(mount, "ca/pem")
         if certificate is None:
-            body = {"type": "pki", "description": "Authority of the service mesh", "config": {"max_lease_ttl": _ttl(lifetime)}}
+            body = {"type": "pki", "description": "Mesh CA", "config": {"max_lease_ttl": _ttl(lifetime)}}
             self._call(Mount("sys/mounts", mount.namespace), mount.path, body)
         return certificate or ""
 
@@ -215,7 +215,7 @@ class Vault:
     def open_root(self, cluster_id: str) -> CaRoot:
         """Return the root, and create it if there is none.
 
-        If another authority has signed it, `root_cert` includes that chain.
+        If another CA has signed it, `root_cert` includes that chain.
         """
         mount = self._vault.root
         lifetime = self.settings.root_ttl
@@ -234,7 +234,7 @@ class Vault:
         )
 
     def sign_intermediate(self, csr: str, root: CaRoot, cluster_id: str, kind: str = "sec") -> str:
-        """Return the certificate of an authority that can only sign leaf certificates."""
+        """Return the certificate of a CA that can only sign leaf certificates."""
         certificates.check_intermediate_request(csr, cluster_id)
         lifetime = _limit(self.settings.intermediate_ttl, root)
         body = {**_name_authority(kind, cluster_id), "csr": csr, "max_path_length": 0, "ttl": _ttl(lifetime)}
@@ -332,7 +332,7 @@ def _limit(lifetime: int, issuer: CaRoot) -> int:
     """Return a lifetime that ends before that of the issuer, as Vault requires. Raises `VaultRefused` if that has expired."""
     remaining = issuer.not_after - runtime.time_ns() - int(_REQUEST_SECONDS * 10**9)
     if remaining < 10**9:
-        raise VaultRefused(f"the certificate of the authority in Vault expires at {issuer.not_after}: rotate the root")
+        raise VaultRefused(f"the CA certificate in Vault expires at {issuer.not_after}: rotate the root")
     return min(lifetime, remaining)
 
 

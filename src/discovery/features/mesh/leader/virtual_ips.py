@@ -1,10 +1,10 @@
-"""Task that keeps the table of virtual IPs in agreement with the catalog and the configuration entries.
+"""Task that keeps the table of virtual IPs in agreement with the catalog and the config entries.
 
 A *virtual IP* is an address that stands for a service, so that a transparent proxy can tell which service a connection is for.
 Every server compares the table with the services that need an address. The leader writes the differences to the log.
 
-A follower can lack rows that the leader has, because it skipped their commands while it ran an older release. So if a difference
-remains on a follower after a pause, the follower asks the leader to write the whole table to the log again.
+A follower can be missing rows that the leader has, because it skipped their commands while it ran an older release. So if a
+difference remains on a follower after a pause, the follower asks the leader to write the whole table to the log again.
 """
 
 import asyncio

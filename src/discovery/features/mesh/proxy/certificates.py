@@ -85,7 +85,7 @@ class Certificates:
             self.client_context = self._create_context(is_server=False)
             self.server_context = server_context
         except OSError as error:
-            _log.error("certificates cannot be loaded, connections are refused until they change", extra=fields(error=error))
+            _log.error("certificates cannot be loaded, connections are rejected until they change", extra=fields(error=error))
             self.is_current = False
             return
         self.is_current = True
@@ -108,7 +108,7 @@ class Certificates:
         if is_server:
             context.num_tickets = 0
         else:
-            # On some processors, OpenSSL's default X25519 is several times slower. Every proxy supports P-256 for its own key.
+            # On some CPUs, OpenSSL's default X25519 is several times slower. Every proxy supports P-256 for its own key.
             context.set_ecdh_curve("prime256v1")
         context.load_verify_locations(cadata="\n".join(root["RootCert"] for root in self._roots["Roots"]))
         load_issued_certificate(context, self._leaf["CertPEM"], self._leaf["PrivateKeyPEM"])

@@ -18,7 +18,7 @@ _log = RateLimitedLog(logging.getLogger("discovery.cli"))
 
 
 class Instance(NamedTuple):
-    """Address that accepts mutual TLS for an upstream, and the names that its certificate must have."""
+    """Address that accepts mTLS for an upstream, and the names that its certificate must have."""
 
     address: Address
     service: str

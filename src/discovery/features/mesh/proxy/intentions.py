@@ -92,7 +92,7 @@ class Intentions:
             raise
         self._checked = (self._index, matches)
         if self._requires_jwt:
-            _log.error("connections are refused", extra=fields(reason="JWT requirements of intentions are not supported"))
+            _log.error("connections are rejected", extra=fields(reason="JWT requirements of intentions are not supported"))
 
     def _has_jwt(self, path: str) -> bool:
         try:
@@ -109,11 +109,11 @@ class Intentions:
         return decision["Authorized"] is True and not decision["Reason"].startswith("Matched")
 
     def _is_refusal(self, error: RequestError) -> bool:
-        """Return whether a working cluster refused the request. The proxy would then miss new intentions indefinitely."""
+        """Return whether a working cluster rejected the request. The proxy would then miss new intentions indefinitely."""
         status = error.status if isinstance(error, StatusError) else None
         if status != HTTPStatus.FORBIDDEN:
             return status == HTTPStatus.TOO_MANY_REQUESTS
-        # An agent without servers also refuses valid tokens that it has not cached.
+        # An agent without servers also rejects valid tokens that it has not cached.
         try:
             if not self._client.get("/v1/status/leader").json():
                 return False

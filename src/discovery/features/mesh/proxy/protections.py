@@ -1,6 +1,6 @@
-"""Security settings and connection limits that the configuration entries and the registration request from the proxy.
+"""Security settings and connection limits that the config entries and the registration request from the proxy.
 
-The built-in proxy implements fewer of them than Envoy does. If it cannot enforce one, it refuses the affected connections instead
+The built-in proxy implements fewer of them than Envoy does. If it cannot enforce one, it rejects the affected connections instead
 of passing them unprotected.
 """
 
@@ -84,12 +84,12 @@ class Protections:
             problems = [str(error)]
         for problem in problems:
             if problem not in self._problems:
-                _log.error("connections are refused", extra=fields(reason=problem))
+                _log.error("connections are rejected", extra=fields(reason=problem))
         self._problems = problems
         self.loaded.set()
 
     def _apply(self) -> Iterator[str]:
-        """Set the limits, and yield the reasons for those that are 0. Raises `ValueError` if all connections must be refused."""
+        """Set the limits, and yield the reasons for those that are 0. Raises `ValueError` if all connections must be rejected."""
         mesh = self._entries[_MESH]
         self._certificates.set_parameters(mesh.get("TLS") or {})
         service = NodeService(service=self._service, proxy=msgspec.convert(self._proxy, Proxy))
@@ -117,7 +117,7 @@ def is_unknown_kind(error: RequestError) -> bool:
 
 
 def _find_http_protection(mesh: Json, config: Json | None) -> str:
-    """Return the name of a setting with which Envoy would refuse or clean requests, or an empty text."""
+    """Return the name of a setting with which Envoy would reject or clean requests, or an empty text."""
     if get_protocol(config) not in HTTP_PROTOCOLS:
         return ""
     http = mesh.get("HTTP") or {}

@@ -20,7 +20,7 @@ from .connect_ca import ConnectCaEndpoints
 
 
 def install(server: ServerContext) -> CertificateAuthority | None:
-    """Return the certificate authority, or None if Connect is disabled."""
+    """Return the CA, or None if Connect is disabled."""
     connect = server.agent_options.connect
     primary = None
     if server.primary is not None:

@@ -1,4 +1,4 @@
-"""Access rules for configuration entries, discovery chains and intentions.
+"""Access rules for config entries, discovery chains and intentions.
 
 ACL rules distinguish letter case, but the store does not. So a request for `Web` could reach the data of `web`. Several rules
 therefore also require the permission for the name as it is stored.
@@ -64,7 +64,7 @@ def _claims_addresses(entry: Mapping[str, Any], stored: Mapping[str, Any]) -> bo
 def redact_entry_error(call: Call[r.ConfigEntryRequest], text: str) -> str:
     """Return an error text without the names of the services that the token may not read.
 
-    An error can name other services, because a change is also refused if it makes their entries invalid.
+    An error can name other services, because a change is also rejected if it makes their entries invalid.
     """
     request = call.request
     if request.kind in GATEWAY_KINDS or call.sees_all((SERVICE,)):
@@ -149,7 +149,7 @@ def _require_destination_write(store: StateStore, call: Call[object], destinatio
 def check_intention_change(store: StateStore, call: Call[schema.IntentionRequest]) -> None:
     """Require write access to the intention's new destination and to its current one.
 
-    The deletion of an unknown ID needs no permission, because the store refuses it.
+    The deletion of an unknown ID needs no permission, because the store rejects it.
     """
     intention = call.request.intention
     if intention is None:
@@ -186,7 +186,7 @@ def check_match(store: StateStore, call: Call[schema.IntentionQueryRequest]) -> 
 async def filter_matches(
     call: Call[schema.IntentionQueryRequest], reply: schema.IndexedIntentionMatches
 ) -> schema.IndexedIntentionMatches:
-    """Refuse a reply with an intention that the token may not read, and that matches only if letter case is ignored.
+    """Reject a reply with an intention that the token may not read, and that matches only if letter case is ignored.
 
     Leaving that intention out would not be safe, because it could be a denial.
     """

@@ -1,4 +1,4 @@
-"""`Internal.ClosedProxies`: the proxies that refuse all traffic because of a protection that is not implemented.
+"""`Internal.ClosedProxies`: the proxies that reject all traffic because of a protection that is not implemented.
 
 Their checks keep passing, so the catalog alone does not show them.
 """
@@ -49,7 +49,7 @@ def _list_closed(store: StateStore, authorizer: Authorizer) -> Steps[tuple[int, 
 
 
 def _find_central_reason(entries: ConfigEntries, kind: str, name: str) -> str:
-    """Return why the configuration entries make the proxies of the service `name` refuse traffic, or an empty text."""
+    """Return why the config entries make the proxies of the service `name` reject traffic, or an empty text."""
     service = NodeService(service=name)
     defaults = {key: entries.find(*key) or {} for key in list_entry_names(service)}
     if reasons := find_refusals(merge_defaults(service, defaults), dict(defaults[SERVICE_DEFAULTS, name])):

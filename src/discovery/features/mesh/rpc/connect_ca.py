@@ -1,4 +1,4 @@
-"""RPC endpoints of the certificate authority. If the mesh is disabled, they return the same error as a Consul server."""
+"""RPC endpoints of the CA. If the mesh is disabled, they return the same error as a Consul server."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from discovery.features.mesh.ca.certificates import SigningRequest
 
 _CREATION_TIMEOUT: Final = 10.0
-"""Maximum number of seconds for which a request waits until the authority is created."""
+"""Maximum number of seconds for which a request waits until the CA is created."""
 
 
 async def _refuse(_request: Any) -> Any:
@@ -92,7 +92,7 @@ class ConnectCaEndpoints:
         )
 
     async def _read_authority(self, *, needs_vault: bool = True) -> schema.CaAuthority:
-        """Return the authority. Right after the first election, wait until it has a root.
+        """Return the CA. Right after the first election, wait until it has a root.
 
         Without `needs_vault`, do not wait for a root from Vault, so that an operator can correct the settings.
         """
@@ -121,7 +121,7 @@ class ConnectCaEndpoints:
         authority = await self._read_authority(needs_vault=False)
         config = authority.config
         if authority.provider != VAULT:
-            # The built-in authority ignores credentials, such as those that remain from Vault, so no client needs them back.
+            # The built-in CA ignores credentials, such as those that remain from Vault, so no client needs them back.
             config = {name: HIDDEN if value and is_secret_name(name) else value for name, value in config.items()}
         return schema.CaConfiguration(
             cluster_id=authority.cluster_id,
@@ -134,7 +134,7 @@ class ConnectCaEndpoints:
 
     async def _configure(self, request: schema.CaConfigurationRequest) -> Empty:
         if request.config is None:
-            raise InvalidRequest("must provide the configuration of the certificate authority")
+            raise InvalidRequest("must provide the configuration of the CA")
         await self._read_authority(needs_vault=False)
         assert self._authority is not None
         await self._authority.configure(request.config)
@@ -211,7 +211,7 @@ def _may_name_server(name: str) -> bool:
 
 
 def _check_agent_names(names: Iterable[str]) -> None:
-    """Refuse the names of servers: with such a certificate, a client could act as one, and write into the Raft log."""
+    """Reject the names of servers: with such a certificate, a client could act as one, and write into the Raft log."""
     for name in names:
         if _may_name_server(name):
             raise InvalidRequest(f"auto_encrypt.dns_san: {name!r:.100} is reserved for servers, choose a different name")

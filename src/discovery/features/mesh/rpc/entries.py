@@ -1,4 +1,4 @@
-"""Endpoints for configuration entries, discovery chains and intentions. The error texts are Consul's."""
+"""Endpoints for config entries, discovery chains and intentions. The error texts are Consul's."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -184,7 +184,7 @@ def _validate_intention(normalize: _Normalize, request: schema.IntentionRequest)
 
 
 def _refuse_fixed_fields(store: StateStore, request: schema.IntentionRequest) -> None:
-    """Refuse a change of the destination, or of the JWT requirement that all its intentions share."""
+    """Reject a change of the destination, or of the JWT requirement that all its intentions share."""
     intention = request.intention
     if intention is None or request.op == "delete":
         return

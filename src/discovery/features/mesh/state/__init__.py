@@ -1,4 +1,4 @@
-"""Tables of the mesh. Pure. The table of the configuration entries is in the core, which reads it. Only the mesh changes it."""
+"""Tables of the mesh. Pure. The table of the config entries is in the core, which reads it. Only the mesh changes it."""
 
 from collections.abc import Iterator, Mapping
 from functools import cached_property
@@ -35,7 +35,7 @@ _SOURCE_KEY: Final = "datacenter"
 
 
 class State(FeatureState):
-    """Certificate authority, intentions, configuration entries and virtual IPs."""
+    """CA, intentions, config entries and virtual IPs."""
 
     def __init__(self, core: CoreTables) -> None:
         super().__init__(core)

@@ -74,7 +74,7 @@ def list_route_services(route: ConfigEntry) -> list[ConfigEntry]:
 
 
 def find_unsupported(owner: ConfigEntry) -> str:
-    """Return the name of a protection that a rule or one of its services requests and the gateway lacks, or an empty text."""
+    """Return the name of an unsupported protection that a rule or one of its services requests, or an empty string."""
     findings = find_gaps("http-route", {"Rules": [owner]})
     return next((each.field.removeprefix("Rules.") for each in findings if each.is_protection), "")
 
@@ -106,7 +106,7 @@ class ApiGateways:
             return self._topics.read([], CONFIG_ENTRIES)
         if excess := self._find_excess(gateway):
             raise InvalidRequest(excess)
-        # The owner of any service of a route can unbind it. The requests that it refuses must not reach another route then.
+        # The owner of any service of a route can unbind it. The requests that it rejects must not reach another route then.
         refusing: list[ConfigEntry] = [
             {**route, "Rules": rules}
             for route in self._list(_HTTP_ROUTE)
@@ -164,7 +164,7 @@ class ApiGateways:
             entry = self._find(kind, reference["Name"])
             # Earlier releases have copied certificates to other datacenters without their keys.
             if entry is None or not entry.get("Certificate") or entry.get("PrivateKey", "") in ("", HIDDEN):
-                missing = f'the {kind} "{reference["Name"]}" does not exist, or lacks its certificate or key'
+                missing = f'the {kind} "{reference["Name"]}" does not exist, or does not have its certificate or key'
             else:
                 certificates.append(entry)
         if not certificates and not missing and _wants_tls(gateway, listener):
@@ -206,7 +206,7 @@ class ApiGateways:
                 failure = _explain_binding(route, parent, bind(fold(parent["Name"])), is_accepted=not reason)
                 conditions.append(_build_condition("Bound", *failure, "successfully bound route", parent))
             if name := next(filter(None, map(find_unsupported, route.get("Rules") or [route])), ""):
-                conditions.append(_build_unsupported(f"{name} is not supported, so the traffic that it applies to is refused"))
+                conditions.append(_build_unsupported(f"{name} is not supported, so the traffic that it applies to is rejected"))
             for name in dict.fromkeys(service["Name"] for service in list_route_services(route)):
                 if (self._find("service-router", name) or {}).get("Routes"):
                     message = (
@@ -259,7 +259,7 @@ def _find_port_conflict(gateway: ConfigEntry, listener: ConfigEntry) -> str:
 def _find_protection(gateway: ConfigEntry, listener: ConfigEntry) -> str:
     findings = find_gaps("api-gateway", {**gateway, "Listeners": [listener]})
     return next(
-        (f"{each.field} is not supported, so the listener refuses all traffic" for each in findings if each.is_protection), ""
+        (f"{each.field} is not supported, so the listener rejects all traffic" for each in findings if each.is_protection), ""
     )
 
 

@@ -1,4 +1,4 @@
-"""Tables of the certificate authority: its certificates, and its settings with the private key."""
+"""Tables of the CA: its certificates, and its settings with the private key."""
 
 from collections.abc import Mapping
 from typing import Final
@@ -17,7 +17,7 @@ _KEY: Final = "authority"
 
 
 class ConnectCa:
-    """Tables of the certificate authority. Both are empty until the authority is created."""
+    """Tables of the CA. Both are empty until the CA is created."""
 
     def __init__(self, changes: Changes, topics: Topics) -> None:
         self._roots: Table[str, CaRoot] = Table(changes)
@@ -28,7 +28,7 @@ class ConnectCa:
     def apply(self, command: CaChange) -> None:
         """Replace the settings, the key and all roots.
 
-        Raises `RequestFailed` if the authority has changed since the leader read it.
+        Raises `RequestFailed` if the CA has changed since the leader read it.
         """
         existing = self._authority.rows.get(_KEY)
         if (existing.version if existing is not None else 0) != command.expected_version:

@@ -145,16 +145,16 @@ def read_given_sources(entry: ConfigEntry) -> list[Intention]:
     try:
         return read_sources(entry)
     except ValueError as error:
-        raise InvalidRequest(f"malformed configuration entry: {error}") from None
+        raise InvalidRequest(f"malformed config entry: {error}") from None
 
 
 def _require_shape(kind: str, entry: ConfigEntry) -> None:
-    """Refuse an entry in which the indexes cannot find the names of services."""
+    """Reject an entry in which the indexes cannot find the names of services."""
     try:
         if kind in CHAIN_KINDS:
             related_services(entry)
     except (AttributeError, TypeError) as error:
-        raise InvalidRequest(f"malformed configuration entry: {error!r}") from None
+        raise InvalidRequest(f"malformed config entry: {error!r}") from None
 
 
 def _with_sources(entry: ConfigEntry, intentions: list[Intention]) -> ConfigEntry | None:

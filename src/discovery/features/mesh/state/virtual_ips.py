@@ -1,8 +1,8 @@
 """Changes of the virtual IPs, and the comparison from which the leader derives them. Pure.
 
-The table is disposable: the comparison of states ignores it, and a data directory may lack it while those of other servers have
-it. So the leader chooses all addresses, and a change applies only to the version of the table for which it was planned. A server
-thus has the leader's table, or none. Release 0.5.0 applies the same commands, so another form would end the rollback.
+The table is disposable: the comparison of states ignores it, and a data directory may be missing it while those of other servers
+have it. So the leader chooses all addresses, and a change applies only to the version of the table for which it was planned. A
+server thus has the leader's table, or none. Release 0.5.0 applies the same commands, so another form would end the rollback.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -170,7 +170,7 @@ class Comparison:
         self._imported_lists: Mapping[str, list[str]] = {}
         self._imported: dict[str, tuple[str, str]] = {}
         """Name and peer of each imported service, by its key."""
-        # Observers also see rows that are refused and undone, so they must not interpret an entry.
+        # Observers also see rows that are rejected and undone, so they must not interpret an entry.
         self._services.observers.append(partial(_notice_instance, pending))
         self._entries.observers.append(partial(_notice_entry, pending, self._changed_gateways))
         virtual_ips.table.observers.append(lambda name, _old, _new: pending.setdefault(name))

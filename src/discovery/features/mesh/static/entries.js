@@ -54,7 +54,7 @@ function EntryList({ entries, params }) {
         ${[...new Set([...byKind.keys(), kind])].filter(Boolean).sort().map(renderKind)}
       </select>
     <//>
-    <${List} items=${items} label="Configuration entries" kind="plain" view=${String(params)} renderRow=${renderRow}
+    <${List} items=${items} label="Config entries" kind="plain" view=${String(params)} renderRow=${renderRow}
       headings=${{ name: "Name", kind: "Kind", purpose: "Purpose" }}>
       ${rows.length ? html`<${Empty} text="No entry matches." />` : advice}
     <//>`;

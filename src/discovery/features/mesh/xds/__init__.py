@@ -6,7 +6,7 @@ A change reaches a proxy in these steps:
 1. A blocking query returns a new result. `reads.py` has the reads, and `queries.py` runs and shares them.
 2. `collector.py` assembles the proxy's inputs from the latest results of all its queries.
 3. The package `envoy` builds the resources from these inputs, and `messages.py` encodes them.
-4. `subscriptions.py` selects the resources that the proxy lacks, and `server.py` sends them on the proxy's stream.
+4. `subscriptions.py` selects the resources that the proxy is missing, and `server.py` sends them on the proxy's stream.
 
 `sources.py` provides the registration of a proxy: from this agent, or on a server from the catalog.
 

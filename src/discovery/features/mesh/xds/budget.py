@@ -89,7 +89,7 @@ class TargetBudget:
     def _require_no_entries(self, service: str) -> bool:
         """Raise `TooManyTargets` if a service has a router, splitter or resolver. Return False while that is unknown, else True.
 
-        This check applies once many targets have been refused. It stops further costly reads of chains that may be large, and
+        This check applies once many targets have been rejected. It stops further costly reads of chains that may be large, and
         still admits the plain services.
         """
         lists = [self._queries.watch(reads.read_entries, self._caller, kind) for kind in _CHAIN_KINDS]

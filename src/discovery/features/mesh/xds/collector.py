@@ -161,7 +161,7 @@ class Collector:
     def _get_value(self, query: Query[T]) -> T | None:
         """Return the value of a query without which the proxy can work, or None if it is unknown or the token may not read it.
 
-        An unknown value marks the pass as incomplete. A refused value does not, because it will not arrive.
+        An unknown value marks the pass as incomplete. A rejected value does not, because it will not arrive.
         """
         if query.is_refused:
             return None
@@ -218,7 +218,7 @@ class Collector:
         if mesh.error and self._service.kind != MESH_GATEWAY:
             refusals.append(mesh.error)
         self._access_logs = proxy.access_logs
-        self.problems += [f"all traffic is refused: {each}" for each in refusals] or find_ignored_settings(proxy)
+        self.problems += [f"all traffic is rejected: {each}" for each in refusals] or find_ignored_settings(proxy)
         return Inputs(
             service=self._service,
             datacenter=self._caller.datacenter,
@@ -580,7 +580,7 @@ class Collector:
     async def _collect_destinations(self, common: Inputs, names: set[str]) -> dict[str, Destination] | None:
         """Return the chain and endpoints of each service of a gateway, or None while a chain is unknown.
 
-        An update whose routes lack that chain would interrupt its service.
+        An update whose routes do not have that chain would interrupt its service.
         """
         # The chain applies the mode of `proxy-defaults` itself, after that of its service.
         destinations = {}

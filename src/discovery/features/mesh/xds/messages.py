@@ -188,7 +188,7 @@ def encode_resources(resources: Resources, previous: Snapshot) -> Snapshot:
 
 
 def encode_closed_routes(name: str) -> Resource:
-    """Return a route table that refuses all requests. Unlike other resources, a route table cannot be removed."""
+    """Return a route table that rejects all requests. Unlike other resources, a route table cannot be removed."""
     return add_name(CLOSED_ROUTES, name)
 
 

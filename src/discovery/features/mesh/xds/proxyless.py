@@ -8,10 +8,10 @@ When its stream fails, a client keeps using its last resources. So ending the st
 errors are handled in three ways:
 
 - If the client has no resources yet, the error ends the stream. The client's calls then fail with the text of that error.
-- If a read is refused later, the stream stays open, and sends resources without instances.
+- If a read is rejected later, the stream stays open, and sends resources without instances.
 - If no server is reachable later, nothing changes.
 
-Since a stream with a refused token can stay open, all its memory counts towards the budget of the gRPC port. Queries outlive
+Since a stream with a rejected token can stay open, all its memory counts towards the budget of the gRPC port. Queries outlive
 their streams, so they have a limit of their own, of which each token gets a share.
 """
 
@@ -82,7 +82,7 @@ _FORMER_CLUSTER: Final = encode_resource(CLUSTERS, build_cluster(""))
 _NAME: Final = re.compile(r"[\w-]{1,128}(\.[\w-]{1,128}){0,9}\.?", re.ASCII)
 _RETRY_SECONDS: Final = 1.0
 _REFUSAL_SECONDS: Final = 5.0
-"""Time between two checks of a refused name. Nothing reports that an unknown token has been created."""
+"""Time between two checks of a rejected name. Nothing reports that an unknown token has been created."""
 _UNNAMED_SECONDS: Final = 5.0
 """Time for which a stream may name no listener. A client that reconnects may ask for its clusters first."""
 _WAITING_SECONDS: Final = 5.0
@@ -211,7 +211,7 @@ async def serve(server: XdsServer, stream: Call) -> None:
     try:
         await _Session(server, stream).run()
     except GrpcError as error:
-        _log.warning("xDS stream of a gRPC client refused", client=stream.client, error=str(error))
+        _log.warning("xDS stream of a gRPC client rejected", client=stream.client, error=str(error))
         raise
 
 
@@ -405,7 +405,7 @@ class _Session:
         self._queries.mark_unused()
         budget = TargetBudget(self._queries, caller)
         for name in names:
-            # The servers check this too. But all clients share the limit for queries, so a refused name must not start one.
+            # The servers check this too. But all clients share the limit for queries, so a rejected name must not start one.
             try:
                 lookup = parse_lookup(name, *rules.domains)
                 identity.require(SERVICE, Access.READ, lookup.service)

@@ -56,7 +56,7 @@ class Query(Generic[T]):
     def is_refused(self) -> bool:
         """Whether the token has never been allowed to read the value.
 
-        A refusal after a success does not count. It means that the token has changed, and the proxy's stream handles that.
+        A rejection after a success does not count. It means that the token has changed, and the proxy's stream handles that.
         """
         return self.value is None and self.error is not None and is_lasting_refusal(self.error)
 
@@ -144,7 +144,7 @@ class _DerivedQuery(Query[T]):
 class QuerySet:
     """Queries to which one proxy subscribes. `changed` is set when one of them has a new result.
 
-    `acquire` is called before a query starts, even if a derived query starts it, and may refuse it.
+    `acquire` is called before a query starts, even if a derived query starts it, and may reject it.
     """
 
     def __init__(self, shared: SharedQueries, acquire: Acquire = lambda: lambda: None) -> None:

@@ -1,7 +1,7 @@
 """Reads from the cluster, in the form that `QuerySet.watch` needs.
 
 Their values omit what proxies do not need, such as the output of checks, so that such changes cause no update.
-Proxies with the same token share a read, so the reads also convert the configuration entries to records (`entries/stored.py`).
+Proxies with the same token share a read, so the reads also convert the config entries to records (`entries/stored.py`).
 """
 
 import asyncio
@@ -167,7 +167,7 @@ class DnsRules(NamedTuple):
 async def read_roots(index: int, caller: Caller) -> tuple[int, CaRoots]:
     reply = await caller.delegate.call(CONNECT_CA_ROOTS, r.DCSpecificRequest(**caller.build_options(index)))
     if not reply.roots:
-        raise RequestFailed("the certificate authority has no root yet")
+        raise RequestFailed("the CA has no root yet")
     return reply.index, CaRoots(trust_domain=reply.trust_domain, roots=reply.roots)
 
 
@@ -228,11 +228,11 @@ async def read_intentions(index: int, caller: Caller, service: str) -> tuple[int
     requires_jwt = any(entry.error or entry.record.jwt for entry in (convert_entry(each, IntentionsEntry) for each in documents))
     problems: list[str] = []
     if excess := find_excess(measure_sources([each.permissions for each in matches if each.permissions], {})):
-        problems.append(f"sources with Permissions are refused: the entry of the intentions {excess}")
+        problems.append(f"sources with Permissions are rejected: the entry of the intentions {excess}")
         matches = [_deny(each) if each.permissions else each for each in matches]
     converted = [_convert_or_deny(each, problems) async for batch in in_batches(matches) for each in batch]
     if requires_jwt or any(permission.jwt for each in converted for permission in each.permissions):
-        problems.append("JWT requirements are not supported, so the requests that they apply to are refused")
+        problems.append("JWT requirements are not supported, so the requests that they apply to are rejected")
     peers = [peer for peer in reply.peers or () if peer.services]
     return reply.index, Intentions(converted, requires_jwt, reply.denies_by_default, problems, peers, bool(reply.peers))
 
@@ -241,7 +241,7 @@ def _convert_or_deny(intention: Intention, problems: list[str]) -> ProxyIntentio
     try:
         return convert_intention(intention)
     except ValueError as error:
-        problems.append(f"the source {intention.source_name} is refused because of its Permissions: {error}")
+        problems.append(f"the source {intention.source_name} is rejected because of its Permissions: {error}")
         return ProxyIntention(_deny(intention))
 
 

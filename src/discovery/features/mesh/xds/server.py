@@ -97,7 +97,7 @@ async def serve(server: XdsServer, stream: Call) -> None:
     try:
         await _Session(server, stream).run()
     except GrpcError as error:
-        _limited_log.warning("xDS stream refused", error=str(error))
+        _limited_log.warning("xDS stream rejected", error=str(error))
         raise
 
 
@@ -228,7 +228,7 @@ class _Session:
         _limited_log.error(
             "proxy rejected its configuration, the listener is sent without access logs, and closed if that fails too"
             if has_logs
-            else "proxy rejected its configuration, the affected traffic is refused",
+            else "proxy rejected its configuration, the affected traffic is rejected",
             proxy=self._service.id,
             type=request.type[:100],
             error=error,
@@ -315,5 +315,5 @@ def _encode(build: Build, previous: Snapshot) -> tuple[Snapshot, list[str]]:
         resources = build()
     except ValueError as error:
         # With its previous resources, the proxy would also continue with its previous intentions.
-        resources = Resources(problems=[f"all traffic is refused: {error}"])
+        resources = Resources(problems=[f"all traffic is rejected: {error}"])
     return encode_resources(resources, previous), resources.problems

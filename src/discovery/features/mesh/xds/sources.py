@@ -252,11 +252,13 @@ class CatalogSource:
     async def open(self, identify: Identify) -> AsyncIterator[NodeService]:
         streams = self._streams
         try:
-            # An old state may lack the token too, and `UNAUTHENTICATED` would not make the proxy move.
+            # An old state may be missing the token too, and `UNAUTHENTICATED` would not make the proxy move.
             await streams.wait_until_current()
             identity = await identify()
             if not identity.authorizer.allows_any(Access.WRITE, [SERVICE]):
-                raise GrpcError(Status.PERMISSION_DENIED, "Permission denied: the token lacks 'service:write' on any service")
+                raise GrpcError(
+                    Status.PERMISSION_DENIED, "Permission denied: the token does not have 'service:write' on any service"
+                )
             # Each login creates another token, but with the same permissions.
             with streams.hold_share("tokens with these permissions", identity.authorizer.actual.key):
                 service = await self._wait_for_writable(identity)
@@ -285,7 +287,7 @@ class CatalogSource:
             # This records the name for `discovery acl denials`.
             with suppress(DiscoveryError):
                 identity.require_stored(SERVICE, Access.WRITE, get_service_name(service))
-        raise GrpcError(Status.PERMISSION_DENIED, f"{missing}, or the token lacks 'service:write' on its service")
+        raise GrpcError(Status.PERMISSION_DENIED, f"{missing}, or the token does not have 'service:write' on its service")
 
     async def find(self) -> NodeService | None:
         return await self._server.reader.read(lambda store: store.catalog.find_service(*self.key))

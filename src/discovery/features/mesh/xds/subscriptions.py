@@ -8,7 +8,7 @@ The order matters, because a route to a missing cluster fails its requests. So c
 listeners and routes, and old clusters are removed last.
 
 A proxy that rejects a resource keeps its previous version, which may allow more than the new one. So the agent then *closes* the
-resource: it removes it, or replaces a route table by one that refuses all requests. For example:
+resource: it removes it, or replaces a route table by one that rejects all requests. For example:
 
 1. The agent sends the listeners `a` and `b`. The proxy rejects the response, but its error does not identify the listener.
 2. The agent sends each listener alone. The proxy accepts `a`, and rejects `b`.
@@ -129,13 +129,14 @@ class Subscriptions:
             subscription.pending_nonce = ""
 
     def measure_unknown(self, snapshot: Snapshot) -> int:
-        """Return the estimated memory for the names that the proxy has sent, but that the snapshot lacks."""
+        """Return the estimated memory for the names that the proxy has sent, but that the snapshot does not have."""
         return sum(measure_names(each.list_names().difference(snapshot.get(kind, ()))) for kind, each in self._by_type.items())
 
     def take_responses(self, snapshot: Snapshot, *, is_complete: bool) -> Iterator[Response]:
         """Yield the responses that are due, and record them as sent.
 
-        Unless `is_complete`, some upstreams are not known yet, so those that the snapshot lacks are not removed from the proxy.
+        Unless `is_complete`, some upstreams are not known yet, so those that the snapshot does not have are not removed from the
+        proxy.
         """
         listeners = self._by_type[LISTENERS].apply_fallbacks(snapshot[LISTENERS])
         snapshot = self._close_rejected({**snapshot, LISTENERS: listeners})

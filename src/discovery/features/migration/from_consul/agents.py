@@ -33,7 +33,7 @@ _NEEDS_OUR_AGENT: Final = (
 
 
 def require_working_agents(plan: Plan, conversion: Conversion) -> None:
-    """Refuse the migration if an agent or a proxy would stop working. Raises `CommandError` and `RequestError`."""
+    """Reject the migration if an agent or a proxy would stop working. Raises `CommandError` and `RequestError`."""
     members = [*plan.server.list_members(), *plan.server.list_members(wan=True)]
     if problems := find_problems(
         members, plan.server.config, conversion, plan.options.ports, keeps_addresses=bool(plan.replaced)
@@ -125,7 +125,7 @@ def _check_dataplanes(
 def _check_proxies(members: list[MemberInfo], conversion: Conversion) -> Iterator[tuple[str, str]]:
     sections = conversion.sections
     entries = {(entry["Kind"], fold(entry["Name"])): entry for entry in sections["config_entries"]}
-    # For gateways and transparent proxies, Consul's agents call methods that our servers lack.
+    # For gateways and transparent proxies, Consul's agents call methods that our servers do not have.
     with_consul = {fold(member.name) for member in members if member.status == ALIVE and CAPABILITIES_TAG not in member.tags}
     has_peers = any(loss.startswith(PEERING_LOSS) for loss in conversion.losses)
     for row in sections["services"]:
@@ -146,7 +146,7 @@ def _check_proxies(members: list[MemberInfo], conversion: Conversion) -> Iterato
 
 
 def describe_protections(conversion: Conversion) -> Iterator[str]:
-    """Yield a warning for each protection that proxies lack, with all entries and registrations that have it."""
+    """Yield a warning for each protection that proxies do not have, with all entries and registrations that have it."""
     sections = conversion.sections
     found = [(f"{row['Kind']}/{row['Name']}", find_gaps(row["Kind"], row)) for row in sections["config_entries"]]
     found += [(f"{row.service.id} on {row.node}", find_service_gaps(row.service)) for row in sections["services"]]

@@ -107,7 +107,7 @@ def migrate(args: Arguments) -> None:
 
 
 def _review(args: Arguments, plan: Plan, conversion: Conversion) -> None:
-    """Show what the migration does, and refuse it if it would lose something that the operator has not accepted."""
+    """Show what the migration does, and reject it if it would lose something that the operator has not accepted."""
     names = {server.node for server in plan.servers}
     kind = "take over their addresses" if plan.replaced else "have addresses of their own"
     print_detail(f"Consul's servers: {', '.join(sorted(names))}. The new servers {kind}.\n{conversion.describe()}")
@@ -127,7 +127,8 @@ def _review(args: Arguments, plan: Plan, conversion: Conversion) -> None:
         raise CommandError("some data cannot be taken over, see above. Remove it from Consul, or pass -accept-losses")
     if sum(server.voter for server in plan.servers) == 1 and not args.flag("writers-stopped"):
         raise CommandError(
-            "a single Consul server accepts writes until it stops, even after the final copy. Stop the programs that write keys "
+            "a single Consul server accepts writes until it stops, even after the final copy. "
+            "Stop the applications that write keys "
             "or take locks and pass -writers-stopped, or join a second Consul server first"
         )
 
@@ -139,5 +140,5 @@ def _print_result(plan: Plan, server: ConsulReplacement, fragments: list[str], c
         print_detail("\n    ".join((heading, *fragments)))
     if plan.replaced is None:
         print_detail(
-            "- Put the new addresses into retry_join of the client agents, and into programs that use a server directly."
+            "- Put the new addresses into retry_join of the client agents, and into applications that use a server directly."
         )

@@ -30,7 +30,7 @@ _AGENT_FILES: Final = ("services", "checks", LAN_KEYRING, "serf/remote.keyring",
 class ConsulReplacement(NewServer):
     """New server for Consul. It uses `temporary_port` only if Consul occupies its ports.
 
-    `defaults` are lines of HCL that it keeps for later starts. `copies_authority`: Consul's data has a certificate authority.
+    `defaults` are lines of HCL that it keeps for later starts. `copies_authority`: Consul's data has a CA.
     """
 
     def __init__(

@@ -118,7 +118,7 @@ def _check_protection(plan: Plan) -> Iterator[str]:
     if has_acls and options.primary_datacenter not in ("", options.datacenter):
         yield 'This command cannot move a secondary datacenter with ACLs: use "snapshot save" and "snapshot restore".'
     if any(server.tags.get("use_tls") == "1" for server in servers) and not options.tls.internal_rpc.cert_file:
-        yield "Consul's servers use TLS: set ca_file, cert_file and key_file, with a certificate of the same authority."
+        yield "Consul's servers use TLS: set ca_file, cert_file and key_file, with a certificate from the same CA."
     if config.get("AutoEncryptAllowTLS") and not options.auto_encrypt.allow_tls:
         yield "Client agents could not renew their certificates: set auto_encrypt.allow_tls to true, as in Consul."
 

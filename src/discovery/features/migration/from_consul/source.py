@@ -43,7 +43,8 @@ class ConsulSource:
 
     def find_coordinator(self, peers: Sequence[str]) -> tuple[str, bool]:
         plan = self._plan
-        # Consul's HTTP API often listens only on the loopback address, so the run beside its leader coordinates if there is one.
+        # Consul's HTTP API often listens only on the loopback address, so the run on its leader's machine coordinates if there is
+        # one.
         coordinator = plan.consul.find_leader().address if plan.replaced else peers[0]
         return coordinator, coordinator == join_host_port(plan.options.advertise_addr, plan.options.ports.server)
 

@@ -82,7 +82,9 @@ class Takeover:
         deadline = time.monotonic() + _FINAL_COPY_SECONDS
         while not self._copy_final_state():
             if time.monotonic() > deadline:
-                raise CommandError("Consul's data continues to change: stop all programs that write, and run the command again")
+                raise CommandError(
+                    "Consul's data continues to change: stop all applications that write, and run the command again"
+                )
 
     def stop_leader(self) -> None:
         self._stop([self._leader], "After that, the migration can no longer be undone.")
@@ -146,7 +148,7 @@ class Takeover:
 
 
 def refuse_ranges(client: Client) -> None:
-    """Raise `CommandError` if the new servers have ranges. Servers that cannot tell refuse the later copies themselves."""
+    """Raise `CommandError` if the new servers have ranges. Servers that cannot tell reject the later copies themselves."""
     response = client.get("/v1/operator/range/list", accept=(200, 403, 404, 500))
     if response.status == 200 and response.json()["Prefixes"]:
         raise CommandError('the new servers have ranges, which the migration would replace: remove them with "range delete"')

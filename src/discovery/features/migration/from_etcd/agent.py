@@ -15,7 +15,7 @@ from discovery.features.etcd.state import operations as o
 from discovery.features.etcd.state.errors import EtcdError
 
 SOCKET_NAME: Final = "import"
-"""Name of the socket, beside that of the HTTP API. Only the user of the command may enter their folder."""
+"""Name of the socket, next to that of the HTTP API. Only the user of the command may enter their directory."""
 
 
 def prepare(agent: AgentContext) -> None:

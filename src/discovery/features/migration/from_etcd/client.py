@@ -117,7 +117,7 @@ class EtcdClient:
         return list(self.call(m.AlarmRequest(action=m.AlarmRequest.GET), m.AlarmResponse).alarms)
 
     def refuse_writes(self, member_id: int, *, is_active: bool) -> None:
-        """Raise or clear the alarm CORRUPT. With it, all members refuse changes of keys and leases, even after a restart."""
+        """Raise or clear the alarm CORRUPT. With it, all members reject changes of keys and leases, even after a restart."""
         action = m.AlarmRequest.ACTIVATE if is_active else m.AlarmRequest.DEACTIVATE
         self.call(m.AlarmRequest(action=action, memberID=member_id, alarm=m.AlarmMember.CORRUPT), m.AlarmResponse)
 

@@ -61,7 +61,7 @@ def migrate(args: Arguments) -> None:
 
 
 def _read_etcd_flags(args: Arguments) -> Sequence[str]:
-    """Return etcd's flags, without the name of the program. The variables of a manifest become those of this process."""
+    """Return etcd's flags, without the binary's name. The variables of a manifest become those of this process."""
     words: Sequence[str] = args.positional
     if path := args.text("manifest"):
         words, variables = read_manifest(path)

@@ -27,7 +27,7 @@ _VERSION_BYTES: Final = 128
 
 @contextmanager
 def download_database(etcd: EtcdClient, data_dir: str) -> Iterator[Database]:
-    """Yield a new snapshot. Raises `RequestError`, `CommandError`, and `InvalidRequest` if it is damaged."""
+    """Yield a new snapshot. Raises `RequestError`, `CommandError`, and `InvalidRequest` if it is corrupt."""
     with store_temporarily(etcd.download_snapshot(), data_dir) as file:
         yield Database(file)
 

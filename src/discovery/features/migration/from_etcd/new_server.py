@@ -64,7 +64,7 @@ class EtcdReplacement(NewServer):
         def attempt() -> bool:
             (result,) = o.decode_results(self._importer.put("/write", request).body)
             if isinstance(result, o.Failure) and result != tolerated:
-                raise CommandError(f"the new cluster has refused the copy: {result.text}")
+                raise CommandError(f"the new cluster has rejected the copy: {result.text}")
             return True
 
         self.wait_until(attempt, "the new cluster to store the copy")

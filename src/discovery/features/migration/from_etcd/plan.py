@@ -83,7 +83,7 @@ class Plan(NamedTuple):
         )
 
     def list_joins(self) -> list[str]:
-        """Return the gossip addresses of the others. `initial-cluster` often lacks the members that were added later."""
+        """Return the gossip addresses of the others. `initial-cluster` often omits the members that were added later."""
         joins = [*self.options.start_join, *self.options.retry_join]
         if self.replaced:
             own_port = self.options.ports.serf_lan
@@ -156,7 +156,7 @@ def _check_server(plan: Plan) -> Iterator[str]:
     options = plan.options
     yield from check_http_access(options)
     if options.acl.enabled:
-        yield "ACLs would refuse this command: enable them after the migration."
+        yield "ACLs would reject this command: enable them after the migration."
     if not probe(plan.raft_address):
         yield (
             f'{plan.raft_address} is in use: end the process "migrate run-server" if an earlier run has left it, '
@@ -176,7 +176,7 @@ def _check_server(plan: Plan) -> Iterator[str]:
 def _check_data_dir(directory: Path) -> Iterator[str]:
     if surplus := sorted(path.name for path in directory.glob("*") if path.name not in _FOREIGN_FOLDERS):
         advice = "delete these, which a killed migration has left" if INCOMPLETE_MARKER in surplus else "move these away"
-        yield f"{directory} contains {', '.join(surplus)}, expected only etcd's folder member: {advice}."
+        yield f"{directory} contains {', '.join(surplus)}, expected only etcd's directory member: {advice}."
     owned = directory / "member"
     if owned.exists() and owned.stat().st_uid != os.geteuid():
         yield f"{owned} belongs to user {owned.stat().st_uid}, who could not open the new files: run this command as that user."

@@ -67,7 +67,7 @@ def create_access(args: Arguments, etcd: Etcd) -> Access:
         raise CommandError("the member has no client URL with a port: pass one with -endpoints")
     try:
         tls = ssl.create_default_context(cafile=authority or None)
-        # Many authorities of etcd lack extensions that Go does not require.
+        # Many etcd CAs omit extensions that Go does not require.
         tls.verify_flags &= ~ssl.VERIFY_X509_STRICT
         tls.set_alpn_protocols(["h2"])
         if certificate:

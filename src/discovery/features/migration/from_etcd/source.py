@@ -1,6 +1,6 @@
 """etcd's part of each step of a migration.
 
-The alarm CORRUPT ends etcd's writes. It is an entry of etcd's log, so every member refuses all later changes of keys and leases,
+The alarm CORRUPT ends etcd's writes. It is an entry of etcd's log, so every member rejects all later changes of keys and leases,
 including expiries, whichever member leads and even after a restart. Reads, watches and keep-alives continue until the stop.
 
 So do changes of users, roles and members. The coordinator looks for them while etcd responds. After the stop, each run reads the
@@ -39,7 +39,7 @@ class EtcdSource:
     """Implementation of `steps.Source`."""
 
     program = "etcd"
-    repair_advice = 'delete the file "migration-incomplete" beside it, and restart the new servers'
+    repair_advice = 'delete the file "migration-incomplete" next to it, and restart the new servers'
 
     def __init__(self, plan: Plan, etcd: EtcdClient, server: EtcdReplacement, control: ServerControl) -> None:
         self.size = plan.size
@@ -112,11 +112,11 @@ class EtcdSource:
             )
 
     def _check_final_state(self, etcd: EtcdClient) -> None:
-        """Read what the alarm does not prevent. Raises `CommandError` if the copy lacks a change, and `RequestError`."""
+        """Read what the alarm does not prevent. Raises `CommandError` if the copy is missing a change, and `RequestError`."""
         copy = self._copy
         index = etcd.read_applied_index()
         if CORRUPT not in {alarm.alarm for alarm in etcd.list_alarms()} or etcd.read_revision() != copy.revision:
-            raise CommandError("another program has cleared etcd's alarm: stop it, and run the command again")
+            raise CommandError("another client has cleared etcd's alarm: stop it, and run the command again")
         copy.leases.update(etcd)
         if etcd.read_auth_state() != copy.auth_state:
             raise CommandError("etcd's users or roles have changed after the final copy: run the command again")
@@ -129,7 +129,8 @@ class EtcdSource:
         reports = channel.collect_reports(str(self._checked_index), self._read_own_log)
         if problems := [f"{name}: {text}" for name, text in sorted(reports.items()) if text not in ("", _NO_LOG)]:
             raise CommandError(
-                f"the copy may lack a change that etcd made just before its stop ({'; '.join(problems)}): run the command again"
+                f"the copy may be missing a change that etcd made just before its stop ({'; '.join(problems)}): "
+                "run the command again"
             )
         if unread := sorted(name for name, text in reports.items() if text):
             print_detail(
@@ -201,7 +202,7 @@ class EtcdSource:
             try:
                 wait_until(self._clear_alarm, "a quorum of etcd")
             except CommandError as error:
-                print_detail(f'etcd still refuses writes ({error}). NOW RUN "etcdctl alarm disarm" when it has a quorum.')
+                print_detail(f'etcd still rejects writes ({error}). NOW RUN "etcdctl alarm disarm" when it has a quorum.')
 
     def _clear_alarm(self) -> bool:
         self._etcd.refuse_writes(self._plan.members[0].id, is_active=False)

@@ -34,7 +34,7 @@ INDEX_MARGIN: Final = 1000
 """Distance of the first index of the new servers from the last one of the old. Blocking queries then return at once."""
 
 _SECONDARY_AUTHORITY: Final = (
-    "key and settings of the certificate authority. The primary datacenter signs a new key, and issued certificates stay valid"
+    "key and settings of the CA. The primary datacenter signs a new key, and issued certificates stay valid"
 )
 
 _LABELS: Final = {
@@ -44,7 +44,7 @@ _LABELS: Final = {
     "kv": "Keys",
     "sessions": "Sessions",
     "queries": "Prepared queries",
-    "config_entries": "Configuration entries",
+    "config_entries": "Config entries",
     "intentions": "Intentions",
     "virtual_ips": "Virtual IPs",
     "acl_tokens": "ACL tokens",
@@ -57,11 +57,11 @@ _LABELS: Final = {
 
 
 class Conversion:
-    """Converted state of the Consul archive in `file`. Raises `RequestFailed` if the archive is damaged.
+    """Converted state of the Consul archive in `file`. Raises `RequestFailed` if the archive is corrupt.
 
     Records that are unchanged since the conversion `previous` are not decoded again. With `holds_keys`, `sections` has the
     keys too. Otherwise `encode` reads them from `file` again, so that they need no memory. `is_secondary`: the state is that of
-    a secondary datacenter. Without it, only the built-in certificate authority shows this.
+    a secondary datacenter. Without it, only the built-in CA shows this.
     """
 
     def __init__(
@@ -167,7 +167,7 @@ class Conversion:
         try:
             authority = _build_authority(next(iter(self.sections[CA_SETTINGS]), CaConfiguration()), private_key)
         except InvalidSettings as error:
-            self.losses[f"certificate authority, so the servers create a new one ({error})"] += 1
+            self.losses[f"CA, so the servers create a new one ({error})"] += 1
             return
         self.sections |= {"ca_roots": roots, "ca_authority": [authority]}
 

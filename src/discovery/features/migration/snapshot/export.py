@@ -95,7 +95,7 @@ _pack: Final = partial(msgpack.packb, use_bin_type=False)
 
 
 class Export:
-    """Consul's records for our archive in `file`. Raises `RequestFailed` if the archive is damaged.
+    """Consul's records for our archive in `file`. Raises `RequestFailed` if the archive is corrupt.
 
     The keys remain in `file`, so that they need no memory.
     """
@@ -266,7 +266,7 @@ class Export:
             if is_readable_by_consul(row):
                 self._sections["queries"].append(row)
             else:
-                self._lose("query templates with a regular expression or a variable that Consul may refuse", row.name or row.id)
+                self._lose("query templates with a regular expression or a variable that Consul may reject", row.name or row.id)
 
     # --- Access control ---
 
@@ -295,7 +295,7 @@ class Export:
         try:
             rules = parse(policy.rules, strict=False).rules
         except InvalidRules:
-            self._lose("refusal of policies that cannot be read, so their tokens may get MORE access", policy.name)
+            self._lose("rejection of policies that cannot be read, so their tokens may get MORE access", policy.name)
             return
         for rule in rules:
             if rule.match is Match.PATTERN or rule.resource not in self._release.select(releases.RESOURCES):
@@ -321,7 +321,7 @@ class Export:
             if document["Kind"] in KINDS and self._release.list_fields(KINDS[document["Kind"]]):
                 entries.append(fill_defaults(_to_entry(with_protocol(find, document))))
             else:
-                self._lose(f"configuration entries of the kind {document['Kind']}", document["Name"])
+                self._lose(f"config entries of the kind {document['Kind']}", document["Name"])
         intentions = []
         for intention in mesh.intentions.list_all().value:
             if fits_in_entry(intention) or self._release.has_legacy_data:
@@ -393,7 +393,7 @@ class Export:
         return _encode_record(RecordType.CONFIG_ENTRY, _pack(entry.kind) + _pack({"Entry": value}))
 
     def _encode_authority(self, authority: CaAuthority) -> Iterator[bytes]:
-        """Yield the record with the key of the root, and prepare the rows for the plain records of the authority."""
+        """Yield the record with the key of the root, and prepare the rows for the plain records of the CA."""
         signer = find_signer(self._sections["ca_roots"])
         config = dict(_to_authority_settings(remove_nulls(authority.config)))
         config |= {PRIVATE_KEY: authority.private_key} if authority.has_configured_key else {}
@@ -402,7 +402,7 @@ class Export:
             known = {name.lower() for name in self._release.select(releases.VAULT_SETTINGS)}
             for name in set(find_unknown(config)) - set(find_unknown(config, VAULT)):
                 if config[name] and name.lower() not in known:
-                    self._lose("settings of Vault, without which the authority may not sign", name)
+                    self._lose("settings of Vault, without which the CA may not sign", name)
         self._sections["ca_roots"] = to_public(self._sections["ca_roots"])
         self._sections[CA_SETTINGS] = [
             CaConfiguration(
@@ -418,7 +418,7 @@ class Export:
         if signer is not None and authority.private_key and not is_intermediate(signer):
             settings = parse_settings(config)
             key_kind = (settings.key_type, str(settings.key_bits)) if self._release.has_new_records else ()
-            # Consul finds the key by this digest of its settings. Without it, the authority would sign nothing.
+            # Consul finds the key by this digest of its settings. Without it, the CA would sign nothing.
             digest = hashlib.sha256(",".join((settings.private_key, settings.root_cert, *key_kind, "true")).encode()).digest()
             state = {"ID": digest.hex(":"), "PrivateKey": authority.private_key, "RootCert": signer.root_cert}
             indexes = {"CreateIndex": signer.create_index, "ModifyIndex": signer.modify_index}
@@ -462,12 +462,12 @@ def _encode_offset(offset: int) -> bytes:
 
 
 def _to_login_setting(name: str, value: Any) -> Any:
-    """Return a setting of an auth method. Consul refuses all logins if a duration is text, and not nanoseconds."""
+    """Return a setting of an auth method. Consul rejects all logins if a duration is text, and not nanoseconds."""
     return int(Duration.parse(value)) if isinstance(value, str) and name.lower().endswith("leeway") else value
 
 
 def _to_authority_settings(config: dict[str, Any]) -> Iterator[tuple[str, Any]]:
-    """Yield the settings in forms that Consul's authority starts with. Texts that have no effect in our servers are left out."""
+    """Yield the settings in forms that Consul's CA starts with. Texts that have no effect in our servers are left out."""
     for name, value in config.items():
         if not isinstance(value, str) or name.lower() not in (*_CA_DURATIONS, *_CA_NUMBERS, "privatekeytype"):
             yield name, value

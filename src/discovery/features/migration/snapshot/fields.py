@@ -1,4 +1,4 @@
-"""Conversion between unpacked Go structs and our structs, with a list of the fields that the other side lacks."""
+"""Conversion between unpacked Go structs and our structs, with a list of the fields that the other side does not have."""
 
 from collections.abc import Callable, Hashable
 from functools import cache

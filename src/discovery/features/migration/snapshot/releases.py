@@ -1,7 +1,7 @@
 """What the releases of Consul can hold. Everything that is not listed here is reported as a loss, so new fields are too.
 
 Two releases are described. Each other one gets the records of the described release before it, which Consul upgrades.
-Source: snapshots of both releases, and the documentation of Consul's configuration entries.
+Source: snapshots of both releases, and the documentation of Consul's config entries.
 """
 
 import re
@@ -64,7 +64,7 @@ FIELDS: Final = {
     "NodeIdentity": "NodeName Datacenter",
     "AuthMethod": f"Name Type DisplayName Description MaxTokenTTL TokenLocality Config {_INDEXES}",
     "BindingRule": f"ID Description AuthMethod Selector BindType BindName {_INDEXES}",
-    # Certificate authority and intentions
+    # CA and intentions
     "CaRoot": "ID Name SerialNumber SigningKeyID ExternalTrustDomain NotBefore NotAfter RootCert IntermediateCerts Active "
     f"RotatedOutAt PrivateKeyType PrivateKeyBits {_INDEXES}",
     "CaConfiguration": f"ClusterID Provider Config State ForceWithoutCrossSigning {_INDEXES}",
@@ -172,7 +172,7 @@ FIELDS: Final = {
 }
 """Fields of Consul 1.8.7, and after the bar those that 1.16.4 adds, by the name of our struct.
 
-A release has a kind of configuration entry if it has fields of its struct.
+A release has a kind of config entry if it has fields of its struct.
 """
 
 SERVICE_KINDS: Final = "connect-proxy mesh-gateway ingress-gateway terminating-gateway | api-gateway"

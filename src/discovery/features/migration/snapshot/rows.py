@@ -53,12 +53,12 @@ BOOTSTRAP_INDEX: Final = b"acl-token-bootstrap"
 """Key of the index record whose presence means that the ACLs are bootstrapped."""
 
 _DERIVED_KINDS: Final = (b"bound-api-gateway",)
-"""Kinds of configuration entries that Consul computes from others."""
+"""Kinds of config entries that Consul computes from others."""
 _UNREADABLE: Final = (AttributeError, LookupError, OverflowError, RecursionError, TypeError, ValueError, msgpack.OutOfData)
 
 
 class ConvertedRecord(NamedTuple):
-    """Rows of a record. `losses` describes the parts that they lack, and never contains a secret."""
+    """Rows of a record. `losses` describes the parts that they do not have, and never contains a secret."""
 
     rows: tuple[Row, ...] = ()
     losses: tuple[str, ...] = ()
@@ -94,7 +94,7 @@ def _describe_record(record: bytes) -> str:
             value = _open_leniently(record[1:]).unpack()
             return f"{text} {quote(value.get(b'Key') or value.get(b'Node') or value[b'Name'])}"
         parts = _open_leniently(unpack(record[1:]))
-        text = f"configuration entry of the kind {quote(parts.unpack())}"
+        text = f"config entry of the kind {quote(parts.unpack())}"
         value = parts.unpack()[b"Entry"]
         text += f" with the name {quote((_open_leniently(value).unpack() if type(value) is bytes else value)[b'Name'])}"
     return text
@@ -111,7 +111,7 @@ def _open_leniently(data: bytes) -> msgpack.Unpacker:
 
 
 def _require_default_scope(value: GoStruct) -> None:
-    """Refuse objects of other namespaces, partitions and clusters, which would replace local ones with the same name."""
+    """Reject objects of other namespaces, partitions and clusters, which would replace local ones with the same name."""
     if peer := value.get(b"PeerName"):
         raise _Unsupported(f"data that was imported from the peer {quote(peer)}, which a new peering imports again")
     for field in (b"Namespace", b"Partition"):
@@ -231,9 +231,7 @@ def _convert_config_entry(encoded: bytes, unknown: list[str]) -> Iterator[Row]:
         return
     if kind.decode() not in KINDS:
         _, request = _open_leniently(encoded)
-        raise _Unsupported(
-            f"configuration entry {quote(request[b'Entry'].get(b'Name') or kind)} of the unknown kind {quote(kind)}"
-        )
+        raise _Unsupported(f"config entry {quote(request[b'Entry'].get(b'Name') or kind)} of the unknown kind {quote(kind)}")
     value = parts.unpack()[b"Entry"]
     if type(value) is bytes:
         value = unpack(value)

@@ -29,7 +29,7 @@ def create_server_sources(args: Arguments) -> Sources:
 
 def check_http_access(options: Options) -> Iterator[str]:
     if options.http_config.allow_write_http_from or options.http_config.block_endpoints:
-        yield "http_config.allow_write_http_from and block_endpoints may refuse this command: set them after the migration."
+        yield "http_config.allow_write_http_from and block_endpoints may reject this command: set them after the migration."
 
 
 def load_checked(features: Sequence[Feature], sources: Sources) -> LoadedConfig:

@@ -57,7 +57,7 @@ class DecisionChannel:
 
     def receive(self, after: Decision | None = None) -> Decision:
         """Wait for a decision other than `after`."""
-        # With ACLs, requests are refused until the coordinator has copied the tokens.
+        # With ACLs, requests are rejected until the coordinator has copied the tokens.
         self._server.wait_until(lambda: self._read() != after, "the coordinator", needs_operator=True)
         return Decision(self._read())
 

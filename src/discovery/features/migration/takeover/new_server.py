@@ -67,7 +67,7 @@ class NewServer:
         while self._processes:
             self._kill_running()
         for path in {path for each in self._directories for path in each.glob("*")} - self._foreign_paths:
-            # etcd's directory for its log has no folders, and etcd continues to add files to it.
+            # etcd's log directory has no subdirectories, and etcd continues to add files to it.
             if path.parent == self._data_dir or path.suffix not in (".wal", ".tmp"):
                 delete_path(path)
 

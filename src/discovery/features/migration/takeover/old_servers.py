@@ -13,7 +13,7 @@ from .report import print_detail
 
 
 class OldServer(NamedTuple):
-    """Server of the replaced program. It counts as stopped when `address`, the port for its peers, is closed."""
+    """Server of the replaced product. It counts as stopped when `address`, the port for its peers, is closed."""
 
     name: str
     host: str

@@ -95,7 +95,7 @@ class Migration:
     def _start_cluster(self) -> None:
         source = self._source
         server = self._server
-        print_step(2, f"Start the new servers beside {source.program}")
+        print_step(2, f"Start the new servers alongside {source.program}")
         source.start_server()
         print_detail(f"{server.name} logs to {server.log_file}. Press Ctrl-C to undo the migration.")
         if source.size > 1:

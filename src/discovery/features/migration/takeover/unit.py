@@ -29,7 +29,7 @@ def describe_unit_override(arguments: Sequence[str], config_paths: Sequence[Path
         lines.append("CapabilityBoundingSet=~")
     lines += ["ExecStart=", f"ExecStart={_format_command('agent', *arguments)}", "ExecReload="]
     flags = [argument for argument in arguments if not argument.startswith(("-config-dir=", "-config-file="))]
-    # Without the other flags, `validate` could refuse a configuration that is valid with them.
+    # Without the other flags, `validate` could reject a configuration that is valid with them.
     if config_paths and all(flag.startswith(_VALIDATE_FLAGS) for flag in flags):
         command = _format_command("validate", "-quiet", "-require-certificates", *flags, *map(str, config_paths))
         lines.append(f"ExecReload={command}")

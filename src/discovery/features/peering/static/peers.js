@@ -27,7 +27,7 @@ function renderPeer({ Name, State, LastContact, Error: reason, StreamStatus }) {
   return html`<${Statement} key=${Name} state=${state}><b>${Name}</b> ${sentences.filter(Boolean).join(" ")}<//>`;
 }
 
-/** Return the peerings. There are none if the servers have peering off, or lack it. */
+/** Return the peerings. There are none if the servers have peering disabled, or do not support it. */
 const readPeerings = (signal) =>
   read("peerings", signal).catch((error) => (/must be enabled|can't find/.test(error.message) ? [] : Promise.reject(error)));
 

@@ -86,7 +86,7 @@ class Restorer:
         staged = [row for row in self._table.get().ranges if row.phase == STAGED]
         for row, (_, span) in zip(staged, contents.ranges, strict=True):
             if (snapshot := await RAFT_THREADS.run(next, snapshots, None)) is None:
-                raise InvalidSnapshot(f"it lacks the range with the keys {span}")
+                raise InvalidSnapshot(f"it does not have the range with the keys {span}")
             # Rows that only the first replica has would not survive the loss of one server.
             await _wait_until(partial(self._is_settled, row))
             commands = read_commands(schema, snapshot, row, span)

@@ -25,7 +25,7 @@ from .views import HOLD_SECONDS
 
 
 def list_saved_ranges(state: Snapshot) -> list[tuple[Range, Span]]:
-    """Return the ranges that have all keys which a snapshot of the main group lacks. Raises `Moved`."""
+    """Return the ranges that have all keys which a snapshot of the main group does not have. Raises `Moved`."""
     table: RangeTable = next(iter(state.rows("range_table")), RangeTable())
     group: GroupRow = next(iter(state.rows("range_group")), GroupRow(ownership=Ownership(is_main=True)))
     if any(row.phase for row in table.ranges):

@@ -126,7 +126,7 @@ class Controller:
             self._log.info("leadership of range transferred for balance", extra=fields(**details))
 
     async def _cancel_needless_move(self) -> None:
-        """Cancel the first move of a deleted prefix. It would never end if its range has lost the majority."""
+        """Cancel the first move of a deleted prefix. It would never end if its range has lost quorum."""
         table = self._table.get()
         move = table.find_move(MAIN)
         if move is None or move.source != MAIN or not any(each.deleting for each in table.prefixes if each.prefix == move.prefix):

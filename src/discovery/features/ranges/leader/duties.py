@@ -91,7 +91,7 @@ def install(group: RangeGroup) -> None:
 
 
 async def _prepare(group: RangeGroup, link: LeaderLink, command: c.KV | c.Txn) -> Any:
-    # The router refuses these too, but any agent can call a range without it.
+    # The router rejects these too, but any agent can call a range without it.
     if isinstance(command, c.Txn) and any(each.node or each.service or each.check for each in command.request.ops):
         raise InvalidRequest("Invalid transaction: a range stores only keys. Send operations on the catalog to a server.")
     return await prepare_locks(link, command)
@@ -102,7 +102,7 @@ async def _reconcile(group: RangeGroup, link: LeaderLink) -> None:
         await group.host.wait_for_table()
     for span in await reconcile(link, group.host.table):
         group.log.error(
-            "recovered range lacks keys that moved into it after its replica had failed; restore a backup to get them back",
+            "recovered range is missing keys that moved into it after its replica had failed; restore a backup to get them back",
             extra=fields(start=span.start, end=span.end, caution="a restore loses the writes since the backup"),
         )
     group.duties.is_reconciled = True

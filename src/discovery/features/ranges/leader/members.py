@@ -19,7 +19,7 @@ from discovery.tasks import runtime
 from discovery.telemetry import fields
 
 _MAX_TRAILING_ENTRIES: Final = 250
-"""Entries that a healthy replica may lack, as by default in autopilot."""
+"""Entries that a healthy replica may be missing, as by default in autopilot."""
 _CHECK_SECONDS: Final = 0.1
 _RATE_SECONDS: Final = 2.0
 

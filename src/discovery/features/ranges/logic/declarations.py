@@ -1,4 +1,4 @@
-"""Requests of operators as changes of the range table. Each function raises `InvalidRequest` or `NotFound` to refuse one."""
+"""Requests of operators as changes of the range table. Each function raises `InvalidRequest` or `NotFound` to reject one."""
 
 from collections.abc import Iterable
 from typing import Final
@@ -122,7 +122,7 @@ def _recover_range(survey: Survey, row: Range) -> Range:
     if survivor is None:
         raise InvalidRequest(
             f"No replica of range {row.id} with data can be reached. Start one of its servers. "
-            'If its replicas are damaged, stop the servers and see "discovery operator recover -help", which may lose writes. '
+            'If its replicas are corrupt, stop the servers and see "discovery operator recover -help", which may lose writes. '
             "Otherwise restore a backup, which loses all changes of the cluster since then."
         )
     return replace(row, replicas=(replace(survivor, leaving=False),), recovery=survivor.id)
@@ -150,7 +150,7 @@ def _require_servers(survey: Survey, count: int) -> None:
 
 
 def _require_capacity(survey: Survey, table: RangeTable) -> None:
-    """Refuse a table whose new ranges would exceed the limit for replicas. They can wait for a server that has failed."""
+    """Reject a table whose new ranges would exceed the limit for replicas. They can wait for a server that has failed."""
     missing = _list_missing_ranges(table)
     if len(missing) <= len(_list_missing_ranges(survey.table)):
         return

@@ -1,4 +1,7 @@
-"""Agreement of a recovered range with the other groups. Its surviving replica may lack the last steps of any number of moves."""
+"""Agreement of a recovered range with the other groups.
+
+Its surviving replica may be missing the last steps of any number of moves.
+"""
 
 from typing import Final
 

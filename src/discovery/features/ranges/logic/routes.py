@@ -85,7 +85,7 @@ class Routes:
         return "the main group" if group == MAIN else f"range {group}"
 
     def _find_group_of_transaction(self, operations: Sequence[TxnOp]) -> int:
-        """Decide by the prefixes alone whether to refuse, so that no split or move breaks an application."""
+        """Decide by the prefixes alone whether to reject, so that no split or move breaks an application."""
         first_keys: dict[str | None, str] = {}
         for operation in operations:
             if operation.kv is not None:

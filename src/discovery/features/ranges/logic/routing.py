@@ -8,8 +8,8 @@ Each group counts its own indexes, so a list over several groups takes two round
 1. Ask each group for the index of its last change under the prefix. The highest is the index of the result.
 2. Raise the counter of each group to that index, and only then read there.
 
-Every change that the result lacks thus has a higher index than the result. A stale read may fail to raise a counter, or read at a
-replica that is behind. Its index is then the lowest counter at which it has read.
+Every change that is missing from the result thus has a higher index than the result. A stale read may fail to raise a counter, or
+read at a replica that is behind. Its index is then the lowest counter at which it has read.
 
 The changes under a prefix are followed in the same way, so that their reader needs only one index for all ranges.
 """

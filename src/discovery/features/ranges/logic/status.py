@@ -31,7 +31,7 @@ def explain_need(survey: Survey, server_id: str) -> str:
             name = survey.get_server(server_id).name
             recover = f'"range recover -id={view.row.id}" or "-all" if its servers are lost for good; that may lose writes'
             advice = f'"range drain {name}"' if view.leader else recover
-            return f'range {view.row.id} ("{view.row.prefix}") has no majority without server {name}: first run {advice}'
+            return f'range {view.row.id} ("{view.row.prefix}") has no quorum without server {name}: first run {advice}'
     return ""
 
 
@@ -88,7 +88,7 @@ def _build_range(survey: Survey, view: RangeView) -> RangeStatus:
 
 
 def _plan_recovery(survey: Survey, view: RangeView) -> RecoveryPlan | None:
-    """Return None if the range needs no operator: it has a majority, has no keys, or its recovery is in progress."""
+    """Return None if the range needs no operator: it has a quorum, has no keys, or its recovery is in progress."""
     if view.has_majority or not view.has_data:
         return None
     survivor = view.find_survivor()

@@ -71,7 +71,7 @@ class Survey:
 
 
 def count_spare_voters(members: Iterable[MemberReport]) -> int:
-    """Return how many healthy voters a group has beyond its majority. It is negative if there is no majority."""
+    """Return how many healthy voters a group has beyond its majority. It is negative if there is no quorum."""
     voters = [member for member in members if member.voter]
     return sum(voter.healthy for voter in voters) - (len(voters) // 2 + 1)
 

@@ -82,18 +82,18 @@ class Directories:
         fsync_dir(self.root)
 
     def mark_damaged(self, range_id: int, replica_id: int) -> None:
-        """Make `delete` keep the files. Raise nothing: the replica must be replaced even if its disk refuses writes."""
+        """Make `delete` keep the files. Raise nothing: the replica must be replaced even if its disk rejects writes."""
         with suppress(OSError):
             (self.locate(range_id, replica_id) / DAMAGED).touch(0o600)
 
     def delete(self, range_id: int, replica_id: int) -> None:
-        """Delete the directory of a removed replica. That of a damaged one replaces the previous such directory of its range."""
+        """Delete the directory of a removed replica. That of a corrupt one replaces the previous such directory of its range."""
         directory = self.locate(range_id, replica_id)
         kept = self.root / f"{DAMAGED}-range-{range_id}"
         if (directory / DAMAGED).exists():
             shutil.rmtree(kept, ignore_errors=True)
             directory.rename(kept)
-            _log.warning("files of a damaged replica were kept; delete them when the range is healthy", extra=fields(folder=kept))
+            _log.warning("files of a corrupt replica were kept; delete them when the range is healthy", extra=fields(folder=kept))
         else:
             shutil.rmtree(directory)
 

@@ -131,7 +131,7 @@ class RangeGroup(GroupContext):
 
 
 class _NoForwarding:
-    """Link of a follower to its leader that refuses all requests. Callers find the leader themselves (`GroupClient`)."""
+    """Link of a follower to its leader that rejects all requests. Callers find the leader themselves (`GroupClient`)."""
 
     async def call(self, *_arguments: object, **_options: object) -> NoReturn:
         raise NoLeader
@@ -263,7 +263,7 @@ class RunningReplica:
 
     @property
     def is_voter(self) -> bool:
-        """Whether this replica serves stale reads. One that is being added or was removed may lack all recent writes."""
+        """Whether this replica serves stale reads. One that is being added or was removed may be missing all recent writes."""
         return self._replica.server_id in self._replica.configuration.voters()
 
     async def _probe(self, request: QueryOptions) -> bool:

@@ -214,7 +214,7 @@ class ReplicaHost:
                     if await self._run(row, own, log):
                         continue
                 except (CorruptLog, CorruptSnapshot) as error:
-                    log.error("replica is damaged and will be replaced", extra=fields(replica=own.id, error=error))
+                    log.error("replica is corrupt and will be replaced", extra=fields(replica=own.id, error=error))
                     self._damaged.add(own.id)
                     await RAFT_THREADS.run(self._directories.mark_damaged, range_id, own.id)
                     await self._wait_until_unassigned(own.id)

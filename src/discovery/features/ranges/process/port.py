@@ -151,7 +151,7 @@ class Port:
                 return handler(request)
             replica, method = self._select(bound, is_stale=getattr(request, "allow_stale", False))
             if method is PROBE:
-                # It is exempt from the limits: a refusal would make the caller look for another leader.
+                # It is exempt from the limits: a rejection would make the caller look for another leader.
                 replica.group.metrics.rpc_request.inc()
                 return await replica.group.dispatcher.call(method, request)
             reply = await replica.execute(method, request)
@@ -177,7 +177,7 @@ class Port:
 
 
 def _encode_failure(error: DiscoveryError, replica: RunningReplica | None) -> RequestFailed:
-    """Return the error for the caller. If an outdated replica refuses a token, the caller must ask another replica."""
+    """Return the error for the caller. If an outdated replica rejects a token, the caller must ask another replica."""
     if replica is not None and replica.group.is_outdated and isinstance(error, PermissionDenied | TokenUnknown):
         error = NoLeader(_OUTDATED)
     return wrap_error(error)

@@ -6,7 +6,7 @@ A move transfers a span from a source group to a target group:
 
 1. `Begin` (source) starts an attempt. The source notes the key of each later change in the span.
 2. `Load` (target) stores each `Chunk` that the source returns: first all rows, then the changed ones. They are not served yet.
-3. `Freeze` (source) refuses writes to the span. The chunk that then reaches the last change has `is_last`.
+3. `Freeze` (source) rejects writes to the span. The chunk that then reaches the last change has `is_last`.
 4. `Release` (source) removes the rows. Until then, `Abort` ends the attempt, and `Drop` cancels the move.
 5. `Own` (target) serves the rows, and `Publish` (main group) changes the table.
 
@@ -290,9 +290,9 @@ class EndSession(Command[None], tag=72, frozen=True):
 
 
 class SetMaxSize(Command[None], tag=73, frozen=True):
-    """Bytes of keys and values from which on a range refuses writes that add data. 0: no limit.
+    """Bytes of keys and values from which on a range rejects writes that add data. 0: no limit.
 
-    With `is_full`, it refuses them at any size, because all ranges of its prefix together have reached the limit.
+    With `is_full`, it rejects them at any size, because all ranges of its prefix together have reached the limit.
     """
 
     max_size: int

@@ -114,7 +114,7 @@ class ReplicaStatus(Record, frozen=True, kw_only=True):
 
 
 class RecoveryPlan(Record, frozen=True, kw_only=True):
-    """What a recovery would do with a range that has no majority. All values are names of servers.
+    """What a recovery would do with a range that has no quorum. All values are names of servers.
 
     `survivor` has the newest log that can be reached; it is empty if there is none. The replicas on `lost` would be given up.
     Those on `starting` are not open yet, and a recovery waits for them.
@@ -130,7 +130,7 @@ class RangeStatus(Record, frozen=True, kw_only=True):
 
     These two and `keys` are null while no reachable replica has applied its log, which needs a leader after a restart.
     `leader` is the name of a server, or empty. `healthy`: the range has a leader, and all its voters follow it.
-    Only a range without a majority has `recovery`.
+    Only a range without a quorum has `recovery`.
     """
 
     id: int = always(int)

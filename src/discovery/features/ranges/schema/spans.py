@@ -126,5 +126,5 @@ class Ownership(Record, frozen=True):
         return replace(self, spans=subtract_span(self.spans, span) if self.is_main else join_spans((*self.spans, span)))
 
     def remove(self, span: Span) -> "Ownership":
-        """Return the ownership that lacks `span`."""
+        """Return the ownership without `span`."""
         return replace(self, spans=join_spans((*self.spans, span)) if self.is_main else subtract_span(self.spans, span))

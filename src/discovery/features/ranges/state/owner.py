@@ -97,7 +97,7 @@ class Owner:
             )
 
     def find_excluded(self, prefix: str, *, can_move: bool) -> list[str]:
-        """Return the ranged prefixes of which the main group lacks keys under `prefix`. Raises `Moved`."""
+        """Return the ranged prefixes of which the main group does not have keys under `prefix`. Raises `Moved`."""
         ranged = self._table.get().prefixes
         if can_move and (self._table.get().find_prefix(prefix) or not self.ownership.is_main):
             self.check_read(prefix, is_tree=True)

@@ -42,7 +42,7 @@ _CONFIGURATION: Final[dict[str, Any]] = {
     "allow_community_extensions": False,
     "temp_directory": "",
     "threads": 1,
-    # By default, each instance starts four threads for each processor, whose stacks count toward the limit on memory.
+    # By default, each instance starts four threads for each CPU, whose stacks count toward the limit on memory.
     "async_threads": 0,
 }
 _FROM_JSON: Final = {
@@ -106,7 +106,7 @@ class Connection:
         sql = f"INSERT INTO {quote_name(name)} SELECT {', '.join(values)} FROM {source}"
         remaining = iter(rows)
         while batch := list(islice(remaining, _ROWS_PER_LOAD)):
-            # JSON from the agent can contain half of a surrogate pair, which DuckDB refuses.
+            # JSON from the agent can contain half of a surrogate pair, which DuckDB rejects.
             self.execute(sql, [json.dumps(batch, default=_encode, ensure_ascii=False).encode(errors="replace").decode()])
 
     @contextmanager

@@ -9,7 +9,7 @@ from .casts import align, cast, find_common_type, is_implicit, resolve_unknown
 from .values import UNKNOWN, Value, make_value, refuse
 
 Template: TypeAlias = str | Callable[..., Value] | None
-"""DuckDB's SQL with `{0}` for the first argument, or a function of the arguments. `None` refuses these types."""
+"""DuckDB's SQL with `{0}` for the first argument, or a function of the arguments. `None` rejects these types."""
 
 _PREFERRED: Final = ("text", "float8", "timestamptz")
 

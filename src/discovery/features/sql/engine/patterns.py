@@ -60,7 +60,7 @@ def _translate(pattern: Value, flags: Value | None = None, *, extracts: bool = T
 
 
 def _require_one_match(tokens: list[str]) -> None:
-    """Refuse patterns in which the longest match, which PostgreSQL takes, may not be the first, which RE2 takes."""
+    """Reject patterns in which the longest match, which PostgreSQL takes, may not be the first, which RE2 takes."""
     repeats = [token for token in tokens if token[0] in "*+?{"]
     if len({len(token) > 1 and token.endswith("?") for token in repeats}) > 1:
         raise refuse("extraction with both greedy and non-greedy quantifiers")
@@ -121,7 +121,7 @@ def split(text: Value, pattern: Value) -> Value:
 
 
 def _refuse_empty_match(sql: str) -> None:
-    """Refuse a pattern without a required character: the two programs continue differently after an empty match."""
+    """Reject a pattern without a required character: the two engines continue differently after an empty match."""
     tokens = [match[0] for match in _TOKEN.finditer(re.sub(r"^'\(\?si?\)|'$", "", sql))]
     if sql == _NO_PATTERN:
         return

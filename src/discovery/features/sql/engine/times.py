@@ -163,7 +163,7 @@ def measure_age_today(time: Value) -> Value:
 
 
 def change_zone(zone: Value, time: Value) -> Value:
-    """Return `time AT TIME ZONE zone`. Offsets and abbreviations are refused, because ICU reads them differently."""
+    """Return `time AT TIME ZONE zone`. Offsets and abbreviations are rejected, because ICU reads them differently."""
     name = get_constant(zone, "a time zone")
     result = "timestamp" if time.type == "timestamptz" else "timestamptz"
     if name is None:

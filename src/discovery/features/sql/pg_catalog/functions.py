@@ -72,7 +72,7 @@ FUNCTIONS: Final[Mapping[str, str]] = {
     + ")",
     "current_setting(text,bool) text": "coalesce((SELECT setting FROM temp.pg_settings WHERE lower(name) = lower({0})), "
     + f"CASE WHEN NOT {{1}} THEN {_fail(State.UNDEFINED_OBJECT, 'unrecognized configuration parameter')} END)",
-    # asyncpg turns the compiler off while it looks up types, and on again if it was on.
+    # asyncpg disables the compiler while it looks up types, and on again if it was on.
     "set_config(text,text,bool) text": "CASE WHEN {0} = 'jit' AND {1} = 'off' THEN 'off' ELSE "
     + f"{_fail(State.FEATURE_NOT_SUPPORTED, 'set_config is not supported; use SET for')} END",
     # asyncpg's pool calls this for each connection that it takes back.

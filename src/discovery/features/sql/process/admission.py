@@ -9,7 +9,7 @@ from ..tables.instances import MAX_INSTANCES
 
 _TOKEN_SHARE: Final = 0.5
 _ADDRESS_SHARE: Final = 0.75
-"""More than that of a token, because programs with different tokens often run on one host."""
+"""More than that of a token, because clients with different tokens often run on one host."""
 _RESERVED_SHARE: Final = 0.1
 _HINT: Final = "Close unused connections, or raise sql.max_connections. The table pg_stat_activity lists the connections."
 _TOKENS_HINT: Final = "Close the connections of another token, share a token, or connect to another agent."

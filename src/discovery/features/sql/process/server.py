@@ -47,7 +47,7 @@ LOGIN_SECONDS: Final = 30.0
 MAX_LOGINS: Final = 256
 """Connections that have not logged in yet. A further one replaces the oldest of the address that has the most."""
 MAX_RUNNING_STATEMENTS: Final = 8
-"""For one token, or without ACLs for one address. Further ones wait, so that other clients get their share of the processor."""
+"""For one token, or without ACLs for one address. Further ones wait, so that other clients get their share of the CPU."""
 _PAUSE_AFTER_ERROR_SECONDS: Final = 0.1
 _CLEANUP_SECONDS: Final = 1.0
 _MAX_EXHAUSTED_ROUNDS: Final = 10
@@ -215,7 +215,7 @@ class Server:
                 )
                 client.close(error)
             except HandshakeRefused as refusal:
-                _limited_log.warning("refused TLS connection", port="SQL", client=host, reason=refusal, setting=refusal.setting)
+                _limited_log.warning("rejected TLS connection", port="SQL", client=host, reason=refusal, setting=refusal.setting)
             except (OSError, asyncio.IncompleteReadError):
                 # The client has left, or was too slow. psql also leaves to ask its user for the password.
                 return

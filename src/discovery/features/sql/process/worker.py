@@ -21,9 +21,9 @@ T = TypeVar("T")
 
 _CHECK_SECONDS: Final = 0.25
 _IGNORED_PROCESSOR_SECONDS: Final = 2.0
-"""Processor time after which an interruption counts as ignored. A wait for the agent or for a busy machine harms no client."""
+"""CPU time after which an interruption counts as ignored. A wait for the agent or for a busy machine harms no client."""
 _IGNORED_SECONDS: Final = 120.0
-"""The same for work that does not use the processor."""
+"""The same for work that does not use the CPU."""
 
 
 class Interruptible(Protocol):

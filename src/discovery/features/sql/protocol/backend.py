@@ -25,7 +25,7 @@ _FLUSH: Final = b"H"
 _FUNCTION_CALL: Final = b"F"
 _ENDS_WITH_READY: Final = (_QUERY, _SYNC, _FUNCTION_CALL)
 _WITHOUT_EFFECT: Final = (_FLUSH, b"d", b"c", b"f")
-"""A client may send `CopyData`, `CopyDone` and `CopyFail` before it sees that `COPY` was refused."""
+"""A client may send `CopyData`, `CopyDone` and `CopyFail` before it sees that `COPY` was rejected."""
 _PAUSE: Final = b""
 """Item among the responses that makes `Backend.respond` return."""
 
@@ -110,7 +110,7 @@ class Backend:
     # Framing and errors
 
     def _has_message(self) -> bool:
-        """Return whether the next message can be handled or refused."""
+        """Return whether the next message can be handled or rejected."""
         if len(self._input) < messages.HEADER_BYTES:
             return False
         try:

@@ -121,7 +121,7 @@ class Names(Generic[T]):
         return self._entries[name][0]
 
     def require_free(self, name: str) -> None:
-        """Refuse a name that is in use or exceeds the limits. The empty name always works, so that a client can clean up."""
+        """Reject a name that is in use or exceeds the limits. The empty name always works, so that a client can clean up."""
         if not name:
             self.remove(name)
         elif name in self._entries:

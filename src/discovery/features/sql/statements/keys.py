@@ -91,7 +91,7 @@ def _read_batch(client: Client, keys: Sequence[str]) -> list[dict[str, Any]]:
     try:
         return [result["KV"] for result in client.put("/v1/txn", operations, {"stale": client.stale}).json()["Results"] or ()]
     except StatusError as error:
-        # `allow_write_http_from` refuses every PUT, even one that only reads.
+        # `allow_write_http_from` rejects every PUT, even one that only reads.
         is_put_refused = error.status == HTTPStatus.FORBIDDEN and error.kind not in UNKNOWN_TOKEN_KINDS
         if not is_put_refused and error.kind is not ErrorKind.ACROSS_KEY_GROUPS:
             raise

@@ -219,7 +219,7 @@ class Settings:
         return self._limit_timeout(name, value) if self._limits_ms.get(name) else value
 
     def _limit_timeout(self, name: str, value: str) -> str:
-        """Refuse a higher limit. Tools send 0 to remove a limit of their own, so it stands for the configured one."""
+        """Reject a higher limit. Tools send 0 to remove a limit of their own, so it stands for the configured one."""
         limit = _convert_duration(str(self._limits_ms[name])) or "0"
         if (_parse_duration_ms(value) or 0) > self._limits_ms[name]:
             hint = f"Raise {_TIMEOUT_KEYS[name]} in the configuration of the agent."

@@ -252,14 +252,14 @@ WRITES: Mapping[type[exp.Expr], type[Write]] = {exp.Insert: Insert, exp.Update: 
 
 
 def _require_only(node: exp.Expr, *clauses: str) -> None:
-    """Refuse clauses that sqlglot knows from other dialects, and that would otherwise be ignored."""
+    """Reject clauses that sqlglot knows from other dialects, and that would otherwise be ignored."""
     for name, value in node.args.items():
         if value and name not in clauses:
             raise SqlError(State.FEATURE_NOT_SUPPORTED, f"{name.strip('_').upper()} is not supported in a write")
 
 
 def _require_single_values(outputs: Sequence[exp.Expr]) -> None:
-    """Refuse what a query may select, but `SET` and `RETURNING` may not contain."""
+    """Reject what a query may select, but `SET` and `RETURNING` may not contain."""
     for output in outputs:
         for node in output.walk(prune=lambda node: isinstance(node, exp.Select)):
             if isinstance(node, exp.Window):

@@ -12,7 +12,7 @@ from .reading import decode
 
 
 def read_callers(client: Client) -> tuple[list[Row], str]:
-    """Return the rows, and a warning with their period and what they lack. Raises `RequestError`, `SqlError`."""
+    """Return the rows, and a warning with their period and the missing data. Raises `RequestError`, `SqlError`."""
     response = client.get(PATH, accept=(HTTPStatus.OK, HTTPStatus.NOT_FOUND))
     if response.status == HTTPStatus.NOT_FOUND:
         hint = "It needs callers { enabled = true } on all agents, and servers that have this feature."

@@ -1,4 +1,4 @@
-"""States and outputs of checks as the web interface shows them."""
+"""States and outputs of checks as the web UI shows them."""
 
 from typing import Final
 

@@ -138,7 +138,7 @@ def fold_changes(store: StateStore, request: RecentChangesRequest, may_read: May
 
 
 def _fold_keys(store: StateStore, request: RecentChangesRequest, may_read: MayRead) -> Steps[list[RecentChange]]:
-    """Return the last change of each key, folded by folder and by whether the key was deleted."""
+    """Return the last change of each key, folded by directory and by whether the key was deleted."""
     feed = store.feed
     lines = _Lines()
     depth = len(request.fold_below or "")

@@ -22,7 +22,7 @@ class Recorder:
 
     async def run(self) -> None:
         """Record until cancelled."""
-        self._server.log.debug("recording metrics for the web interface")
+        self._server.log.debug("recording metrics for the web UI")
         while True:
             await self._server.metrics.wait_for_window()
             self.record(runtime.time())

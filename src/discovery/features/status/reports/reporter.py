@@ -55,7 +55,7 @@ class Reporter:
         await self._call(server_id, schema.INTERNAL_START_RECORDING, schema.StartRecordingRequest(forwarded=True))
 
     async def _call(self, server_id: ServerId, method: Method[Request, Reply], request: Request) -> Reply | None:
-        """Return the reply of another server, or None if it has failed, is too slow or refuses the request."""
+        """Return the reply of another server, or None if it has failed, is too slow or rejects the request."""
         others = self._server.members.find_other_servers()
         if address := next((each.rpc_address for each in others if each.id == server_id), None):
             with suppress(DiscoveryError, TimeoutError):

@@ -79,7 +79,7 @@ class Disks(Part):
         """Check that one slow disk does not slow the writes."""
         fleet = self.fleet
         others = [server for server in fleet.list_sound() if server.is_server]
-        # A server that has left the leadership itself may refuse it for up to an hour.
+        # A server that has left the leadership itself may reject it for up to an hour.
         if [each.kind for each in fleet.faults] != [_SLOW] or all(
             "transferring leadership, the disk" in each.log() for each in others
         ):

@@ -1,4 +1,4 @@
-"""Hostile members, which have the folder of one client: the gossip key, and a token for their own node.
+"""Hostile members, which have the directory of one client: the gossip key, and a token for their own node.
 
 They invent and copy names, IDs, addresses and tags, and may pass the connections to their server port on to a real server.
 They also send Serf's events, queries and intents, with any Lamport time. Once they are gone, a new agent must be able to join.
@@ -159,7 +159,7 @@ class Hostile(Part):
 
     @operation(10)
     def change_hostile_tags(self, rng: random.Random) -> bool:
-        """Change the tags of a member. Gossip refuses the ID of a live member only in a join."""
+        """Change the tags of a member. Gossip rejects the ID of a live member only in a join."""
         if not self._members:
             return False
         pool, tags = rng.choice(self._members).pool, self._draw_tags(rng, rng.choice(self.fleet.machines))
@@ -330,7 +330,7 @@ class Hostile(Part):
 
         fleet.retry(check_members, HEALING_SECONDS)
         for server in fleet.servers:
-            # Joins are refused until gossip forgets a hostile member that has copied an ID.
+            # Joins are rejected until gossip forgets a hostile member that has copied an ID.
             fleet.retry(partial(fleet.call, new, "PUT", f"/v1/agent/join/{server.address}"), HEALING_SECONDS)
         fleet.retry(lambda: fleet.call(new, "PUT", f"/v1/event/fire/{new.name}"), 10)
         fleet.retry(check_event, HEALING_SECONDS)

@@ -245,7 +245,7 @@ class Operators(Part):
         nodes = {node["Node"].lower(): node["ID"] for node in fleet.call(servers[0], "GET", "/v1/catalog/nodes")}
         for machine in fleet.list_machines(datacenter):
             assert nodes.get(machine.name.lower()) == machine.config["node_id"], (
-                f"the catalog lacks {machine} with its ID: {nodes}"
+                f"the catalog does not have {machine} with its ID: {nodes}"
             )
 
     def _check_equal_states(self, datacenter: str) -> None:

@@ -1,4 +1,4 @@
-"""What the primary datacenter owns: configuration entries, intentions and roots. The others must reach its state."""
+"""What the primary datacenter owns: config entries, intentions and roots. The others must reach its state."""
 
 import json
 import random

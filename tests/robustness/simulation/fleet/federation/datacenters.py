@@ -99,7 +99,7 @@ class Datacenters(Operators):
         """Datacenters that were rebuilt since all were healthy."""
         self._needs_root = False
         self.rollbacks = 0
-        """Number of restores and promotions, which can make revoked rights valid again."""
+        """Number of restores and promotions, which can make revoked permissions valid again."""
 
     def configure(self, machine: Machine) -> None:
         fleet, config = self.fleet, machine.config
@@ -161,7 +161,7 @@ class Datacenters(Operators):
     def _delete_data(self, name: str, *, keeps_ids: bool) -> list[Fault]:
         fleet = self.fleet
         stopped = [fleet.find_part(Faults).delete_data(server, keeps_id=keeps_ids) for server in fleet.list_servers(name)]
-        # A server with damaged files cannot know that they were empty, and would keep the others from founding a cluster.
+        # A server with corrupt files cannot know that they were empty, and would keep the others from founding a cluster.
         fleet.damaged.update(fleet.list_servers(name))
         self.empty.add(name)
         self._set_origins(name, {""} if name == fleet.primary else self._origins[fleet.primary])
@@ -175,7 +175,10 @@ class Datacenters(Operators):
 
     @fault(1.5)
     def promote_datacenter(self, rng: random.Random) -> bool:
-        """Follow docs/operations/federation.md, but do not wait between the restarts. The former primary returns as an empty secondary."""
+        """Follow docs/operations/federation.md, but do not wait between the restarts.
+
+        The former primary returns as an empty secondary.
+        """
         fleet, former = self.fleet, self.fleet.primary
         name = rng.choice([each for each in NAMES if each != former])
         if not fleet.replicates_tokens or name in self.empty:
@@ -213,7 +216,7 @@ class Datacenters(Operators):
         if not self._saved:
             return False
         fleet, (name, archive, origin) = self.fleet, rng.choice(self._saved)
-        # A watcher can see the old rights before the response arrives.
+        # A watcher can see the old permissions before the response arrives.
         self.rollbacks += 1
         response = fleet.request(fleet.pick_in(rng, name), "PUT", "/v1/snapshot", archive)
         fleet.note(f"restore of {name}: {response}")
@@ -317,7 +320,7 @@ class Datacenters(Operators):
                 fleet.retry(consent, HEALING_SECONDS)
                 self.empty.add(name)
         if self.empty:
-            # Registrations that were refused meanwhile are repeated with the next full sync.
+            # Registrations that were rejected meanwhile are repeated with the next full sync.
             fleet.patient_until = fleet.now() + FULL_SYNC_SECONDS
         if self._needs_root:
             body = {"Provider": "consul", "Config": {}}

@@ -1,9 +1,9 @@
-"""Tokens, roles, policies and logins in several datacenters. No token may see a service that its rights forbid.
+"""Tokens, roles, policies and logins in several datacenters. No token may see a service that its permissions forbid.
 
-The model is a graph. Its edges lead from tokens to roles and policies, from roles to policies, and from policies to rights, which
-are pairs of a service and a datacenter. An edge is added before the write that may create it, and gets a time once its owner no
-longer has it. A result is allowed if edges lead to it that are present, or were revoked too recently or during a fault. Copies
-may mix old and new objects, so the edges need not be from the same time.
+The model is a graph. Its edges lead from tokens to roles and policies, from roles to policies, and from policies to permissions,
+which are pairs of a service and a datacenter. An edge is added before the write that may create it, and gets a time once its
+owner no longer has it. A result is allowed if edges lead to it that are present, or were revoked too recently or during a fault.
+Copies may mix old and new objects, so the edges need not be from the same time.
 """
 
 import math
@@ -71,7 +71,7 @@ class Rights(Watchers):
         """Response that a watcher may have from a lost cluster, and the index of the result that it may have missed."""
 
     def prepare(self) -> None:
-        """Start with some rights, so that the first steps can revoke and read them."""
+        """Start with some permissions, so that the first steps can revoke and read them."""
         rng = random.Random(self.fleet.create_id())
         self.fleet.disturb(*NAMES)
         for step in [self.write_policy] * 5 + [self.write_role] * 2 + [self.write_token] * 8:

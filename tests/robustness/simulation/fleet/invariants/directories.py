@@ -64,7 +64,7 @@ class Request:
     is_slow: bool = False
     returned: float = math.inf
     failed: Sequence[int] = ()
-    """Positions of the verbs that were refused."""
+    """Positions of the verbs that were rejected."""
     shown: list[Shown] | None = None
     index: int = 0
     text: str = ""
@@ -75,7 +75,7 @@ class Request:
 
 
 def _execute(verb: Verb, request: Request, rows: dict[str, Row]) -> list[tuple[str, Row]] | None:
-    """Change `rows`, and return the results of a verb, or None if it is refused."""
+    """Change `rows`, and return the results of a verb, or None if it is rejected."""
     key, old = verb.key, rows.get(verb.key, Row())
     new = old._replace(version=request.number, created=old.created or request.number, flags=request.flags)
     match verb.name:
@@ -153,9 +153,9 @@ class _Step:
         return self._read_index(state) if request.index else (True, state)
 
     def _has_refused(self, failed: list[int]) -> bool:
-        """Return whether the response names the verbs at the positions `failed` as refused.
+        """Return whether the response names the verbs at the positions `failed` as rejected.
 
-        The leader may refuse locks before it proposes a transaction, unless an earlier verb may free them. The response then
+        The leader may reject locks before it proposes a transaction, unless an earlier verb may free them. The response then
         names no other verbs.
         """
         verbs, refused = self.request.verbs, list(self.request.failed)

@@ -292,7 +292,7 @@ class Model:
         elif reason == "requested lease not found" and call.lease:
             self._check_end(call.lease, call.returned, call.returned_at, call)
         else:
-            assert (call.method, reason) == ("Put", "key not found"), f"unexpected refusal of {call}"
+            assert (call.method, reason) == ("Put", "key not found"), f"unexpected rejection of {call}"
             states = self._list_states(call.floor, call.returned)
             assert states is None or any(call.request.key not in state for state in states), f"the key exists: {call}"
 

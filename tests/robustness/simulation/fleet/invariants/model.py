@@ -7,7 +7,7 @@ It is written from these rules, and shares no code with the agent:
   belongs to another service, it continues under an ID with the prefix `duplicate:`. Updates of the old ID still reach it.
 - A new check is critical, unless its definition has a status. A check that is registered again for the same service may keep
   its status. A check whose address is broken fails.
-- A reload or a start applies the files, and removes what earlier files defined. A file cannot be refused at a start. So if
+- A reload or a start applies the files, and removes what earlier files defined. A file cannot be rejected at a start. So if
   the ID of a check is reserved or used twice, the check may be replaced, or run under an ID with the prefix `duplicate:`.
 - After the token of a registration was deleted, the instance may be missing or outdated. It is still never returned if it fails.
 """

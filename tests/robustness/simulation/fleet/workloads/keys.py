@@ -38,7 +38,8 @@ class LockOperation:
             case "acquire":
                 return holder in (None, self.session) and self.session not in destroyed, (self.session, destroyed)
             case "release":
-                # A range frees a lock shortly after the end of its session (docs/advanced/ranges.md), so the holder may be faster.
+                # A range frees a lock shortly after the end of its session (docs/advanced/ranges.md), so the holder may be
+                # faster.
                 is_late = self.is_ranged and holder is None and self.session in destroyed
                 return holder == self.session or is_late, (None, destroyed)
             case "destroy":
@@ -122,7 +123,7 @@ class Keys(Part):
         self._values[key].append(write)
         method, body = ("PUT", write.argument.encode()) if write.argument else ("DELETE", None)
         response = await self._send(machine, method, f"kv/{key}{query}", body)
-        # A restore may give a value another index, so a refused comparison says nothing about the value.
+        # A restore may give a value another index, so a rejected comparison says nothing about the value.
         if response.status == REFUSED or (response.status == 200 and not response.json()):
             self._values[key].remove(write)
         elif response.status == 200:

@@ -129,7 +129,7 @@ class Services(Part):
             assert response.status == 200 or self.fleet.is_disturbed, f"new token on {node}: {response}"
             if response.status == 200:
                 self.token, self.accessor = response.json()["SecretID"], response.json()["AccessorID"]
-                # As in Consul, a follower refuses a token until it has applied its creation.
+                # As in Consul, a follower rejects a token until it has applied its creation.
                 self.fleet.sleep(0.2)
         return bool(self.token)
 

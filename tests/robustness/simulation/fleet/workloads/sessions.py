@@ -325,7 +325,7 @@ class Sessions(Part):
         while self._is_working and rounds > 0 and session.machine in self.fleet.machines:
             holder = await self._read(session.machine, session.key, rng.choice(["", "?consistent"]))
             rounds -= holder == session.id
-            # Mostly wait until the lock is free. A holder writes its key again, and the others try what must be refused.
+            # Mostly wait until the lock is free. A holder writes its key again, and the others try what must be rejected.
             if holder == "" or (holder and rng.random() < 0.3 and (is_main or holder != session.id)):
                 kind = "release" if holder and rng.random() < 0.3 else "acquire"
                 if not (await self._write(session, kind)).is_ok:

@@ -13,7 +13,7 @@ from .background import Background
 _RULES: Final = 'key_prefix "" { policy = "write" } agent_prefix "" { policy = "read" }'
 _REVOCATION_SECONDS: Final = 1.0
 _LAG_SECONDS: Final = 5.0
-"""Further time for a follower with a slow disk or link. As in Consul, it refuses a token until it has applied its creation."""
+"""Further time for a follower with a slow disk or link. As in Consul, it rejects a token until it has applied its creation."""
 _WITH_BAD_SERVER_SECONDS: Final = 38.0
 """`acl.token_ttl` and 7 s for a server that does not reply, and the usual second."""
 

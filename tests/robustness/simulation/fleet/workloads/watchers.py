@@ -26,7 +26,10 @@ class Watcher:
         self.machine, self.path, self.mode, self.token = machine, path, mode, token
         self.last: Response | None = None
         self.has_new_token = False
-        """Whether another token may have got its secret. The results of that one have no higher index (docs/reference/http-api.md)."""
+        """Whether another token may have got its secret.
+
+        The results of that one have no higher index (docs/reference/http-api.md).
+        """
         self.task = fleet.spawn(self._run(fleet, report))
 
     async def _run(self, fleet: Fleet, report: Callable[[Any], object]) -> None:

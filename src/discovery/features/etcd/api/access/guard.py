@@ -135,7 +135,7 @@ class Guard:
             store.authorizer.require_root(call.caller)
 
     async def _decide(self, call: Call, size: int, was_enabled: bool) -> None:
-        """Decide with the newest state, because this server may lack a login or a grant. Raises `EtcdError`."""
+        """Decide with the newest state, because this server may be missing a login or a grant. Raises `EtcdError`."""
         backend = self._backend
         rule = RULES[call.route.path]
         self._context.admit(call)

@@ -1,4 +1,4 @@
-"""Refusal of the calls that a learner does not serve. Source: the behaviour of etcd 3.5."""
+"""Rejection of the calls that a learner does not serve. Source: the behaviour of etcd 3.5."""
 
 from dataclasses import replace
 from functools import partial

@@ -91,7 +91,7 @@ class StoreView:
 
 
 def hash_buckets(buckets: Buckets) -> Steps[int]:
-    """Return the CRC-32 of all names, keys and values. etcd uses CRC-32C, which the standard library lacks."""
+    """Return the CRC-32 of all names, keys and values. etcd uses CRC-32C, which the standard library does not have."""
     checksum = 0
     for name in sorted(buckets):
         checksum = zlib.crc32(name, checksum)

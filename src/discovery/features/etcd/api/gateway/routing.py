@@ -96,7 +96,7 @@ class Gateway:
             return error_reply(Status.NOT_FOUND, "Not Found")
         if request.method != "POST":
             return error_reply(Status.UNIMPLEMENTED, "Method Not Allowed")
-        # Reads are refused too, because etcd's CORS headers would show their results to any page.
+        # Reads are rejected too, because etcd's CORS headers would show their results to any page.
         if request.head.is_from_browser and (refusal := self._browsers.find_refusal(headers)):
             return error_reply(Status.PERMISSION_DENIED, clean_text(refusal))
         route = self._router.routes.get(method.path)

@@ -106,7 +106,7 @@ class Context:
         self._header_term = self._header_member_id = self._header_revision = -1
         self._header = self._encoded_ids = self._encoded_term = b""
         self._is_starting = True
-        """Whether the server still waits for its first leader. A refusal then would end the watches of reconnecting clients."""
+        """Whether the server still waits for its first leader. A rejection then would end the watches of reconnecting clients."""
         self._streams: OrderedSet[Call] = OrderedSet()
         self.tasks.spawn(keep_running(self._monitor_leader))
 

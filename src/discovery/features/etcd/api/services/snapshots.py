@@ -102,7 +102,9 @@ class SnapshotService:
             async with asyncio.timeout(_CATCH_UP_SECONDS):
                 await self._backend.barrier()
         except (TimeoutError, EtcdError):
-            _log.warning("no leader has confirmed the state of this server, its etcd snapshot or hash may lack recent writes")
+            _log.warning(
+                "no leader has confirmed the state of this server, its etcd snapshot or hash may be missing recent writes"
+            )
 
 
 async def _wait_for_client(call: Call) -> None:

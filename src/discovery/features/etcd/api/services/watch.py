@@ -200,8 +200,9 @@ class WatchStream(Subscriber):
             self._answer_progress_request()
 
     # --- Progress -----------------------------------------------------------------------------------------------------
-    # Clients resume after the revision of a progress response. So it must be neither above an event that a watcher still lacks,
-    # nor below what a watcher already has. The latter happens if the client comes from a server that is ahead of this one.
+    # Clients resume after the revision of a progress response. So it must be neither above an event that a watcher has yet to
+    # receive, nor below what a watcher already has. The latter happens if the client comes from a server that is ahead of this
+    # one.
 
     def _request_progress(self, revision: int) -> None:
         self._progress_revision = revision

@@ -21,7 +21,7 @@ T = TypeVar("T")
 _DELETION: Final = m.Event(type=m.Event.DELETE).SerializeToString()
 _BATCH_CHANGES: Final = 1000
 _BATCH_BYTES: Final = 512 * 1024
-"""Size after which a batch takes no further revision. Many gRPC clients refuse messages above 4 MiB."""
+"""Size after which a batch takes no further revision. Many gRPC clients reject messages above 4 MiB."""
 _CHANGES_PER_STEP: Final = 64
 _get_revision: Final = attrgetter("pair.mod_revision")
 

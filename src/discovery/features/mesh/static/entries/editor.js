@@ -1,4 +1,4 @@
-/** @file Editing of a configuration entry: text, validation by the servers, review, and saving with compare-and-set. */
+/** @file Editing of a config entry: text, validation by the servers, review, and saving with compare-and-set. */
 import { Actions, Button } from "../../../ui/static/components/actions.js";
 import { Code, notify } from "../../../ui/static/components/dialog.js";
 import { Shape } from "../../../ui/static/components/page.js";

@@ -1,4 +1,4 @@
-/** @file Pages of one configuration entry, and of a new one. */
+/** @file Pages of one config entry, and of a new one. */
 import { confirmAction } from "../../../ui/static/actions/confirm.js";
 import { Actions, Button } from "../../../ui/static/components/actions.js";
 import { copy } from "../../../ui/static/components/dialog.js";

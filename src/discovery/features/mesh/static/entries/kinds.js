@@ -1,4 +1,4 @@
-/** @file Kinds of configuration entries, each with its purpose and a minimal example. */
+/** @file Kinds of config entries, each with its purpose and a minimal example. */
 import { rule } from "../../../ui/static/components/actions.js";
 
 const PARENTS = [{ Kind: "api-gateway", Name: "edge" }];

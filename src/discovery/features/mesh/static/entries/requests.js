@@ -1,4 +1,4 @@
-/** @file Reads, validation and conditional writes of configuration entries. Entries stay text, which keeps long numbers exact. */
+/** @file Reads, validation and conditional writes of config entries. Entries stay text, which keeps long numbers exact. */
 import { cli, shell } from "../../../ui/static/actions/confirm.js";
 import { path, request, send } from "../../../ui/static/core/api.js";
 import { link } from "../../../ui/static/core/router.js";

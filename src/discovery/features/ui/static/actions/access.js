@@ -5,7 +5,7 @@ import { cli, confirmAction, shell } from "./confirm.js";
 export function deleteObject(kind, id, name) {
   confirmAction({
     title: `Delete this ${kind}?`,
-    text: kind === "token" ? "All requests with it are refused from now on." : "Tokens that use it lose its permissions.",
+    text: kind === "token" ? "All requests with this token will be denied." : "Tokens that use it lose its permissions.",
     items: [name],
     verb: `Delete ${kind}`,
     isDestructive: true,

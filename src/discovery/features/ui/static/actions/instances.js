@@ -54,7 +54,7 @@ export async function deregister(instances, all) {
   const withAgent = instances.filter((instance) => instance.hasAgent).length;
   const agents = withAgent ? ", and their agents remove them too" : "";
   const others = withAgent ? "Some have no agent" : "They have no agent";
-  const risk = withAgent < instances.length ? ` ${others}, and return if a program such as consul-k8s registers them again.` : "";
+  const risk = withAgent < instances.length ? ` ${others}, and return if a tool such as consul-k8s registers them again.` : "";
   confirmAction({
     ...(await describeRemoval(instances, all)),
     title: `Deregister ${nameInstances(instances)}?`,

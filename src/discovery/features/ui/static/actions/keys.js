@@ -1,4 +1,4 @@
-/** @file Actions on a key or a folder. They affect only the keys that their dialog lists. */
+/** @file Actions on a key or a directory. They affect only the keys that their dialog lists. */
 import { encodeKeys } from "../core/api.js";
 import { count } from "../core/format.js";
 import { keyLink, navigate } from "../core/router.js";
@@ -53,7 +53,7 @@ async function copyEntry(entry, Key, isMove) {
   if (isMove) await deleteEntries([entry]);
 }
 
-/** Return the new name of `key`. A folder remains a folder, and a key that is sent to a folder retains its last segment. */
+/** Return the new name of `key`. A folder remains a folder, and a key that is moved to a folder retains its last segment. */
 function resolveTarget(key, typed) {
   const name = typed.replace(/^\/+/, "");
   if (isFolder(key)) return isFolder(name) ? name : `${name}/`;

@@ -3,7 +3,7 @@
  * A group is a Raft group: `{name, voters}`, each voter with the `id` of a server and `isHealthy`.
  */
 
-/** Return the groups that would have no majority without these servers. */
+/** Return the groups that would have no quorum without these servers. */
 export function findStopped(groups, serverIds) {
   const countRemaining = (voters) => voters.filter(({ id, isHealthy }) => isHealthy && !serverIds.includes(id)).length;
   return groups.filter(({ voters }) => countRemaining(voters) <= voters.length / 2);

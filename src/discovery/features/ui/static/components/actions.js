@@ -22,7 +22,7 @@ async function findMissingRule(rules) {
   return "";
 }
 
-/** Return the first of the rules that the token lacks, as text. Empty: none, or unknown. Undefined: the check is running. */
+/** Return the first rule that the token is missing, as text. Empty: none, or unknown. Undefined: the check is running. */
 export function useMissingRule(rules) {
   const key = agent.hasAcls && agent.canWrite && rules.length ? JSON.stringify(rules) : "";
   const { data, error } = useLoad(key, () => findMissingRule(rules));
@@ -31,7 +31,7 @@ export function useMissingRule(rules) {
 
 /** @typedef {{label: string, run: () => any, shortcut?: string, kind?: string}} Action */
 
-/** Button for an `Action`. `missing` is the rule that the token lacks for it. */
+/** Button for an `Action`. `missing` is the rule that the token does not have for it. */
 export function Button({ label, run, shortcut, kind, missing }) {
   const start = () => missing || attempt(run);
   useKeys({ [shortcut]: start });
@@ -43,7 +43,7 @@ export function Button({ label, run, shortcut, kind, missing }) {
 }
 
 /**
- * Buttons for actions that write. They are disabled if the token lacks one of `needs`, and absent if it can write nothing.
+ * Buttons for actions that write. They are disabled if the token is missing one of `needs`, and absent if it can write nothing.
  * @param {{actions: Action[], needs: object[]}} props
  */
 export function Actions({ actions, needs }) {

@@ -37,7 +37,7 @@ export async function attempt(action) {
   }
 }
 
-/** Load and open a dialog of the folder `dialogs/`. */
+/** Load and open a dialog of the directory `dialogs/`. */
 export const loadDialog = (name) => attempt(async () => openDialog((await import(`../dialogs/${name}.js`)).default));
 
 /** Copy text. `navigator.clipboard` is not available on pages without TLS. */
@@ -69,7 +69,7 @@ export function Dialog({ title, kind, mayClose = () => true, children }) {
   function cancel(event) {
     if (mayClose()) closeDialog();
     else if (event.cancelable) event.preventDefault();
-    // Browsers let a page refuse only the first of several presses.
+    // Browsers let a page reject only the first of several presses.
     else element.current.addEventListener("close", () => element.current?.showModal(), { once: true });
   }
   return html`

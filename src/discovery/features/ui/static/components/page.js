@@ -137,7 +137,7 @@ export function Imported({ module, isQuiet, ...props }) {
   return html`<${Loaded} query=${{ ...query, reload: () => location.reload() }} ...${props} />`;
 }
 
-/** Default export of a module in a feature's folder `static/`. `isQuiet`: nothing is shown while the module loads. */
+/** Default export of a module in a feature's directory `static/`. `isQuiet`: nothing is shown while the module loads. */
 export function Lazy({ feature, module, props, isPart, isQuiet }) {
   return html`
     <${Imported} module="../../${feature}/static/${module}" isPart=${isPart} isQuiet=${isQuiet}>

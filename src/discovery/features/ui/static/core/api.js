@@ -44,7 +44,7 @@ export function logOutOtherTabs() {
   if (secret) logins.postMessage({ kind: "logout", secret });
 }
 
-/** Start of a command line for a PUT request. With access control, it sends the token that the commands of the program use. */
+/** Start of a command line for a PUT request. With ACLs, it sends the token that the CLI uses. */
 export const CURL_PUT = `curl -X PUT${agent.hasAcls ? ' -H "X-Consul-Token: $CONSUL_HTTP_TOKEN"' : ""}`;
 
 /** Return the time of the agent in milliseconds. */

@@ -5,7 +5,7 @@ import { route } from "./router.js";
 
 export const MEMBER_STATES = ["unknown", "alive", "leaving", "left", "failed"];
 
-/** Return the program and release of a member. Consul has no tag `release`. */
+/** Return the product and release of a member. Consul has no tag `release`. */
 export const describeRelease = (tags) =>
   tags.release ? `discovery ${tags.release}` : `build ${(tags.build ?? "").split(":")[0]}`;
 

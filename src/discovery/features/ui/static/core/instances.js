@@ -104,7 +104,7 @@ export function useInstances(name) {
   const isReady = query.data && (proxies.data || proxies.error);
   const data = useMemo(() => isReady && toInstances(query.data, proxies.data), [query.data, proxies.data, !isReady]);
   const hasProxies = Object.keys(proxies.data ?? {}).length > 0;
-  // The read of the proxies is refused if the token may not see the service, which then has no instances.
+  // The read of the proxies is rejected if the token may not see the service, which then has no instances.
   return { ...(proxies.error && !query.error && data?.length ? proxies : query), data, hasProxies };
 }
 

@@ -55,7 +55,7 @@ export const linkIn = (datacenter, ...segments) => toPath([datacenter, ...segmen
 /** Return whether browser and agent accept the name in a path, and leave it unchanged. */
 export const fitsInPath = (name) => !/^\/|\/\/|(^|\/)\.\.?(\/|$)|(?! )[\p{C}\p{Z}]/u.test(name);
 
-/** Return the address of a key or folder. */
+/** Return the address of a key or directory. */
 export function keyLink(key) {
   if (!fitsInPath(key)) return `${link("kv")}?${new URLSearchParams({ key })}`;
   return link("kv", ...key.split("/")) + (key && !key.endsWith("/") ? "/edit" : "");

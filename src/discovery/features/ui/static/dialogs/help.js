@@ -25,7 +25,7 @@ export default function Help() {
   return html`
     <${Dialog} title="Keyboard" kind="help">
       <dl>${Object.entries(KEYS).map(renderKey)}</dl>
-      <p class="quiet">You can turn off the single-letter shortcuts in Settings.</p>
+      <p class="quiet">You can disable the single-letter shortcuts in Settings.</p>
       <${CloseButton} />
     <//>`;
 }

@@ -10,7 +10,7 @@ await loadStyle(import.meta.resolve("./forms.css"));
 const MAX_SUGGESTIONS = 6;
 const pluck = (field) => (objects) => objects.map((object) => object[field]);
 
-/** `isFiltered`: the list lacks the names that the token may not read. */
+/** `isFiltered`: the list omits the names that the token may not read. */
 const SOURCES = {
   service: { target: "catalog/services", toNames: Object.keys, isFiltered: true },
   node: { target: "catalog/nodes", toNames: pluck("Node"), isFiltered: true },

@@ -84,7 +84,7 @@ function useConditionalWrite(entry, name, onSaved) {
   return { base, stored, conflict, save };
 }
 
-/** Editor for `entry`. If its key is a folder, the user names a new key. `onClose` receives the name after saving. */
+/** Editor for `entry`. If its key is a directory, the user names a new key. `onClose` receives the name after saving. */
 export function Editor({ entry, onClose }) {
   const [name, setName] = useState(entry.Key);
   const { stored, conflict, save } = useConditionalWrite(entry, name, () => {

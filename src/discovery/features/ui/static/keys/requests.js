@@ -5,12 +5,12 @@ import { fromBase64 } from "./values.js";
 
 export const isFolder = (key) => key === "" || key.endsWith("/");
 
-/** Return the folder that contains a key or folder. */
+/** Return the directory that contains a key or directory. */
 export const parentFolder = (key) => key.slice(0, key.slice(0, -1).lastIndexOf("/") + 1);
 
 const transact = async (operation) => ((await send("PUT", "txn", [{ KV: operation }])).Results ?? []).map((result) => result.KV);
 
-/** Return the entry of a key, or all entries below a folder, as the leader has them. */
+/** Return the entry of a key, or all entries below a directory, as the leader has them. */
 export async function readEntries(key) {
   if (fitsInPath(key)) return (await send("GET", path`kv/${key}` + (isFolder(key) ? "?recurse" : ""))) ?? [];
   return (await transact({ Verb: "get-tree", Key: key })).filter((entry) => isFolder(key) || entry.Key === key);
@@ -23,7 +23,7 @@ export function useEntry(key) {
   return fitsInPath(key) ? watched : polled;
 }
 
-/** Return a query for the names of the keys and folders in a folder. */
+/** Return a query for the names of the keys and directories in a directory. */
 export function useFolder(folder) {
   const watched = useWatch(fitsInPath(folder) ? path`kv/${folder}?keys&separator=/` : "", { isSecondary: true });
   const polled = usePoll(fitsInPath(folder) ? "" : folder, async () => (await readEntries(folder)).map((entry) => entry.Key));

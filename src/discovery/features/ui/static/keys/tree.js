@@ -1,4 +1,4 @@
-/** @file Left column of Keys: the content of a folder, or the results of a search below it. */
+/** @file Left column of Keys: the content of a directory, or the results of a search below it. */
 import { List } from "../components/list.js";
 import { Empty, FilterInput, Loaded } from "../components/page.js";
 import { useKeySearch } from "../core/api.js";
@@ -61,7 +61,7 @@ function FolderContent({ names, folder, current }) {
   return html`<${List} items=${items} label="Keys" kind="key" renderRow=${renderRow} />`;
 }
 
-/** `listing` is the query for the folder. The parameter `below` preserves the scope of a search while a result is open. */
+/** `listing` is the query for the directory. The parameter `below` preserves the scope of a search while a result is open. */
 export function Tree({ folder, current, listing, params }) {
   const filter = params.get("filter") ?? "";
   const scope = params.get("below")?.slice(1) ?? folder;

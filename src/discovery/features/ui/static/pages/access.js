@@ -39,7 +39,7 @@ const listFacts = (object) => [
 ];
 
 function Details({ kind, row: { key, name, object } }) {
-  // The list of policies lacks their rules.
+  // The list of policies omits their rules.
   const query = useLoad(`${key} ${object.ModifyIndex}`, (signal) =>
     kind === "policy" ? read(path`acl/policy/${key}`, signal) : object,
   );
@@ -92,7 +92,7 @@ export default function Access({ segments: [requested, id], params }) {
   const missing = useMissingRule([rule("acl", "", "read")]);
   const query = useWatch(agent.hasAcls && missing === "" ? `acl/${tab}` : "");
   if (!agent.hasAcls)
-    return html`<${Headline} title="Access" text="Access control is off.">The setting acl.enabled turns it on.<//>`;
+    return html`<${Headline} title="Access" text="ACLs are disabled.">Set acl.enabled to enable them.<//>`;
   const refusal = loginOr(`the ${tab}`, { text: `This page needs ${missing}.` });
   if (missing) return html`<${Headline} title="Access" ...${refusal} /><${Empty} needs=${missing} />`;
   const filter = (params.get("filter") ?? "").toLowerCase();

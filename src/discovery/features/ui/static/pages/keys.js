@@ -1,4 +1,4 @@
-/** @file Keys: search and folders on the left, the value on the right. Opening an address never writes. */
+/** @file Keys: search and directories on the left, the value on the right. Opening an address never writes. */
 import { cli, shell } from "../actions/confirm.js";
 import { exportKeys, listKeyActions } from "../actions/keys.js";
 import { Actions, Button, rule } from "../components/actions.js";
@@ -17,7 +17,7 @@ import { isFolder, parentFolder, useEntry, useFolder } from "../keys/requests.js
 import { Tree } from "../keys/tree.js";
 import { describeValue } from "../keys/values.js";
 
-/** Return the key or folder of an address. Only the last segment is a verb. */
+/** Return the key or directory of an address. Only the last segment is a verb. */
 function parseAddress(segments, params) {
   if (params.has("key")) return { key: params.get("key") };
   const last = segments.at(-1);

@@ -24,7 +24,7 @@ function describeState(instances, affected) {
 
 function describeClients(instances, affected) {
   const served = selectServed(instances);
-  if (!served.length) return `Clients ${agent.hasAcls && !instances.length ? "with the same rights " : ""}get no address.`;
+  if (!served.length) return `Clients ${agent.hasAcls && !instances.length ? "with the same permissions " : ""}get no address.`;
   const share = `Clients are sent to ${number(served.length)} of ${number(instances.length)}`;
   if (!served.every(isHealthy)) return `${share}, because the service is below its panic threshold.`;
   const areOthers = affected.length && !isHealthy(affected[0]) && served.length + affected.length === instances.length;
