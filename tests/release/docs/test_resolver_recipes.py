@@ -85,7 +85,7 @@ def test_recipes_let_curl_reach_a_service_by_its_name(tmp_path: Path) -> None:
     if missing := [program for program, path in paths.items() if path is None]:
         # pip cannot install a resolver. `.ci/run` provides all three, and fails on this skip.
         pytest.skip(f"{missing[0]} is not installed")
-    call = read_recipe(DOCS / "guides/dns.md", "Call a service by its name")
+    call = read_recipe(DOCS / "guides/dns.md", "Test DNS forwarding")
     recipes = [(program, read_recipe(DOCS / "guides/dns.md", f"Forward DNS with {program}") + call) for program in paths]
     recipes.append(("systemd-resolved", read_recipe(CLUSTER_PAGE, "Connect the resolver")))
     with network(1) as hosts:

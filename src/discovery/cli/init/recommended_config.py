@@ -120,7 +120,7 @@ _CLIENT: Final = """
 # Allow script checks, but only if they are defined in the files of this directory.
 enable_local_script_checks = true
 
-# Keep the services of this machine in the catalog while the agent restarts. To remove the machine for good, see "init -retire".
+# Keep the services of this machine in the catalog while the agent restarts. To decommission the machine, see "init -retire".
 leave_on_terminate = false
 
 dns_config {
@@ -215,13 +215,13 @@ Domains=~{domain}
 """,
     "dnsmasq": """\
 server=/{domain}/127.0.0.1#8600
-# Accept private addresses, also with stop-dns-rebind.
+# Allow private addresses even if stop-dns-rebind is set.
 rebind-domain-ok=/{domain}/
 """,
     "unbound": """\
 server:
   do-not-query-localhost: no
-  # The zone has no signatures, has private addresses, and may be below a name that unbound blocks.
+  # Allow this unsigned zone and its private addresses.
   domain-insecure: "{domain}"
   private-domain: "{domain}"
   local-zone: "{domain}" transparent

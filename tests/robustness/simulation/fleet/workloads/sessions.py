@@ -153,7 +153,7 @@ class _Operation:
             return is_taken or self.called < delay_ends or (lost_by is not None and not self.is_calm), lock
         if is_holder:
             return True, lock._replace(value=self.value)
-        # The leader cannot delay a lock behind a holder whose own lock is not committed yet (docs/guides/kv.md).
+        # The leader cannot delay a lock behind a holder whose own lock is not committed yet.
         is_early = (
             lost_by is not None and self.returned < lost_by.earliest_end + lost_by.delay and not self.may_skip_delay(lost_by)
         )
