@@ -1,1 +1,1 @@
-"""Budget of everyday operations: counts of their work, which may not grow unnoticed (docs/contributing/testing.md#budget)."""
+"""Limits on the work that everyday operations may do (docs/contributing/testing.md#performance-budget)."""

@@ -10,9 +10,7 @@ FILE: Final = Path(__file__).with_suffix(".txt")
 _MAX_GROWTH_PERCENT: Final = Figures(calls=2, messages=0, bytes=10, syncs=0)
 _MAX_IDLE_GROWTH_PERCENT: Final = Figures(calls=10, messages=10, bytes=10, syncs=0)
 """Limits for `idle_minute`, whose counts depend on timers with random periods."""
-_HEADING: Final = (
-    "# Work of all agents for one operation. `scripts/dev/budget --write` writes this file (docs/contributing/testing.md#budget)."
-)
+_HEADING: Final = "# Work per operation, from `scripts/dev/budget --write` (docs/contributing/testing.md#performance-budget)."
 
 
 def format_figures(figures: Mapping[str, Figures]) -> str:

@@ -1,4 +1,4 @@
-"""consul-k8s 1.8.0 against our agent: its catalog sync, and its own tests. See docs/contributing/testing.md."""
+"""Catalog sync and test suite of consul-k8s 1.8.0. docs/contributing/testing.md describes the two variables."""
 
 import json
 import os

@@ -40,7 +40,7 @@ CLUSTER_ERRORS: Final = ("No path to datacenter", "Failed to reload: ", "TLS for
 KNOWN_TO_PROGRAMS: Final = re.compile(
     r"Invalid Session TTL |(raft apply failed: )?(invalid session \"|apply failed: (Missing (node|check)|Check ))"
 )
-"""Prefixes of the session errors that keep Consul's status 500, because clients rely on it (docs/reference/compatibility.md)."""
+"""Prefixes of session errors that keep Consul's status 500, because clients rely on it (tests/compatibility/differences.md)."""
 
 DOCUMENT: Final[Any] = build_document(list_routes(load_schema()))
 

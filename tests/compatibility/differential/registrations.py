@@ -1,8 +1,8 @@
 """Registrations at an agent that the sequences leave out.
 
 After each of them, the programs intentionally have different states, so that most later reads would differ. Most are in
-`docs/reference/compatibility.md`, "Checks and agents". A write can be rejected, so all that a sequence has sent counts as still
-registered.
+`tests/compatibility/differences.md`, "Checks and agents". A write can be rejected, so everything that a sequence has sent
+counts as still registered.
 """
 
 from collections import defaultdict

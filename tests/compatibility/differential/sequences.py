@@ -58,7 +58,7 @@ class Step(msgspec.Struct, frozen=True, omit_defaults=True):
 
 _NAMES: Final = {
     "service": words("web web web db db api gate web-sidecar-proxy | WEB consul"),
-    # For a name in other letter case, Consul applies only some entries of the service (docs/reference/compatibility.md).
+    # For a name in other letter case, Consul applies only some entries of the service (tests/compatibility/differences.md).
     "chain": words("web web web db db api | gate"),
     "gateway": GATEWAYS,
     "node": Choice(NODES.usual, ("N1",)),
@@ -478,7 +478,7 @@ class _Sequence:
             return body | {"Node": "remote" if self._is_remote and self._topic != "queries" else "server"}
         if self._rng.random() < 0.9:
             body.setdefault("NodeChecks", ["c2"])
-        # In these cases Consul drops the checks of one field, and we keep them (docs/reference/compatibility.md).
+        # In these cases Consul drops the checks of one field, and we keep them (tests/compatibility/differences.md).
         if "NodeChecks" in body and (not body["NodeChecks"] or body.get("Checks") in ([], ["serfHealth"])):
             body.pop("Checks", None)
         return body
@@ -555,8 +555,7 @@ class _Sequence:
             return replace(delete, endpoint=f"DELETE config/{kind}")
         entry = self._bodies.create(KINDS[kind], Kind=kind, Name=None if kind == "mesh" else name)
         if kind == "service-defaults" and entry.keys() - bodies.list_fields(KINDS[kind], "1.8").keys():
-            # Without a protocol, such an entry means TCP only in Consul (docs/reference/compatibility.md), and all later chains
-            # would differ.
+            # Without a protocol, only Consul assumes TCP (see differences.md), and all later chains would differ.
             entry.setdefault("Protocol", bodies.PROTOCOLS.draw(rng))
         if splits := entry.get("Splits"):
             entry["Splits"] = [
@@ -570,9 +569,7 @@ class _Sequence:
         return replace(self._step("PUT config" + (" !cas" if rng.random() < 0.05 else ""), entry), endpoint=f"PUT config/{kind}")
 
     def _describe_gateways(self) -> tuple[list[Step], list[Writer]]:
-        """Return the first steps and the writers of a sequence on gateways.
-
-        They avoid two cases of docs/reference/compatibility.md.
+        """Return the first steps and the writers of a sequence on gateways. They avoid two cases in differences.md.
 
         Each gateway keeps one kind, because Consul treats any instance with the name of the entry as the gateway. The catalog
         does not change under a wildcard, because the services that Consul links to it depend on the order of the writes.

@@ -27,8 +27,7 @@ def vary(rng: random.Random, request: str, body: Any, release: str) -> tuple[str
     path, _, query = target.partition("?")
     parameters = query.split("&") if query else []
     flags = [position for position, each in enumerate(parameters) if each.partition("=")[0] in FLAGS]
-    # We never redirect a write, because many clients would repeat it as a read and report success
-    # (docs/reference/compatibility.md).
+    # We never redirect a write, because many clients would repeat it as a read and report success (see differences.md).
     # Service IDs are taken literally.
     is_redirected = method == "GET" and not path.startswith(("agent/service/", "agent/health/service/id/"))
     changes = ["parameter"] + ["slash"] * is_redirected + ["flag"] * 4 * bool(flags)

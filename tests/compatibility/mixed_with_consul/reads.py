@@ -241,7 +241,7 @@ def list_reads() -> Iterator[Read]:
         values = dict(VALUES)
         if expressions := next((each for pattern, each in FILTERS.items() if re.match(pattern, template)), None):
             values["filter"] = (*expressions, *INVALID_FILTERS)
-        # These clusters have no peers, and Consul ignores `?peer` at most routes (docs/reference/compatibility.md).
+        # These clusters have no peers, and Consul ignores `?peer` at most routes (tests/compatibility/differences.md).
         names = [each["name"] for each in operations["get"]["parameters"] if each["in"] == "query" and each["name"] != "peer"]
         assert set(names) <= values.keys(), f"{template} has no values for {set(names) - values.keys()}: see VALUES and FILTERS"
         yield Read(template, paths, {name: values[name] for name in names})

@@ -1,4 +1,4 @@
-"""Tests of address templates with several interfaces. The results are those of go-sockaddr, except as `divergences.md` says."""
+"""Tests of address templates with several interfaces. The results are those of go-sockaddr, except as `differences.md` says."""
 
 import pytest
 

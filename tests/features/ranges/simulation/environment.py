@@ -8,7 +8,7 @@ from .scheduler import Scheduler
 
 
 class Violation(Exception):
-    """Broken invariant. `number` is that in docs/contributing/testing.md."""
+    """Broken invariant. `number` is its number in `invariants.py`."""
 
     def __init__(self, number: int, text: str) -> None:
         super().__init__(f"invariant {number}: {text}")

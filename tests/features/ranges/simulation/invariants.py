@@ -1,6 +1,12 @@
-"""The invariants of docs/contributing/testing.md.
+"""Invariants of ranges. The state changes only when a group applies a command, so they are checked after each command.
 
-The state changes only when a group applies a command, so they are checked after each.
+1. At most one group serves a key, and no other store has it.
+2. Only clients change values. Each group of keys is linearizable, and replicas agree.
+3. Each change to a key has a higher index. A move changes no index.
+4. A change that is missing from a result has a higher index than the result, and wakes its blocking query.
+5. A lock has one holder and keeps its lock-delay. It is released only after its session is invalidated, and within 1 s if there
+   are no faults.
+6. Every move finishes, and a leader aborts a freeze that lasts too long.
 """
 
 from dataclasses import dataclass, field
