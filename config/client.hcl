@@ -43,7 +43,7 @@ callers {
 # Allow script checks, but only if they are defined in the files of this directory.
 enable_local_script_checks = true
 
-# Keep the services of this machine in the catalog while the agent restarts. To remove the machine for good, see "init -retire".
+# Keep the services of this machine in the catalog while the agent restarts. To decommission the machine, see "init -retire".
 leave_on_terminate = false
 
 dns_config {

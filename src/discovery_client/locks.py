@@ -270,7 +270,7 @@ class Contender:
             async with aclosing(AsyncKeys(self._connection).watch(self._key)) as entries:
                 async for entry in entries:
                     if not entry or entry.session != self._session:
-                        return "its session has ended, or the key was released" if entry else "the key was deleted"
+                        return "its session was invalidated, or the key was released" if entry else "the key was deleted"
 
     async def _keep_renewing(self, held: HeldLock) -> str:
         is_failing = False
@@ -281,7 +281,7 @@ class Contender:
                 return held._reason
             try:
                 if not await self._renew():
-                    return "its session has ended"
+                    return "its session was invalidated"
                 held._extend(self._valid_until)
                 if is_failing:
                     log.warning("the session of the lock %s is renewed again", self._key)

@@ -15,12 +15,12 @@ Json: TypeAlias = dict[str, Any]
 PATH: Final = "/v1/callers"
 _REASONS: Final = {
     "down": "agent is down",
-    "off": "feature is off",
+    "off": "feature is disabled",
     "consul": "runs Consul",
     "dropped": "dropped entries",
     "silent": "does not report",
-    "gap": "did not count for a time",
-    "datacenter": "does not answer, or has the feature disabled",
+    "gap": "gap in recording",
+    "datacenter": "does not respond, or has the feature disabled",
     "peers": "their lookups are not visible here",
 }
 
@@ -74,7 +74,7 @@ def has_only_gaps(answer: Json) -> bool:
 def describe_coverage(answer: Json) -> str:
     """Return sentences that state the period of a result, and which data is missing from it."""
     until = f", until {_format_span(answer['To'], answer['Time'])} ago" if answer.get("Time", "") > answer["To"] else ""
-    sentences = [f"The answer covers {_format_span(answer['From'], answer['To'])}, since {answer['From']}{until}."]
+    sentences = [f"This report covers {_format_span(answer['From'], answer['To'])}, since {answer['From']}{until}."]
     if has_only_gaps(answer):
         sentences.append(f"It is complete since {max(lack['To'] for lack in answer['Lacking'])}, and has gaps before that.")
     elif lacking := dict.fromkeys(f"{name_lack(lack)} ({explain_lack(lack)})" for lack in answer["Lacking"]):
@@ -82,9 +82,9 @@ def describe_coverage(answer: Json) -> str:
     if answer["Hidden"]:
         sentences.append("Services and nodes that your token cannot read are omitted.")
     if answer["Truncated"]:
-        sentences.append("It has only the latest callers, because there are too many.")
+        sentences.append("Only the latest callers are shown, because there are too many.")
     if len(sentences) == 1:
-        sentences.append(f"All agents have reported{'' if answer['Complete'] else ', but its period is shorter than requested'}.")
+        sentences.append(f"All agents have reported{'' if answer['Complete'] else ', but the period is shorter than requested'}.")
     return " ".join(sentences)
 
 

@@ -187,7 +187,7 @@ class Semaphore:
             live = _find_live_sessions(pairs)
             if self._session not in live:
                 # The others would take the place of this holder while its command runs.
-                raise RequestError("the session has ended")
+                raise RequestError("the session was invalidated")
             holders = [holder for holder in listed if holder in live or self._is_delayed(holder)]
             if self._session in holders or len(holders) < self._limit:
                 self.acquired_at = read_clock()

@@ -11,7 +11,7 @@ from .flags import Arguments, Flag
 
 FORMAT: Final = Flag(
     "format",
-    help='Output format: "pretty" for people, "json" for scripts.',
+    help='Output format: "pretty" or "json".',
     default="pretty",
     metavar="pretty|json",
 )

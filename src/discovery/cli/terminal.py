@@ -42,7 +42,7 @@ def confirm(effect: str) -> None:
     """Ask for a confirmation of `effect`, which begins with a verb. Raise `CommandError` unless the user types "yes"."""
     print(f'Type "yes" to {effect}: ', end="", flush=True)
     if not (answer := sys.stdin.readline()):
-        raise CommandError("\nError! The input has ended without an answer. In a script, set -yes. Nothing was changed.")
+        raise CommandError("\nError! Reached the end of input without an answer. In a script, set -yes. Nothing was changed.")
     if answer.strip() != "yes":
         raise CommandError("Nothing was changed")
 

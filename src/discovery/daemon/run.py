@@ -179,7 +179,7 @@ class _Process:
                 _log.info("Caught second signal, Exiting", extra=fields(signal=name))
                 self._agent.finish(self._get_signal_status())
             else:
-                _log.info("the agent is already stopping; to end it at once, press Ctrl-C again or send SIGKILL")
+                _log.info("the agent is already stopping; to exit immediately, press Ctrl-C again or send SIGKILL")
             return
         self._signalled_at = now
         asyncio.get_running_loop().call_later(_START_AFTER_SIGNAL_SECONDS, self._abandon_start)

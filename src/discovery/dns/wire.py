@@ -43,7 +43,7 @@ TC: Final = 0x0200
 RD: Final = 0x0100
 RA: Final = 0x0080
 INSPECTS: Final = 0x0040
-"""The reserved bit Z, which other clients leave at 0 (RFC 1035, section 4.1.1). `doctor` sets it, so that it is no caller."""
+"""The reserved bit Z, which other clients leave at 0 (RFC 1035, section 4.1.1). `doctor` sets it to not count as a caller."""
 CD: Final = 0x0010
 RCODE: Final = 0x000F
 _COPIED_FLAGS: Final = OPCODE | RD | CD

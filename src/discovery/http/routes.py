@@ -86,7 +86,7 @@ class Route(msgspec.Struct, frozen=True):
         """Return whether the handler gets the name `subpath` of an unclean path. `raw_path` still has its percent escapes."""
         if self.literal_names is None:
             return False
-        # Every object must be removable. Routes that only write report an unknown name, and escaped slashes are no accident.
+        # Every object must be removable. Routes that only write report an unknown name, and escaped slashes are deliberate.
         if "GET" not in self.methods or (method == "DELETE" and is_clean(raw_path)):
             return True
         return re.fullmatch(self.literal_names, subpath, re.DOTALL) is not None

@@ -269,7 +269,7 @@ class Folder(Generic[T]):
             return self._decode(path.read_bytes())
         except (OSError, msgspec.DecodeError, ValueError) as error:
             if self._record_type in (SavedState, SavedHeartbeat, SavedDefaults):
-                _log.info("corrupt file was deleted; the agent replaces it by itself", extra=fields(file=path, error=error))
+                _log.info("corrupt file was deleted; the agent recreates it", extra=fields(file=path, error=error))
                 self._pending.remove(path)
                 return None
             _log.error(

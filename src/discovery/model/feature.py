@@ -12,7 +12,7 @@ A feature is a directory in `features/`. Its modules have the same names in ever
 | `agent.py`    | `run(agent)`, an asynchronous context manager             | if enabled                                        |
 | `client.py`   | `run(client)`, a task that may set a `KeyRouter`          | by client agents, while a server has `client_tag` |
 | `validation.py` | defaults, errors and warnings (`config/features.py`)    | if one of its `keys` is set                       |
-| `commands.py` | commands of the program                                   | when called                                       |
+| `commands.py` | CLI commands                                              | when called                                       |
 | `static/`     | its pages of the web UI                                   | by the browser, on demand                         |
 """
 

@@ -26,12 +26,12 @@ from discovery.telemetry import fields
 PEERS_FILE: Final = "peers.json"
 
 _INFO: Final = """\
-If a majority of the servers is lost for good, the file peers.json in this directory tells the remaining servers to continue as a
+After permanent quorum loss, a peers.json file in this directory tells the remaining servers to continue as a
 cluster of their own. The command "discovery operator recover" does the same, and checks more before it changes anything.
 
 1. Stop all remaining servers.
 2. On each of them, create the file peers.json in this directory. It lists all remaining servers and is the same everywhere.
-   Leave out servers that have lost their log: they cannot vote, and join by themselves later.
+   Leave out servers that have lost their log: they cannot vote, and rejoin automatically later.
 
 [
   {

@@ -1,4 +1,4 @@
-"""Connections between the replicas: delivers Raft messages, and notices when the process of the leader has ended."""
+"""Connections between the replicas: delivers Raft messages, and notices when the leader process has exited."""
 
 import asyncio
 import logging
@@ -155,7 +155,7 @@ class RaftTransport:
         for _ in range(_PROBES):
             address = self._addresses.find(leader_id)
             if address and await self._dialer.is_port_closed(address, timeout=self._dial_timeout):
-                self._log.info("process of the leader has ended", extra=fields(leader=leader_id))
+                self._log.info("leader process has exited", extra=fields(leader=leader_id))
                 self._replica.report_dead(leader_id)
                 return
             await asyncio.sleep(_PROBE_INTERVAL)

@@ -109,7 +109,7 @@ async def test_holder_is_cancelled_when_its_lock_is_destroyed(
                     raise
 
     async with server.connect() as agent:
-        with pytest.raises(LockLost, match="session has ended" if destroyed == "session" else "key was deleted"):
+        with pytest.raises(LockLost, match="session was invalidated" if destroyed == "session" else "key was deleted"):
             await hold()
         task = asyncio.current_task()
         assert task is not None

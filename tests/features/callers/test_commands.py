@@ -101,7 +101,7 @@ def test_status_has_a_line_about_callers(agents: tuple[Agent, Agent]) -> None:
     for name, code in (("only", 0), ("ONLY.service.dc1.consul", 0), ("v9.only.service.consul", 2)):
         result = run(client, f"status {name}")
         assert (result.code, result.out.splitlines()[-1].startswith("Callers: c1; the last lookup was ")) == (code, True)
-    assert run(client, "status idle").out.splitlines()[-1].startswith("Callers: none seen. The answer covers ")
+    assert run(client, "status idle").out.splitlines()[-1].startswith("Callers: none seen. This report covers ")
     assert json.loads(run(client, "status -format=json only").out)["Callers"]["Callers"][0]["Node"] == "c1"
     assert "Callers" not in run(client, "status c1.node.consul").out
 
@@ -122,7 +122,7 @@ def test_commands_are_no_callers(agents: tuple[Agent, Agent]) -> None:
         assert run(client, command).code == 0
     client.dns("typo.service.consul")
     until(lambda: "typo" in run(client, "callers -missing").out, "the next report")
-    assert run(client, "callers -unused").out.startswith("No lookup of these services was seen:\n  idle\n\nThe answer covers ")
+    assert run(client, "callers -unused").out.startswith("No lookup of these services was seen:\n  idle\n\nThis report covers ")
     assert {count for _, count in list_callers(client)} == {1}
 
 

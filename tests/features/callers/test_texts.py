@@ -19,7 +19,7 @@ from discovery.model.read_purposes import COUNTING_HEADER
 from tests.framework.command_line import FakeAgent
 
 START, END = "2030-01-01T08:00:00Z", "2030-01-31T08:00:00Z"
-COVERAGE = f"The answer covers 30 d, since {START}."
+COVERAGE = f"This report covers 30 d, since {START}."
 REASONS = [value for name, value in vars(schema).items() if name.isupper() and value == name.lower()]
 CHANGE = Response(200, 0, b"", "", [COUNTING_HEADER])
 QUESTIONS = {"db": "service=db", "-node=n1": "node=n1", "-unused": "unused=", "-missing": "missing="}
@@ -72,7 +72,7 @@ def test_empty_answer_states_its_period_and_all_that_it_lacks(agent: FakeAgent, 
 
     assert "All agents have reported." in show(complete=True)
     assert "shorter than requested" in show()
-    assert show(hidden=True).startswith("As far as your token may see, no ")
+    assert show(hidden=True).startswith("As far as your token can see, no ")
     texts = [show(hidden=True), show(truncated=True)]
     texts += [show(lacking=[Lack(node="n7", datacenter="dc1", reason=reason, start=START, end=END)]) for reason in REASONS]
     assert len(set(texts)) == 10

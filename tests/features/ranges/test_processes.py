@@ -112,7 +112,7 @@ def test_process_starts_with_a_prefix_and_applies_request_limits(tmp_path: Path)
 def test_killed_process_is_noticed_without_a_timeout_and_restarted(cluster: SecureCluster) -> None:
     (client,) = cluster.clients
     write(client, "killed", b"before")
-    noticed = count_in_logs(cluster, "process of the leader has ended")
+    noticed = count_in_logs(cluster, "leader process has exited")
 
     def kill_leader() -> bool:
         leader = cluster.find_range_leader(PREFIX)
@@ -121,7 +121,7 @@ def test_killed_process_is_noticed_without_a_timeout_and_restarted(cluster: Secu
         wait_for(client, "killed", b"before")
         until(lambda: [each for each in list_range_processes(leader) if each != process], "the next process")
         assert "signal 9" in leader.log()
-        return count_in_logs(cluster, "process of the leader has ended") > noticed
+        return count_in_logs(cluster, "leader process has exited") > noticed
 
     # On a busy machine, the replica may have lost its leadership just before.
     until(kill_leader, "a follower to notice the end of the process", SETTLE_SECONDS)

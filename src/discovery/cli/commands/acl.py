@@ -15,7 +15,7 @@ ACL: Final = Group(
         "reset": LazyCommand("acl_setup:RESET", "Creates a new management token if all others are lost"),
         "role": LazyCommand("acl_objects:ROLE", "Manages ACL roles"),
         "set-agent-token": LazyCommand("acl_setup:SET_AGENT_TOKEN", "Sets a token that the agent uses for its own requests"),
-        "suggest": LazyCommand("acl_decisions:SUGGEST", "Writes a policy for the requests that a token has sent"),
+        "suggest": LazyCommand("acl_decisions:SUGGEST", "Suggests a policy based on the requests that a token has sent"),
         "token": LazyCommand("acl_objects:TOKEN", "Manages ACL tokens"),
         "translate-rules": LazyCommand("acl_setup:TRANSLATE_RULES", "Converts rules from the format before Consul 1.4"),
         "why": LazyCommand("acl_decisions:WHY", "Explains whether a token has a permission"),

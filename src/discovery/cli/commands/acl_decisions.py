@@ -105,7 +105,7 @@ DENIALS: Final = Action(
 )
 SUGGEST: Final = Action(
     "acl suggest [options]",
-    "Writes a policy for the requests that a token has sent",
+    "Suggests a policy based on the requests that a token has sent",
     _suggest,
     (*SERVER_FLAGS, FORMAT, Flag("accessor", help="Accessor ID of the token. Default: requests without a token.")),
     "Run the agents in report mode first, until all applications have done their usual work.",

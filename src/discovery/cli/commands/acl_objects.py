@@ -377,7 +377,7 @@ def _contains(items: Sequence[Mapping[str, Any]], item: Mapping[str, Any]) -> bo
     return any(all(present.get(name) == value for name, value in item.items()) for present in items)
 
 
-_ID_HELP: Final = "ID, or its first characters if no other ID begins with them."
+_ID_HELP: Final = "ID, or a unique prefix of it."
 _METADATA: Final = Flag("meta", FlagType.BOOL, "Whether to show the hash and the indexes.")
 _NO_MERGE: Final = Flag("no-merge", FlagType.BOOL, "Whether to replace all fields, instead of only those that are given.")
 _MERGE_FLAGS: Final = {
@@ -390,7 +390,7 @@ _MERGING: Final = tuple(
     Flag(flag, FlagType.BOOL, f"Whether to add the given {flag.removeprefix('merge-').replace('-', ' ')} to the existing ones.")
     for flag in _MERGE_FLAGS.values()
 )
-DESCRIPTION: Final = Flag("description", help="Description for people.")
+DESCRIPTION: Final = Flag("description", help="Human-readable description.")
 _LINKS: Final = (
     Flag("policy-id", FlagType.LIST, "ID of a policy. May be repeated."),
     Flag("policy-name", FlagType.LIST, "Name of a policy. May be repeated."),

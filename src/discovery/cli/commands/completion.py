@@ -111,7 +111,7 @@ def _create_action(shell: str, template: str, format_case: Callable[[Command], s
 
 COMPLETION: Final = Group(
     "completion",
-    "Prints a script with which a shell completes commands and flags",
+    "Prints a shell completion script",
     {
         "bash": _create_action("bash", _BASH, _format_bash_case, "> ~/.local/share/bash-completion/completions/discovery"),
         "fish": _create_action("fish", _FISH, _format_fish_case, "| source"),

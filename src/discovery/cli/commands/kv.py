@@ -367,7 +367,7 @@ KV: Final = Group(
             "Deletes a key, or all keys with a prefix",
             _delete,
             (*SERVER_FLAGS, FORMAT, *_CAS_FLAGS, Flag("recurse", FlagType.BOOL, "Whether to delete all keys with the prefix.")),
-            'To bring back a deleted key, use its history ("kv rollback KEY") or a backup ("snapshot restore -key=KEY FILE").',
+            'To restore a deleted key, use its history ("kv rollback KEY") or a backup ("snapshot restore -key=KEY FILE").',
             examples=("app/port", "-recurse app/"),
         ),
         "export": Action(

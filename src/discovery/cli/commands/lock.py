@@ -148,7 +148,7 @@ def _close_session(session: Session) -> None:
         with subprocesses.defer_interrupts():
             session.close()
     except RequestError as error:
-        print(f"Session {session.id} could not be closed, it will expire by itself: {error}", file=sys.stderr)
+        print(f"Session {session.id} could not be closed, it will expire: {error}", file=sys.stderr)
 
 
 def _clean_up(args: Arguments, lock: DistributedLock) -> None:
@@ -242,7 +242,7 @@ LOCK: Final = Action(
     ),
     "The lock is the key <prefix>/.lock. It is compatible with all clients of Consul. If the servers do not confirm the lock "
     "for 10s, the command and its child processes get SIGTERM, and 3s later SIGKILL. The same happens if `lock` is killed. "
-    "While it waits for the lock, the command outlasts outages and restarts of the agent, with a new session if necessary.",
+    "While it waits for the lock, the command survives outages and restarts of the agent, with a new session if necessary.",
     own_arguments=1,
     examples=("locks/report ./report.sh",),
 )

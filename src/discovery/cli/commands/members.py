@@ -128,6 +128,6 @@ FORCE_LEAVE: Final = Action(
         _WAN,
         Flag("prune", FlagType.BOOL, "Whether to remove the member from the list of members immediately."),
     ),
-    "If the member is still running, it joins again by itself.",
+    "If the member is still running, it rejoins automatically.",
     examples=("host3",),
 )

@@ -278,10 +278,10 @@ OPERATOR: Final = Group(
         "replication": LazyCommand(
             "operator_replication:REPLICATION", "Shows and resumes the replication from the primary datacenter"
         ),
-        "usage": LazyCommand("operator_usage:USAGE", "Shows how much the catalog contains"),
+        "usage": LazyCommand("operator_usage:USAGE", "Shows catalog usage statistics"),
         "recover": LazyCommand(
             "operator_recover:RECOVER",
-            "Restores a cluster from the surviving servers after the permanent loss of a majority",
+            "Restores a cluster from the surviving servers after permanent quorum loss",
         ),
     },
     examples=("operator raft list-peers", "operator autopilot get-config"),

@@ -262,7 +262,7 @@ def _create_survivor_document(survivor: Survivor) -> dict[str, Any]:
 
 RECOVER: Final = Action(
     "operator recover [options] DATA_DIR [DATA_DIR ...]",
-    "Restores a cluster from the surviving servers after the permanent loss of a majority",
+    "Restores a cluster from the surviving servers after permanent quorum loss",
     _recover,
     (
         FORMAT,

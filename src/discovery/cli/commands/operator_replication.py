@@ -60,11 +60,11 @@ REPLICATION: Final = Group(
         ),
         "accept-primary": Action(
             "operator replication accept-primary [options]",
-            "Lets a secondary datacenter copy from a primary one that is another cluster",
+            "Lets a secondary datacenter replicate from a rebuilt primary datacenter",
             _accept_primary,
             SERVER_FLAGS,
             "This deletes the policies, roles, global tokens, intentions and config entries that the primary datacenter "
-            'does not have, also those that deny. Run "discovery snapshot save" first. It needs operator:write and acl:write, or '
+            'does not have, including deny rules. Run "discovery snapshot save" first. It needs operator:write and acl:write, or '
             "a management token of the new primary datacenter.",
         ),
     },

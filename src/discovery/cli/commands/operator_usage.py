@@ -58,7 +58,7 @@ def _format_section(title: str, columns: Sequence[str], rows: Sequence[Sequence[
 
 USAGE: Final = Group(
     "operator usage",
-    "Shows how much the catalog contains",
+    "Shows catalog usage statistics",
     {
         "instances": Action(
             "operator usage instances [options]",

@@ -162,7 +162,7 @@ SERVICES: Final = Group(
             examples=("-id=web",),
         ),
         "drain": DRAIN,
-        "zombies": LazyCommand("services_zombies:ZOMBIES", "Lists instances whose registration may be left over"),
+        "zombies": LazyCommand("services_zombies:ZOMBIES", "Lists instances whose registration may be stale"),
     },
     examples=("services register -name=web -port=8080", "services register web.hcl", "services deregister -id=web"),
 )

@@ -72,7 +72,7 @@ def _wait_until_deregistered(client: Client, node: str, ids: Sequence[str]) -> N
 
 DRAIN: Final = ArgumentFirstAction(
     "services drain [options] SERVICE",
-    "Removes a service of the agent from health results and DNS, and deregisters it after a waiting time",
+    "Removes a service of the agent from health results and DNS, and deregisters it after a delay",
     _drain,
     (
         *AGENT_FLAGS,

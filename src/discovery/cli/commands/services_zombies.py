@@ -212,7 +212,7 @@ def _write_first_seen(path: Path, first_seen: Mapping[CriticalCheck, float]) -> 
 
 ZOMBIES: Final = Action(
     "services zombies [options]",
-    "Lists instances whose registration may be left over",
+    "Lists instances whose registration may be stale",
     _list_zombies,
     (
         *SERVER_FLAGS,

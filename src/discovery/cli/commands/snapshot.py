@@ -505,9 +505,13 @@ SNAPSHOT: Final = Group(
                     metavar="kv/prefix",
                 ),
                 Flag("dry-run", FlagType.BOOL, "Whether to list the changes of -key and -only without making them."),
-                Flag("yes", FlagType.BOOL, "Whether to restore without a confirmation. Only a terminal is asked for one."),
+                Flag(
+                    "yes",
+                    FlagType.BOOL,
+                    "Whether to restore without a confirmation. There is no prompt if stdin is not a terminal.",
+                ),
             ),
-            "To bring back one deleted key, use -key. With -key and -only, the command first lists the keys that it will change. "
+            "To restore one deleted key, use -key. With -key and -only, the command first lists the keys that it will change. "
             "Without them, it replaces the whole state of the servers: tokens, users and permissions that were revoked after the "
             "snapshot was saved become valid again.",
             examples=("backup.snap", "-key=app/port backup.snap", "-only=kv/app/ -dry-run backup.snap"),

@@ -125,13 +125,13 @@ _CERT: Final = Group(
     {
         "create": Action(
             "tls cert create [options]",
-            "Creates a certificate for an agent or for the command line",
+            "Creates a certificate for an agent or for the CLI",
             _create_certificate,
             (
                 FORMAT,
                 Flag("server", FlagType.BOOL, "Whether the certificate is for a server."),
                 Flag("client", FlagType.BOOL, "Whether the certificate is for a client agent."),
-                Flag("cli", FlagType.BOOL, "Whether the certificate is for the command line."),
+                Flag("cli", FlagType.BOOL, "Whether the certificate is for the CLI."),
                 Flag("dc", help="Datacenter of the agent.", default="dc1"),
                 Flag("domain", help="Domain of the agents.", default="consul"),
                 Flag("node", help="Node name, for the additional name <node>.server.<datacenter>.<domain>. Requires -server."),
@@ -145,7 +145,7 @@ _CERT: Final = Group(
             "free number.",
             examples=("-server", "-client"),
         ),
-        "renew": LazyCommand("tls_renew:RENEW", "Replaces certificates by new ones with the same key and names"),
+        "renew": LazyCommand("tls_renew:RENEW", "Renews certificates, keeping the same key and names"),
     },
     examples=("tls cert create -server", "tls cert create -client", "tls cert renew"),
 )

@@ -140,7 +140,7 @@ def _sign_again(former: x509.Certificate, authority: Authority, days: int) -> x5
 
 RENEW: Final = Action(
     "tls cert renew [options] [FILE...]",
-    "Replaces certificates by new ones with the same key and names",
+    "Renews certificates, keeping the same key and names",
     _renew,
     (
         FORMAT,

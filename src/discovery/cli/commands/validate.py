@@ -17,7 +17,7 @@ from discovery.daemon.preflight import check_data_dir, check_definitions, find_u
 _FLAGS: Final = (
     Flag("config-format", FlagType.TEXT, "Format of all files, `hcl` or `json`, regardless of their extensions."),
     Flag("data-dir", FlagType.TEXT, "Data directory, if the agent gets it from its own -data-dir."),
-    Flag("etcd-config", FlagType.TEXT, "YAML file of etcd, which is validated together with the other files."),
+    Flag("etcd-config", FlagType.TEXT, "etcd YAML configuration file, which is validated together with the other files."),
     Flag("partial", FlagType.BOOL, "Whether the files are only a part of a configuration, such as one file with services."),
     Flag("quiet", FlagType.BOOL, "Whether to print only errors."),
     Flag("require-certificates", FlagType.BOOL, "Whether a certificate or key that is missing or unreadable is an error."),

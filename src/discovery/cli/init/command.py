@@ -92,7 +92,7 @@ _DEFAULTS: Final = Cluster(())
 
 _ENVIRONMENT: Final = """\
 {notice} Your settings belong in site.sh in this directory.
-# Settings of the command line for this cluster. Load them in bash or zsh with:  . {operator}/env.sh
+# CLI settings for this cluster. Load them in bash or zsh with:  . {operator}/env.sh
 discovery_files=$(CDPATH= cd "$(dirname "${{BASH_SOURCE[0]:-$0}}")" && pwd)
 export CONSUL_HTTP_ADDR="https://{address}"
 # If that server is down, the commands of discovery use the next one. Other tools read only CONSUL_HTTP_ADDR.
@@ -507,7 +507,7 @@ def _choose_primary(args: Arguments, former: _Record | None, datacenters: Mappin
         raise CommandError("-promote replaces the settings of an existing secondary datacenter. Check -dc, and add -overwrite.")
     if primary in servers:
         raise CommandError(
-            f"The servers of {primary} would remain primary too. Stop them for good, and delete their directories."
+            f"The servers of {primary} would remain primary too. Stop them permanently, and delete their directories."
         )
     return ""
 

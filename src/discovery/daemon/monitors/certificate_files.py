@@ -33,7 +33,7 @@ Normally, the agent has renewed the certificate before then.
 """
 
 _RENEW_ISSUED: Final = "see the warnings about its renewal in this log; replace a root with PUT /v1/connect/ca/configuration"
-_RENEW: Final = 'renew it with "discovery tls cert renew", the agent uses the new one at once'
+_RENEW: Final = 'renew it with "discovery tls cert renew", the agent picks up the new one automatically'
 _REPLACE: Final = "rotate the CA as docs/operations/rotate-credentials.md describes, which takes several steps"
 
 

@@ -59,9 +59,9 @@ def _format_findings(args: Arguments, answer: Json) -> str:
         return _format_columns([_describe_row(caller, answer) for caller in rows])
     if answer["Unused"]:
         return "\n".join(["No lookup of these services was seen:", *(f"  {escape_unprintable(one)}" for one in answer["Unused"])])
-    start = "As far as your token may see, no" if answer["Hidden"] else "No"
+    start = "As far as your token can see, no" if answer["Hidden"] else "No"
     if args.flag("unused"):
-        return f"{start} registered service is without a lookup."
+        return "All services that your token can read are in use." if answer["Hidden"] else "All services are in use."
     if args.flag("missing"):
         return f"{start} lookup of a name without an instance was seen."
     subject = f" at {args.text('node')}" if args.text("node") else "".join(f" of {name}" for name in args.positional)
@@ -110,14 +110,14 @@ def _format_columns(rows: Sequence[Mapping[str, str]]) -> str:
 
 CALLERS: Final = ArgumentFirstAction(
     "callers [options] [SERVICE]",
-    "Shows which nodes look up a service, how, and when last",
+    "Shows which nodes look up a service, how, and when",
     _show_callers,
     (
         *AGENT_FLAGS,
         *(flag for flag in SERVER_FLAGS if flag.name == "datacenter"),
         FORMAT,
         Flag("node", help="Node whose lookups are shown.", refuses_empty=True),
-        Flag("unused", FlagType.BOOL, "Whether to list the registered services without a lookup."),
+        Flag("unused", FlagType.BOOL, "Whether to list the registered services that were not looked up."),
         Flag("missing", FlagType.BOOL, "Whether to show the lookups of names that have no instance."),
         Flag(
             "since",
@@ -127,9 +127,8 @@ CALLERS: Final = ArgumentFirstAction(
             refuses_empty=True,
         ),
     ),
-    "Without SERVICE or a question, it shows all lookups. Each answer ends with the period that it covers, and the agents that "
-    "are missing. Behind a forwarding resolver, the caller is that resolver's machine, "
-    "and a client that keeps an address does not "
-    "ask again. The agents need callers { enabled = true }.",
+    "Without arguments, it shows all lookups. The output ends with the period that it covers, and any agents whose data is "
+    "missing. Behind a forwarding resolver, the caller is the resolver's machine. A client that caches an address makes no "
+    "further lookups. Requires callers { enabled = true } on the agents.",
     examples=("db", "api.service.west.peer.consul", "-node=web1", "-unused", "-missing -since=1h"),
 )

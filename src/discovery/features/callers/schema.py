@@ -64,7 +64,7 @@ class Lack(Record, frozen=True, kw_only=True):
     - `consul`: the agent is Consul's.
     - `dropped`: the agent had to drop entries.
     - `silent`: the agent counts, but its reports do not arrive, for example because its token does not have `node:write`.
-    - `gap`: the agent did not count for a time, or has lost counts in a crash.
+    - `gap`: the agent gap in recording, or has lost counts in a crash.
     - `datacenter`: that datacenter does not answer, has the feature disabled, or rejects the token.
     - `peers`: the service is exported to cluster peers, whose lookups this cluster does not see.
     """

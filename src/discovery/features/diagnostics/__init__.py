@@ -9,7 +9,7 @@ FEATURE: Final = Feature(
     paths=("/debug/pprof/",),
     cli={
         "debug": "Collects a bundle for a bug report, without secrets",
-        "doctor": "Finds problems of an agent and its cluster",
+        "doctor": "Diagnoses problems with an agent and its cluster",
         "troubleshoot": "Diagnoses network problems",
     },
 )

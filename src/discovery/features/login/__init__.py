@@ -12,7 +12,7 @@ FEATURE: Final = Feature(
     cli={
         "acl auth-method": "Manages ACL auth methods",
         "acl binding-rule": "Manages ACL binding rules",
-        "login": "Creates a token for credentials of a different system",
+        "login": "Exchanges credentials from an auth method for a token",
         "logout": "Deletes a token that `login` created",
     },
     methods=(

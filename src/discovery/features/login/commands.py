@@ -67,7 +67,7 @@ def _logout(args: Arguments) -> None:
 _NO_AWS: Final = "there is no auth method of the type aws-iam"
 LOGIN: Final = Action(
     "login [options]",
-    "Creates a token for credentials of a different system",
+    "Exchanges credentials from an auth method for a token",
     _login,
     (
         *SERVER_FLAGS,

@@ -77,7 +77,7 @@ def _count(chunks: Iterable[bytes], progress: Progress) -> Iterator[bytes]:
 def _list_shared_flags(program: str) -> tuple[Flag, ...]:
     stop_example = f"ssh {{host}} systemctl stop {program.lower()}"
     return (
-        Flag("dry-run", FlagType.BOOL, "Whether to only check the configuration and show what would be taken over."),
+        Flag("dry-run", FlagType.BOOL, "Whether to only check the configuration and show what would be migrated."),
         Flag("yes", FlagType.BOOL, f"Whether to skip the confirmation before {program} is stopped."),
         Flag(
             "stop-command",
@@ -101,8 +101,8 @@ _CONSUL: Final = Action(
     partial(_migrate, "consul"),
     (
         *AGENT_FLAGS,
-        Flag("accept-losses", FlagType.BOOL, "Whether to continue although the listed data cannot be taken over."),
-        Flag("accept-broken-agents", FlagType.BOOL, "Whether to continue although the listed agents may stop working."),
+        Flag("accept-losses", FlagType.BOOL, "Whether to continue even though the listed data cannot be migrated."),
+        Flag("accept-broken-agents", FlagType.BOOL, "Whether to continue even though the listed agents may stop working."),
         Flag("writers-stopped", FlagType.BOOL, "Whether all writers to Consul are stopped. Required for a single server."),
         *_list_shared_flags("Consul"),
     ),
@@ -121,7 +121,7 @@ _ETCD: Final = Action(
         Flag("cacert", help="CA file for etcd's certificates. Default: trusted-ca-file."),
         Flag("cert", help="File with a client certificate for etcd. Default: cert-file."),
         Flag("key", help="File with the key of -cert."),
-        Flag("user", help="User of etcd with the role root, as `NAME` or `NAME:PASSWORD`."),
+        Flag("user", help="etcd user with the root role, as `NAME` or `NAME:PASSWORD`."),
         *_list_shared_flags("etcd"),
     ),
     "Run it once for each member, with that member's flags and ETCD_* variables, with -manifest, or with the flags of `agent`. "
@@ -143,12 +143,12 @@ MIGRATE: Final = Group(
 )
 EXPORT: Final = Action(
     "snapshot export [options] SNAPSHOT FILE",
-    "Converts a snapshot to one that Consul restores",
+    "Converts a snapshot so that Consul can restore it",
     _export,
     (
         Flag("format", help="Product that will restore FILE.", default="consul", metavar="consul"),
         Flag("release", help="Release of the Consul servers, such as 1.16.4. Required.", metavar="version"),
-        Flag("accept-losses", FlagType.BOOL, "Whether to write FILE although Consul cannot hold the listed data."),
+        Flag("accept-losses", FlagType.BOOL, "Whether to write FILE even though Consul cannot hold the listed data."),
     ),
     "SNAPSHOT is a file of `snapshot save`, or a scheduled backup. No agent is needed. FILE contains all tokens and the key of "
     "the CA.",

@@ -140,7 +140,7 @@ class Streams:
                 if error is None:
                     return
                 if has_worked:
-                    status.failure = f"the stream to {address} has ended: {error}"
+                    status.failure = f"the stream to {address} was closed: {error}"
                     # That server has probably lost its leadership, or is down.
                     backoff.reset()
                     first = position + 1
@@ -208,7 +208,7 @@ class Streams:
         try:
             await Session(self._server, peering, status, call).run(s.Remote(partition=partition, datacenter=datacenter))
         except GrpcError as error:
-            failure = f"the stream has ended: {error}"
+            failure = f"the stream was closed: {error}"
             raise
         except DiscoveryError as error:
             failure = f"this cluster cannot store the imports: {error.text}"

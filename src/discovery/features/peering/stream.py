@@ -159,7 +159,7 @@ class Session:
             with suppress(TimeoutError):
                 async with asyncio.timeout(seconds):
                     if (data := await self._stream.receive()) is None:
-                        raise GrpcError(Status.UNAVAILABLE, "the peer has ended the stream")
+                        raise GrpcError(Status.UNAVAILABLE, "the peer closed the stream")
                     return data
             if count == (self._count_bytes and self._count_bytes()) or runtime.monotonic() >= deadline:
                 raise GrpcError(Status.UNKNOWN, f"heartbeat timeout: the peer has sent no message for {seconds:g} s")

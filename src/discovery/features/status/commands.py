@@ -96,7 +96,7 @@ def _read_dns_report(client: Client, name: str) -> _Json:
     if first["Cause"] in ("tag", "port"):
         summary = f"{name} is not in DNS. {reason[0].upper()}{reason[1:]}. {step[0].upper()}{step[1:]}."
     if reply["IsPartial"]:
-        return {"Status": _UNKNOWN, "Summary": f"As far as your token may see, {summary}", **reply}
+        return {"Status": _UNKNOWN, "Summary": f"As far as your token can see, {summary}", **reply}
     return {"Status": DOWN, "Summary": summary, **reply}
 
 
@@ -361,7 +361,11 @@ STATUS: Final = Action(
         *AGENT_FLAGS,
         *(flag for flag in SERVER_FLAGS if flag.name == "datacenter"),
         FORMAT,
-        Flag("watch", FlagType.BOOL, "Whether to continue, and print the state whenever it changes. JSON has one line for each."),
+        Flag(
+            "watch",
+            FlagType.BOOL,
+            "Whether to keep running, and print the state whenever it changes. JSON output has one line per change.",
+        ),
     ),
     "A service is down if it has no healthy instance, and degraded if some are critical. The exit code is 2 if a service is "
     "down or a proxy rejects all traffic, 3 if a service is degraded or a node, server or peering is unhealthy, and otherwise 0. "

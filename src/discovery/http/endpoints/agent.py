@@ -180,7 +180,9 @@ async def read_metrics(context: RequestContext) -> Reply:
     if not context.api.options.prometheus:
         reason = "Prometheus is not enabled since its retention time is not positive"
         # Consul's status, with a comment that Prometheus ignores.
-        advice = b'# These metrics are off. Set telemetry { prometheus_retention_time = "60s" } on this agent, and restart it.\n'
+        advice = (
+            b'# These metrics are disabled. Set telemetry { prometheus_retention_time = "60s" } on this agent, and restart it.\n'
+        )
         return Reply(200, advice, _PROMETHEUS_TYPE, header("X-Consul-Reason", reason))
     await load_module(PROMETHEUS_MODULE)
     sees_node = await _create_read_test(context, NODE)

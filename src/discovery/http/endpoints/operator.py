@@ -91,7 +91,7 @@ async def read_replication_report(context: RequestContext) -> Reply:
     return context.json_reply(await context.call(methods.OPERATOR_REPLICATION, _build_request(context)))
 
 
-@documented("Lets a secondary datacenter copy from a primary one that is another cluster.", params=COMMON)
+@documented("Lets a secondary datacenter replicate from a rebuilt primary datacenter.", params=COMMON)
 async def accept_primary(context: RequestContext) -> Reply:
     await context.call(methods.OPERATOR_ACCEPT_PRIMARY, Request(**context.request_fields()))
     return DONE

@@ -57,7 +57,7 @@ async def test_metrics_format_depends_on_parameter_and_accept_header(api: ApiHar
     assert (await api.get("/v1/agent/metrics?format=other")).json() == {"Gauges": []}
     disabled = await api.get("/v1/agent/metrics?format=prometheus")
     assert (disabled.status, disabled.text.count("\n")) == (200, 1)
-    assert disabled.text.startswith("# These metrics are off. Set telemetry { prometheus_retention_time")
+    assert disabled.text.startswith("# These metrics are disabled. Set telemetry { prometheus_retention_time")
     assert disabled.headers["X-Consul-Reason"] == "Prometheus is not enabled since its retention time is not positive"
     api.server.reconfigure(HttpOptions(prometheus=True))
     for response in (

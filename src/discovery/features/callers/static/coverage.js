@@ -7,12 +7,12 @@ import { route } from "../../ui/static/core/router.js";
 const MAX_LISTED = 10;
 const REASONS = {
   down: "agent is down",
-  off: "feature is off",
+  off: "feature is disabled",
   consul: "runs Consul",
   dropped: "dropped entries",
   silent: "does not report",
-  gap: "did not count for a time",
-  datacenter: "does not answer, or has the feature disabled",
+  gap: "gap in recording",
+  datacenter: "does not respond, or has the feature disabled",
   peers: "their lookups are not visible here",
 };
 
@@ -39,7 +39,7 @@ export function Coverage({ answer: { From, To, Lacking, Hidden, Truncated } }) {
     ...latest.map(describeLack),
     Lacking.length > MAX_LISTED && `Data from ${Lacking.length - MAX_LISTED} more sources is missing.`,
     Hidden && "Services and nodes that your token cannot read are omitted.",
-    Truncated && "It has only the latest lookups, because there are too many.",
+    Truncated && "Only the latest lookups are shown, because there are too many.",
   ].filter(Boolean);
   return html`
     <div class="coverage scroll" tabindex="0">
@@ -47,7 +47,7 @@ export function Coverage({ answer: { From, To, Lacking, Hidden, Truncated } }) {
       ${hasOnlyGaps && html`<p>It is complete since ${formatTime(latest[0].To)}.</p>`}
       ${warnings.map((text) => html`<p class="warning"><${Shape} state="warning" /> ${text}</p>`)}
       <p class="quiet">
-        Behind a forwarding resolver, the caller is that resolver's machine. A client that keeps an address never asks again.
+        Behind a forwarding resolver, the caller is that resolver's machine. A client that caches an address makes no further lookups.
       </p>
     </div>`;
 }

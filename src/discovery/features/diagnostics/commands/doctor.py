@@ -37,7 +37,7 @@ def _format_finding(finding: dict[str, str]) -> str:
 
 DOCTOR: Final = Action(
     "doctor [options] [options of the agent]",
-    "Finds problems of an agent and its cluster",
+    "Diagnoses problems with an agent and its cluster",
     _diagnose,
     (*TARGET_FLAGS, FORMAT),
     "Run it on the machine of the agent, with the options of the agent, such as -config-dir. It also works without a leader "

@@ -36,7 +36,7 @@ def check_peerings(target: Target) -> Findings:
     consumers = {each.get("Peer") for service in entry.get("Services") or () for each in service.get("Consumers") or ()}
     for name in consumers - {None, "", *(each["Name"] for each in peerings)}:
         text = f"The entry exported-services names peers that do not exist: {SUBJECTS}."
-        action = "Correct the names, or remove them. A later peering with such a name would get these services at once."
+        action = "Correct the names, or remove them. A later peering with such a name would get these services immediately."
         yield Finding(Level.WARNING, text, action, name)
     if exported := {fold(name) for each in peerings for name in each["StreamStatus"]["ExportedServices"] or ()}:
         yield from _check_gateway(_read(target, "/v1/internal/ui/services") or [], exported)

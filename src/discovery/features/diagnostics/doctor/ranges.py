@@ -32,7 +32,7 @@ def _check_range(row: dict[str, Any]) -> Findings:
     servers = ", ".join(replica["Server"] for replica in row["Replicas"])
     for replica in row["Replicas"]:
         if problem := replica.get("Problem"):
-            text = f"{name} has a replica on {replica['Server']} that is not current: {problem}."
+            text = f"{name} has a replica on {replica['Server']} that is lagging: {problem}."
             yield Finding(Level.ERROR, text, "Read the log of that server, and see docs/operations/troubleshooting.md.")
     if not row["Leader"]:
         recover = 'run "discovery range recover -all", which may lose writes'

@@ -56,7 +56,7 @@ def check_tokens(target: Target) -> Findings:
     if not target.description:
         return
     if not target.has_acls:
-        yield Finding(Level.OK, "Access control is off, so the agent needs no tokens.")
+        yield Finding(Level.OK, "ACLs are disabled, so the agent needs no tokens.")
         return
     tried = {"given to this command": target.client.endpoint.token}
     has_leader = target.has_leader()

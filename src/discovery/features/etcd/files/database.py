@@ -74,7 +74,7 @@ class Database:
         users = _read_rows(self.file, layout.USERS, lambda key, value: _decode_user(key, value, auth.revision))
         auth.users = {user.name: user for user in users}
         if auth.is_enabled and ROOT not in auth.users:
-            raise DamagedFile("authentication is on, but the user root is missing")
+            raise DamagedFile("authentication is enabled, but the user root is missing")
 
 
 def read_members(file: BoltFile) -> list[Member]:

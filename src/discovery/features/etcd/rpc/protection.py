@@ -42,11 +42,11 @@ _OPEN_METHODS: Final = (
 """The only methods of the server port that need no cluster id."""
 _CLOSED: Final = Restriction(
     frozenset(map(str, _OPEN_METHODS)),
-    "etcd's API is protected and ACLs are off, so this port serves only servers that know the cluster id. Use etcdctl or the "
+    "etcd's API is protected and ACLs are disabled, so this port is only for servers with the cluster id. Use etcdctl or the "
     "Unix socket of a server. Enable ACLs for client agents and other datacenters, and block other hosts with a firewall",
 )
 _UNDECIDED: Final = Restriction(
-    _CLOSED.open_methods, "the server does not know yet whether etcd's authentication is on", is_provisional=True
+    _CLOSED.open_methods, "the server does not know yet whether etcd's authentication is enabled", is_provisional=True
 )
 
 
@@ -91,7 +91,9 @@ class EtcdProtection:
                 'of a server of this datacenter (addresses.http = "unix:///PATH")'
             )
         if self._etcd.enabled and self._replica.configuration.cluster_id and not self._backend.has_caught_up:
-            raise NoLeader("the server does not know yet whether etcd's authentication is on; its Unix socket serves snapshots")
+            raise NoLeader(
+                "the server does not know yet whether etcd's authentication is enabled; its Unix socket serves snapshots"
+            )
 
     def check_read(self) -> None:
         """Reject a read of keys or leases if a snapshot would be rejected. Raises `PermissionDenied` and `NoLeader`."""

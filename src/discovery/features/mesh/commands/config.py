@@ -97,7 +97,7 @@ CONFIG: Final = Group(
             "Creates or replaces an entry",
             _write,
             (*SERVER_FLAGS, FORMAT, _CAS, _MODIFY_INDEX),
-            "FILE contains HCL or JSON; - stands for stdin.",
+            "FILE contains HCL or JSON. Use - for stdin.",
             examples=("web.hcl",),
         ),
         "read": Action(

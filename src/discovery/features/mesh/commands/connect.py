@@ -16,7 +16,7 @@ CONNECT: Final = Group(
             "connect_redirect:REDIRECT_TRAFFIC", "Redirects the TCP connections of a network namespace to its sidecar", _PACKAGE
         ),
         "grpc-bootstrap": LazyCommand(
-            "connect_grpc:GRPC_BOOTSTRAP", "Prints the file with which gRPC clients resolve xds:///SERVICE at the agent", _PACKAGE
+            "connect_grpc:GRPC_BOOTSTRAP", "Prints the bootstrap file that lets gRPC clients resolve xds:///SERVICE", _PACKAGE
         ),
         "envoy": LazyCommand("connect_envoy:ENVOY", "Runs Envoy as a sidecar or a gateway", _PACKAGE),
     },

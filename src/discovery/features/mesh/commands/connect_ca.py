@@ -57,7 +57,7 @@ CA: Final = Group(
                 Flag(
                     "force-without-cross-signing",
                     FlagType.BOOL,
-                    "Whether to rotate the root without a signature of the old one. Some connections can then fail.",
+                    "Whether to rotate the root without cross-signing it with the old one. Some connections can then fail.",
                 ),
             ),
             "A new private key rotates the root certificate.",

@@ -389,7 +389,7 @@ ENVOY: Final = Action(
         Flag("sidecar-for", help="ID of the local service whose registered sidecar to run. Default: CONNECT_SIDECAR_FOR.",
              excludes=("proxy-id",), is_dispensable=True),
         Flag("proxy-id", help="ID of the registered proxy to run. Default: CONNECT_PROXY_ID."),
-        Flag("bootstrap", FlagType.BOOL, "Whether to print the configuration, with the token, instead of running Envoy.",
+        Flag("bootstrap", FlagType.BOOL, "Whether to print the configuration, including the token, instead of running Envoy.",
              excludes=(ARGUMENTS,), is_dispensable=True),
         Flag("envoy-binary", help="Name or path of the Envoy binary.", default="envoy"),
         Flag("envoy-version", help=f"Version of the Envoy that will read the output of -bootstrap, at least {_OLDEST_ENVOY}."),

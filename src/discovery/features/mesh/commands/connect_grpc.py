@@ -44,7 +44,7 @@ def _build_tls(args: Arguments, ca_file: str, ca_path: str) -> Json:
 
 GRPC_BOOTSTRAP: Final = Action(
     "connect grpc-bootstrap [options]",
-    "Prints the file with which gRPC clients resolve xds:///SERVICE at the agent",
+    "Prints the bootstrap file that lets gRPC clients resolve xds:///SERVICE",
     _run,
     (*AGENT_FLAGS, *GRPC_FLAGS),
     "Save the output, and set GRPC_XDS_BOOTSTRAP to its path. It contains the token, which needs service:read on the called "

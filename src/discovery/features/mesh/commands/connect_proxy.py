@@ -99,7 +99,7 @@ PROXY: Final = Action(
         Flag("register", FlagType.BOOL, "Whether to register the proxy while it runs. Requires -listen."),
         Flag("register-id", help="Suffix of the ID for -register, if an agent has several proxies of one service.",
              needs=("register",), is_dispensable=True),
-        Flag("log-level", help="Lowest level of log lines: trace, debug, info, warn or error.", default="INFO"),
+        Flag("log-level", help="Minimum log level: trace, debug, info, warn or error.", default="INFO"),
         Flag("log-json", FlagType.BOOL, "Whether to write log lines as JSON."),
         Flag("pprof-addr", help="Address for profiles in Consul. It has no effect."),
     ),

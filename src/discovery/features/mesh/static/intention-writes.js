@@ -50,7 +50,7 @@ async function writeEntry(intention, sources, fields = {}, exists = true) {
   const { data } = await (body.Sources.length
     ? request("PUT", "config", { body, params })
     : request("DELETE", target, { params }));
-  if (!data) throw new Error(`The intentions of ${name} have changed meanwhile. Try again.`);
+  if (!data) throw new Error(`The intentions of ${name} changed in the meantime. Try again.`);
 }
 
 export const removeIntention = (intention) =>

@@ -162,6 +162,6 @@ export default function Topology({ name, params }) {
   const renderTopology = (topology) =>
     topology.IsEnabled
       ? html`<${Drawing} name=${name} topology=${topology} params=${params} />`
-      : html`<${Off} text="The service mesh is off. Enable it on the servers with" setting="connect { enabled = true }" />`;
+      : html`<${Off} text="The service mesh is disabled. Enable it on the servers with" setting="connect { enabled = true }" />`;
   return html`<${Loaded} query=${usePoll(path`internal/ui/topology?service=${name}`)} isPart>${renderTopology}<//>`;
 }

@@ -45,7 +45,7 @@ _CATALOG_WAIT_SECONDS: Final = 10.0
 _ADMISSION_SECONDS: Final = 5.0
 """Time for which a new stream waits until the server is current. That is enough for an election."""
 _OUTDATED_SECONDS: Final = 30.0
-"""Time after which a server that is not current ends its streams."""
+"""Time after which a lagging server closes its streams."""
 _CHECK_SECONDS: Final = 1.0
 """Pause between two checks that a server with streams is current."""
 _REPLY_SECONDS: Final = 2.0

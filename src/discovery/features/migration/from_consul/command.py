@@ -124,7 +124,7 @@ def _review(args: Arguments, plan: Plan, conversion: Conversion) -> None:
     if not args.flag("accept-broken-agents"):
         require_working_agents(plan, conversion)
     if (conversion.losses or used_servers) and not args.flag("accept-losses"):
-        raise CommandError("some data cannot be taken over, see above. Remove it from Consul, or pass -accept-losses")
+        raise CommandError("some data cannot be migrated, see above. Remove it from Consul, or pass -accept-losses")
     if sum(server.voter for server in plan.servers) == 1 and not args.flag("writers-stopped"):
         raise CommandError(
             "a single Consul server accepts writes until it stops, even after the final copy. "

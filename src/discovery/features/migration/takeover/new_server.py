@@ -48,7 +48,7 @@ class NewServer:
 
         def check() -> object:
             if any(process.poll() is not None for process in self._processes):
-                raise CommandError("\n".join(("the new server has ended:", *self._read_log().splitlines()[-_SHOWN_LOG_LINES:])))
+                raise CommandError("\n".join(("the new server has exited:", *self._read_log().splitlines()[-_SHOWN_LOG_LINES:])))
             return is_done()
 
         wait_until(check, what, needs_operator=needs_operator)

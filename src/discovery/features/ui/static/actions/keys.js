@@ -27,7 +27,7 @@ async function deleteKeys(key) {
   const command = cli("kv delete", (isFolder(key) ? "-recurse " : "") + shell`${key}`);
   confirmAction({
     title: `Delete ${count(entries.length, "key")}?`,
-    text: "This cannot be undone. Keys that change meanwhile are not deleted.",
+    text: "This cannot be undone. Keys that change in the meantime are not deleted.",
     remains: describeLocks(entries),
     items: entries.map((entry) => entry.Key),
     verb: `Delete ${count(entries.length, "key")}`,

@@ -30,7 +30,7 @@ function describeRole(server, leader) {
 
 function LogPosition({ server: { index = 0, state, isLeader }, leaderIndex }) {
   const behind = leaderIndex - index;
-  const text = behind > 0 ? `${count(behind, "entry", "entries")} behind` : state === "passing" ? "in step" : "not healthy";
+  const text = behind > 0 ? `${count(behind, "entry", "entries")} behind` : state === "passing" ? "in sync" : "not healthy";
   return html`
     <div class="log ${isLeader ? "leader" : state}" style=${{ "--share": `${(100 * index) / leaderIndex}%` }} />
     <span class="position cut ${state === "warning" ? state : "quiet"}">${isLeader ? `index ${number(index)}` : text}</span>`;
@@ -56,7 +56,7 @@ function RecoveryAdvice({ voters, quorum }) {
     const text = "A failed server can take half a minute to show here. If there is still no leader then, check the servers:";
     return html`<${Empty} text=${text} command="discovery doctor" />`;
   }
-  const text = `Bring ${needed} of the ${silent.length} back, and the cluster continues by itself.`;
+  const text = `Bring ${needed} of the ${silent.length} back, and the cluster recovers automatically.`;
   return html`<${Empty} text="${text} If their disks are lost, this may lose writes:" command="discovery operator recover -h" />`;
 }
 
