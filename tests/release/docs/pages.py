@@ -26,7 +26,9 @@ PROLOGUE = f". {shlex.quote(str(Path(__file__).with_name('shell.sh')))}\n"
 
 needs_namespaces = pytest.mark.skipif(not can_create_namespaces(), reason="this user cannot create namespaces")
 
-_OUTSIDE_PROGRAMS = re.compile(r"(?<![\w./=-])(certutil|consul|curl|dig|envoy|etcdutl|haproxy|jq|nginx|prometheus|promtool|psql|vault) ")
+_OUTSIDE_PROGRAMS = re.compile(
+    r"(?<![\w./=-])(certutil|consul|curl|dig|envoy|etcdutl|haproxy|jq|nginx|prometheus|promtool|psql|vault) "
+)
 # When the first process of a PID namespace ends, the kernel ends all others, so no agent outlives its page.
 _UNSHARE = ["unshare", "--pid", "--fork", "--kill-child", "--mount-proc"]
 _SHOWN_LOG_LINES = 40

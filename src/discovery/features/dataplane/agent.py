@@ -1,4 +1,4 @@
-"""Methods of a server's gRPC ports. docs/kubernetes/consul-k8s.md lists them with their access rules and statuses."""
+"""Methods of a server's gRPC ports. See "consul-dataplane" in docs/kubernetes/consul-k8s.md."""
 
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager

@@ -1,6 +1,6 @@
 """The instances that the catalog should have for Kubernetes' Services. These functions are pure.
 
-Source of annotations, names and metadata: the catalog sync of consul-k8s. docs/kubernetes/service-sync.md lists the differences.
+Source of annotations, names and metadata: the catalog sync of consul-k8s. docs/kubernetes/service-sync.md describes our behavior.
 """
 
 import re

@@ -103,9 +103,9 @@ def check_metrics(namespace: Namespace, count: int) -> None:
 
 
 def read_page_values() -> dict[str, Any]:
-    """Return the examples of values for backups and for the web UI."""
+    """Return the examples of values for backups and for the web interface."""
     sections = re.findall(
-        r"^## (?:Backups|Web interface)$.*?```yaml(.*?)```", (DOCS / "kubernetes/helm.md").read_text(), re.S | re.M
+        r"^## (?:Backups|Expose the web UI)$.*?```yaml(.*?)```", (DOCS / "kubernetes/helm.md").read_text(), re.S | re.M
     )
     return dict(yaml.safe_load("".join(sections)))
 

@@ -1,4 +1,4 @@
-"""The section "Operate" of docs/kubernetes/helm.md on three kubelets, under writes. Each test prints its longest pauses."""
+"""Operations from docs/kubernetes/helm.md on three kubelets, under writes. Each test prints its longest pauses."""
 
 import base64
 import itertools
