@@ -8,12 +8,10 @@ from tests.release.docs.pages import DOCS
 
 
 def test_page_names_each_feature_that_ends_the_rollback() -> None:
-    section = (DOCS / "operations/upgrade.md").read_text().split("### Features that end the rollback\n")[1].split("\n#")[0]
-    listed = dict(re.findall(r"(?m)^\| `(\w+)` \| (\d+) \|", section))
-    lasting = {name: each for name, each in SCHEMA.capabilities.items() if not each.disposable}
-    assert listed.keys() == lasting.keys()
-    for name, tag in listed.items():
-        assert SCHEMA.commands[int(tag)] is lasting[name].commands[0], name
+    (sentence,) = re.findall(
+        r"The\s+one-way\s+features\s+are\s(.*?)\.\s", (DOCS / "operations/upgrade.md").read_text(), re.DOTALL
+    )
+    assert set(re.findall(r"`(\w+)`", sentence)) == {name for name, each in SCHEMA.capabilities.items() if not each.disposable}
 
 
 def test_links_of_changelog_have_a_target() -> None:

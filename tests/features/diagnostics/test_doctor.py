@@ -149,7 +149,7 @@ def test_lamport_time_above_the_limit_gets_a_warning(tmp_path: Path, start: Star
     agent = start(Agent(tmp_path, "client", f"-encrypt={KEY}"))
     send_packet(agent.address, base64.b64decode(KEY), [UserEventMessage((1 << 64) - 1, "forged")])
     until(lambda: "refused_time" in agent.http("GET", "/v1/agent/self")["Stats"]["serf_lan"], "the packet")
-    assert "times that are too high" in examine(agent)["warning gossip"]
+    assert "Forged Lamport time" in examine(agent)["warning gossip"]
 
 
 def test_unfinished_key_rotation_gets_a_warning(server: Agent) -> None:

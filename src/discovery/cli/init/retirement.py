@@ -311,7 +311,7 @@ class Retirement:
             if not self._own_node:
                 steps.append(f'If it also has the shared agent token, run "{program} init -replace-token=agent".')
         lines = ["==> Removed:", "", *(f"      {text}" for text in self.removed), ""]
-        lines += ['==> What remains to do (see "Retire a machine" in docs/operations/agents.md):', ""]
+        lines += ['==> What remains to do (see "Decommission a node" in docs/operations/agents.md):', ""]
         return "\n".join([*lines, *(f"      {text}" for text in (*steps, *self._notes))])
 
 

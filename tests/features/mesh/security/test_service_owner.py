@@ -1,4 +1,4 @@
-"""What the owner of a service can do to others, with real Envoy. docs/operations/security-model.md lists the results.
+"""What the owner of a service can do to others, with real Envoy. docs/operations/security-model.md summarizes the results.
 
 The owner has the names that begin with `evil`. The gateway `exit` serves its service `evil`, and `db` of another owner. Its
 service `evilapp` has a sidecar. The sidecar of `web` calls all three. The admin interface of `exit` is on loopback, and that of

@@ -18,7 +18,8 @@ from .findings import Finding, Findings, Level, format_names
 from .target import REPAIR_DISK, OtherNodeError, Target
 
 _ACTION: Final = (
-    'Give both agents certificates from the same CA, and that CA in ca_file. See "Failed connections" in docs/operations/tls.md.'
+    "Give both agents certificates of the same authority, and that authority in ca_file. "
+    'See "Troubleshoot TLS errors" in docs/operations/tls.md.'
 )
 
 
@@ -160,7 +161,7 @@ def _rate_mesh_root(seconds_left: float) -> Finding:
     text = describe_validity("The root of the mesh", days_left)
     if days_left > WARNING_DAYS:
         return Finding(Level.OK, text)
-    action = 'Rotate it in the primary datacenter. See "Rotate the root certificate" in docs/mesh/overview.md.'
+    action = 'Rotate it in the primary datacenter. See "Rotate the root certificate" in docs/mesh/ca.md.'
     return Finding(Level.WARNING if days_left > 0 else Level.ERROR, text, action)
 
 

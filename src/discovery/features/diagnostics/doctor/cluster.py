@@ -77,7 +77,7 @@ def check_servers(target: Target) -> Findings:
             action = "Run this command on that server to see the largest consumers. Then delete data, or add memory."
             yield Finding(Level.ERROR, f"Server {SUBJECTS}: {ack.problem}.", action, server.name)
         elif ack.problem:
-            action = 'Check the disk and the log there, and see "A server is not current" in docs/operations/troubleshooting.md.'
+            action = 'Check the disk and the log there, and see "A server is lagging" in docs/operations/troubleshooting.md.'
             yield Finding(Level.ERROR, f"Server {SUBJECTS}: {ack.problem}.", action, server.name)
         else:
             yield Finding(Level.OK, f"No disk or Raft log problem is reported by {SUBJECTS}.", subject=server.name)

@@ -57,7 +57,7 @@ def _check_times(stats: dict[str, Any]) -> Findings:
                 Level.WARNING,
                 f"A member of the {pool} pool has sent the Lamport time {time}, which only a forged message can cause. "
                 "Events, leaves and keyring operations may not pass between that member and this agent.",
-                'See "Gossip has times that are too high" in docs/operations/troubleshooting.md.',
+                'See "Forged Lamport time" in docs/operations/troubleshooting.md.',
             )
 
 

@@ -2,7 +2,7 @@
 
 They invent and copy names, IDs, addresses and tags, and may pass the connections to their server port on to a real server.
 They also send Serf's events, queries and intents, with any Lamport time. Once they are gone, a new agent must be able to join.
-The checks leave out only what `docs/operations/security-model.md` lists:
+The checks allow only these known effects (see also `docs/operations/security-model.md`):
 
 - A member can report others as failed or left, and take the name of an agent that is down. So after a fault of a real agent,
   a node may be missing until the hostile members are gone. Its services still never get another address.
