@@ -35,10 +35,9 @@ markdown_extensions:
   - pymdownx.quotes: {callouts: true}
   - pymdownx.superfences
   - toc: {permalink: true, toc_depth: 3}
-exclude_docs: configuration-keys.yml
+exclude_docs: reference/descriptions/
 hooks:
   - scripts/support/docs_hooks/entry_reference.py
-  - scripts/support/docs_hooks/http_reference.py
   - scripts/support/docs_hooks/repository_files.py
   - scripts/support/docs_hooks/search_order.py
 validation:

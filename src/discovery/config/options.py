@@ -3,7 +3,8 @@
 Each field has the name of its key: `options.dns_config.max_stale` is `dns_config { max_stale }`. Durations are in seconds.
 Defaults are defined only here and in `model/settings/sections.py`;
 `schema` derives the known keys, their types and defaults from these structs. When a key gets an
-effect, add a field here, remove the key from the tables in `schema`, and describe it in docs/configuration-keys.yml.
+effect, add a field here, remove the key from the tables in `schema`, and describe it in
+docs/reference/descriptions/configuration.yml.
 
 The keys of features have their types here too, because a binary without a feature must still read them (`Needs`).
 

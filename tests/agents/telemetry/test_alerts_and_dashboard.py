@@ -61,7 +61,7 @@ def test_series_of_a_service_raise_no_alert(tmp_path: Path) -> None:
 def test_each_alert_is_tested_and_documented() -> None:
     names = {rule["alert"] for rule in RULES}
     assert names == {test["name"] for test in yaml.safe_load((FOLDER / "alert-tests.yml").read_text())["tests"]}
-    assert names <= set(re.findall(r"`(\w+)`", (FOLDER.parent / "docs/operations/monitoring.md").read_text()))
+    assert names == set(re.findall(r"(?m)^### `(\w+)`", (ROOT / "docs/reference/alerts.md").read_text()))
 
 
 @pytest.fixture

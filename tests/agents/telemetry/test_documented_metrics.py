@@ -12,22 +12,15 @@ from tests.framework.operations.metrics import scrape
 from tests.framework.paths import ROOT
 from tests.framework.waiting import until
 
-DOCS = ROOT / "docs"
-CONDITIONAL = {
-    "consul_replication_errors",
-    "consul_replication_lag_seconds",
-    "consul_replication_primary_replaced",
-    "consul_runtime_busy_client",
-}
-"""Metrics that are declared, but have values only in a secondary datacenter or under load."""
+KEY_METRICS = set(Path(__file__).with_name("key_metrics.txt").read_text().split())
+"""Metrics that operators watch, and that have a value on an idle leader. Others may be declared without a value."""
+NEEDS_CLIENT_CERTIFICATE = {"consul_caller_tls_certificate_days_left"}
 
 
 def list_documented_names() -> set[str]:
-    section = (DOCS / "operations/monitoring.md").read_text().split("## Metrics to watch")[1].split("\n## ")[0]
-    names = set(re.findall(r"`((?:consul|raft|process)_\w+)[`{]", section))
-    for page in ("backups.md", "certificates.md", "mesh-certificates.md"):
-        names |= {re.sub(r"[.-]", "_", name) for name in re.findall(r"`(consul\.[\w.-]+)`", (DOCS / page).read_text())}
-    return names
+    """Return the Prometheus names in the reference, except for those of the etcd port."""
+    page = (ROOT / "docs/reference/metrics.md").read_text()
+    return set(re.findall(r"(?m)^\| `((?:consul|raft)_\w+)`", page))
 
 
 @pytest.mark.usefixtures("both_back_ends")
@@ -36,6 +29,6 @@ def test_server_of_init_has_each_documented_metric(tmp_path: Path, start: Start)
     init(tmp_path, host)
     server, token = start("s1", host), (tmp_path / "prometheus/discovery.token").read_text().strip()
     until(lambda: "\nconsul_health_service_down{" in scrape(server, token), "the gauges of services")
-    names = list_documented_names()
-    assert names <= set(re.findall(r"(?m)^(?:# TYPE )?(\w+)", scrape(server, token)))
-    until(lambda: names - CONDITIONAL <= set(re.findall(r"(?m)^\w+", scrape(server, token))), "a value of each metric")
+    declared = set(re.findall(r"(?m)^# TYPE ((?:consul|raft)_\w+)", scrape(server, token)))
+    assert declared - NEEDS_CLIENT_CERTIFICATE == list_documented_names() - NEEDS_CLIENT_CERTIFICATE
+    until(lambda: set(re.findall(r"(?m)^\w+", scrape(server, token))) >= KEY_METRICS, "a value of each key metric")

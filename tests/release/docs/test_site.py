@@ -43,33 +43,34 @@ def test_navigation_lists_every_page() -> None:
     assert {page.name for page in DOCS.rglob("*.md")} - listed == set()
 
 
-def test_stored_configuration_reference_is_current() -> None:
-    command = [sys.executable, "scripts/support/configuration_reference.py", "--check"]
+def test_generated_references_are_current_and_describe_every_item() -> None:
+    command = [sys.executable, "-m", "scripts.support.references", "--check"]
     check = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     assert check.returncode == 0, check.stderr
 
 
 def test_configuration_reference_lists_every_key(site: Path) -> None:
     keys = {*schema.known_keys(), *schema.KEY_ALIASES, *schema.REMOVED_KEYS}
-    assert keys - read_rows(site / "configuration.html").keys() == set()
+    assert keys - read_rows(site / "reference/configuration.html").keys() == set()
 
 
 def test_configuration_reference_shows_type_default_and_reload(site: Path) -> None:
-    rows = read_rows(site / "configuration.html")
+    rows = read_rows(site / "reference/configuration.html")
     assert rows["dns_config.max_stale"][:3] == ["duration", '"87600h"', "yes"]
     assert rows["client_addr"][:3] == ["addresses", '"127.0.0.1"', "no"]
     assert rows["server"][:3] == ["boolean", "false", "no"]
-    assert rows["node_name"][:3] == ["string", "the host name", "no"]
+    assert rows["node_name"][:3] == ["string", "the hostname", "no"]
 
 
 def test_reference_of_entries_lists_every_unsupported_field(site: Path) -> None:
-    rows = read_rows(site / "config-entries.html")
+    rows = read_rows(site / "mesh/config-entries.html")
     assert {gap.path for gap in GAPS} - {field.partition(" (")[0] for field in rows} == set()
     assert rows["RateLimits"] == ["service-defaults", "the proxy refuses all traffic"]
 
 
 def test_http_reference_lists_every_operation(site: Path) -> None:
-    headings = set(re.findall(r"<h3[^>]*><code>(.*?)</code>", "".join(page.read_text() for page in site.glob("http/*.html"))))
+    pages = "".join(page.read_text() for page in site.glob("reference/http/*.html"))
+    headings = set(re.findall(r"<h3[^>]*><code>(.*?)</code>", pages))
     paths = build_document(list_routes(load_schema()))["paths"]
     assert {f"{method.upper()} {path}" for path, methods in paths.items() for method in methods} - headings == set()
 
