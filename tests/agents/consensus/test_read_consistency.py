@@ -277,11 +277,11 @@ def check_diagnosis(scene: Scene, reason: str) -> None:
         status, _, body = agent.status_of("GET", "/v1/operator/autopilot/health")
         assert status == 429
         (finding,) = (each for each in _check_health(json.loads(body)) if each.level is Level.ERROR)
-        assert f"Server {scene.server.name} has not been current since 20" in str(finding)
+        assert f"Server {scene.server.name} has been lagging since 20" in str(finding)
         assert reason in str(finding)
     for command in (["status"], ["operator", "autopilot", "health"]):
         output = run_in_process(*command, address=f"{scene.leader.address}:{HTTP_PORT}", variables={}).out
-        assert f"Server {scene.server.name} has not been current since 20" in output
+        assert f"Server {scene.server.name} has been lagging since 20" in output
         assert reason in output
 
 

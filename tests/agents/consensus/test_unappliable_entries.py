@@ -69,7 +69,7 @@ def test_commands_name_a_former_leader_and_backups_come_from_the_next(tmp_path: 
         wait_for_problem(other)
         other.put("key", b"new")
         assert frozen.get("key", "&stale") == b"new"
-        text = f"Server {frozen.name} has not been current since 20"
+        text = f"Server {frozen.name} has been lagging since 20"
         for agent in (frozen, other):
             code, output = run(agent, "status")
             assert code == 3

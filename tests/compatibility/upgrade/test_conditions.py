@@ -42,7 +42,7 @@ def test_follower_that_cannot_apply_works_with_leaders_of_both_releases(tmp_path
     with running(cluster):
         elect(cluster, newer)
         until(lambda: newer.put("poison", b""), "the write")
-        text = f"Server {frozen.name} has not been current since 20"
+        text = f"Server {frozen.name} has been lagging since 20"
 
         def is_named(command: str, agent: Agent) -> bool:
             return text in run_in_process(command, address=f"{agent.address}:{HTTP_PORT}", variables={}).out

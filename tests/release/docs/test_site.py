@@ -65,7 +65,7 @@ def test_configuration_reference_shows_type_default_and_reload(site: Path) -> No
 def test_reference_of_entries_lists_every_unsupported_field(site: Path) -> None:
     rows = read_rows(site / "mesh/config-entries.html")
     assert {gap.path for gap in GAPS} - {field.partition(" (")[0] for field in rows} == set()
-    assert rows["RateLimits"] == ["service-defaults", "the proxy refuses all traffic"]
+    assert rows["RateLimits"] == ["service-defaults", "the proxy rejects all traffic"]
 
 
 def test_http_reference_lists_every_operation(site: Path) -> None:

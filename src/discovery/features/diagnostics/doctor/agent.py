@@ -18,7 +18,7 @@ from .findings import Finding, Findings, Level, format_names
 from .target import REPAIR_DISK, OtherNodeError, Target
 
 _ACTION: Final = (
-    "Give both agents certificates of the same authority, and that authority in ca_file. "
+    "Give both agents certificates from the same CA, and put that CA in ca_file. "
     'See "Troubleshoot TLS errors" in docs/operations/tls.md.'
 )
 
