@@ -1,4 +1,21 @@
-"""Ranges: Raft groups of their own for parts of the KV store. docs/contributing/architecture.md lists their hooks in the core."""
+"""Ranges: parts of the KV store that run in their own Raft groups, so that they can scale independently.
+
+Terms:
+
+- The *main group* is the Raft group of all servers. It stores everything that is not in a range. Its leader is the *main leader*.
+  *Group* alone means either the main group or a range.
+- A *ranged prefix* is a key prefix that an operator has moved out of the main group. One or more *ranges* store its keys.
+- A *span* is a contiguous interval of keys. The group that serves a span *owns* it.
+- A *key group* is a set of keys that always stay in the same range, so that one transaction can use them all.
+- The *range table* lists the prefixes, ranges and replicas. It is stored in the main group.
+- A *move* transfers a span from a *source* group to a *target* group. Splits and merges are moves.
+- A *range process* is a child process of a server that runs replicas of ranges.
+- The *controller* runs on the main leader. It decides where to place replicas, and when to split or merge ranges.
+- The *router* sends each request to the groups that own its keys.
+- Each group has its own state index, which is also called its *counter*.
+
+Start with `schema/__init__.py`. docs/contributing/architecture.md lists the hooks that ranges use in the core.
+"""
 
 from typing import Any, Final
 

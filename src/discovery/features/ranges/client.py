@@ -1,7 +1,7 @@
-"""Routing at a client agent: it follows the range table, and sends a request for one range straight to that range.
+"""Routing on a client agent, which watches the range table and sends single-range requests directly to the range.
 
-All other requests go to a server, which routes them. So does every request until the table has arrived, and while this agent
-cannot reach the leader of a range.
+All other requests go to a server, which routes them. The agent also falls back to a server until it has received the table, and
+while it cannot reach a range's leader.
 """
 
 import asyncio
@@ -33,10 +33,7 @@ _PACING: Final = Pacing(max_retry_seconds=_RETRY_SECONDS)
 
 
 class _ClientGroups(AgentGroups):
-    """Groups of a client agent.
-
-    Its `table` does not have the ranges that it cannot reach, so that their requests go to a server.
-    """
+    """A client agent's access to the groups. `table` omits unreachable ranges, so that their requests go to a server."""
 
     def __init__(self, client: ClientContext) -> None:
         super().__init__(lambda: self._complete, client.call_unmetered, client.dialer, client.members, client.options.datacenter)
@@ -54,7 +51,7 @@ class _ClientGroups(AgentGroups):
         self._reachable = replace(table, ranges=tuple(each for each in table.ranges if each.id not in self._unreachable))
 
     async def close(self) -> None:
-        # Requests in progress continue at a server.
+        # In-flight requests fall back to a server.
         self.set_table(RangeTable())
         await self._tasks.cancel_all()
         await self.ranges.close()
@@ -108,7 +105,7 @@ async def run(client: ClientContext) -> None:
         return reply.index
 
     def on_error(error: DiscoveryError, _seconds: float) -> None:
-        # Without a leader the table cannot change, so it stays in use after other errors.
+        # The table cannot change while there is no leader, so keep using it after a temporary error.
         if is_lasting_refusal(error):
             groups.set_table(RangeTable())
             _log.warning(

@@ -1,4 +1,4 @@
-"""`range`: ranged prefixes of the KV store, and the replicas of their ranges."""
+"""The `range` command, which manages ranged prefixes and the replicas of their ranges."""
 
 import sys
 import time
@@ -23,7 +23,7 @@ from .schema.control import DEFAULT_REPLICAS, DELETING, READY, PrefixStatus, Ran
 _PATH: Final = "/v1/operator/range"
 _POLL_SECONDS: Final = 0.25
 _OUTAGE_SECONDS: Final = 60.0
-"""Time for which a waiting command tolerates failed requests, as during an election."""
+"""How long a waiting command tolerates failed requests, for example during an election."""
 _CONFIRMATION: Final = "yes"
 _UNKNOWN: Final = "unknown"
 _ROLLBACK_NOTICE: Final = (
@@ -32,7 +32,7 @@ _ROLLBACK_NOTICE: Final = (
 )
 _NUMBERS: Final = {"replicas": "Replicas", "depth": "Depth"}
 _SIZES: Final = {"max-size": "MaxSize", "split-size": "SplitSize"}
-"""Fields of the settings of a prefix, by their flags."""
+"""API field of each prefix setting, by CLI flag."""
 
 
 def _read_list(client: Client) -> RangeList:
@@ -47,7 +47,7 @@ def _find_prefix(status: RangeList, prefix: str) -> PrefixStatus | None:
 
 
 def _wait(args: Arguments, activity: str, describe_rest: Callable[[], str]) -> bool:
-    """Wait until `describe_rest` returns an empty text, and show the others. Return False if the command must not wait."""
+    """Poll `describe_rest` and show its result as progress, until it is empty. With `-detach`, return False immediately."""
     if args.flag("detach"):
         return False
     with Progress(activity) as progress, error_context("Error waiting for the servers, which continue without this command"):
@@ -129,7 +129,7 @@ def _delete(args: Arguments) -> None:
     def describe_rest() -> str:
         status = _read_list(client)
         found = _find_prefix(status, prefix)
-        # In any other state, it has been deleted and created again.
+        # Any other state means that the prefix was deleted and then created again.
         return _describe_ranges(status, prefix) if found and found.state == DELETING else ""
 
     with error_context("Error deleting range"):
@@ -208,7 +208,7 @@ def _drain(args: Arguments) -> None:
         return
 
     def describe_rest() -> str:
-        # The next request would start the drain again.
+        # Check first, because the next PUT would restart a cancelled drain.
         if server not in _read_list(client).draining:
             raise CommandError(f"Error draining server: the drain of {server} was cancelled")
         reply = client.put(path).json()
@@ -228,7 +228,7 @@ def _recover(args: Arguments) -> None:
     client = create_client(args)
     with error_context("Error recovering range"):
         rows = _select_ranges(args, client)
-        # The servers decide about a range that the operator has named, with newer reports than those of the list.
+        # With -id, let the servers decide whether the range can be recovered: their reports are newer than this list.
         hopeless = [row for row in rows if row.recovery and not row.recovery.survivor and args.flag("all")]
         ids = [row.id for row in rows if row not in hopeless]
         if rows and not is_json(args):
@@ -259,7 +259,7 @@ def _recover(args: Arguments) -> None:
 
 
 def _select_ranges(args: Arguments, client: Client) -> list[RangeStatus]:
-    """Return the range of `-id`, or all without a quorum, after the running servers have opened their replicas."""
+    """Return the range selected by `-id`, or all ranges without quorum. First wait for replicas that are still starting."""
     with Progress("Waiting for replicas that are starting") as progress:
         while True:
             ranges = _read_list(client).ranges

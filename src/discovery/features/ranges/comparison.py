@@ -1,4 +1,4 @@
-"""Comparison and repair of each range's replicas, with the main group's code (`server/endpoints/state_comparison.py`)."""
+"""Consistency checks and repair for range replicas. They reuse `server/endpoints/state_comparison.py`."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -25,11 +25,14 @@ from .process.group_client import GroupClient
 from .schema import Range, RangeReplica
 
 _PARALLEL_RANGES: Final = 8
-"""Each comparison takes a thread in the process of each replica, and one for a range without a leader waits for seconds."""
+"""Maximum concurrent comparisons.
+
+Each one uses a thread in every replica's process, and takes seconds if the range has no leader.
+"""
 
 
 def install_replica(group: RangeGroup, restart: Callable[[], Awaitable[None]]) -> None:
-    """Add the endpoints of a replica. `restart` makes it start again without its log."""
+    """Add the compare and repair endpoints to a replica. `restart` restarts the replica without its log."""
     host = group.host
 
     def find_replica(server_id: ServerId) -> RangeReplica | None:
@@ -64,7 +67,7 @@ def install_replica(group: RangeGroup, restart: Callable[[], Awaitable[None]]) -
 
 
 def install_server(server: ServerContext, table: CurrentTable, groups: GroupClient) -> None:
-    """Include the ranges in the comparisons of the main leader."""
+    """Include the ranges when the main leader compares the state of the servers."""
     limit = asyncio.Semaphore(_PARALLEL_RANGES)
 
     async def compare(row: Range) -> OtherComparison:

@@ -1,4 +1,4 @@
-"""The range table of a server, for code that must not wait for a log entry of the main group."""
+"""A server's cached range table, for code that cannot wait while the main group applies a log entry."""
 
 import asyncio
 from contextlib import suppress
@@ -11,7 +11,7 @@ from .state import State
 
 
 class CurrentTable:
-    """Range table after the last complete log entry. If there are ranges, create it between two entries."""
+    """Range table as of the last fully applied log entry. If ranges exist, create this object between two entries."""
 
     def __init__(self, reader: StoreReader) -> None:
         self._table = RangeTable()
@@ -22,7 +22,7 @@ class CurrentTable:
         return self._table
 
     async def wait_for_change(self, seconds: float | None = None) -> None:
-        """Wait for the next table, for at most `seconds`. A watch on the store would fire before `get` returns that table."""
+        """Wait up to `seconds` for the table to change. A watch on the store would fire before `get` returns the new table."""
         with suppress(TimeoutError):
             async with asyncio.timeout(seconds):
                 await self._changed.wait()

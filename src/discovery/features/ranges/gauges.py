@@ -9,7 +9,7 @@ from .schema.control import RangeList
 
 
 def install(metrics: Metrics, read_status: Callable[[], RangeList | None]) -> None:
-    """Compute the gauges from `read_status` when they are read. It returns None while this server has no reports."""
+    """Compute the gauges on demand from `read_status`, which returns None while this server has no reports."""
     count_main_keys = metrics.state_kv_entries.read
 
     def reading(compute: Callable[[RangeList], float | None]) -> Callable[[], float | None]:

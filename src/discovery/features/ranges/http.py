@@ -19,9 +19,10 @@ _MISSING_PREFIX: Final = "Missing prefix"
 
 
 class PrefixSettings(Record, frozen=True, kw_only=True):
-    """Settings of a ranged prefix. A missing one has its default, or stays as it is.
+    """Settings of a ranged prefix. An omitted setting gets its default on creation, and is left unchanged by an update.
 
-    Sizes are in bytes. `MaxSize` 0 means no limit. `Depth` cannot change later; only above 0 is the prefix split at `SplitSize`.
+    Sizes are in bytes. A `MaxSize` of 0 means no limit. `Depth` cannot be changed later. `SplitSize` applies only if `Depth` is
+    greater than 0.
     """
 
     replicas: int | None = None

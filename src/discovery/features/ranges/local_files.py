@@ -1,4 +1,4 @@
-"""Files of the replicas on one machine, as the core needs them while no replica runs (`server/external_files.py`)."""
+"""Offline access to the replica directories on one machine, for use by the core (`server/external_files.py`)."""
 
 import re
 from collections.abc import Sequence
@@ -14,19 +14,22 @@ from .process.addresses import raft_id
 
 REPLICA_NAME: Final = re.compile(r"range-([0-9]+)-replica-([0-9]+)")
 DISTRUSTED: Final = "distrusted"
-"""Empty file in the directory of a replica whose log may be an older copy. It remains until that log has given up its vote."""
+"""Name of an empty file that marks a replica's log as a possibly stale copy.
+
+It is removed once the replica has given up its vote.
+"""
 _DEFAULT_ROOT: Final = "ranges"
 
 
 def locate_root(options: Options, raft_directory: Path) -> Path:
-    """Return the directory with the replicas of a server."""
+    """Return the directory that contains a server's replicas."""
     # In development mode, only the Raft directory exists.
     parent = raft_directory if options.dev_mode else raft_directory.parent
     return Path(options.ranges.data_dir or parent / _DEFAULT_ROOT).absolute()
 
 
 def distrust(options: Options, raft_directory: Path) -> None:
-    """Make all replicas of a server wait for their leaders to rebuild them. Raises `StorageFailed`."""
+    """Mark all of a server's replicas so that they do not vote until a leader has rebuilt them. Raises `StorageFailed`."""
     root = locate_root(options, raft_directory)
     try:
         for _, directory in _list_replicas(root):
@@ -40,9 +43,10 @@ def distrust(options: Options, raft_directory: Path) -> None:
 
 
 def find_groups(directories: Sequence[Path]) -> dict[str, dict[Path, ServerId]]:
-    """Return the replicas of each range that has one in the first of `directories`, with that one first. Raises `OSError`.
+    """Return the directory and Raft id of each replica, grouped by range. Raises `OSError`.
 
-    These are data directories or values of `ranges.data_dir`. If the first is that of a replica, all of them are.
+    Only ranges with a replica in the first of `directories` are included, and that replica is listed first. Each directory is a
+    data directory or a `ranges.data_dir`. If the first one is a replica directory, all are treated as replica directories.
     """
     if match := REPLICA_NAME.fullmatch(directories[0].resolve().name):
         return {f"range {match[1]}": {each: _infer_id(each) for each in directories}}
@@ -54,13 +58,13 @@ def find_groups(directories: Sequence[Path]) -> dict[str, dict[Path, ServerId]]:
 
 
 def _infer_id(directory: Path) -> ServerId:
-    """Return the Raft id in the name of a replica's directory. A copy with another name only needs a unique one."""
+    """Return the Raft id from a replica directory's name. For a renamed copy any unique id will do, so use its path."""
     match = REPLICA_NAME.fullmatch(directory.resolve().name)
     return raft_id(int(match[2])) if match else ServerId(str(directory))
 
 
 def _list_replicas(root: Path) -> list[tuple[int, Path]]:
-    """Return the directories of replicas, each with the id of its range. Raises `OSError`, which `Path.glob` would hide."""
+    """Return the range id and directory of each replica. Raises `OSError`, which `Path.glob` would hide."""
     try:
         matches = [(REPLICA_NAME.fullmatch(path.name), path) for path in root.iterdir()]
     except (FileNotFoundError, NotADirectoryError):

@@ -1,4 +1,4 @@
-"""Ranges on a server: routing, its range processes, the controller, the main group's part in moves, and backups."""
+"""Setup of ranges on a server: routing, range processes, the controller, the main group's side of moves, and backups."""
 
 from functools import partial
 from typing import NamedTuple

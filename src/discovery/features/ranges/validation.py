@@ -1,4 +1,4 @@
-"""Warnings about the block `ranges`."""
+"""Warnings about the `ranges` configuration block."""
 
 from collections.abc import Iterator
 

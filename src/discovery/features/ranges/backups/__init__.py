@@ -1,9 +1,8 @@
-"""Backups of a cluster with ranges. No process holds the whole archive, or the rows of all ranges.
+"""Backup and restore for a cluster with ranges. Data is streamed, so no process holds the whole archive or all ranges' rows.
 
-In an archive, the snapshot of the main group is followed by one for each range that has a span, in the order of the table.
+An archive contains the main group's snapshot, followed by one snapshot for each range that has a span, in table order.
 
-- `views.py` runs in each range process, and holds a range's rows of one moment while a server reads them.
-- `save.py` attaches these views to the snapshot of the main group.
-  It blocks no move: if one interferes, the save begins again.
-- `restore.py` loads the rows into new ranges, and puts those in place of the old ones when the main state has been replaced.
+- `views.py` runs in each range process. It holds a *view*, a point-in-time copy of a range's rows, while a server reads it.
+- `save.py` appends these views to the main group's snapshot. It never blocks a move: if a move interferes, the save restarts.
+- `restore.py` loads the rows into new ranges, which replace the old ones once the main group's state has been replaced.
 """

@@ -1,4 +1,4 @@
-"""Reading of the ranges in an archive. A thread may run these functions. They raise `InvalidSnapshot`."""
+"""Functions that read the ranges in a backup archive. They may run in a thread, and raise `InvalidSnapshot`."""
 
 from collections.abc import Iterable, Iterator
 from typing import Any, Final, NamedTuple
@@ -14,18 +14,21 @@ from discovery.state.kv import entry_size
 from discovery.state.snapshot import InvalidSnapshot, SnapshotReader, read_rows
 
 ATTEMPT: Final = 1
-"""A new range receives its rows like the target of a move. That move has the id of the range, and this one attempt."""
+"""A restore loads a new range as if it were the target of a move. That move uses the range's id and this attempt number."""
 
 
 class Contents(NamedTuple):
-    """Prefix and span of each range of an archive. `is_difference`: it has only changed keys, as in a migration from Consul."""
+    """Prefix and span of each range in an archive.
+
+    `is_difference` marks an archive with only changed keys, as used in a migration from Consul.
+    """
 
     ranges: list[tuple[RangedPrefix, Span]]
     is_difference: bool
 
 
 def read_contents(schema: Schema, state: Iterable[bytes]) -> Contents:
-    """Return what the snapshot of the main group says about the archive."""
+    """Return the archive's contents, as listed in the main group's snapshot."""
     table = RangeTable()
     is_difference = False
     for section, rows in read_rows(schema, state):
@@ -52,7 +55,7 @@ def read_commands(schema: Schema, snapshot: Iterable[bytes], target: Range, span
 
 
 class _Collector:
-    """Rows of a snapshot that are not in a chunk yet."""
+    """Buffer for snapshot rows that have not been put into a chunk yet."""
 
     def __init__(self, span: Span) -> None:
         self._span = span
@@ -72,7 +75,8 @@ class _Collector:
         elif section == "kv" and all(row.key in self._span for row in rows):
             self._rows += rows
             self._size += sum(map(entry_size, rows))
-            # A range releases only the locks whose session it has a copy of. The real copies follow the keys.
+            # A range can release a lock only if it has a copy of the session. Add placeholders, which the real copies overwrite
+            # later in the snapshot.
             self._sessions |= {row.session: Session(id=row.session) for row in rows if row.session}
         else:
             raise InvalidSnapshot(f"the range with the keys {self._span} has other data in its section {section}")

@@ -1,11 +1,11 @@
-"""Restore of a cluster that has ranges, or of an archive that has some. The main leader executes it.
+"""Restore procedure for when the cluster or the archive has ranges. It runs on the main leader.
 
-1. It adds a `STAGED` range for each one in the archive, and loads the rows. Until step 2, a failure changes nothing for clients.
-2. The core replaces the main state. That marks the old ranges as `RETIRED` and the new ones as `RESTORED` (`merge_tables`).
+1. Add a `STAGED` range for each range in the archive, and load its rows. A failure in this step does not affect clients.
+2. The core replaces the main group's state, which marks the old ranges `RETIRED` and the new ones `RESTORED` (`merge_tables`).
 3. The old ranges stop serving, and the main group raises its state index above theirs.
-4. The new ranges serve their keys, at state indexes above that.
+4. The new ranges start serving, with state indexes above the main group's.
 
-Steps 3 and 4 need only the table, so any later leader finishes them.
+Steps 3 and 4 depend only on the range table, so any later leader can finish them.
 """
 
 import asyncio
@@ -36,16 +36,16 @@ from .archive import ATTEMPT, read_commands, read_contents
 from .errors import describe_failure
 
 WAIT_SECONDS: Final = 120.0
-"""Time that the request for a restore waits for the new ranges at each step."""
+"""How long a restore request waits for the new ranges at each step."""
 RETIRE_SECONDS: Final = 15.0
-"""Time that an old range gets to elect a leader. Its loss may be the reason for the restore."""
+"""How long to wait for an old range to elect a leader. It may never do so, as its loss may be the reason for the restore."""
 _UNKNOWN_INDEX_MARGIN: Final = 1 << 40
-"""Bound for the commands of a range that has not reported its state index: three years at 10,000 a second."""
+"""Safety margin for the state index of a range that did not report it: three years of 10,000 commands per second."""
 _POLL_SECONDS: Final = 0.1
 
 
 class Restorer:
-    """Restores of one server."""
+    """Restore handling on one server."""
 
     def __init__(self, server: ServerContext, table: CurrentTable, controller: Controller, leader: GroupLeader) -> None:
         self._server = server
@@ -56,11 +56,11 @@ class Restorer:
         self._lock = asyncio.Lock()
         server.add_leader_task(self._continue)
 
-    # --- The request ---
+    # --- Restore request ---
 
     @asynccontextmanager
     async def restore(self, snapshots: Iterator[Iterator[bytes]]) -> AsyncIterator[None]:
-        """Execute step 1 before the block, and wait for step 4 after it. Raises `DiscoveryError`."""
+        """Run step 1 on entering the context, and wait for step 4 on leaving it. Raises `DiscoveryError`."""
         async with self._lock:
             try:
                 await self._stage(snapshots)
@@ -87,7 +87,7 @@ class Restorer:
         for row, (_, span) in zip(staged, contents.ranges, strict=True):
             if (snapshot := await RAFT_THREADS.run(next, snapshots, None)) is None:
                 raise InvalidSnapshot(f"it does not have the range with the keys {span}")
-            # Rows that only the first replica has would not survive the loss of one server.
+            # Wait for all replicas, because rows stored on only one would not survive the loss of its server.
             await _wait_until(partial(self._is_settled, row))
             commands = read_commands(schema, snapshot, row, span)
             while command := await RAFT_THREADS.run(next, commands, None):
@@ -103,12 +103,12 @@ class Restorer:
         return any(view.row.id == row.id and view.is_settled for view in self._controller.reports.get_survey().list_ranges())
 
     def _require_row(self, row: Range) -> None:
-        """Raise `RequestFailed` if this server no longer leads, or another leader has removed a range meanwhile."""
+        """Raise `RequestFailed` if this server has lost leadership, or another leader has removed the range in the meantime."""
         if not self._server.replica.is_leader or self._table.get().find_range(row.id) is None:
             raise RequestFailed("restore interrupted: the leader changed; the state is unchanged, repeat the restore")
 
     async def _propose_repeatedly(self, row: Range, command: Command[R], seconds: float) -> R:
-        """Commit a command that may be repeated, even during an election. Raises `TimeoutError` and `DiscoveryError`."""
+        """Commit an idempotent command, retrying through elections. Raises `TimeoutError` and `DiscoveryError`."""
         async with asyncio.timeout(seconds):
             while True:
                 self._require_row(row)
@@ -117,7 +117,7 @@ class Restorer:
                 except (NoLeader, OutcomeUnknown):
                     await asyncio.sleep(_POLL_SECONDS)
 
-    # --- The task of the leader ---
+    # --- Leader task ---
 
     async def _continue(self) -> None:
         """Execute steps 3 and 4, and remove the ranges of a failed restore. The leader calls this every second."""
@@ -131,7 +131,7 @@ class Restorer:
         await asyncio.gather(*(self._publish(row) for row in self._table.get().ranges if row.phase == RESTORED))
 
     async def _retire(self, row: Range) -> int | None:
-        """Make an old range stop serving, and return its state index. None: it is unavailable."""
+        """Make an old range stop serving, and return its state index, or None if the range is unavailable."""
         try:
             return await self._propose_repeatedly(row, Retire(row.prefix), RETIRE_SECONDS)
         except (DiscoveryError, TimeoutError) as error:
@@ -162,9 +162,10 @@ async def _wait_until(is_done: Callable[[], bool]) -> None:
 
 
 def _add_staged(ranges: Sequence[tuple[RangedPrefix, Span]], survey: Survey) -> RangeTable:
-    """Return the table whose only staged ranges are new ones with these spans. Raises `InvalidRequest`.
+    """Return the table with its staged ranges replaced by new ones for `ranges`. Raises `InvalidRequest`.
 
-    They are placed as if the current ranges were gone. Otherwise a cluster above half its limit could not restore its own backup.
+    Placement ignores the existing ranges. Otherwise a cluster at more than half its replica limit could not restore its own
+    backup.
     """
     table = replace(survey.table, ranges=())
     servers = len(list_candidates(dataclasses.replace(survey, table=table), ()))

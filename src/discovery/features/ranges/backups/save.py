@@ -1,7 +1,7 @@
-"""The rows of all ranges as the attachment of a backup.
+"""Streaming of all ranges' rows into a backup, as an attachment to the main group's snapshot.
 
-The archive is right if every group owns, at the moment of its view, exactly the keys that the saved table gives it: each key
-is then in one view. A move prevents that only from `Release` to `Publish`.
+The archive is consistent if each group, at the time of its view, owns exactly the keys that the saved table assigns to it. Every
+key is then in exactly one view. A move violates this condition only between `Release` and `Publish`.
 """
 
 import asyncio
@@ -25,7 +25,7 @@ from .views import HOLD_SECONDS
 
 
 def list_saved_ranges(state: Snapshot) -> list[tuple[Range, Span]]:
-    """Return the ranges that have all keys which a snapshot of the main group does not have. Raises `Moved`."""
+    """Return the ranges that hold the keys missing from the main group's snapshot `state`. Raises `Moved`."""
     table: RangeTable = next(iter(state.rows("range_table")), RangeTable())
     group: GroupRow = next(iter(state.rows("range_group")), GroupRow(ownership=Ownership(is_main=True)))
     if any(row.phase for row in table.ranges):
@@ -37,10 +37,10 @@ def list_saved_ranges(state: Snapshot) -> list[tuple[Range, Span]]:
 
 @asynccontextmanager
 async def attach(server: ServerContext, groups: GroupClient, state: Snapshot) -> AsyncIterator[Attachment]:
-    """Hold a view of each range of `state`. Raises `Moved`, and `RequestFailed` with the name of an unavailable range."""
+    """Hold a view of each range listed in `state`. Raises `Moved`, or `RequestFailed` naming an unavailable range."""
     views = [_RemoteView(server, groups, row, span) for row, span in list_saved_ranges(state)]
     try:
-        # All at once, so that the moments of the ranges are close to that of the main group.
+        # Open all views concurrently, so that they are taken close in time to the main group's snapshot.
         for outcome in await asyncio.gather(*(view.open() for view in views), return_exceptions=True):
             if outcome is not None:
                 raise outcome
@@ -61,7 +61,7 @@ async def _read_in_turn(views: Sequence["_RemoteView"]) -> AsyncIterator[bytes]:
 
 
 class _RemoteView:
-    """View in the process that had the leader of a range at the time of `open`. It is lost only if that process fails."""
+    """Handle for a view in the process that led the range when `open` was called. The view survives leader changes."""
 
     def __init__(self, server: ServerContext, groups: GroupClient, row: Range, span: Span) -> None:
         self._server = server
@@ -99,7 +99,7 @@ class _RemoteView:
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._is_closed.wait(), HOLD_SECONDS / 4)
             method = b.CLOSE_VIEW if self._is_closed.is_set() else b.HOLD_VIEW
-            # A failure needs no report: the next read fails, or the view expires.
+            # Errors can be ignored: either the next read fails, or the view expires.
             with suppress(DiscoveryError):
                 await self._call(method)
             if method is b.CLOSE_VIEW:

@@ -1,6 +1,6 @@
-"""Views of the rows of ranges, from which a server writes a backup.
+"""Point-in-time views of a range's rows, which a server reads to write a backup.
 
-A view belongs to the process, not to the replica. So it outlasts an election, a move, and the removal of its replica.
+A view belongs to the process rather than the replica, so it survives an election, a move, or the replica's removal.
 """
 
 import asyncio
@@ -20,11 +20,11 @@ from discovery.state.store import StateStore
 from discovery.tasks import BackgroundTasks, run_in_steps, runtime
 
 HOLD_SECONDS: Final = 60.0
-"""Time after which a process releases the view of a server that has failed."""
+"""How long a view lives without being renewed, so that it is released if the reading server fails."""
 
 
 def capture_rows(store: StateStore, span: Span) -> Snapshot:
-    """Return the keys of a range and its copies of sessions. Raises `Moved` unless it owns exactly `span`."""
+    """Return a snapshot of a range's keys and session copies. Raises `Moved` unless the range owns exactly `span`."""
     state = store.feature(State)
     if state.ownership != Ownership(False, (span,)):
         raise Moved("its keys are moving to another Raft group")
@@ -51,7 +51,7 @@ class _View:
 
 
 class Views:
-    """Open views of one process. `endpoints` has the handlers of the methods that need no replica."""
+    """Open views in one process. `endpoints` holds the handlers for the methods that need no replica."""
 
     def __init__(self, tasks: BackgroundTasks) -> None:
         self._tasks = tasks
@@ -67,7 +67,7 @@ class Views:
         return bool(self._views)
 
     async def open(self, group: GroupContext, address: str, request: b.OpenViewRequest) -> b.OpenViewReply:
-        """Open a view of a replica in this process, which has `address`. Raises `Moved`."""
+        """Open a view of a local replica. `address` is this process's address. Raises `Moved`."""
         name = runtime.create_uuid()
         view = self._views[name] = await group.reader.read(_View, group.replica, request.span)
         try:

@@ -1,5 +1,5 @@
-"""The controller: a duty of the main leader that keeps the range table as `logic/placement.py` decides.
+"""The controller: a task on the main leader that updates the range table as `logic/placement.py` decides.
 
-`reports.py` collects the reports of all servers, `duty.py` changes the table, `endpoints.py` has the requests of operators, and
-`reporter.py` is the part of each server.
+`reports.py` collects reports from all servers, `duty.py` updates the table, and `endpoints.py` handles operator requests.
+`reporter.py` runs on every server and produces its report.
 """

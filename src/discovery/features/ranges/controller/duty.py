@@ -1,4 +1,4 @@
-"""The task of the main leader that changes the range table."""
+"""The main leader's task that updates the range table."""
 
 import math
 from collections.abc import Callable
@@ -27,10 +27,10 @@ from .reports import Reports
 
 REPORT_SECONDS: Final = 2.0
 _FAILED_TRANSFER_SECONDS: Final = 300.0
-"""Pause after a failed transfer of leadership, during which the range has accepted no writes."""
+"""Backoff after a failed leadership transfer. It is long because the range accepts no writes during a transfer."""
 _BUSY_REPORT_SECONDS: Final = 0.2
 _BUSY_SECONDS: Final = 5.0
-"""Time after a change of the table in which reports are collected more often, because the next step waits for them."""
+"""How long reports are collected more often after a table change, because the next step is waiting for them."""
 
 
 class Controller:
@@ -61,7 +61,7 @@ class Controller:
         return self.status() if self.reports.are_known or not self._table.get().ranges else None
 
     async def change_table(self, change: Callable[[Survey], RangeTable]) -> None:
-        """Store the table that `change` returns, and call it again if another change came first. Raises `DiscoveryError`."""
+        """Store the table that `change` returns, and retry if a concurrent update wins. Raises `DiscoveryError`."""
         while True:
             survey = self.reports.get_survey()
             table = change(survey)
@@ -126,7 +126,10 @@ class Controller:
             self._log.info("leadership of range transferred for balance", extra=fields(**details))
 
     async def _cancel_needless_move(self) -> None:
-        """Cancel the first move of a deleted prefix. It would never end if its range has lost quorum."""
+        """Cancel the initial move of a prefix that is being deleted.
+
+        The move would never finish if its target has lost quorum.
+        """
         table = self._table.get()
         move = table.find_move(MAIN)
         if move is None or move.source != MAIN or not any(each.deleting for each in table.prefixes if each.prefix == move.prefix):

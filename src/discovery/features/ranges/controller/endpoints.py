@@ -1,4 +1,4 @@
-"""The requests of operators: `Range.Create`, `Range.Status` and the others of `schema/control.py`."""
+"""Handlers for operator requests, such as `Range.Create` and `Range.Status` (`schema/control.py`)."""
 
 from discovery.features.ranges.logic import declarations, status
 from discovery.features.ranges.logic.survey import Survey

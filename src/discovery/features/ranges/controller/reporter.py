@@ -1,4 +1,4 @@
-"""A server's side of the controller: its report, and the wait for its replicas to move away before it leaves."""
+"""Each server's side of the controller: it reports its replicas, and waits for them to move away before it leaves."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
@@ -13,12 +13,15 @@ from discovery.server.context import ServerContext
 from discovery.telemetry import fields
 
 LEAVE_TIMEOUT_SECONDS: Final = 30.0
-"""The rest of a leave may take 15 s, and the unit for systemd allows one minute."""
+"""The rest of a graceful leave can take 15 s, and the systemd unit allows one minute in total."""
 _LEAVE_CHECK_SECONDS: Final = 0.1
 
 
 class Reporter:
-    """`collect` returns the reports of the server's replicas. `processes` is the number of range processes that it may start."""
+    """Reporter for one server.
+
+    `collect` returns its replicas' reports, and `processes` is its maximum number of range processes.
+    """
 
     def __init__(
         self,
@@ -61,7 +64,7 @@ class Reporter:
             )
 
     def _list_shared_ranges(self) -> list[int]:
-        """Return the ids of the ranges with a replica on this server. None has another place if it is the last server."""
+        """Return the ids of the ranges with a replica on this server. Return none if there is no other server to move them to."""
         own_id = self._server.options.node_id
         rows = self._table.get().ranges if self._server.members.find_other_servers() else ()
         return [row.id for row in rows if any(each.server == own_id for each in row.replicas)]

@@ -1,4 +1,4 @@
-"""Collection of the servers' reports at the main leader. They are not replicated."""
+"""Collection of server reports on the main leader. Reports are not replicated."""
 
 import asyncio
 from typing import Final
@@ -19,7 +19,7 @@ _MIN_TIMEOUT_SECONDS: Final = 3.0
 
 
 class Reports:
-    """Latest reports of the servers in the main group's Raft configuration. No other server ever gets a replica."""
+    """Latest reports from the servers in the main group's Raft configuration. Only those servers are given replicas."""
 
     def __init__(self, server: ServerContext, table: CurrentTable) -> None:
         self._server = server
@@ -29,13 +29,13 @@ class Reports:
         self._replicas: dict[int, ReplicaReport] = {}
         self._deadlines = Deadlines()
         self._small_since: dict[str, float] = {}
-        """Monotonic times by the key between two neighbours that are small enough to merge."""
+        """Monotonic time since which two adjacent ranges have been small enough to merge, by their boundary key."""
         self._needless_boundaries: set[str] = set()
         self.are_known = False
-        """Whether a round has ended since `forget`."""
+        """Whether reports have been collected since the last call to `forget`."""
 
     def forget(self) -> None:
-        """Drop what is valid only while the rounds continue."""
+        """Discard the state that goes stale once reports are no longer collected."""
         self._replicas = {}
         self.are_known = False
         self._deadlines.reset()
@@ -69,7 +69,7 @@ class Reports:
             return None
 
     def _update_servers(self, replies: dict[str, ServerReport | None]) -> None:
-        """Keep the name and the zone of a server that is down, while gossip or the table knows it."""
+        """Update the server views. A server that is down keeps its name and zone as long as gossip or the table lists it."""
         server = self._server
         previous = self.get_survey()
         names: dict[str, str] = {each.id: each.name for each in server.members.list_servers()}

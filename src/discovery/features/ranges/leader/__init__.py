@@ -1,5 +1,5 @@
-"""Duties of the leader of a group, which run the pure rules of `logic/`.
+"""Tasks that a group's leader runs. They execute the decisions made in `logic/`.
 
-`moves.py` is for every group, `main.py` for the main group, and `duties.py` and `members.py` for ranges. `link.py` connects them
-to the other groups.
+`moves.py` applies to every group, `main.py` to the main group, and `duties.py` and `members.py` to ranges. `link.py` connects a
+leader to the other groups.
 """

@@ -1,4 +1,4 @@
-"""All that the leader of a range does besides executing requests."""
+"""Background tasks of a range's leader."""
 
 import asyncio
 from functools import partial
@@ -28,7 +28,7 @@ from .members import Members
 
 _CHECK_SECONDS: Final = 0.5
 _REPEAT_FRACTION: Final = 8
-"""A search reads many keys, so it is repeated only after the size has changed by this part of the split size."""
+"""Finding a split key reads many keys, so it is repeated only when the size changes by the split size divided by this number."""
 
 
 class SplitPoint:
@@ -41,7 +41,7 @@ class SplitPoint:
         self.key = ""
 
     async def update(self) -> None:
-        """Search if that is due, and wait until it may be due again."""
+        """Search for a split key if necessary, then wait until the next check is due."""
         group = self._group
         prefix = group.host.table.find_prefix_of(group.range_id)
         if prefix is None or not prefix.depth:
@@ -91,7 +91,7 @@ def install(group: RangeGroup) -> None:
 
 
 async def _prepare(group: RangeGroup, link: LeaderLink, command: c.KV | c.Txn) -> Any:
-    # The router rejects these too, but any agent can call a range without it.
+    # The router also rejects these transactions, but any agent can bypass it and call a range directly.
     if isinstance(command, c.Txn) and any(each.node or each.service or each.check for each in command.request.ops):
         raise InvalidRequest("Invalid transaction: a range stores only keys. Send operations on the catalog to a server.")
     return await prepare_locks(link, command)
@@ -109,7 +109,7 @@ async def _reconcile(group: RangeGroup, link: LeaderLink) -> None:
 
 
 async def _follow_sessions(group: RangeGroup, link: LeaderLink) -> None:
-    # A restore loads a range before the main group gets the sessions of its locks.
+    # Wait until a restore is complete, because it loads a range's locks before the main group has their sessions.
     while (row := group.host.table.find_range(group.range_id)) is None or row.phase:
         await group.host.wait_for_table()
     await follow_sessions(link)

@@ -50,7 +50,7 @@ def _decode(data: bytes, kind: Any) -> Any:
 
 
 class LeaderLink:
-    """Access of one replica to its own group and to the others."""
+    """A replica's interface to its own group and to the other groups."""
 
     def __init__(self, group: int, context: GroupContext, call: CallGroup) -> None:
         self.group = group
@@ -66,14 +66,14 @@ class LeaderLink:
         context.add_endpoint(MOVE_CHUNK, self._serve_chunk, rule=SERVERS_ONLY)
 
     def add_duty(self, name: str, duty: Callable[[], Awaitable[None]]) -> None:
-        """Run `duty` again and again while this replica leads, with a short pause after each `DiscoveryError`."""
+        """Run `duty` in a loop while this replica is the leader, with a short pause after each `DiscoveryError`."""
 
         async def repeat() -> None:
             while True:
                 try:
                     await duty()
                 except DiscoveryError as error:
-                    # Elections cause these two, and the group without a leader is reported elsewhere.
+                    # These two errors are normal during elections, and a leaderless group is reported elsewhere.
                     level = logging.INFO if isinstance(error, NoLeader | OutcomeUnknown) else logging.WARNING
                     self._limited_log.log(
                         level, "task of a range failed, will retry", task=name, error=error, retry_seconds=RETRY_SECONDS

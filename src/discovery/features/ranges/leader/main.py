@@ -1,4 +1,4 @@
-"""The main group as the source and target of moves, and as the place of the sessions and the range table."""
+"""The main group's role in ranges: it takes part in moves, and serves sessions and the range table to the ranges."""
 
 from discovery.features.ranges.current_table import CurrentTable
 from discovery.features.ranges.schema.leader import FIND_SESSIONS, READ_TABLE, SessionsRequest

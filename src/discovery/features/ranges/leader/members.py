@@ -1,4 +1,4 @@
-"""Changes of a range's Raft configuration, and the report of each replica."""
+"""Raft membership changes for a range, and each replica's report to the controller."""
 
 import asyncio
 from contextlib import suppress
@@ -19,22 +19,23 @@ from discovery.tasks import runtime
 from discovery.telemetry import fields
 
 _MAX_TRAILING_ENTRIES: Final = 250
-"""Entries that a healthy replica may be missing, as by default in autopilot."""
+"""Maximum number of entries by which a healthy replica may lag. This matches autopilot's default."""
 _CHECK_SECONDS: Final = 0.1
 _RATE_SECONDS: Final = 2.0
 
 
 class Members:
-    """Members of the range of one replica."""
+    """One replica's view of its range's membership."""
 
     def __init__(self, group: RangeGroup) -> None:
         self._group = group
         self._replica = group.replica
         self._committed: Configuration | None = None
-        """Configuration before a change that is in progress. The controller must not act on one that could be withdrawn."""
+        """Configuration from before the change in progress. The controller must not act on a change that could be rolled back."""
         self._counted = runtime.monotonic(), 0.0
         self._write_rate = 0.0
-        # A report must not wait, because a replica that installs a snapshot would delay the reports of its whole server.
+        # Track the size continuously so that reports never wait for the store. Otherwise a replica that is installing a snapshot
+        # would delay the reports of its whole server.
         group.reader.follow(self._measure_size)
 
     def _measure_size(self, store: StateStore) -> None:
@@ -88,7 +89,7 @@ class Members:
         return Empty()
 
     async def hand_over_if_outdated(self) -> None:
-        """Wait until the server is outdated, and transfer the leadership if another voter is not. Raises `DiscoveryError`."""
+        """Wait until the server is outdated, then transfer leadership to a fresher voter, if any. Raises `DiscoveryError`."""
         await self._group.host.server_check.is_outdated.wait()
         if voters := self._group.list_fresher_voters():
             successor = max(voters, key=lambda voter: self._replica.followers.find_progress(voter)[0])
@@ -97,7 +98,7 @@ class Members:
         await asyncio.sleep(_CHECK_SECONDS)
 
     async def follow_table(self) -> None:
-        """Make the next change of the configuration, or wait until one may be due. Raises `DiscoveryError`."""
+        """Make the next membership change, or wait until one may be needed. Raises `DiscoveryError`."""
         host = self._group.host
         range_id = self._group.range_id
         if self._choose_change(host.table):

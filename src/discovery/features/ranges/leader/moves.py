@@ -1,4 +1,4 @@
-"""The part of each group's leader in moves."""
+"""Leader tasks for moves, which run in every group."""
 
 from collections.abc import Awaitable, Callable
 
@@ -10,7 +10,7 @@ from .link import LeaderLink
 
 
 def install(link: LeaderLink, get_table: Callable[[], RangeTable], wait_for_table: Callable[[], Awaitable[object]]) -> None:
-    """Add the tasks. The table may be outdated, because the commands of a move that has ended change nothing."""
+    """Add the leader tasks for moves. A stale table is harmless, because the commands of a finished move are no-ops."""
 
     async def drive() -> None:
         move = get_table().find_move(link.group)

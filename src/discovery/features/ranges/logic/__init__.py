@@ -1,1 +1,1 @@
-"""Decisions of ranges, without sockets, clocks or tasks. The simulation runs the same code as the agents."""
+"""Decision logic for ranges, free of sockets, clocks and tasks, so that the simulation can run the same code as the agents."""

@@ -1,4 +1,4 @@
-"""Parts of the controller's actions: the choice of servers, and changes of the range table."""
+"""Building blocks for the controller's actions: choosing servers, and editing the range table."""
 
 import math
 from collections import Counter
@@ -15,14 +15,14 @@ MAX_REPLICAS_PER_PROCESS: Final = 64
 
 
 class Action(NamedTuple):
-    """New table, with the event and the fields for the log."""
+    """Updated range table, with the message and fields to log for the change."""
 
     table: RangeTable
     event: str
     details: dict[str, object]
 
 
-# --- Choice of servers ---
+# --- Choosing servers ---
 
 
 def list_candidates(survey: Survey, replicas: Iterable[RangeReplica]) -> list[ServerView]:
@@ -41,9 +41,10 @@ def count_free_replicas(survey: Survey, server: ServerView) -> int:
 
 
 def choose_server(survey: Survey, replicas: Sequence[RangeReplica], kept: Sequence[RangeReplica]) -> ServerView | None:
-    """Return the candidate in the zone with the fewest of `kept`, and there the one with the fewest replicas.
+    """Return the best server for a new replica, or None if no server can take one.
 
-    Avoided servers come last, and take turns.
+    Prefer the zone with the fewest `kept` replicas, and then the least loaded server. Avoided servers (`deadlines.py`) come last,
+    ordered by when their avoidance ends, so that they are tried in turn.
     """
     zones = count_zones(survey, kept)
     load = survey.replica_counts
@@ -59,20 +60,23 @@ def count_zones(survey: Survey, replicas: Iterable[RangeReplica]) -> Counter[tup
 
 
 def count_leaders(survey: Survey) -> Counter[str]:
-    """Return how many ranges each server leads. A range without a leader counts for its founder."""
+    """Return how many ranges each server leads. A leaderless range is counted for the server of its founder replica."""
     leaders = {view.leader.id if view.leader else view.row.founder for view in survey.list_ranges()}
     return Counter(each.server for row in survey.table.ranges for each in row.replicas if each.id in leaders)
 
 
 def create_replica(table: RangeTable, replica_id: int, server: ServerView) -> RangeReplica:
-    """Return a replica in the server's process with the fewest replicas."""
+    """Return a new replica, placed in the server's least loaded range process."""
     load = Counter(each.process for row in table.ranges for each in row.replicas if each.server == server.id)
     process = min(range(server.processes), key=load.__getitem__)
     return RangeReplica(id=replica_id, server=server.id, process=process, server_name=server.name)
 
 
 def add_range(survey: Survey, prefix: RangedPrefix) -> RangeTable | None:
-    """Return the table with a new last row that has all its replicas and no span. None: there are too few servers."""
+    """Return the table with a new range appended, which has all its replicas but no span.
+
+    Return None if there are too few servers.
+    """
     table = survey.table
     replicas: list[RangeReplica] = []
     for replica_id in range(table.next_id + 1, table.next_id + 1 + prefix.replicas):
@@ -86,7 +90,7 @@ def add_range(survey: Survey, prefix: RangedPrefix) -> RangeTable | None:
     return replace(table, next_id=replicas[-1].id + 1, ranges=(*table.ranges, row))
 
 
-# --- Changes of the table ---
+# --- Table updates ---
 
 
 def put_range(table: RangeTable, row: Range) -> RangeTable:

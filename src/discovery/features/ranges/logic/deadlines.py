@@ -1,4 +1,8 @@
-"""How long the controller waits for a replica, and how long it then avoids its server. All times are monotonic seconds."""
+"""Timeouts for replicas that do not report or do not catch up. All times are monotonic seconds.
+
+A replica that misses its deadline is *overdue*, and the controller replaces it. If its server is up, that server is then
+*avoided* for a while: it gets new replicas only as a last resort.
+"""
 
 from collections.abc import Iterator
 from typing import Final, NamedTuple
@@ -9,12 +13,12 @@ from discovery.features.ranges.schema.backups import STAGED
 from .survey import Survey
 
 _MIN_OPEN_SECONDS: Final = 60.0
-"""Time that a running server gets to start a range process and load a replica, however short `repair_after` is."""
+"""Minimum time for a running server to start a range process and load a replica, even if `repair_after` is shorter."""
 _MIN_STALL_SECONDS: Final = 600.0
 _SLOW_BYTES_PER_SECOND: Final = 1 << 20
-"""A log does not advance while a snapshot arrives, so a large range gets the time for a transfer at this rate in addition."""
+"""Assumed snapshot transfer rate. A log does not advance while a snapshot is received, so larger ranges get extra time."""
 _AVOIDANCE_FACTOR: Final = 12
-"""Multiple of the time lost on a server for which it is avoided. With the default `repair_after`, that is an hour."""
+"""A server is avoided for this multiple of the timeout that it missed. With the default `repair_after`, that is an hour."""
 
 
 class _Wait(NamedTuple):
@@ -30,12 +34,15 @@ class Deadlines:
         self.overdue: set[int] = set()
         self.avoided_until: dict[str, float] = {}
         self._silent_since: dict[tuple[int, bool], float] = {}
-        """Times by replica id and by whether its server is up, so a server that returns gets time to open it."""
+        """When each replica stopped reporting, by replica id and whether its server is up.
+
+        A server that returns thus restarts the timer, and has time to open the replica.
+        """
         self._progress: dict[int, tuple[int, float]] = {}
-        """Highest log index of each newcomer, and the time at which it was first reported, by replica id."""
+        """Highest log index of each replica that is not a voter yet, and when that index was first reported, by replica id."""
 
     def reset(self) -> None:
-        """Start all waits anew. Servers stay avoided, even after a failed restore has left no range."""
+        """Restart all timers. Servers stay avoided, even if a failed restore has left no ranges."""
         self.overdue = set()
         self._silent_since = {}
         self._progress = {}
@@ -51,9 +58,10 @@ class Deadlines:
                 self.avoided_until[replica.server] = now + _AVOIDANCE_FACTOR * limit
 
     def _follow_silent(self, survey: Survey, now: float, repair_after: float) -> Iterator[_Wait]:
-        """Yield the replicas without a report. That of a removed server is overdue at once.
+        """Yield the replicas that did not report. A replica on a removed server is overdue immediately.
 
-        It stays a voter until its successor is one, so a removal that is wrong or withdrawn costs only a copy of the range.
+        That is safe because it remains a voter until its replacement is promoted. If the server's removal was a mistake or is
+        reverted, the only cost is one extra copy of the range.
         """
         previous = self._silent_since
         self._silent_since = {}
@@ -72,7 +80,10 @@ class Deadlines:
                     yield _Wait(replica, since, limit_seconds)
 
     def _follow_newcomers(self, survey: Survey, now: float, repair_after: float) -> Iterator[_Wait]:
-        """Yield the newcomers of ranges with a leader. The wait continues if one fails and starts again without progress."""
+        """Yield the replicas that are not voters yet, in ranges that have a leader.
+
+        Only log progress resets a replica's timer, so restarting the replica does not.
+        """
         previous = self._progress
         self._progress = {}
         for view in survey.list_ranges():
@@ -87,5 +98,8 @@ class Deadlines:
 
 
 def _choose_limit(row: Range, usual_seconds: float) -> float:
-    """Return less time for the ranges of a restore. It gives up early, and its repetition must not choose the same server."""
+    """Return the timeout for a range's replicas, which is shorter while a restore stages the range.
+
+    A restore times out early. By then the server must be marked as avoided, so that a retry does not choose it again.
+    """
     return _MIN_OPEN_SECONDS if row.phase == STAGED else usual_seconds

@@ -1,4 +1,4 @@
-"""Requests of operators as changes of the range table. Each function raises `InvalidRequest` or `NotFound` to reject one."""
+"""Translation of operator requests into range table updates. Invalid requests raise `InvalidRequest` or `NotFound`."""
 
 from collections.abc import Iterable
 from typing import Final
@@ -59,7 +59,7 @@ def delete_prefix(survey: Survey, name: str) -> RangeTable:
 
 
 def set_boundary(survey: Survey, key: str, *, is_kept: bool) -> RangeTable:
-    """Add or remove a boundary of the operator: a key at which a range starts, whatever its size."""
+    """Add or remove a manual boundary, which is a key at which a range starts regardless of size."""
     _require_no_restore(survey.table)
     prefix = survey.table.find_prefix(key)
     if prefix is None:
@@ -83,14 +83,14 @@ def set_boundary(survey: Survey, key: str, *, is_kept: bool) -> RangeTable:
 def set_draining(survey: Survey, server_id: str, *, is_draining: bool) -> RangeTable:
     table = survey.table
     if not table.index:
-        # The first change of the table would rule out a rollback, and there is nothing to drain.
+        # There is nothing to drain, and the first write to the table would prevent a rollback to an older release.
         return table
     others = {each for each in table.draining if each != server_id}
     return replace(table, draining=tuple(sorted(others | {server_id} if is_draining else others)))
 
 
 def find_server(survey: Survey, text: str) -> ServerView:
-    """Return the server with this node ID or name. A name that a rebuilt server shares with a lost one means the running one."""
+    """Return the server with this node ID or name. If a rebuilt server has the name of a lost one, return the running server."""
     ids = {*survey.servers, *survey.table.draining, *(each.server for row in survey.table.ranges for each in row.replicas)}
     found = [server for server in map(survey.get_server, sorted(ids)) if fold(text) in (fold(server.id), fold(server.name))]
     if not found:
@@ -99,7 +99,7 @@ def find_server(survey: Survey, text: str) -> ServerView:
 
 
 def recover_ranges(survey: Survey, range_ids: Iterable[int]) -> RangeTable:
-    """Return the table in which the reachable replica with the longest log is the only one of each of these ranges."""
+    """Return the table with each of these ranges reduced to one replica: the reachable one with the newest log."""
     rows = {row.id: row for row in survey.table.ranges}
     for range_id in set(range_ids):
         if range_id not in rows:
@@ -150,7 +150,7 @@ def _require_servers(survey: Survey, count: int) -> None:
 
 
 def _require_capacity(survey: Survey, table: RangeTable) -> None:
-    """Reject a table whose new ranges would exceed the limit for replicas. They can wait for a server that has failed."""
+    """Reject a table whose new ranges would exceed the replica limit. A failed server still counts, because it may return."""
     missing = _list_missing_ranges(table)
     if len(missing) <= len(_list_missing_ranges(survey.table)):
         return
@@ -165,7 +165,7 @@ def _require_capacity(survey: Survey, table: RangeTable) -> None:
 
 
 def _list_missing_ranges(table: RangeTable) -> list[int]:
-    """Return the number of replicas of each range that operators have requested, and that has no servers yet."""
+    """Return the replica count of each range that operators have requested but that has not been placed yet."""
     missing = []
     for prefix in table.prefixes:
         spans = [row.span for row in table.ranges if row.prefix == prefix.prefix]
@@ -190,7 +190,7 @@ def _validate_name(name: str) -> None:
 
 
 def _complete_settings(prefix: RangedPrefix) -> RangedPrefix:
-    """Return valid settings with their defaults."""
+    """Validate the settings, and return them with defaults filled in."""
     if not 0 <= prefix.depth <= MAX_DEPTH:
         raise InvalidRequest(f"Invalid depth {prefix.depth}: it must be from 0 to {MAX_DEPTH}")
     if prefix.split_size and not prefix.depth:

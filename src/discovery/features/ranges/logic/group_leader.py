@@ -1,4 +1,4 @@
-"""The interface through which the logic of moves and sessions reaches other groups and the clock."""
+"""The interface through which the move and session logic accesses Raft groups and the clock."""
 
 from collections.abc import Callable, Sequence
 from typing import Protocol, TypeVar, TypeVarTuple
@@ -14,7 +14,7 @@ Arguments = TypeVarTuple("Arguments")
 
 
 class GroupLeader(Protocol):
-    """Leader of a Raft group. Its calls raise `DiscoveryError`, after which a command may still be applied at any time."""
+    """Leader of a Raft group. Calls may raise `DiscoveryError`, and a command that failed this way may still be applied later."""
 
     @property
     def group(self) -> int:
@@ -24,13 +24,13 @@ class GroupLeader(Protocol):
         """Read this group's store, like `StoreReader.read`."""
 
     async def propose(self, group: int, command: Command[R]) -> R:
-        """Commit a command in the own group or in another one, and return its result."""
+        """Commit a command in this group or another one, and return its result."""
 
     async def read_chunk(self, move: Move, attempt: int, start: Cursor) -> Chunk | None:
-        """Return the result of `State.read_chunk` at the source's leader, with the remaining lock-delays if it is the last."""
+        """Call `State.read_chunk` on the source's leader. The last chunk also includes the remaining lock-delays."""
 
     async def find_sessions(self, ids: Sequence[str]) -> IndexedSessions:
-        """Return those of the sessions that a consistent read finds in the main group, and the index of the list of all."""
+        """Look up sessions with a consistent read of the main group. Return those that exist, and the session list's index."""
 
     async def wait(self, topics: Sequence[Topic], seconds: float | None) -> bool:
-        """Wait until one of the topics changes in the own store. Return False if `seconds` have passed first."""
+        """Wait until one of the topics changes in this group's store. Return False on timeout."""

@@ -1,4 +1,4 @@
-"""The next change of a range's Raft configuration, which its leader makes to match the range table."""
+"""Choice of the next membership change that a range's leader makes to bring its Raft configuration in line with the table."""
 
 from collections.abc import Sequence
 from enum import Enum
@@ -11,7 +11,7 @@ from .survey import can_remove
 
 
 class Step(Enum):
-    """Kind of a change. The value is the event for the log."""
+    """Kind of membership change. The value is the log message."""
 
     ADD_LEARNER = "replica added as learner"
     PROMOTE = "replica promoted to voter"
@@ -25,9 +25,9 @@ class MemberChange(NamedTuple):
 
 
 def choose_member_change(row: Range, members: Sequence[MemberReport], leader_id: int) -> MemberChange | None:
-    """Return the next change. After each one, the healthy voters are still a majority.
+    """Return the next membership change, or None. Every change leaves the healthy voters with a quorum.
 
-    `row` must come from a consistent read in the leader's term. An older row could undo a change of an earlier leader.
+    `row` must come from a consistent read in the leader's current term. A stale row could undo a previous leader's change.
     """
     wanted = [each.id for each in row.replicas if each.started and not each.leaving]
     by_id = {member.id: member for member in members}

@@ -1,8 +1,8 @@
-"""The order of the commands of a move, which `schema/__init__.py` describes.
+"""The driver that proposes a move's commands in the right order. `schema/__init__.py` describes the commands.
 
-The leader of the target drives a move, and the leader of the source limits the time for which its keys are frozen. Neither has
-any state of its own: each command returns the status of its group, and that decides the next one. So a new leader continues at
-the same step, and a former leader that has not noticed its replacement does no harm.
+The target's leader drives the move, and the source's leader limits how long the keys stay frozen. Neither keeps any progress in
+memory: each command returns its group's status, which determines the next command. A new leader therefore resumes at the same
+step, and a deposed leader that still thinks it leads does no harm.
 """
 
 from typing import Final
@@ -18,12 +18,12 @@ MAX_FREEZE_SECONDS: Final = 5.0
 
 
 async def drive_move(leader: GroupLeader, move: s.Move) -> None:
-    """Execute the remaining steps of a move into the leader's group. Do nothing if the move has been cancelled or has ended.
+    """Execute the remaining steps of a move into the leader's group. Do nothing if the move is cancelled or finished.
 
-    Raises `DiscoveryError` if a group is unavailable. Call it again then.
+    Raises `DiscoveryError` if a group is unavailable, in which case the caller should retry.
     """
     target = await leader.read(get_move_status)
-    # After `Own`, the table must change even if the source has no leader.
+    # After `Own`, skip the source: the table must be updated even if the source has no leader.
     if not _is_in(target, move, s.OWNED):
         source = await _take_from_source(leader, move, target)
         if not _is_in(source, move, s.RELEASED):
@@ -39,7 +39,7 @@ async def drive_move(leader: GroupLeader, move: s.Move) -> None:
 
 
 async def _take_from_source(leader: GroupLeader, move: s.Move, target: s.MoveStatus) -> s.MoveStatus:
-    """Make attempts until the source has released the span, or the move is over. Return the last status of the source."""
+    """Retry until the source has released the span or the move is over. Return the source's last status."""
     source = await leader.propose(move.source, s.Begin(move, 1))
     while _is_in(source, move, s.COPYING, s.FROZEN, s.ABORTED):
         if source.phase != s.ABORTED and await _copy(leader, move, source, target):
@@ -50,7 +50,7 @@ async def _take_from_source(leader: GroupLeader, move: s.Move, target: s.MoveSta
 
 
 async def _copy(leader: GroupLeader, move: s.Move, source: s.MoveStatus, target: s.MoveStatus) -> bool:
-    """Load the chunks of the source's attempt, and freeze the span near the end. Return whether the target has them all."""
+    """Copy the current attempt's chunks, and freeze the span once caught up. Return whether the target has all chunks."""
     attempt = source.attempt
     if (target.move_id, target.attempt) != (move.id, attempt):
         target = s.MoveStatus(move_id=move.id, attempt=attempt, phase=s.LOADING)
@@ -65,20 +65,20 @@ async def _copy(leader: GroupLeader, move: s.Move, source: s.MoveStatus, target:
 
 
 async def cancel_move(leader: GroupLeader, move: s.Move) -> bool:
-    """End a move for good, unless its source has released the span. Return whether it is cancelled. Raises `DiscoveryError`.
+    """Cancel a move unless the source has already released the span. Return whether it is cancelled. Raises `DiscoveryError`.
 
-    The caller then removes the move from the table. If the target remains, it must first commit `Drop` there, too.
+    The caller must then remove the move from the table. If the target range stays, first commit `Drop` there too.
     """
     return _is_in(await leader.propose(move.source, s.Drop(move.id)), move, s.DROPPED)
 
 
 class FreezeLimit:
-    """Task of the source's leader that aborts an attempt which has frozen keys for too long."""
+    """Task on the source's leader that aborts an attempt if the keys stay frozen for too long."""
 
     def __init__(self, leader: GroupLeader) -> None:
         self._leader = leader
         self._overdue: s.MoveStatus | None = None
-        """Freeze whose time is over. If its `Abort` fails, the next run must not wait again."""
+        """Status of the freeze that has timed out. If the `Abort` fails, the next run retries without waiting again."""
 
     async def run(self) -> None:
         """Watch the leader's group until a proposal raises `DiscoveryError`."""

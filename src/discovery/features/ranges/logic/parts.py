@@ -1,4 +1,7 @@
-"""A group's part of a list over several groups. Each function raises `Moved` unless the group owns what the router expects."""
+"""One group's share of a list that spans several groups.
+
+Each function raises `Moved` unless the group owns exactly the keys that the router expects.
+"""
 
 from discovery.features.ranges.schema.routing import PartRequest
 from discovery.features.ranges.state import State
@@ -22,6 +25,6 @@ def list_entries(store: StateStore, request: PartRequest) -> QueryResult[Chunks[
 
 
 def list_keys(store: StateStore, request: PartRequest) -> QueryResult[Chunks[str]]:
-    """Return the keys, each cut after the separator, with the group's counter as the index."""
+    """Return the keys, each truncated after the separator, with the group's counter as the index."""
     store.feature(State).require_ownership(request.prefix, request.expected)
     return QueryResult(store.index, store.kv.keys_in_chunks(request.prefix, request.separator, is_part=True).value, ())

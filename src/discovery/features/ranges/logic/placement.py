@@ -1,15 +1,15 @@
-"""Placement: the next change of the range table, as a pure function of the table and the reports.
+"""Replica placement: a pure function that computes the next range table update from the table and the reports.
 
 The table says which replicas a range should have, and the range's leader changes its Raft configuration to match
-(`membership.py`). A replacement has these steps:
+(`membership.py`). Replacing a replica takes four steps:
 
-1. The table gets the new replica. Its server creates the directory and reports it, and the table marks it as `started`.
+1. The controller adds the new replica to the table. Once its server has created the directory, it is marked as `started`.
 2. The leader adds it as a learner, and promotes it when it has caught up.
-3. The table marks the old replica as `leaving`, and the leader removes it.
-4. The table drops the old replica, and its server deletes the directory.
+3. The controller marks the old replica as `leaving`, and the leader removes it from the Raft configuration.
+4. The controller drops the old replica from the table, and its server deletes the directory.
 
-`prefixes.py` has the rules that create, split, merge and delete ranges. No step depends on what an earlier controller
-remembers, so a new main leader continues from the table.
+No step depends on the controller's memory, so a new main leader can resume from the table alone. The rules that create, split,
+merge and delete ranges are in `prefixes.py`.
 """
 
 from collections import Counter
@@ -36,7 +36,7 @@ from .survey import RangeView, ServerView, Survey, can_remove
 
 
 def choose_action(survey: Survey) -> Action | None:
-    """Return the most urgent change of the table. None: there is nothing to do until the reports change."""
+    """Return the most urgent table update, or None if there is nothing to do until the reports change."""
     views = survey.list_ranges()
     for rule in _RANGE_RULES:
         for view in views:
@@ -49,7 +49,7 @@ def choose_action(survey: Survey) -> Action | None:
     return _balance_replicas(survey, views) or _forget_servers(survey)
 
 
-# --- Changes of replicas ---
+# --- Replica changes ---
 
 
 def _put_replica(survey: Survey, view: RangeView, replica: RangeReplica, event: str) -> Action:
@@ -70,7 +70,7 @@ def _add_replica(survey: Survey, view: RangeView, server: ServerView, event: str
 
 
 def _retire_replica(survey: Survey, view: RangeView, replica: RangeReplica, event: str) -> Action | None:
-    """Mark a replica as leaving, if the staying ones then have a healthy majority."""
+    """Mark a replica as leaving, provided that the remaining replicas have a healthy quorum."""
     if not can_remove((view.members[each.id] for each in view.staying if each.id in view.members), replica.id):
         return None
     return _put_replica(survey, view, replace(replica, leaving=True), event)
@@ -93,7 +93,7 @@ def _end_recovery(survey: Survey, view: RangeView) -> Action | None:
 
 
 def _recover_from_all(survey: Survey, view: RangeView) -> Action | None:
-    """Continue from the newest log if all replicas run, but too few may vote. Their logs are all that is left of the range."""
+    """Recover from the newest log if all replicas are running but too few may vote. Waiting cannot turn up a newer log."""
     if view.row.recovery or view.has_majority or len(view.reports) < len(view.row.replicas):
         return None
     if not any(each.is_rebuilding and each.last_index for each in view.reports) or (survivor := view.find_survivor()) is None:
@@ -111,14 +111,14 @@ def _drop_removed(survey: Survey, view: RangeView) -> Action | None:
 
 
 def _drop_stuck_range(survey: Survey, view: RangeView) -> Action | None:
-    """Drop a new range that cannot elect a leader. It is created again on other servers."""
+    """Drop a new, empty range that cannot elect a leader. It is then recreated on other servers."""
     if view.has_data or view.leader or not any(map(view.must_go, view.staying)):
         return None
     return Action(remove_range(survey.table, view.row.id), "dropping empty range without a leader", {"range": view.row.id})
 
 
 def _retire_useless(survey: Survey, view: RangeView) -> Action | None:
-    """Remove a replica that adds nothing to the majority. This frees its server for a new one."""
+    """Remove a replica that does not contribute to quorum, which frees its server for a new replica."""
     for replica in view.staying if view.leader else ():
         if view.is_lost(replica) or (view.must_go(replica) and not view.is_voter(replica)):
             return _retire_replica(survey, view, replica, "removing unusable replica of range")
@@ -143,16 +143,16 @@ def _retire_surplus(survey: Survey, view: RangeView) -> Action | None:
 
 
 def _restore_missing(survey: Survey, view: RangeView) -> Action | None:
-    """Add a replica for one that is missing, has failed, or is on a server that is drained or leaves."""
+    """Add a replica to replace one that is missing, has failed, or is on a draining or leaving server."""
     kept = [each for each in view.staying if not view.must_go(each)]
     if not _can_change(view) or len(kept) >= view.wanted or len(view.staying) > view.wanted:
         return None
     if any(each.leaving and not view.follows(each) for each in view.row.replicas):
-        # Its removal takes only a moment, and its server may then be the best choice.
+        # Wait for the leaving replica to be removed. That is quick, and its server may then be the best choice.
         return None
     if server := choose_server(survey, view.row.replicas, kept):
         return _add_replica(survey, view, server, "adding replica to range")
-    # Like the main group, a range shrinks when a server leaves. Otherwise the second one to leave would take its majority.
+    # Like the main group, a range shrinks when a server leaves. Otherwise it would lose quorum when a second server leaves.
     for replica in view.staying if kept else ():
         if survey.get_server(replica.server).is_leaving:
             return _retire_replica(survey, view, replica, "removing replica of range, no server can replace it")
@@ -160,7 +160,7 @@ def _restore_missing(survey: Survey, view: RangeView) -> Action | None:
 
 
 def _separate_zones(survey: Survey, view: RangeView) -> Action | None:
-    """Add a replica in another zone. `_retire_surplus` then removes one from the zone that has the most."""
+    """Add a replica in another zone. `_retire_surplus` then removes one from the zone with the most replicas."""
     zones = count_zones(survey, view.staying)
     server = choose_server(survey, view.row.replicas, view.staying) if view.is_settled and max(zones.values()) > 1 else None
     if server is None or server.id in survey.avoided_until or max(zones.values()) - zones[server.failure_domain] < 2:
@@ -185,12 +185,15 @@ _RANGE_RULES: Final[tuple[Callable[[Survey, RangeView], Action | None], ...]] = 
 
 
 def _are_settled(views: Iterable[RangeView]) -> bool:
-    """Return whether balancing may act. It makes one change at a time, and none while more urgent ones are in progress."""
+    """Return whether rebalancing may run. It makes one change at a time, and waits while more urgent changes are in progress."""
     return all(view.is_settled and view.row.span and not view.row.phase for view in views)
 
 
 def _balance_replicas(survey: Survey, views: Sequence[RangeView]) -> Action | None:
-    """Add a replica if the one that `_retire_surplus` then removes is on a server with at least two more."""
+    """Start moving a replica to a server that has at least two fewer replicas than its current server.
+
+    This only adds the new replica. `_retire_surplus` removes the old one later.
+    """
     load = survey.replica_counts
     best: tuple[int, RangeView, ServerView] | None = None
     for view in views if _are_settled(views) else ():
@@ -207,10 +210,13 @@ def _balance_replicas(survey: Survey, views: Sequence[RangeView]) -> Action | No
 
 
 def choose_new_leader(survey: Survey) -> tuple[Range, RangeReplica] | None:
-    """Return a replica that should take over from a leader whose server leads at least two more ranges."""
+    """Return a range and the replica that should take over as its leader, or None if leadership is balanced.
+
+    The current leader's server must lead at least two more ranges than the new leader's server.
+    """
     views = survey.list_ranges()
     leaders = count_leaders(survey)
-    # The replicas of a server share its disk, but not all of them have noticed its fault yet.
+    # Rule out the whole server: its replicas share a disk, but some may not have noticed a disk failure yet.
     unfit = {each.server for view in views if view.leader for each in view.staying if each.id in view.leader.unfit_to_lead}
     options = [
         (leaders[old.server] - leaders[new.server], view.row, new)
@@ -228,7 +234,7 @@ def choose_new_leader(survey: Survey) -> tuple[Range, RangeReplica] | None:
 
 
 def _forget_servers(survey: Survey) -> Action | None:
-    """End the draining of servers that the cluster no longer knows."""
+    """Remove servers that the cluster no longer knows from the draining list."""
     table = survey.table
     known = {*survey.servers, *(each.server for row in table.ranges for each in row.replicas)}
     draining = tuple(each for each in table.draining if each in known)

@@ -1,6 +1,6 @@
-"""Rules for each ranged prefix: which ranges it needs, and which keys move between them.
+"""Rules that decide which ranges a prefix needs, and which keys move between them.
 
-A split needs a spare range, which has all its replicas but no keys. A spare range that no split needs is dropped.
+A split moves keys into a *spare* range, which has all its replicas but no keys yet. Spare ranges that are not needed are dropped.
 """
 
 from collections.abc import Iterable, Sequence
@@ -33,7 +33,7 @@ def choose_prefix_action(survey: Survey, prefix: RangedPrefix) -> Action | None:
 
 
 def list_blocked_prefixes(survey: Survey) -> list[str]:
-    """Return the prefixes that need a first range or a split, for which too few servers can take a replica."""
+    """Return the prefixes that need a first range or a split, but are blocked because too few servers can take a replica."""
     candidates = len(list_candidates(survey, ()))
     blocked = []
     for prefix in survey.table.prefixes:
@@ -45,7 +45,7 @@ def list_blocked_prefixes(survey: Survey) -> list[str]:
 
 
 def list_small_neighbours(survey: Survey, prefix: RangedPrefix) -> list[tuple[str, RangeView, RangeView]]:
-    """Return the neighbours that together are small enough to merge, each pair after the key at their boundary."""
+    """Return the boundary key, lower range and upper range of each adjacent pair that is small enough to merge."""
     spans = {view.row.span: view for view in survey.list_ranges(prefix.prefix) if view.row.span}
     pairs = ((upper.start, spans[lower], spans[upper]) for lower, upper in pairwise(sorted(spans)) if lower.end == upper.start)
     return [
@@ -59,7 +59,7 @@ def list_small_neighbours(survey: Survey, prefix: RangedPrefix) -> list[tuple[st
 
 
 def _list_splits(survey: Survey, prefix: RangedPrefix, views: Iterable[RangeView]) -> list[tuple[int, Span]]:
-    """Return the id and the upper part of each range that has an operator's boundary inside, or is too large."""
+    """Return the id and the span to split off for each range that is too large or contains a manual boundary."""
     splits = []
     for view in views:
         span = view.row.span
@@ -74,7 +74,7 @@ def _list_splits(survey: Survey, prefix: RangedPrefix, views: Iterable[RangeView
 def _fill_spare_ranges(
     survey: Survey, prefix: RangedPrefix, views: Iterable[RangeView], parts: Sequence[tuple[int, Span]]
 ) -> Action | None:
-    """Move each part, which is a span with the id of its group, into a new range."""
+    """Return the next step toward moving each of `parts` into a new range. A part is a source group id and a span."""
     spares = [view for view in views if not view.has_data]
     if len(spares) > len(parts):
         return _drop_empty(survey, spares[-1])
@@ -97,10 +97,10 @@ def _merge(survey: Survey, prefix: RangedPrefix) -> Action | None:
 
 
 def _mark_full(survey: Survey, prefix: RangedPrefix, views: Iterable[RangeView]) -> Action | None:
-    """Tell the ranges of a prefix whether together they have reached its limit. Each knows only its own size."""
+    """Update a prefix's `is_full` flag. Each range knows only its own size, so it cannot tell when the total hits the limit."""
     used = [view for view in views if view.row.span]
     is_full = prefix.depth > 0 and 0 < prefix.max_size <= sum(view.figures.size for view in used)
-    # The size of keys that are moving is unknown too.
+    # The total is also unreliable while keys are moving.
     is_known = all(view.has_figures and not survey.table.find_move(view.row.id) for view in used)
     if is_full == prefix.is_full or not (is_full or is_known or not prefix.max_size):
         return None

@@ -1,6 +1,7 @@
-"""Agreement of a recovered range with the other groups.
+"""Reconciliation of a range's key ownership with the other groups after recovery from quorum loss.
 
-Its surviving replica may be missing the last steps of any number of moves.
+The surviving replica may have missed steps of any number of moves. It may therefore claim keys that have moved away, or be
+unaware of keys that have moved in. The range table and the other group of a move in progress decide what the range owns.
 """
 
 from typing import Final
@@ -14,13 +15,14 @@ from discovery.state.store import StateStore
 from .group_leader import GroupLeader
 
 _LOST_ATTEMPTS: Final = 1_000_000
-"""More attempts than the lost part of a log can have. Their numbers must not be used again."""
+"""Upper bound on the attempts in the lost part of a log. Their numbers are skipped, because they must not be reused."""
 
 
 async def reconcile(leader: GroupLeader, table: s.RangeTable) -> list[Span]:
-    """Make the leader's range own exactly the keys that no other group owns or can get. It must not serve clients until then.
+    """Make the leader's range own exactly the keys that no other group owns or can still acquire.
 
-    Return the spans that it has taken over without all their rows. Raises `DiscoveryError`; call it again with a newer table.
+    The range must not serve clients until this succeeds. Return the spans that it now owns but may be missing rows for. Raises
+    `DiscoveryError`, in which case the caller should retry with a newer table.
     """
     own, complete_spans = await leader.read(_read_progress)
     row = table.find_range(leader.group)
@@ -48,7 +50,7 @@ def _read_progress(store: StateStore) -> tuple[s.MoveStatus, list[Span]]:
 
 
 async def _decide_as_source(leader: GroupLeader, move: s.Move, own: s.MoveStatus) -> s.MoveStatus:
-    """Return the status of a source that may have lost its `Release`. It keeps the span only if no `Own` can follow."""
+    """Return the status for a source that may have lost its `Release`. It keeps the span only if the target cannot `Own` it."""
     if (own.move_id, own.phase) == (move.id, s.RELEASED):
         return own
     attempt = max(own.attempt, (await _read_status(leader, move, move.target)).attempt) + _LOST_ATTEMPTS
@@ -58,7 +60,7 @@ async def _decide_as_source(leader: GroupLeader, move: s.Move, own: s.MoveStatus
 
 
 async def _decide_as_target(leader: GroupLeader, move: s.Move, own: s.MoveStatus) -> s.MoveStatus:
-    """Return the status of a target that may have lost its `Own`, and the rows before it."""
+    """Return the status for a target that may have lost its `Own` and the preceding chunks."""
     source = await _read_status(leader, move, move.source)
     if source.phase == s.RELEASED:
         return s.MoveStatus(move_id=move.id, attempt=source.attempt, phase=s.OWNED, index=source.index)
@@ -66,8 +68,8 @@ async def _decide_as_target(leader: GroupLeader, move: s.Move, own: s.MoveStatus
 
 
 async def _read_status(leader: GroupLeader, move: s.Move, group: int) -> s.MoveStatus:
-    """Return the part of another group in a move, or the empty status. Raises `NoLeader` if it has gone on to a later move."""
-    # No attempt has the number 0, so this changes nothing.
+    """Return another group's status in a move, or an empty status. Raises `NoLeader` if the group has started a later move."""
+    # Attempts count from 1, so this command is a no-op that only returns the status.
     status = await leader.propose(group, s.Own(move.id, 0, 0))
     if status.move_id > move.id:
         raise NoLeader("the range table is outdated")

@@ -1,4 +1,4 @@
-"""Lookup of the group that executes a request, in a range table that may be outdated."""
+"""Lookup of the group that should execute a request, based on a range table that may be stale."""
 
 from bisect import bisect_right
 from collections.abc import Sequence
@@ -29,7 +29,7 @@ ROUTED_METHODS: Final = (
 
 
 class Routes:
-    """Owners of all keys according to `table`. `after_moves`: as they will be when its moves have ended."""
+    """Map from keys to their owners according to `table`. With `after_moves`, moves in progress are treated as finished."""
 
     def __init__(self, table: RangeTable, *, after_moves: bool = False) -> None:
         self.table = table
@@ -49,7 +49,7 @@ class Routes:
         return group if key < span.end else MAIN
 
     def find_owners(self, prefix: str) -> dict[int, Ownership]:
-        """Return what each group owns under a prefix: first the ranges in the order of their keys, then the main group."""
+        """Return what each group owns under a prefix. The ranges come first, in key order, followed by the main group."""
         parts = {group: part for span, group in self._ranges if (part := span.under(prefix))}
         owners = {group: Ownership(False, (part,)) for group, part in parts.items()}
         ranged = join_spans(parts.values())
@@ -58,7 +58,7 @@ class Routes:
         return owners
 
     def find_group(self, method: Method[Any, Any], request: Any) -> int | None:
-        """Return the group that executes a request for one of `ROUTED_METHODS`. None: it concerns several groups.
+        """Return the group that executes a request for one of `ROUTED_METHODS`, or None if it spans several groups.
 
         Raises `InvalidRequest` for a transaction across key groups.
         """
@@ -70,9 +70,9 @@ class Routes:
         return next(iter(owners)) if len(owners) == 1 else None
 
     def find_reader(self, read: KeyRead, request: Any) -> int | None:
-        """Return the group that executes a request for a `KeyRead`. None: each of `find_owners` does."""
+        """Return the group that executes a `KeyRead` request, or None if it goes to every group from `find_owners`."""
         prefix = read.get_prefix(request)
-        # With `max_index`, a follower has divided the request already, and forwards the part of the main group.
+        # If `max_index` is set, a follower has already split the request and is forwarding the main group's part.
         if prefix is None or (read.is_feed and (request.max_index or not self.table.find_prefix(prefix))):
             return MAIN
         if read.merge is None:
@@ -81,11 +81,17 @@ class Routes:
         return next(iter(owners)) if len(owners) == 1 else None
 
     def describe(self, group: int) -> str:
-        """Return the name of a group for error messages. It has no boundary, which is a key that the caller may not know."""
+        """Return a group's name for error messages.
+
+        It omits the boundaries, because the caller may not be allowed to see those keys.
+        """
         return "the main group" if group == MAIN else f"range {group}"
 
     def _find_group_of_transaction(self, operations: Sequence[TxnOp]) -> int:
-        """Decide by the prefixes alone whether to reject, so that no split or move breaks an application."""
+        """Return the group that executes a transaction.
+
+        Rejection depends only on the prefixes, not on the current ranges, so that a split or move never breaks an application.
+        """
         first_keys: dict[str | None, str] = {}
         for operation in operations:
             if operation.kv is not None:
@@ -100,7 +106,7 @@ class Routes:
         return self.find_owner(keys[0])
 
     def _find_key_group(self, operation: TxnKVOp) -> str | None:
-        """Return the key group of an operation, or None outside ranged prefixes. Raises `InvalidRequest` if it has several."""
+        """Return an operation's key group, or None outside ranged prefixes. Raises `InvalidRequest` if it spans several."""
         key = operation.dir_ent.key
         is_tree = operation.verb in TREE_VERBS
         for ranged in self.table.prefixes:
@@ -124,7 +130,7 @@ def _refuse(reason: str) -> InvalidRequest:
 
 
 def get_key(method: Method[Any, Any], request: Any) -> str:
-    """Return the key or the prefix in the request of a method `KVS.*`."""
+    """Return the key or prefix of a `KVS.*` request."""
     if method == methods.KVS_APPLY:
         return str(request.dir_ent.key)
     return str(request.prefix if method == methods.KVS_LIST_KEYS else request.key)

@@ -1,17 +1,18 @@
-"""Execution of requests for keys in the groups that own them.
+"""The router, which executes KV requests in the groups that own the keys.
 
-The table is only a hint. A group that does not serve a key replies `Moved`, and the router tries again. It repeats a request
-only after `Moved` and `NoLeader`, which both mean that nothing was executed.
+The range table is only a hint. A group that does not serve a key replies `Moved`, and the router retries. It retries only after
+`Moved` and `NoLeader`, because both guarantee that nothing was executed.
 
-Each group counts its own indexes, so a list over several groups takes two rounds:
+Each group has its own state index (its *counter*), but a client needs a single index for blocking queries. A list that spans
+several groups therefore takes two rounds:
 
-1. Ask each group for the index of its last change under the prefix. The highest is the index of the result.
-2. Raise the counter of each group to that index, and only then read there.
+1. Query each group for the index of its last change under the prefix. The highest one becomes the index of the result.
+2. Raise each group's counter to that index, and only then read from the group.
 
-Every change that is missing from the result thus has a higher index than the result. A stale read may fail to raise a counter, or
-read at a replica that is behind. Its index is then the lowest counter at which it has read.
+Any change that is missing from the result then has a higher index than the result. A stale read may fail to raise a counter, or
+may reach a lagging replica. In that case the result's index is the lowest counter among the replicas that were read.
 
-The changes under a prefix are followed in the same way, so that their reader needs only one index for all ranges.
+Change feeds for a prefix work the same way, so their readers also need only one index for all ranges.
 """
 
 from bisect import bisect_left
@@ -38,18 +39,18 @@ from discovery.syntax.go_text import go_quote
 from .routes import Routes, get_key
 
 _LONG_ATTEMPT_SECONDS: Final = 1.0
-"""Time after which a blocking query counts as having waited for a change, and not for a leader."""
+"""A blocking query that ran longer than this is assumed to have waited for a change rather than for a leader."""
 _STALE_WAIT_NS: Final = 10**9
 
 Call = tuple[int, Method[Any, Any], Any]
-"""Id of a group, method and request."""
+"""Group id, method and request."""
 Execute = Callable[[Method[Any, Any], Any], Awaitable[Any]]
 Divide = Callable[[Execute, Method[Any, Any], Any, bool], Awaitable[Any]]
-"""The last argument tells whether the check of the token has to wait for a leader of the main group."""
+"""Checks a multi-group request's token and then runs it. The last argument says whether the check must wait for a main leader."""
 
 
 class Groups(Protocol):
-    """The router's access to all groups, and to the time in seconds."""
+    """The router's interface to all groups and to the clock. Times are in seconds."""
 
     @property
     def table(self) -> RangeTable:
@@ -58,24 +59,24 @@ class Groups(Protocol):
     def now(self) -> float: ...
     async def pause(self, seconds: float) -> None: ...
     async def call(self, group: int, method: Method[Any, Any], request: Any) -> Any:
-        """Execute a request in one group. Raises `DiscoveryError`. Only the main group waits for a leader by itself."""
+        """Execute a request in one group. Raises `DiscoveryError`. Only calls to the main group wait for a leader."""
 
     async def call_all(self, calls: Sequence[Call]) -> list[Any]:
         """Execute calls concurrently. Return the reply or the `DiscoveryError` of each."""
 
     async def call_first(self, calls: Sequence[Call]) -> None:
-        """Execute calls concurrently until one of them ends, even with an error."""
+        """Execute calls concurrently, and return as soon as one of them finishes or fails."""
 
 
 class _NotExecuted(NoLeader):
-    """Failure after which the router tries again."""
+    """Failure that guarantees that the request was not executed, so the router can retry."""
 
 
 class Router:
-    """Executes the methods in `ROUTED_METHODS`, and waits up to `hold_seconds` for groups that do not serve a key.
+    """Router for `ROUTED_METHODS` and `key_reads`. It retries for up to `hold_seconds` while no group serves a key.
 
-    A request for a single group is checked there. One for several groups passes through `divide`, which must check its token.
-    It also executes the methods of `key_reads`, whose token each group checks.
+    If a request goes to a single group, that group checks the token. A request that spans several groups passes through `divide`,
+    which must check the token. For the methods in `key_reads`, each group checks the token itself.
     """
 
     def __init__(
@@ -102,7 +103,7 @@ class Router:
         return self._routes
 
     def find_group(self, routes: Routes, method: Method[Any, Any], request: Any) -> int | None:
-        """Return the group that executes a request. None: it concerns several. Raises `InvalidRequest`."""
+        """Return the group that executes a request, or None if it spans several groups. Raises `InvalidRequest`."""
         read = self._key_reads.get(method)
         return routes.find_group(method, request) if read is None else routes.find_reader(read, request)
 
@@ -132,7 +133,7 @@ class Router:
         return await self._repeat(lambda routes, request: read(routes, method, request), request)
 
     async def _repeat(self, attempt: Callable[[Routes, Any], Awaitable[Any]], request: Any) -> Any:
-        """Call `attempt` until it is executed. A blocking query keeps the end of its wait."""
+        """Retry `attempt` until it is executed. Retries do not extend a blocking query's wait time."""
         clock = self._groups.now
         backoff = Backoff(first_seconds=0.01, max_seconds=0.2)
         after_moves = False
@@ -148,7 +149,8 @@ class Router:
                     deadline = clock() + self._hold_seconds
                 if clock() >= deadline:
                     raise NoLeader(failure.reason) from None
-                # The target serves a span before the table says so, which needs a leader of the main group.
+                # A move's target serves the span before the table is updated, and that update needs a main leader. So try the
+                # target on every other attempt.
                 after_moves = not after_moves and bool(self._groups.table.moves)
             await self._groups.pause(backoff.advance())
             request = reduce_wait(request, clock() - started)
@@ -179,15 +181,15 @@ class Router:
             reply = await self._read(routes, method, parts, indexes)
             if reply.index > request.min_query_index:
                 return reply
-            # A stale read has not raised a counter. Without a wait, its client would repeat it at once, again and again.
+            # A stale read failed to raise a counter, so the index has not advanced. Wait briefly, or the client would busy-loop.
             wait_ns = min(wait_ns or _STALE_WAIT_NS, _STALE_WAIT_NS)
         return await self._read(routes, method, parts, await self._wait_for_change(routes, parts, indexes, wait_ns))
 
     async def _wait_for_change(
         self, routes: Routes, parts: Mapping[int, s.PartRequest], indexes: Mapping[int, s.PartIndex], wait_ns: int
     ) -> dict[int, s.PartIndex]:
-        """Wait until a group has a change after `indexes`, and return the new ones."""
-        # Each group waits for its own next change, because the index of the client may be above its counter.
+        """Wait until any group has a change after `indexes`, and return the new indexes."""
+        # Each group waits on its own index, because the client's index may be higher than the group's counter.
         await self._groups.call_first(
             [
                 (group, s.PART_INDEX, replace(part, min_query_index=indexes[group].index, max_query_time=wait_ns))
@@ -223,13 +225,13 @@ class Router:
         outcomes = await self._groups.call_all([(group, s.RAISE_INDEX, request) for group in behind])
         for group, outcome in zip(behind, outcomes, strict=True):
             if isinstance(outcome, DiscoveryError):
-                # To repeat this write does no harm, so a read need not fail because its outcome is unknown.
+                # Raising an index is idempotent, so retry even if the outcome is unknown, rather than fail the read.
                 raise _NotExecuted(f"{routes.describe(group)} did not raise its index: {outcome}")
 
     # --- Changes ---
 
     async def _follow(self, routes: Routes, method: Method[Any, Any], request: Any) -> Any:
-        """Execute a `KeyRead` with `is_feed` at the leaders of several groups."""
+        """Execute a change feed read (a `KeyRead` with `is_feed`) on the leaders of several groups."""
         read = self._key_reads[method]
         prefix = read.get_prefix(request)
         assert prefix is not None
@@ -239,25 +241,28 @@ class Router:
         indexes = await self._call_all(routes, s.PART_INDEX, parts)
         if max(each.index for each in indexes.values()) <= request.min_query_index:
             indexes = await self._wait_for_change(routes, parts, indexes, request.max_query_time)
-        # The index of the last change would not do: a group may have dropped its changes up to a later one.
+        # Use the counter, not the index of the last change: a group may have discarded its feed up to a later index.
         index = max(each.counter for each in indexes.values())
         if any(each.counter < index for each in indexes.values()):
             await self._raise_counters(routes, indexes, index, is_optional=False)
-            # Keys that have moved meanwhile would be in a group whose counter was not raised.
+            # Check ownership again. Keys that moved in the meantime could be in a group whose counter was not raised.
             await self._call_all(routes, s.PART_INDEX, parts)
         request = replace(request, max_index=index, max_query_time=1, allow_stale=False)
         return read.merge(request, list((await self._call_all(routes, method, dict.fromkeys(parts, request))).values()))
 
-    # --- Deletion of a tree ---
+    # --- Tree deletion ---
 
     async def _delete_tree(self, prefix: str) -> bool:
-        """Delete the keys under a prefix, each of them once. Raises `DiscoveryError`, which names the parts that may remain."""
+        """Delete the keys under a prefix, group by group, without deleting any span twice.
+
+        Raises `DiscoveryError`, whose message names the parts that may remain.
+        """
         done: list[Span] = []
         author = self._get_author()
         request = s.DeletePartRequest(prefix=prefix, author=list(astuple(author)) if author else None)
 
         async def attempt(routes: Routes, _request: None) -> bool:
-            # The main group comes last: a span that returns to it meanwhile is then deleted together with its other keys.
+            # The main group comes last, so that a span that moves back to it in the meantime is deleted with its other keys.
             for group, owned in _list_remaining(routes, prefix, done).items():
                 if any(owned.owns(span.start) or (group != MAIN and owned.spans[0].intersect(span)) for span in done):
                     raise RequestFailed(f"keys that were already deleted have moved to {routes.describe(group)}")
@@ -270,12 +275,12 @@ class Router:
         except DiscoveryError as error:
             if not done:
                 raise
-            # The token may write all keys under the prefix, so it may know the boundaries there.
+            # The token may write all keys under the prefix, so it is safe to reveal the range boundaries there.
             remaining = ", ".join(
                 self.routes.describe(group) + ("" if group == MAIN else f" with the keys {owned.spans[0]}")
                 for group, owned in _list_remaining(self.routes, prefix, done).items()
             )
-            # Consul's agents repeat a request whose error has the text of `NoLeader`.
+            # Avoid the `NoLeader` error text, because Consul agents retry any request that fails with it.
             cause = error.reason if isinstance(error, NoLeader) else error.text
             raise RequestFailed(
                 f"The tree {go_quote(prefix)} was deleted only in part: {cause or 'the main group has no leader'}."
@@ -284,7 +289,7 @@ class Router:
 
 
 def _classify(routes: Routes, group: int, error: DiscoveryError) -> DiscoveryError:
-    """Return `_NotExecuted` if the router has to try again after an error of a group, else the error."""
+    """Convert a group's error to `_NotExecuted` if the router should retry. Otherwise return it unchanged."""
     if is_moved(error):
         return _NotExecuted(f"a move of keys from or to {routes.describe(group)} has not ended; try again")
     if isinstance(error, NoLeader) and group != MAIN:
@@ -293,7 +298,7 @@ def _classify(routes: Routes, group: int, error: DiscoveryError) -> DiscoveryErr
 
 
 def _has_time_to_wait(request: object) -> bool:
-    """Return whether a request is a blocking query whose wait is not over. `reduce_wait` leaves a millisecond at least."""
+    """Return whether a request is a blocking query with wait time left. `reduce_wait` always leaves at least a millisecond."""
     return isinstance(request, QueryOptions) and request.min_query_index > 0 and not 0 < request.max_query_time <= 10**6
 
 
@@ -304,7 +309,10 @@ def _list_remaining(routes: Routes, prefix: str, done: Sequence[Span]) -> dict[i
 
 
 def _merge(parts: Mapping[int, s.PartRequest], lists: Mapping[int, list[Any]], key_of: Callable[[Any], str]) -> list[Any]:
-    """Return the entries or keys of all groups in order. A key that is cut at a separator may come from several groups."""
+    """Merge the entries or keys of all groups in order.
+
+    A key truncated at a separator may come from several groups, but is listed only once.
+    """
 
     def list_pieces() -> Iterator[list[Any]]:
         others = lists.get(MAIN, [])

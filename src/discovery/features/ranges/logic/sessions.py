@@ -1,7 +1,8 @@
-"""Locks in a range, whose sessions are in the main group.
+"""Locks on keys in a range. They need special handling because sessions are stored in the main group.
 
-A range commits a copy of the session with each lock, and ends the copy when the main group no longer has the session. Only a
-consistent read that starts after the range has learned the id proves that: any other read may precede the session's creation.
+With each lock, the range commits a copy of the session. When the session no longer exists in the main group, the range removes
+the copy and releases its locks. To be sure that a session is gone, the range needs a consistent read that starts after it has
+learned the session's id. Any other read might predate the session's creation.
 """
 
 from collections.abc import Collection
@@ -17,14 +18,14 @@ from discovery.state.store import StateStore
 from .group_leader import GroupLeader
 
 COMPARISON_SECONDS: Final = 0.25
-"""Pause between two comparisons with the main group. A lock is released within two of them after the end of its session."""
+"""Interval between checks of the sessions in the main group. A lock is released within two intervals after its session ends."""
 
 
 async def prepare_locks(leader: GroupLeader, command: c.Command[c.R]) -> c.Command[c.R]:
-    """Return the command that a range must propose for a write. Check the lock-delays afterwards, and then propose at once.
+    """Return the command that a range must propose for a write, with session copies added if it acquires locks.
 
-    First releases the wanted locks if their sessions have ended. Raises `Moved`, or the `DiscoveryError` of a call. In both cases
-    the write has not been executed.
+    First release the requested locks if their holders' sessions have ended. The caller must then check the lock-delays and
+    propose the command immediately. Raises `Moved` or another `DiscoveryError`, in which case the write has not been executed.
     """
     if not isinstance(command, (c.KV, c.Txn)) or not (locks := list_locks(command)):
         return command
@@ -33,9 +34,9 @@ async def prepare_locks(leader: GroupLeader, command: c.Command[c.R]) -> c.Comma
 
 
 def _list_lock_sessions(store: StateStore, locks: Collection[c.KV]) -> set[str]:
-    """Return the ids of the sessions that want or hold the locks. Raises `Moved`."""
+    """Return the ids of the sessions that request or hold the locks. Raises `Moved`."""
     if (owner := store.kv.owner) is not None:
-        # The holder of a key that is still moving here is not known yet.
+        # If a key is still moving into this range, its lock holder is not known yet.
         for lock in locks:
             owner.check_write(lock.op, lock.key, lock.value)
     rows = (store.kv.rows.get(lock.key) for lock in locks)
@@ -44,9 +45,9 @@ def _list_lock_sessions(store: StateStore, locks: Collection[c.KV]) -> set[str]:
 
 
 async def follow_sessions(leader: GroupLeader) -> None:
-    """End each copy of a session soon after the main group has ended the session. Runs until it raises `DiscoveryError`.
+    """Remove session copies soon after their sessions end in the main group. Run until a call raises `DiscoveryError`.
 
-    A change in the main group is not the only cause: a lock or a move may bring the copy of a session that has already ended.
+    Watching the main group is not enough, because a lock or a move can add a copy of a session that has already ended.
     """
     index = 0
     confirmed: set[str] = set()
@@ -64,7 +65,7 @@ async def follow_sessions(leader: GroupLeader) -> None:
 
 
 async def _end_missing(leader: GroupLeader, ids: Collection[str]) -> IndexedSessions:
-    """End the copies of those sessions that the main group does not have, and return the others."""
+    """Remove the copies of sessions that no longer exist in the main group, and return the sessions that do exist."""
     living = await leader.find_sessions(sorted(ids))
     missing = set(ids) - {session.id for session in living.sessions}
     for session_id in sorted(missing):

@@ -1,4 +1,4 @@
-"""Choice of the key at which a range that is too large is split."""
+"""Choice of the key at which to split an oversized range."""
 
 from collections.abc import Iterable
 
@@ -10,9 +10,9 @@ from discovery.state.kv import entry_size
 
 
 def find_split_key(chunks: Iterable[Iterable[DirEntry]], size: int, prefix: RangedPrefix) -> Steps[str]:
-    """Return the start of the key group that is nearest to the middle of `size` bytes of rows.
+    """Return the key group boundary that is closest to the middle of the rows, whose total size is `size` bytes.
 
-    Empty: they are one group, or the names of all further groups are too long for a boundary.
+    Return an empty string if all rows are in one key group, or if the other key groups' names are too long for a boundary.
     """
     below = 0
     previous = ""

@@ -25,7 +25,7 @@ def describe_drain(survey: Survey, server: ServerView) -> DrainReply:
 
 
 def explain_need(survey: Survey, server_id: str) -> str:
-    """Return why a server must stay in the cluster, or an empty text."""
+    """Return why a server must stay in the cluster, or an empty string if no range needs it."""
     for view in survey.list_ranges():
         if view.has_data and view.needs_server(server_id):
             name = survey.get_server(server_id).name
@@ -88,7 +88,7 @@ def _build_range(survey: Survey, view: RangeView) -> RangeStatus:
 
 
 def _plan_recovery(survey: Survey, view: RangeView) -> RecoveryPlan | None:
-    """Return None if the range needs no operator: it has a quorum, has no keys, or its recovery is in progress."""
+    """Return the recovery plan, or None if the range has quorum, has no keys, or is already being recovered."""
     if view.has_majority or not view.has_data:
         return None
     survivor = view.find_survivor()

@@ -11,9 +11,10 @@ from discovery.features.ranges.schema.control import DEFAULT_REPLICAS, MemberRep
 
 
 class ServerView(NamedTuple):
-    """Server with the node ID `id`. `is_up`: it is in the main group, and has replied to the last request for a report.
+    """The controller's view of the server with the node ID `id`.
 
-    `is_removed`: it is not in the Raft configuration of the main group, or it is down and a running server has its name.
+    `is_up` means that the server is in the main group and answered the last report request. `is_removed` means that it is not in
+    the main group's Raft configuration, or that it is down and a running server has taken its name.
     """
 
     id: str
@@ -26,17 +27,17 @@ class ServerView(NamedTuple):
 
     @property
     def failure_domain(self) -> tuple[str, str]:
-        """Its zone. A server without a zone is a zone of its own."""
+        """The server's zone. A server without a zone counts as its own zone."""
         return (self.zone, "") if self.zone else ("", self.id)
 
 
 @dataclass(frozen=True)
 class Survey:
-    """Range table, servers by node ID, and the reports of the last round by replica id.
+    """Range table, servers by node ID, and the latest reports by replica id.
 
-    `overdue` has the ids of the replicas for which the controller no longer waits (`deadlines.py`). `avoided_until` has a time
-    for each server that recently had such a replica although it was up. `needless_boundaries` has the keys between neighbours
-    that have been small for `merge_after`.
+    - `overdue`: ids of the replicas that the controller has stopped waiting for (`deadlines.py`).
+    - `avoided_until`: when to stop avoiding each server that had an overdue replica even though it was up.
+    - `needless_boundaries`: the keys between adjacent ranges that have been small enough to merge for `merge_after`.
     """
 
     table: RangeTable
@@ -57,11 +58,11 @@ class Survey:
         """Return the ranges of one ranged prefix or of all, except those that a restore has replaced."""
         return [RangeView(self, row) for row in self.table.ranges if prefix in (None, row.prefix) and row.phase != "retired"]
 
-    # The rules need these two for each range. To compute them each time would block the main leader if there are many.
+    # The rules need these two properties for every range. With many ranges, recomputing them would block the main leader.
 
     @cached_property
     def replica_counts(self) -> Counter[str]:
-        """Number of staying replicas by the node ID of their server."""
+        """Number of replicas on each server, by node ID, not counting replicas that are leaving."""
         return Counter(each.server for row in self.table.ranges for each in row.replicas if not each.leaving)
 
     @cached_property
@@ -71,18 +72,18 @@ class Survey:
 
 
 def count_spare_voters(members: Iterable[MemberReport]) -> int:
-    """Return how many healthy voters a group has beyond its majority. It is negative if there is no quorum."""
+    """Return how many more healthy voters a group has than it needs for quorum. Negative if it has no quorum."""
     voters = [member for member in members if member.voter]
     return sum(voter.healthy for voter in voters) - (len(voters) // 2 + 1)
 
 
 def can_remove(members: Iterable[MemberReport], replica_id: int) -> bool:
-    """Return whether the configuration without a replica has a healthy majority."""
+    """Return whether the group would still have a healthy quorum without this replica."""
     return count_spare_voters(member for member in members if member.id != replica_id) >= 0
 
 
 class RangeView:
-    """Row of the table with the state of its Raft group."""
+    """Range table row, combined with the reported state of the range's Raft group."""
 
     def __init__(self, survey: Survey, row: Range) -> None:
         self.row = row
@@ -95,9 +96,10 @@ class RangeView:
         """Raft configuration by replica id."""
 
     def _list_members(self) -> list[MemberReport]:
-        """Return the leader's configuration, or else the newest known one.
+        """Return the leader's Raft configuration, or the newest known one if there is no leader.
 
-        Only a replica that reports counts as healthy. An outdated one does not, or balancing would make it the leader again.
+        A replica is healthy only if it reports and is not outdated. Otherwise rebalancing would hand leadership back to an
+        outdated replica.
         """
         reporting = {each.id for each in self.reports if not each.is_outdated}
         source = self.leader or self.find_longest_log()
@@ -113,7 +115,7 @@ class RangeView:
 
     @property
     def figures(self) -> ReplicaReport:
-        """Report with the most recent number of keys and size. Without `has_figures`, they may be too low."""
+        """Report with the most recent key count and size. Unless `has_figures` is true, both may be too low."""
         return self.leader or self.find_longest_log() or ReplicaReport(id=0)
 
     @property
@@ -129,27 +131,27 @@ class RangeView:
         prefix = self._survey.table.find_prefix(self.row.prefix)
         if prefix is not None and not self.row.phase:
             return prefix.replicas
-        # The settings of a restored prefix are not in the table yet. An even number includes a replacement.
+        # A prefix that is being restored has no settings in the table yet. An even count means a replacement is under way.
         return max(DEFAULT_REPLICAS, (len(self.staying) - 1) | 1)
 
     @property
     def has_data(self) -> bool:
-        """Whether it may have keys. If not, it can be deleted without loss."""
+        """Whether the range may hold keys. If not, it can be deleted without data loss."""
         return bool(self.row.span or self.row.phase or self._survey.table.find_move(self.row.id))
 
     @cached_property
     def newcomers(self) -> list[RangeReplica]:
-        """Replicas that are to become voters."""
+        """Replicas that should be voters but are not yet."""
         return [each for each in self.staying if not self.is_voter(each)]
 
     @property
     def is_healthy(self) -> bool:
-        """Whether it has a leader, and all voters follow it."""
+        """Whether the range has a leader and all voters are healthy."""
         return self.leader is not None and all(each.healthy for each in self.members.values() if each.voter)
 
     @cached_property
     def is_settled(self) -> bool:
-        """Whether it is healthy, has the wanted number of voters, and none is being added or removed."""
+        """Whether the range is healthy, has the desired number of voters, and has no membership change in progress."""
         return self.is_healthy and not self.newcomers and len(self.staying) == len(self.row.replicas) == self.wanted
 
     @property
@@ -163,7 +165,7 @@ class RangeView:
         return replica.id in self.members and self.members[replica.id].healthy
 
     def is_lost(self, replica: RangeReplica) -> bool:
-        """Return whether a replica will not return: its server runs, but has lost its data or cannot open them."""
+        """Return whether a replica is permanently lost: its server is up, but the data is gone or cannot be opened."""
         if report := self._survey.reports.get(replica.id):
             return report.lost
         return replica.id in self._survey.overdue and self._survey.get_server(replica.server).is_up
@@ -173,24 +175,24 @@ class RangeView:
 
     @property
     def has_majority(self) -> bool:
-        """Whether it has a leader, or enough voters with their data run to elect one. Outdated ones vote too."""
+        """Whether the range has a leader, or enough intact voters are running to elect one. Outdated replicas can vote."""
         voters = {each.id for each in self.members.values() if each.voter}
         return self.leader is not None or 2 * sum(each.id in voters and not each.is_rebuilding for each in self.reports) > len(
             voters
         )
 
     def find_survivor(self) -> RangeReplica | None:
-        """Return the reachable replica with the newest log. None: no such replica has an entry."""
+        """Return the reachable replica with the newest log, or None if no reachable replica has any entries."""
         report = self.find_longest_log()
         return next((each for each in self.row.replicas if report and report.last_index and each.id == report.id), None)
 
     def list_starting(self) -> list[RangeReplica]:
-        """Return the replicas that a running server has not opened yet. They may have the newest log, or complete a majority."""
+        """Return the replicas that a running server has not opened yet. They may have the newest log, or restore quorum."""
         silent = (each for each in self.row.replicas if each.started and each.id not in self._survey.reports)
         return [each for each in silent if self._survey.get_server(each.server).is_up and not self.is_lost(each)]
 
     def needs_server(self, server_id: str) -> bool:
-        """Return whether the healthy voters on the other servers are not a majority."""
+        """Return whether this server has a voter without which the range has no healthy quorum."""
         own = {each.id for each in self.row.replicas if each.server == server_id and self.is_voter(each)}
         voters = [each for each in self.members.values() if each.voter]
         return bool(own) and 2 * sum(each.healthy and each.id not in own for each in voters) <= len(voters)

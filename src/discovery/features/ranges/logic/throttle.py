@@ -1,4 +1,4 @@
-"""The limit on writes at the source of a move. Without it, a target that is slower than the writers never catches up."""
+"""Write throttling at the source of a move. Without it, a target that is slower than the writers would never catch up."""
 
 from collections import deque
 from collections.abc import Callable, Iterable
@@ -14,25 +14,29 @@ from discovery.state.kv import entry_size
 from .group_leader import GroupLeader
 
 _WRITE_SHARE: Final = 0.4
-"""Bytes that may be written for each copied one. A write can cause a second change, such as the release of its lock."""
+"""Bytes that clients may write per byte copied.
+
+This is below half, because a write can cause a second change, such as the release of its lock.
+"""
 _BYTES_PER_KEY: Final = CHUNK_BYTES // CHUNK_KEYS
-"""What a key costs in addition to its size."""
+"""Fixed cost of each key, in addition to its size."""
 _CHECK_SECONDS: Final = 0.25
 _MAX_IDLE_CHECKS: Final = 4
-"""Checks without a chunk after which the limit ends, so that a target that has failed delays writes only for a second."""
+"""Throttling stops after this many checks without a chunk, so that a failed target delays writes for only a second."""
 
 
 class Throttle:
-    """Queue of the writes to a span, at the source's leader. Each chunk that the target reads lets less data pass than it has.
+    """Queue on the source's leader for writes to a span that is being moved.
 
-    It only delays writes, so no invariant depends on it except the end of the move, and a new leader starts without it.
+    Each chunk that the target reads earns credit for a smaller amount of writes. The throttle only delays writes, so it is needed
+    for the move to finish but not for correctness. A new leader starts unthrottled.
     """
 
     def __init__(self, leader: GroupLeader) -> None:
         self._leader = leader
         self._is_leading = False
         self._span: Span | None = None
-        """None: writes are not limited."""
+        """The throttled span, or None if writes are not throttled."""
         self._credit = 0.0
         self._idle_checks = 0
         self._last_start: Cursor | None = None
@@ -43,7 +47,7 @@ class Throttle:
         return self._span is not None
 
     def admit(self, entries: Iterable[DirEntry], proceed: Callable[[], object]) -> None:
-        """Call `proceed`, at once or later, when a write of `entries` may be proposed."""
+        """Call `proceed` when a write of `entries` may be proposed, which can be immediately."""
         span = self._span
         if span is not None and (cost := sum(_BYTES_PER_KEY + entry_size(each) for each in entries if each.key in span)):
             self._waiting.append((cost, proceed))
@@ -53,7 +57,7 @@ class Throttle:
 
     def on_chunk(self, state: State, chunk: Chunk) -> None:
         """Count a chunk that this leader has just read for the target."""
-        # A target that cannot store a chunk, for example on a full disk, reads it again and again.
+        # Give no credit for a repeated chunk. A target that cannot store it, for example on a full disk, keeps rereading it.
         if chunk.start == self._last_start:
             return
         self._last_start = chunk.start
@@ -66,7 +70,7 @@ class Throttle:
             self._spend_credit()
 
     async def run(self) -> None:
-        """End the limit with each phase of the move, and when the target stops reading. This is a task of the leader."""
+        """Lift the throttle whenever the move changes phase or the target stops reading. Runs as a leader task."""
         self._is_leading = True
         try:
             while True:

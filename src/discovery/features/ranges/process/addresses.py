@@ -1,4 +1,4 @@
-"""Names and addresses of replicas. `servers` always maps the node IDs of servers to the addresses of their ports."""
+"""Names and addresses of replicas. Throughout this module, `servers` maps node IDs to server port addresses."""
 
 from collections.abc import Mapping, Sequence
 from typing import Final
@@ -21,9 +21,9 @@ def parse_raft_id(server_id: str) -> int:
 
 
 def find_raft_address(replica: RangeReplica, servers: Mapping[str, Address]) -> Address:
-    """Return the address for Raft connections to a replica, or an empty one if its server is unknown.
+    """Return a replica's Raft address, or an empty address if its server is unknown.
 
-    It names the replica, because one that replaces another in the same process must not get the messages of the old one.
+    The address includes the replica id, so that a replacement in the same process does not receive the old replica's messages.
     """
     server = servers.get(replica.server)
     return join_child_address(server, replica.process, raft_id(replica.id)) if server else Address("")
@@ -36,9 +36,9 @@ def list_addresses(row: Range | None, servers: Mapping[str, Address]) -> list[Ad
 
 
 def list_claimed_addresses(row: Range | None, claims: Sequence[ServerMember]) -> list[Address]:
-    """Return the same for the servers in gossip. A failed one is included, because it may still be reachable.
+    """Return the addresses like `list_addresses`, but based on gossip. Failed servers are included, as they may be reachable.
 
-    Any member can copy the id of a server, so all with that id are included. Only the real one can reply.
+    Any member can claim a server's id, so all members with that id are included. Only the real server can reply.
     """
     replicas = (each for each in (row.replicas if row else ()) if each.started)
     pairs = ((claim.rpc_address, each.process) for each in replicas for claim in claims if claim.id == each.server)

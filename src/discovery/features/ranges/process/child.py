@@ -1,4 +1,4 @@
-"""A server's side of one range process: its supervisor, its connections, and its calls to the main group."""
+"""The server's side of one range process: supervising it, passing connections to it, and executing its main group calls."""
 
 import asyncio
 import logging
@@ -38,7 +38,7 @@ _REPORT_SECONDS: Final = 1.0
 
 
 class RangeProcess:
-    """Range process `number` of a server. It runs while `run` does."""
+    """Handle for one of a server's range processes. The process runs for as long as `run` does."""
 
     def __init__(self, server: ServerContext, number: int, settings: Settings, assignment: Assignment) -> None:
         self._server = server
@@ -50,10 +50,10 @@ class RangeProcess:
         self._sender: socket.socket
         self._calls: dict[int, asyncio.Task[None]] = {}
         self._reports: asyncio.Future[Reports] | None = None
-        """Reply that the process owes."""
+        """Pending reply to `ReportsWanted`, if any."""
 
     async def run(self) -> None:
-        """Keep the process running. When this is cancelled, end the process and wait for that."""
+        """Keep the process running. On cancellation, stop the process and wait for it to exit."""
         self._create_sockets()
         supervisor = Supervisor(f"ranges-{self._number}", str(__package__), self._inherited, self._serve)
         try:
@@ -83,12 +83,12 @@ class RangeProcess:
         return None
 
     async def may_have_views(self) -> bool:
-        """Return whether a backup may still need the process. That includes one which runs, but replies too late."""
+        """Return whether a backup may still need the process. Assume so if the process is running but does not reply in time."""
         reports = await self.collect_reports()
         return reports.has_views if reports else self._channel is not None
 
     def _create_sockets(self) -> None:
-        """Create the pair for the next start. With one pair for all, connections would wait for a process that has ended."""
+        """Create a new socket pair for the next start. With a reused pair, connections would queue up for a dead process."""
         receiver, self._sender = private_http.create_pair()
         self._sender.setblocking(False)
         self._inherited[:] = [receiver]

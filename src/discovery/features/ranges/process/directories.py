@@ -1,10 +1,11 @@
-"""Directories of the replicas of one server. All methods block, and raise `OSError` or `StorageError`.
+"""A server's replica directories. All methods block, and may raise `OSError` or `StorageError`.
 
-A replica that has lost its log would vote twice in a term, and forget entries that it has acknowledged. So the log is created
-once, before the range table marks the replica as started, and a started replica without a log never runs.
+A replica that has lost its log could vote twice in one term, and would forget entries that it has acknowledged. The log is
+therefore created only once, before the range table marks the replica as started. A started replica without a log never runs.
 
-An older copy of a log does the same harm, and nothing in it shows its age. So a server that starts without its main log distrusts
-all its replicas. They keep their entries but give up their votes, and the rule for lost logs applies (`raft/core.py`).
+An old copy of a log is just as dangerous, and cannot be recognized from its contents. So a server that starts without its main
+group log *distrusts* all its replicas: they keep their entries, but do not vote until a leader has rebuilt them, as if their logs
+were lost (`raft/core.py`).
 """
 
 import errno
@@ -30,11 +31,11 @@ from .addresses import raft_id
 _log = logging.getLogger(__name__)
 
 Key = tuple[int, int]
-"""Ids of a range and of its replica."""
+"""Range id and replica id."""
 
 
 class Directories:
-    """Directories below `root`, which is created with the first one."""
+    """Replica directories under `root`. `root` itself is created together with the first replica."""
 
     def __init__(self, root: Path) -> None:
         self.root = root
@@ -48,7 +49,10 @@ class Directories:
         return {(int(match[1]), int(match[2])): _has_log(self.root / match[0]) for match in matches if match}
 
     def require(self, range_id: int, replica_id: int) -> Path:
-        """Return the directory of a started replica if it still has its log. To open it would create an empty one."""
+        """Return a started replica's directory after checking that its log exists.
+
+        Opening a missing log would create an empty one.
+        """
         directory = self.locate(range_id, replica_id)
         finish_replacement(directory)
         if not (directory / LOG_FILE).exists():
@@ -65,7 +69,7 @@ class Directories:
         return directory
 
     def create(self, range_id: int, replica_id: int) -> None:
-        """Create the empty log of a replica that has not been started. A used log with its name is renamed."""
+        """Create an empty log for a replica that has not been started. If the directory holds a used log, rename it first."""
         directory = self.locate(range_id, replica_id)
         with closing(LogStore(directory / LOG_FILE)) as log_store:
             is_used = log_store.last_index > 0
@@ -82,12 +86,18 @@ class Directories:
         fsync_dir(self.root)
 
     def mark_damaged(self, range_id: int, replica_id: int) -> None:
-        """Make `delete` keep the files. Raise nothing: the replica must be replaced even if its disk rejects writes."""
+        """Mark a replica as corrupt, so that `delete` keeps its files.
+
+        Errors are ignored, because the replica must be replaced even if its disk rejects writes.
+        """
         with suppress(OSError):
             (self.locate(range_id, replica_id) / DAMAGED).touch(0o600)
 
     def delete(self, range_id: int, replica_id: int) -> None:
-        """Delete the directory of a removed replica. That of a corrupt one replaces the previous such directory of its range."""
+        """Delete a removed replica's directory.
+
+        If the replica is corrupt, keep the directory instead, replacing any that was kept earlier for the same range.
+        """
         directory = self.locate(range_id, replica_id)
         kept = self.root / f"{DAMAGED}-range-{range_id}"
         if (directory / DAMAGED).exists():
@@ -99,7 +109,7 @@ class Directories:
 
 
 def give_up_vote_if_distrusted(directory: Path, storage: Storage, log: logging.Logger) -> Storage:
-    """Return the open files of a replica, with `UNKNOWN_VOTE` if its server has started without its main log."""
+    """Return a replica's storage, with its vote set to `UNKNOWN_VOTE` if the server started without its main group log."""
     if not (directory / DISTRUSTED).exists():
         return storage
     try:
@@ -118,5 +128,5 @@ def give_up_vote_if_distrusted(directory: Path, storage: Storage, log: logging.L
 
 
 def _has_log(directory: Path) -> bool:
-    # The range process may finish a replacement between two of these checks.
+    # Check the log twice, because the range process may finish replacing it between two checks.
     return any((directory / name).exists() for name in (LOG_FILE, REPLACEMENT, LOG_FILE))

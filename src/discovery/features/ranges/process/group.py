@@ -1,4 +1,4 @@
-"""One replica of a range: the Raft node, store, dispatcher and KV endpoints of a server, in a range process."""
+"""One replica in a range process. Like a server, it has a Raft node, a store, a dispatcher and KV endpoints."""
 
 import asyncio
 import logging
@@ -49,7 +49,7 @@ class Host(Protocol):
     groups: GroupClient
     server_check: ServerCheck
     table: RangeTable
-    """Range table as the own server knows it, which may be outdated."""
+    """Range table as the parent server knows it, which may be stale."""
     servers: Mapping[str, Address]
     """Addresses of the servers by node ID."""
 
@@ -66,10 +66,10 @@ class Host(Protocol):
 
 
 class DutyState:
-    """What the leader's duties provide to their replica."""
+    """Callbacks and state that the leader tasks (`leader/duties.py`) provide to their replica."""
 
     prepare: kv.Prepare
-    """Adds the copies of sessions to the locks and transactions of clients."""
+    """Adds session copies to client writes and transactions that acquire locks."""
     report: Callable[[], ReplicaReport]
     """Returns the state of this replica for the controller."""
     is_reconciled = False
@@ -86,29 +86,32 @@ class RangeGroup(GroupContext):
 
     @property
     def is_recovering(self) -> bool:
-        """Whether this is the survivor of a recovery, and may still own keys that another group serves."""
+        """Whether this replica survived a recovery and is not reconciled yet, so it may claim keys that another group serves."""
         row = None if self.duties.is_reconciled else self.host.table.find_range(self.range_id)
         return row is not None and row.recovery == self.replica_id and not row.phase
 
     @property
     def is_rebuilding(self) -> bool:
-        """Whether this replica has no vote until a leader has rebuilt it."""
+        """Whether this replica is barred from voting until a leader has rebuilt it."""
         return self.replica.server_id in self.replica.followers.find_rebuilding_servers()
 
     @property
     def is_outdated(self) -> bool:
-        """Whether other replicas must serve the requests, because their servers know later tokens and sessions."""
+        """Whether other replicas must serve requests, because their servers have newer tokens and sessions."""
         return self.host.server_check.is_outdated.is_set() and bool(self.list_fresher_voters())
 
     def may_lead(self) -> bool:
-        """Return whether this replica would keep the leadership, instead of handing it over at once."""
+        """Return whether this replica would keep leadership if elected, rather than hand it over immediately."""
         row = self.host.table.find_range(self.range_id)
         return not self.is_outdated and any(
             each.id == self.replica_id and not each.leaving for each in (row.replicas if row else ())
         )
 
     def list_fresher_voters(self) -> list[ServerId]:
-        """Return the voters whose servers are fresher. A leader omits silent ones: the range would otherwise be unavailable."""
+        """Return the voters whose servers are fresher than this one (`logic/freshness.py`).
+
+        A leader ignores unresponsive voters, because deferring to them would leave the range unavailable.
+        """
         replica = self.replica
         fresher = self.host.server_check.freshness.list_fresher(runtime.monotonic())
         return [
@@ -131,7 +134,7 @@ class RangeGroup(GroupContext):
 
 
 class _NoForwarding:
-    """Link of a follower to its leader that rejects all requests. Callers find the leader themselves (`GroupClient`)."""
+    """Leader link that rejects all requests instead of forwarding them. Callers find the leader themselves (`GroupClient`)."""
 
     async def call(self, *_arguments: object, **_options: object) -> NoReturn:
         raise NoLeader
@@ -141,7 +144,7 @@ class _NoForwarding:
 
 
 async def _load_nothing(_method: str) -> None:
-    """Add no method: a replica has all of them from its start."""
+    """Do nothing, because a replica registers all its methods at startup."""
 
 
 async def _refuse_datacenter(datacenter: str, method: object, request: object) -> NoReturn:
@@ -149,9 +152,9 @@ async def _refuse_datacenter(datacenter: str, method: object, request: object) -
 
 
 class RunningReplica:
-    """Replica `own` of the range `row`, whose `storage` was opened in `directory`. Add endpoints to `group`, then call `start`.
+    """Running instance of the replica `own` of the range `row`. Add endpoints to `group`, then call `start`.
 
-    `failed` is called if the replica cannot continue.
+    `storage` must have been opened in `directory`. `failed` is called if the replica cannot continue.
     """
 
     def __init__(
@@ -180,7 +183,7 @@ class RunningReplica:
                 # A range takes its members and their addresses from the range table, never from gossip.
                 is_trusted=lambda _member: False,
                 is_removed=lambda _server: False,
-                # The main group has checked the capabilities of the servers before it created the range.
+                # The main group checked the servers' capabilities before it created the range.
                 require_capability=lambda _capability: None,
                 may_lead=lambda: self.group.may_lead(),
                 leadership_acquired=lambda: self._duties.start(),
@@ -239,7 +242,7 @@ class RunningReplica:
             replica.bootstrap(Configuration((Server(replica.server_id, self.raft_node.addresses.find(replica.server_id)),)))
 
     def update(self) -> None:
-        """Apply the host's current settings and table. Raft accepts connections from the replicas that the table names."""
+        """Apply the host's current settings and table. Raft accepts connections from the replicas listed in the table."""
         host = self.group.host
         self.raft_node.snapshots.policy = host.settings.snapshots
         row = host.table.find_range(self.group.range_id)
@@ -263,7 +266,7 @@ class RunningReplica:
 
     @property
     def is_voter(self) -> bool:
-        """Whether this replica serves stale reads. One that is being added or was removed may be missing all recent writes."""
+        """Whether this replica is a voter. Only voters serve stale reads, because a new or removed replica may be far behind."""
         return self._replica.server_id in self._replica.configuration.voters()
 
     async def _probe(self, request: QueryOptions) -> bool:

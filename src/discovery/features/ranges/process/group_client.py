@@ -1,11 +1,12 @@
-"""Calls to ranges, from a server, a client agent or a range process.
+"""RPC client for ranges, used by servers, client agents and range processes.
 
-Replicas do not forward requests. The client asks all replicas of a range whether they lead, and remembers the one that does. For
-stale reads it remembers the voter that replied first. A replica that is suspended or cut off returns no error, so the client asks
-again while calls wait, and ends them if another replica has taken over.
+Replicas do not forward requests. Instead, the client probes all of a range's replicas and caches the address of the leader. For
+stale reads, it caches the voter that replied first. A suspended or partitioned replica returns no error, so the client probes
+again while calls are pending, and aborts those calls if another replica has taken over.
 
-A replica that is cut off from the others cannot tell whether they still run, and goes on serving stale reads. But it replies late
-to a probe. So the client repeats its search for stale reads every few seconds, with a head start for the replica that it uses.
+A replica that is partitioned from its peers cannot tell whether they are still running, so it keeps serving stale reads. However,
+it delays its replies to probes. The client therefore repeats the search for a stale-read replica every few seconds, and gives the
+current replica a head start.
 """
 
 import asyncio
@@ -31,23 +32,23 @@ from .calls import PROBE, PROBE_WAIT_SECONDS, bind_method, decode_error
 T = TypeVar("T")
 
 _CHECK_SECONDS: Final = 1.0
-"""Time for which a call waits until the client checks its replica."""
+"""How long a call may be pending before the client probes its replica."""
 _BLOCKING_CHECK_SECONDS: Final = 3.0
 _GIVE_UP_SECONDS: Final = 5.0
-"""Time after which a call ends if no replica executes requests. Until then, its replica may only be slow."""
+"""How long to wait before aborting a call if no replica passes the probe. Until then, the replica may just be slow."""
 _RETRY_SECONDS: Final = 0.05
 _STALE_TARGET_SECONDS: Final = 3.0
-"""Time for which stale reads use a replica without a new search."""
+"""How long stale reads use the same replica before the client searches again."""
 _HEAD_START_SECONDS: Final = PROBE_WAIT_SECONDS / 4
 
 Probe = Callable[[Address], Awaitable[None]]
-"""Returns if the process at an address executes requests. Raises `NoLeader` with the reason otherwise."""
+"""Returns normally if the process at an address can execute requests. Otherwise raises `NoLeader` with the reason."""
 
 
 class GroupClient:
-    """Executes RPC methods on ranges. `find_addresses` returns the processes of a range by its id (`list_addresses`).
+    """RPC client for ranges. `find_addresses` maps a range id to the addresses of its processes (`list_addresses`).
 
-    `hold_time` is the time in seconds for which a request waits for a leader. Even with 0, the client looks for one once.
+    `hold_time` is how many seconds a request waits for a leader. Even if it is 0, the client searches once.
     """
 
     def __init__(self, dialer: Dialer, find_addresses: Callable[[int], Sequence[Address]], *, hold_time: float) -> None:
@@ -64,17 +65,17 @@ class GroupClient:
         await self._tasks.cancel_all()
 
     async def call(self, range_id: int, method: Method[Request, Reply], request: Request) -> Reply:
-        """Execute a request at the leader of a range, or at any voter if it allows stale data.
+        """Execute a request on a range's leader, or on any voter if the request allows stale data.
 
-        Raises `NoLeader` if it was certainly not executed, `OutcomeUnknown` if a write may have been, and the errors of the
-        method. Of these, `Moved` and `InvalidRequest` keep their type. All keep their text and status.
+        Raises `NoLeader` if the request was definitely not executed, and `OutcomeUnknown` if a write may have been. Errors from
+        the method keep their text and status, and `Moved` and `InvalidRequest` also keep their type.
         """
         send = self._send_batched if method.batched and not is_blocking(request) else self._send_alone
         reply: Reply = await self._call(send, range_id, method, request)
         return reply
 
     async def call_process(self, address: Address, method: Method[Request, Reply], request: Request) -> Reply:
-        """Execute a method that needs no replica in the range process at `address`, once. Raises `DiscoveryError`."""
+        """Call a method on the range process at `address` rather than on a replica, without retries. Raises `DiscoveryError`."""
         try:
             return await self._pool.call(address, method, request, compute_timeout(request))
         except NoReply as error:
@@ -83,7 +84,10 @@ class GroupClient:
             raise decode_error(error.text, error.sent_kind) from None
 
     async def call_many(self, range_id: int, method: Method[Request, Any], requests: Sequence[Request]) -> list[Any]:
-        """Execute writes, or reads with the same consistency, in batches. Return the reply or the error of `call` for each."""
+        """Execute writes, or reads with the same consistency mode, in batches.
+
+        Return a reply or an error (see `call`) for each.
+        """
         target = self._get_target(range_id, method, requests[0])
         address = target.current_address
         started = runtime.monotonic()
@@ -124,7 +128,7 @@ class GroupClient:
                     raise failure
                 has_failed = has_failed or target.search_failed_at > started
                 if is_blocking(request) or not has_failed:
-                    # The wait for a leader begins only now.
+                    # Time spent in the call does not count as waiting for a leader.
                     deadline += runtime.monotonic() - started
                 request = reduce_wait(request, runtime.monotonic() - started)
                 if not has_failed:
@@ -144,7 +148,8 @@ class GroupClient:
         key = range_id, not method.write and getattr(request, "allow_stale", False)
         target = self._targets.get(key)
         if target is None:
-            # Forget deleted ranges only at powers of two, or the first list over hundreds of ranges would block the agent.
+            # Prune deleted ranges only when the cache size is a power of two. Otherwise the first list across hundreds of ranges
+            # would block the agent.
             if len(self._targets).bit_count() == 1:
                 self._targets = {other: each for other, each in self._targets.items() if self._find_addresses(other[0])}
             target = _Target(*key, partial(self._find_addresses, range_id), partial(self._probe, *key), self._tasks)
@@ -165,7 +170,7 @@ class GroupClient:
 
 
 class _Target:
-    """Replica that gets the stale reads of a range, or its other requests. `address` is empty while it is unknown."""
+    """Cached replica for either a range's stale reads or its other requests. `address` is empty while it is unknown."""
 
     def __init__(
         self, range_id: int, is_stale: bool, list_addresses: Callable[[], Sequence[Address]], probe: Probe, tasks: BackgroundTasks
@@ -178,21 +183,21 @@ class _Target:
         self._tasks = tasks
         self.address = Address("")
         self.failure = ""
-        """Why the last search or call has failed."""
+        """Why the last search or call failed."""
         self.search_failed_at = -math.inf
         """Monotonic time at which a search last found no replica."""
         self._search: asyncio.Task[Address] | None = None
         self._calls: dict[asyncio.Timeout, tuple[Address, float, float]] = {}
-        """Waiting calls, each with its address, the time of its start, and the seconds between two checks for it."""
+        """Address, start time and probe interval in seconds of each pending call."""
         self._is_checking = False
 
     @property
     def current_address(self) -> Address:
-        """`address`, or an empty one if the search is due again."""
+        """`address`, or an empty address if it is time to search again."""
         return Address("") if self._is_stale and runtime.monotonic() > self._found_at + _STALE_TARGET_SECONDS else self.address
 
     async def find(self) -> Address:
-        """Ask all replicas, and return the first that executes requests, or an empty address. Callers share one search."""
+        """Probe all replicas, and return the first that can execute requests, or an empty address. Callers share one search."""
         if self._search is None or self._search.done():
             self._search = self._tasks.spawn(self._ask_all())
         return await asyncio.shield(self._search)
@@ -215,7 +220,7 @@ class _Target:
             await asyncio.wait(probes, timeout=_HEAD_START_SECONDS)
             if probes[0].done() and probes[0].result() == present:
                 addresses.clear()
-        # The other probes end by themselves.
+        # The remaining probes finish on their own.
         for probe in asyncio.as_completed([*probes, *(self._tasks.spawn(ask(each)) for each in addresses)]):
             outcome: Address | NoLeader = await probe
             if not isinstance(outcome, NoLeader):
@@ -229,11 +234,11 @@ class _Target:
         return self.address
 
     def explain_absence(self) -> NoLeader:
-        """Return the error for a call that has found no replica."""
+        """Return the error for a call that found no usable replica."""
         return NoLeader(f"range {self._range_id} has no leader: {self.failure}")
 
     def report_failure(self, address: Address, error: RpcError | NoReply, *, is_write: bool) -> DiscoveryError:
-        """Return the error for the caller, which is `NoLeader` if the request may be sent again. Forget a failed replica."""
+        """Return the error to give the caller, and forget the replica if it failed. `NoLeader` means that a retry is safe."""
         if isinstance(error, RpcError):
             failure = decode_error(error.text, error.sent_kind)
         elif is_write and error.sent:
@@ -246,7 +251,7 @@ class _Target:
         return failure
 
     async def wait_for(self, call: Awaitable[T], address: Address, check_seconds: float) -> T:
-        """Await a call to `address`. Raises `NoReply` if its replica is found to execute no requests any more."""
+        """Await a call to `address`. Raises `NoReply` if a probe shows that the replica no longer executes requests."""
         limit = asyncio.timeout(None)
         if not self._is_checking:
             self._is_checking = True
@@ -276,13 +281,13 @@ class _Target:
             self._is_checking = False
 
     async def _check(self, address: Address, now: float) -> None:
-        """End the calls to `address` that have started by `now`, unless its replica still executes requests."""
+        """Abort the calls to `address` that started by `now`, unless that replica still executes requests."""
         if not self._is_stale:
             with suppress(NoLeader):
                 await self._probe(address)
                 return
         if (successor := await self.find()) != address:
-            # Probes of suspended replicas take seconds, which count.
+            # Probing suspended replicas takes seconds, and that time counts toward the timeout.
             started_before = now if successor else min(now, runtime.monotonic() - _GIVE_UP_SECONDS)
             for limit, (called, started, _) in list(self._calls.items()):
                 if called == address and started <= started_before:

@@ -1,4 +1,4 @@
-"""A range process: runs the replicas that its server assigns to it, until the channel to the server closes."""
+"""The core of a range process, which runs the replicas that its server assigns until the channel to the server closes."""
 
 import asyncio
 import logging
@@ -56,14 +56,14 @@ _log = logging.getLogger(__name__)
 
 _MEASUREMENT_SECONDS: Final = 2.0
 _REOPEN_SECONDS: Final = 10.0
-"""Pause after a replica has failed. The other replicas of the process continue."""
+"""Delay before a failed replica is reopened. The other replicas in the process keep running."""
 _HAND_OVER_SECONDS: Final = 6.0
-"""Time after the last confirmation of an outdated server by which other replicas serve the requests."""
+"""Time within which other replicas take over from an outdated server, measured from that server's last confirmation."""
 _MIN_LOOKUP_SECONDS: Final = 1.0
 
 
 class ReplicaHost:
-    """Implementation of `group.Host`. `install` adds the endpoints and leader tasks of a range to each new replica."""
+    """Implementation of `group.Host`. `install` adds the range endpoints and leader tasks to each new replica."""
 
     def __init__(self, channel: Channel, settings: Settings, install: Callable[[RangeGroup], None]) -> None:
         self._channel = channel
@@ -81,7 +81,7 @@ class ReplicaHost:
         self._runs: dict[int, asyncio.Task[None]] = {}
         """Task of each replica, by its id."""
         self._replicas: dict[int, RunningReplica] = {}
-        """Running replicas, by the ids of their ranges."""
+        """Running replicas, by range id."""
         self._damaged: set[int] = set()
         self._link = ServerLink(channel)
         self._tls = Tls(settings.certificates.tls.create_contexts())
@@ -121,7 +121,10 @@ class ReplicaHost:
         return self._port.is_called_by_server()
 
     async def _read_permissions(self, request: PermissionsRequest) -> Permissions:
-        """Ask the server about a token. Wait long enough that `acl.down_policy` decides only if no other replica takes over."""
+        """Resolve a token through the server.
+
+        The timeout leaves other replicas time to take over before `acl.down_policy` applies.
+        """
         remaining = self.server_check.freshness.confirmed_at + _HAND_OVER_SECONDS - runtime.monotonic()
         try:
             async with asyncio.timeout(_HAND_OVER_SECONDS if request.allow_stale else max(_MIN_LOOKUP_SECONDS, remaining)):
@@ -136,7 +139,7 @@ class ReplicaHost:
         voters = ((each.group, each.group.map_other_voters().get(peer)) for each in self._replicas.values())
         return any(voter is not None and group.replica.seconds_since_contact(voter) < seconds for group, voter in voters)
 
-    # --- Messages of the server ---
+    # --- Messages from the server ---
 
     def start(self, connections: socket.socket) -> None:
         self._tasks.spawn(stop_agent_on_failure(private_http.accept_connections, connections, self._port.take_over))
@@ -170,7 +173,7 @@ class ReplicaHost:
                 self._assign(message)
 
     async def stop(self) -> None:
-        """Let other replicas lead, and reply to the calls in progress. All that was acknowledged is on the disk already."""
+        """Hand over leadership and finish in-flight calls. All acknowledged writes are already on disk."""
         await self.identities.close()
         self._link.close()
         await asyncio.gather(*(each.hand_over_leadership() for each in self._replicas.values()))
@@ -234,7 +237,7 @@ class ReplicaHost:
     async def _run(self, row: Range, own: RangeReplica, log: logging.Logger) -> bool:
         """Run a replica until it fails or is no longer assigned. Raises `StorageError` and `OSError`.
 
-        Return True if it has stopped for a recovery or a repair, and must be opened again.
+        Return True if it stopped for a recovery or a repair, and must be reopened.
         """
         directory = await RAFT_THREADS.run(self._directories.require, row.id, own.id)
         storage = await RAFT_THREADS.run(self._open_storage, directory, own, log)
@@ -260,7 +263,7 @@ class ReplicaHost:
             log.info("replica started", extra=fields(replica=own.id, directory=directory))
             await asyncio.wait([ending])
         finally:
-            # Its successor in this process may have started already.
+            # A replacement replica for this range may already have started in this process.
             if self._replicas.get(row.id) is running:
                 del self._replicas[row.id]
             await running.close()
@@ -290,7 +293,7 @@ class ReplicaHost:
 
 @cache
 def _get_range_log(range_id: int) -> logging.Logger:
-    """Return a logger that adds the range to each line. The texts of Raft are the same as in the main group."""
+    """Return a logger that adds the range id to each line, because Raft logs the same messages as in the main group."""
 
     def add_range(record: logging.LogRecord) -> bool:
         record.fields = {"range": range_id, **getattr(record, "fields", {})}
@@ -317,10 +320,10 @@ async def serve(install: Callable[[RangeGroup], None], channel: Channel, sockets
 
 
 def is_recovery_due(table: RangeTable, replica_id: int, configuration: Configuration, *, is_rebuilding: bool = False) -> bool:
-    """Return whether a replica must drop the other members, after the loss of the majority. The table may be outdated.
+    """Return whether a replica must remove all other members to recover from quorum loss. `table` may be stale.
 
-    Members that were added after the recovery have ids that the table of that time had not given out, so none is done twice.
-    A replica that is the only member needs the recovery only to get its vote back.
+    A stale table cannot trigger the same recovery twice, because members added after the recovery have ids of at least that
+    table's `next_id`. A replica that is already the only member needs a recovery only to regain its vote.
     """
     others = {parse_raft_id(each.id) for each in configuration.servers} - {replica_id}
     is_chosen = any(row.recovery == replica_id for row in table.ranges)
@@ -328,5 +331,5 @@ def is_recovery_due(table: RangeTable, replica_id: int, configuration: Configura
 
 
 def write_peers_file(directory: Path, own_id: ServerId, address: Address) -> None:
-    """Make a stopped replica the only member from its next start on. Raises `OSError`."""
+    """Make a stopped replica the only member of its group when it next starts. Raises `OSError`."""
     atomic_write(directory / PEERS_FILE, msgspec.json.encode([{"id": own_id, "address": address}]), 0o600)

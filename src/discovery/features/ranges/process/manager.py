@@ -1,7 +1,8 @@
-"""The replicas of one server: makes its directories and range processes follow the range table.
+"""Reconciliation of a server's replica directories and range processes with the range table.
 
-The table in the own store may be old, above all while the server replays its log. That is enough to run a started replica whose
-log exists. A directory is created, deleted or reported as lost only after a quorum has confirmed the table.
+The local copy of the table may be stale, especially while the server replays its log. A stale table is good enough to run a
+started replica whose log exists. But a directory is created, deleted or reported as lost only after a quorum has confirmed the
+table.
 """
 
 import asyncio
@@ -39,16 +40,16 @@ from .messages import Assignment, Certificates, Settings
 _log = logging.getLogger(__name__)
 
 _CHECK_SECONDS: Final = 1.0
-"""Time between two checks of directories, addresses and certificates. A change of the table is noticed at once."""
+"""Interval between checks of directories, addresses and certificates. Table changes are handled immediately."""
 _MAX_PROCESSES: Final = 8
 _TIMEOUT_FRACTION: Final = 0.4
-"""Raft timeouts of ranges, relative to those of the main group. With the default, a failover then takes less than 2 s."""
+"""Raft timeouts of ranges, as a fraction of the main group's. With the defaults, a failover takes less than 2 s."""
 
 
 class ProcessManager:
-    """Range processes of `server`. It starts none until the range table gives the server a replica.
+    """Manager of a server's range processes. It starts none until the range table assigns the server a replica.
 
-    `groups` calls ranges from this server. `process_count` is the number of processes among which to spread its replicas.
+    `groups` is this server's RPC client for ranges. `process_count` is the number of processes to spread the replicas across.
     """
 
     def __init__(self, server: ServerContext, table: CurrentTable) -> None:
@@ -61,7 +62,7 @@ class ProcessManager:
         self.process_count = server.agent_options.ranges.processes or min(_MAX_PROCESSES, max(1, (os.cpu_count() or 1) - 1))
         self._processes: dict[int, tuple[RangeProcess, asyncio.Task[None]]] = {}
         self._prepared: set[Key] = set()
-        """Replicas whose empty log this server has created or checked since its start."""
+        """Replicas whose empty log this server has created or checked since it started."""
         self._lost: set[Key] = set()
         self._limited_log = RateLimitedLog(_log)
         self.groups = GroupClient(server.dialer, self._find_addresses, hold_time=options.rpc_hold_time)
@@ -69,7 +70,7 @@ class ProcessManager:
         server.tasks.spawn(self._run())
 
     async def collect_reports(self) -> list[ReplicaReport]:
-        """Return the state of the replicas of this server. One is missing while it is being opened, or its process is down."""
+        """Return reports for this server's replicas. A replica is omitted while it is being opened or its process is down."""
         replies = await asyncio.gather(*(process.collect_reports() for process, _ in self._processes.values()))
         reports = {report.id: report for reply in replies if reply is not None for report in reply.replicas}
         waiting = [key[1] for key, own in self._list_own(self._table.get()).items() if key in self._prepared and not own.started]
@@ -103,7 +104,10 @@ class ProcessManager:
                 await self._table.wait_for_change(None if is_idle else _CHECK_SECONDS)
 
     async def _reconcile(self, table: RangeTable) -> bool:
-        """Follow the table. Return whether this server has replicas, directories or processes."""
+        """Make directories and processes match the table.
+
+        Return whether this server has any replicas, directories or processes.
+        """
         try:
             found = await self._disk_thread.run(self._directories.scan)
             await self._update_processes(table, found)
@@ -125,10 +129,10 @@ class ProcessManager:
     # --- Directories ---
 
     def _plan_changes(self, table: RangeTable, found: dict[Key, bool]) -> tuple[list[Key], list[Key]]:
-        """Return the replicas whose directories are to be created, and those whose directories are to be deleted.
+        """Return the replicas that need a directory, and those whose directory should be deleted.
 
-        The controller removes a replica from the table after the leader of its range has removed it. A recovery does not wait
-        for that, so the other copies of its range stay until it has succeeded.
+        Normally the controller drops a replica from the table only after the range's leader has removed it. A recovery drops
+        replicas right away, so their directories are kept until the recovery has succeeded.
         """
         own = self._list_own(table)
         self._prepared &= own.keys()

@@ -1,4 +1,4 @@
-"""Metrics of the replicas, which their server shows with the prefix `ranges`, summed for each process."""
+"""Replica metrics. The server exports them with the prefix `ranges`, summed per process."""
 
 from collections.abc import Iterator
 from typing import Final
@@ -23,7 +23,7 @@ _SERIES: Final = (
     "txn.apply",
 )
 _MAX_VALUES: Final = 64
-"""Values of a duration that a replica sends at once, for the quantiles. Counts and sums include all."""
+"""Maximum number of duration samples per message, used for quantiles. Counts and sums cover all samples."""
 
 
 class Meter:

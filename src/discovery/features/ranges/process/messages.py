@@ -21,9 +21,9 @@ class Certificates(msgspec.Struct, frozen=True):
 
 
 class Settings(GroupOptions, frozen=True, kw_only=True, tag=True):
-    """First message to a process. Times are seconds.
+    """First message to a range process. Times are in seconds.
 
-    Later ones change only `snapshots`, `limits`, `certificates`, `restriction` and `cluster_id`.
+    When it is sent again, only `snapshots`, `limits`, `certificates`, `restriction` and `cluster_id` can change.
     """
 
     bind_address: str
@@ -39,7 +39,7 @@ class Settings(GroupOptions, frozen=True, kw_only=True, tag=True):
 
 
 class Assignment(msgspec.Struct, frozen=True, tag=True):
-    """Ids of the replicas of `table` that the process must run, and the addresses of all servers by node ID."""
+    """The range table, all server addresses by node ID, and the ids of the replicas that the process must run."""
 
     table: RangeTable
     servers: dict[str, Address]
@@ -51,7 +51,7 @@ class Ready(msgspec.Struct, frozen=True, tag=True):
 
 
 class MemoryReport(msgspec.Struct, frozen=True, tag=True):
-    """Memory of a range process. The server replies with that of its other processes, including its own."""
+    """Memory use of a range process. The server replies with the combined use of itself and its other processes."""
 
     use: MemoryUse
 
@@ -70,7 +70,7 @@ class Reports(msgspec.Struct, frozen=True, tag=True):
 
 
 class Measurement(msgspec.Struct, frozen=True, tag=True):
-    """New events in the series `name` of one replica, and the last of their values."""
+    """New observations of one replica's metric `name`. `values` holds the most recent samples."""
 
     name: str
     window: Window
@@ -90,7 +90,7 @@ class Cancel(msgspec.Struct, frozen=True, tag=True):
 
 
 class Outcome(msgspec.Struct, frozen=True, tag=True):
-    """Reply to a `Call`, or its error in the form of `calls.encode_error`, with the name of its `ErrorKind`."""
+    """Reply to a `Call`. On failure, `error` is the result of `calls.encode_error`, and `kind` names the `ErrorKind`."""
 
     number: int
     reply: bytes = b""

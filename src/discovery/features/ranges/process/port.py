@@ -1,4 +1,4 @@
-"""The part of the server port that a range process serves: Raft and RPC for all its replicas, with the server's checks."""
+"""Raft and RPC listener of a range process. It takes over connections from the server port, and applies the same checks."""
 
 import logging
 import socket
@@ -29,7 +29,7 @@ from .group import RunningReplica
 _log = logging.getLogger(__name__)
 
 _CONNECTIONS_PER_SERVER: Final = 1024
-"""Addition to `limits.rpc_max_conns_per_client` for a server, which has Raft connections to each replica of the process."""
+"""Extra connections allowed for a server beyond `limits.rpc_max_conns_per_client`, as it has Raft connections to each replica."""
 _DRAIN_SECONDS: Final = 3.0
 _OUTDATED: Final = "its server does not know the current tokens and sessions"
 
@@ -37,7 +37,7 @@ Methods = Mapping[str, Method[Any, Any]]
 
 
 class _BoundMethods(Methods):
-    """Methods by the names that they have in calls: each of `plain`, and each of `unbound` with the id of any range."""
+    """Method lookup by wire name. `plain` methods match as they are, and `unbound` methods match with any range id appended."""
 
     def __init__(self, unbound: Methods, plain: Iterable[Method[Any, Any]]) -> None:
         self._unbound = unbound
@@ -59,10 +59,10 @@ class _BoundMethods(Methods):
 
 
 class Port:
-    """Serves `replicas`, which are given by the ids of their ranges. `known_methods` has those that they may have, by name.
+    """Listener for `replicas`, which are keyed by range id. `known_methods` lists the methods that they may serve, by name.
 
-    `is_server` tells whether there is a server at an IP address. `process_endpoints` has the handlers of the methods that
-    need no replica. Only servers may call those. `gate` decides which callers need the cluster id.
+    `is_server` returns whether an IP address belongs to a server. `process_endpoints` holds the handlers for methods that need no
+    replica, which only servers may call. `gate` decides which callers must present the cluster id.
     """
 
     def __init__(
@@ -106,7 +106,7 @@ class Port:
         self._listener.take_over(connection)
 
     def reconfigure(self, limits: Limits) -> None:
-        """Apply new limits, and the current rule of the gate."""
+        """Apply new limits, and abort the calls that the gate no longer allows."""
         self._gate.end_refused_calls(self._rpc)
         self._listener.max_per_client = limits.rpc_max_conns_per_client
         self._request_limits.reconfigure(limits.request_limits)
@@ -151,12 +151,12 @@ class Port:
                 return handler(request)
             replica, method = self._select(bound, is_stale=getattr(request, "allow_stale", False))
             if method is PROBE:
-                # It is exempt from the limits: a rejection would make the caller look for another leader.
+                # Probes are exempt from rate limits, because a rejection would make the caller look for another leader.
                 replica.group.metrics.rpc_request.inc()
                 return await replica.group.dispatcher.call(method, request)
             reply = await replica.execute(method, request)
             if not method.write and replica.group.is_outdated:
-                # The read has waited, for a change or for its token.
+                # The replica became outdated while the read was waiting for a change or a token lookup.
                 raise NoLeader(_OUTDATED)
             return reply
         except DiscoveryError as error:
@@ -177,7 +177,7 @@ class Port:
 
 
 def _encode_failure(error: DiscoveryError, replica: RunningReplica | None) -> RequestFailed:
-    """Return the error for the caller. If an outdated replica rejects a token, the caller must ask another replica."""
+    """Encode an error for the caller. An outdated replica's ACL rejection becomes `NoLeader`, so the caller tries another one."""
     if replica is not None and replica.group.is_outdated and isinstance(error, PermissionDenied | TokenUnknown):
         error = NoLeader(_OUTDATED)
     return wrap_error(error)

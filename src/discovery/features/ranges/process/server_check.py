@@ -1,4 +1,4 @@
-"""The check that the server of a range process still knows the current tokens and sessions (`logic/freshness.py`)."""
+"""Background check that a range process's server still knows the current tokens and sessions (`logic/freshness.py`)."""
 
 import asyncio
 import logging
@@ -20,13 +20,13 @@ from .server_link import ServerLink
 _log = logging.getLogger(__name__)
 
 _READ_SECONDS: Final = 2.0
-"""Time after which a read is repeated. It may wait for a former main leader."""
+"""Timeout after which a read is retried, because it may be stuck waiting for a former main leader."""
 
 
 class ServerCheck:
-    """Keeps `freshness` up to date. `list_peers` returns the other processes of the ranges that this process holds.
+    """Tasks that keep `freshness` up to date. `list_peers` returns the processes with other voters of this process's ranges.
 
-    `has_heard_from` returns whether a Raft message has come from such a process within some seconds.
+    `has_heard_from` returns whether a peer has sent a Raft message within the given number of seconds.
     """
 
     def __init__(
@@ -58,7 +58,7 @@ class ServerCheck:
     async def _confirm_repeatedly(self) -> None:
         while True:
             started = runtime.monotonic()
-            # `_update` reports a failure if it is one of this server. The servers report an outage of the main group.
+            # Errors need no logging here. `_update` logs a problem with this server, and the servers log a main group outage.
             with suppress(DiscoveryError, TimeoutError):
                 async with asyncio.timeout(_READ_SECONDS):
                     await self._link.call(FIND_SESSIONS, SessionsRequest(require_consistent=True))
@@ -84,7 +84,8 @@ class ServerCheck:
             self._update()
         await asyncio.sleep(CHECK_SECONDS)
         if age is None and self._has_heard_from(peer, CHECK_SECONDS):
-            # The peer runs, so it is this machine that cannot open connections. It could never learn of a fresher server.
+            # The peer is alive, so this machine must be unable to open connections. It could never learn of a fresher server that
+            # way, so assume that the peer is fresher.
             self.freshness.record(peer, started, runtime.monotonic())
         self._asked.remove(peer)
 
@@ -98,6 +99,6 @@ class ServerCheck:
             )
         elif self.is_outdated.is_set() and not is_outdated:
             self.is_outdated.clear()
-            # The queries for changes may not have been repeated yet.
+            # Clear the token cache, because the queries that watch for ACL changes may not have been retried yet.
             self._identities.forget_all()
             _log.info("server is no longer outdated, its replicas of ranges serve requests again")

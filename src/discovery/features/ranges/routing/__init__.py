@@ -1,1 +1,1 @@
-"""The router in an agent: it connects `logic/routing.py` to the main group and to the ranges."""
+"""Integration of the router (`logic/routing.py`) into an agent, which connects it to the main group and the ranges."""

@@ -24,19 +24,20 @@ from discovery.transport.dialer import Dialer
 from discovery.transport.rpc.server import caller
 
 _RANGE_HOLD_SECONDS: Final = 0.5
-"""Time for which a call waits for the leader of a range, before the router looks at the table again."""
+"""How long a call waits for a range's leader before the router checks the table again."""
 _OPTIONAL_SECONDS: Final = 1.0
 _MIN_REPEAT_SECONDS: Final = 2.0
 _SERVER_LIST_SECONDS: Final = 1.0
-"""Time for which the addresses of the servers are cached. To find them among all members takes long."""
+"""How long server addresses are cached, because searching all gossip members for them is slow."""
 
 
 async def repeat_in_time(
     execute: Execute, method: Method[Any, Any], request: Any, failure: DiscoveryError, *, waited: float, hold_seconds: float
 ) -> Any:
-    """Execute a request that has ended with `failure` after `waited` seconds. Raises `DiscoveryError`.
+    """Retry a request that failed with `failure` after `waited` seconds. Raises `DiscoveryError`.
 
-    `execute` would wait for a leader for the whole hold time again. A read is thus abandoned earlier, which does no harm.
+    `execute` would wait another full hold time for a leader. To avoid that, a non-blocking read gets a shorter timeout. Writes do
+    not, because only reads are safe to abandon.
     """
     is_late = waited > _MIN_REPEAT_SECONDS and isinstance(failure, NoLeader) and not method.write and not is_blocking(request)
     try:
@@ -100,7 +101,7 @@ class AgentGroups:
                 cancel_task(task)
 
     def _start(self, call: Call) -> asyncio.Task[Any]:
-        """Start a part of a request whose token has been checked. The groups must see this server as its caller."""
+        """Start one part of a request whose token is already checked. The groups must see this server as the caller."""
         context = copy_context()
         context.run(caller.set, None)
         return start_task(self._try_call(*call), context=context)
@@ -116,7 +117,7 @@ class AgentGroups:
 
 
 class RangeRouter:
-    """Implementation of `model.rpc.delegate.KeyRouter`. All arguments but `groups` are those of `logic.routing.Router`."""
+    """Implementation of `model.rpc.delegate.KeyRouter`. See `logic.routing.Router` for the arguments."""
 
     def __init__(self, groups: AgentGroups, hold_seconds: float, divide: Divide, key_reads: Sequence[KeyRead] = ()) -> None:
         self.methods: Final[frozenset[str]] = frozenset((*ROUTED_METHODS, *(read.method for read in key_reads)))
@@ -131,7 +132,7 @@ class RangeRouter:
         try:
             return self._router.find_group(self._router.routes, method, request) != MAIN
         except InvalidRequest:
-            # `call` reports it.
+            # Accept the request, so that `call` reports the error.
             return True
 
     async def call(self, method: Method[Request, Reply], request: Request) -> Reply:
@@ -143,7 +144,7 @@ class RangeRouter:
         groups = [routes.find_group(method, request) for request in requests]
         group = groups[0]
         if not group or groups.count(group) < len(groups):
-            # Single calls are batched too, at a higher cost.
+            # Individual calls are also batched, but with more overhead.
             return list(await asyncio.gather(*(self.call(method, each) for each in requests), return_exceptions=True))
         started = self._groups.now()
         outcomes = await self._groups.call_many(group, method, requests)

@@ -1,4 +1,4 @@
-"""Endpoints of every group, also the main one, for its part of a request over several groups."""
+"""Endpoints through which each group, including the main group, executes its part of a multi-group request."""
 
 import asyncio
 from functools import partial
@@ -39,7 +39,7 @@ async def _delete_part(group: GroupContext, request: s.DeletePartRequest) -> boo
 
 
 def _validate_deletion(store: StateStore, request: s.DeletePartRequest) -> DeletePart:
-    """Return the command. Raises `Moved` before the log, for the reason that `require_writable` gives."""
+    """Return the delete command. Raises `Moved` before anything is written to the log; `require_writable` explains why."""
     store.feature(State).require_ownership(request.prefix, request.expected)
     return DeletePart(request.prefix, request.expected, Author(*request.author[:3]) if request.author else None)
 
@@ -50,7 +50,7 @@ def _read_index_in_chunks(store: StateStore, request: s.PartRequest) -> QueryRes
 
 
 class _Counter:
-    """State index of a group. One change may wake thousands of reads, which then share one command."""
+    """A group's state index. One change may wake thousands of reads, so they share a single `RaiseIndex` proposal."""
 
     def __init__(self, group: GroupContext) -> None:
         self._group = group

@@ -1,4 +1,4 @@
-"""Routing at a server: of what arrives at its own ports, from clients, other agents and other datacenters."""
+"""Routing on a server, for the requests that it receives from clients, other agents and other datacenters."""
 
 import asyncio
 from typing import Any
@@ -27,7 +27,7 @@ def install(server: ServerContext, table: CurrentTable) -> None:
     dispatcher.key_router = RangeRouter(groups, options.rpc_hold_time, dispatcher.check_access, server.reader.schema.key_reads)
     server.tasks.spawn(_close_at_stop(groups))
     parts.install(server)
-    # The table has parts of keys, so only agents may read it.
+    # Range boundaries reveal parts of keys, so only agents may read the table.
     server.add_read(
         s.ROUTES,
         lambda reply: reply.table,
@@ -45,7 +45,7 @@ async def _close_at_stop(groups: AgentGroups) -> None:
 
 
 def _announce_prefixes(server: ServerContext) -> None:
-    """Keep the gossip tag that makes client agents follow the table, as long as there is a ranged prefix."""
+    """Set a gossip tag while any ranged prefix exists. The tag tells client agents to watch the range table."""
     is_announced = False
 
     def update(store: StateStore) -> None:

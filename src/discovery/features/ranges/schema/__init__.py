@@ -1,17 +1,17 @@
-"""Records and log commands of ranges: Raft groups of their own for parts of the KV store.
+"""Records and log commands for ranges, including the protocol that moves keys between Raft groups.
 
-The range table is in the main group, and is only a hint for routing. Each group has the keys that it owns in its own state.
+The range table in the main group is only a routing hint. Each group records in its own state which keys it owns.
 
-A move transfers a span from a source group to a target group:
+A move transfers a span from a source group to a target group. It may take several attempts, each with these steps:
 
-1. `Begin` (source) starts an attempt. The source notes the key of each later change in the span.
-2. `Load` (target) stores each `Chunk` that the source returns: first all rows, then the changed ones. They are not served yet.
-3. `Freeze` (source) rejects writes to the span. The chunk that then reaches the last change has `is_last`.
-4. `Release` (source) removes the rows. Until then, `Abort` ends the attempt, and `Drop` cancels the move.
-5. `Own` (target) serves the rows, and `Publish` (main group) changes the table.
+1. `Begin` (source) starts the attempt. From then on, the source records which keys in the span change.
+2. `Load` (target) stores each `Chunk` read from the source: first all rows, then the changed ones. They are not served yet.
+3. `Freeze` (source) rejects further writes to the span. The chunk that contains the final change has `is_last` set.
+4. `Release` (source) removes the rows. Before this step, `Abort` can still end the attempt, and `Drop` can cancel the move.
+5. `Own` (target) starts serving the rows, and `Publish` (main group) updates the table.
 
-Each of these commands except `Publish` returns the group's `MoveStatus`, and changes nothing if it is outdated or repeated. So
-the caller learns only from the status whether a step is done. A group takes part in one move at a time, and move ids ascend.
+All of these commands except `Publish` return the group's `MoveStatus`. A stale or duplicate command changes nothing, so the
+caller must check the status to know whether a step is done. A group takes part in one move at a time, and move ids increase.
 """
 
 from typing import Final
@@ -30,7 +30,7 @@ CAPABILITY_NAME: Final = "ranges"
 
 
 class RangedPrefix(Record, frozen=True, kw_only=True):
-    """Declared prefix. Sizes are in bytes; `max_size` 0 means no limit."""
+    """Settings and state of a ranged prefix. Sizes are in bytes, and a `max_size` of 0 means no limit."""
 
     prefix: str
     depth: int = 0
@@ -39,41 +39,47 @@ class RangedPrefix(Record, frozen=True, kw_only=True):
     split_size: int = 0
     deleting: bool = False
     boundaries: tuple[str, ...] = ()
-    """Keys at which an operator has split it. The ranges on both sides are never merged."""
+    """Keys at which an operator has split the prefix. Ranges are never merged across these keys."""
     is_full: bool = False
-    """Whether its ranges together have reached `max_size`."""
+    """Whether the total size of the prefix's ranges has reached `max_size`."""
 
 
 class RangeReplica(Record, frozen=True, kw_only=True):
-    """Wanted replica in the range process with the number `process` on the server with the node ID `server`."""
+    """Replica that a range should have. `server` is a node ID, and `process` is the number of a range process on that server."""
 
     id: int
     server: str
     process: int = 0
     started: bool = False
-    """Whether its directory has been created. It may use Raft only from then on, and must never create the directory again."""
+    """Whether the replica's directory has been created.
+
+    Once this is set, it may join Raft and must never recreate the directory.
+    """
     leaving: bool = False
     server_name: str = ""
-    """Name that the server had when it got the replica. Gossip forgets a lost server, at the latest when all others restart."""
+    """The server's name when the replica was placed.
+
+    Gossip eventually forgets a lost server, at the latest after a full restart.
+    """
 
 
 class Range(Record, frozen=True, kw_only=True):
-    """Row of the range table. `span` is None until its first move is published."""
+    """Row of the range table. `span` is None until the first move into the range is published."""
 
     id: int
     prefix: str
     span: Span | None = None
     replicas: tuple[RangeReplica, ...] = ()
     founder: int = 0
-    """Id of the replica that starts the group with itself as the only member."""
+    """Id of the replica that bootstraps the group, with itself as the only member."""
     recovery: int = 0
-    """Id of the replica that must make itself the only member after the loss of a majority. 0: none."""
+    """Id of the replica that must make itself the only member to recover from quorum loss, or 0."""
     phase: str = ""
-    """Step of a restore. A range that has one overlaps others, and gets no requests."""
+    """Restore phase, or empty outside a restore. A range with a phase may overlap other ranges, and receives no requests."""
 
 
 class Move(Record, frozen=True, kw_only=True):
-    """Transfer of `span`, which lies under the ranged prefix `prefix`, between the groups with the ids `source` and `target`."""
+    """Transfer of `span` from the group `source` to the group `target`. `prefix` is the ranged prefix that contains the span."""
 
     id: int
     source: int
@@ -83,19 +89,19 @@ class Move(Record, frozen=True, kw_only=True):
 
 
 class RangeTable(Record, frozen=True, kw_only=True):
-    """All prefixes, ranges and moves in progress. `index` is the state index of its last change, or 0."""
+    """All prefixes, ranges and moves in progress. `index` is the state index of the table's last change, or 0."""
 
     index: int = 0
     next_id: int = 1
-    """Lowest number that no range, replica or move has had as its id. It never decreases, not even in a restore."""
+    """Next unused id for a range, replica or move. It never decreases, even in a restore."""
     prefixes: tuple[RangedPrefix, ...] = ()
     ranges: tuple[Range, ...] = ()
     moves: tuple[Move, ...] = ()
     draining: tuple[str, ...] = ()
-    """Node IDs of the servers that must not have replicas."""
+    """Node IDs of the servers that must not hold replicas."""
 
     def find_prefix(self, key: str) -> RangedPrefix | None:
-        """Return the ranged prefix with which `key` starts."""
+        """Return the ranged prefix that contains `key`."""
         return next((each for each in self.prefixes if key.startswith(each.prefix)), None)
 
     def find_range(self, range_id: int) -> Range | None:
@@ -116,13 +122,16 @@ class RangeTable(Record, frozen=True, kw_only=True):
 
 
 class SetTable(Command[bool], tag=60, frozen=True):
-    """Replacement of the range table if the stored one still has `table.index`. The result tells whether it had."""
+    """Compare-and-set of the range table. It succeeds, with the result True, if the stored table still has `table.index`."""
 
     table: RangeTable
 
 
 class Publish(Command[None], tag=61, frozen=True):
-    """End of a move in the range table. It also removes a range without keys, and a deleted prefix without ranges."""
+    """Command that records a finished move in the range table.
+
+    It also removes the source range if that has no span left, and a deleted prefix that has no ranges left.
+    """
 
     move_id: int
 
@@ -140,19 +149,19 @@ DROPPED: Final = "dropped"
 
 
 class Cursor(Record, frozen=True):
-    """Progress of an attempt. The default is its start."""
+    """Progress of a move attempt. The default value is the start."""
 
     key: str | None = ""
-    """Lowest key that has not been copied yet. None: all have been."""
+    """Lowest key that has not been copied yet, or None if all keys have been copied."""
     changes: int = 0
-    """Number of the changes since `Begin` that have been copied."""
+    """How many of the changes since `Begin` have been copied."""
 
 
 class MoveStatus(Record, frozen=True, kw_only=True):
-    """A group's part in the latest move that it knows. `move_id` is 0 if there has been none.
+    """A group's progress in its latest move. `move_id` is 0 if the group has never taken part in a move.
 
-    The phases of a source are `COPYING`, `FROZEN`, and then `RELEASED` or `ABORTED`. Those of a target are `LOADING`, `LOADED`
-    (after the last chunk) and `OWNED`. Both have `DROPPED` after a cancelled move.
+    A source goes through `COPYING`, `FROZEN`, and then `RELEASED` or `ABORTED`. A target goes through `LOADING`, `LOADED` (after
+    the last chunk) and `OWNED`. Both end in `DROPPED` if the move is cancelled.
     """
 
     move_id: int = 0
@@ -161,7 +170,7 @@ class MoveStatus(Record, frozen=True, kw_only=True):
     cursor: Cursor = Cursor()
     """At a target: where the next chunk must start."""
     index: int = 0
-    """State index at which the phase began. For `RELEASED`, this is the counter that `Own` needs."""
+    """State index at which the phase began. For `RELEASED`, this is the value to pass as `Own.source_index`."""
 
 
 class LockDelay(Record, frozen=True):
@@ -170,30 +179,30 @@ class LockDelay(Record, frozen=True):
 
 
 class Chunk(Record, frozen=True, kw_only=True):
-    """Rows and deleted keys from the cursor `start` to the cursor `end`. A key occurs once."""
+    """Rows and deleted keys between the cursors `start` and `end`. Each key appears at most once."""
 
     start: Cursor
     end: Cursor
     rows: list[DirEntry] = always(new_list)
     deleted: list[str] = always(new_list)
     is_current: bool = False
-    """Whether `end` was the last change of the source when it was read."""
+    """Whether the chunk reached the source's latest change at the time it was read."""
     is_last: bool = False
-    """Whether it is current, and the span was frozen. Only such a chunk has `sessions` and `delays`."""
+    """Whether the chunk is current and the span was frozen. Only the last chunk has `sessions` and `delays`."""
     sessions: list[Session] = always(new_list)
-    """Sessions of all locked rows of the span, also those that have ended since `Freeze`."""
+    """Sessions that hold locks in the span, including those invalidated since `Freeze`."""
     delays: list[LockDelay] = always(new_list)
 
 
 class Begin(Command[MoveStatus], tag=62, frozen=True):
-    """Start of an attempt, which ends all lower ones. Attempts count from 1. Fails unless the group owns the span."""
+    """Command that starts an attempt and ends any earlier one. Attempts count from 1. It fails unless the group owns the span."""
 
     move: Move
     attempt: int
 
 
 class Load(Command[MoveStatus], tag=63, frozen=True):
-    """Chunk that is stored if it starts at the target's cursor. The first one of a higher attempt discards all earlier rows."""
+    """Command that stores a chunk, if it starts at the target's cursor. A new attempt's first chunk discards all loaded rows."""
 
     move: Move
     attempt: int
@@ -211,14 +220,17 @@ class Abort(Command[MoveStatus], tag=65, frozen=True):
 
 
 class Release(Command[MoveStatus], tag=66, frozen=True):
-    """End of the source's ownership of a frozen span. Propose it only after the target has reported `LOADED` for the attempt."""
+    """Command by which the source gives up a frozen span.
+
+    Propose it only after the target has reported `LOADED` for the attempt.
+    """
 
     move_id: int
     attempt: int
 
 
 class Own(Command[MoveStatus], tag=67, frozen=True):
-    """Start of the target's ownership, at a state index above `source_index`, which is that of `Release`."""
+    """Command by which the target takes ownership. Its state index rises above `source_index`, the index of the `Release`."""
 
     move_id: int
     attempt: int
@@ -226,18 +238,21 @@ class Own(Command[MoveStatus], tag=67, frozen=True):
 
 
 class Drop(Command[MoveStatus], tag=68, frozen=True):
-    """Cancellation of a move for good. It does nothing after `Release` or `Own`.
+    """Command that permanently cancels a move. It does nothing after `Release` or `Own`.
 
-    Propose it at the source first, and at the target, which discards its rows, only if the source has reported `DROPPED`.
+    Propose it at the source first. The target discards its loaded rows, so propose it there only after the source has reported
+    `DROPPED`.
     """
 
     move_id: int
 
 
 class Reconcile(Command[bool], tag=76, frozen=True):
-    """Replacement of the ownership and the status of a recovered range, if it still has `expected`. The result tells if it had.
+    """Command that replaces a recovered range's ownership and move status.
 
-    The range removes the rows that it no longer owns, and serves those that it has loaded for a span that it now owns.
+    It succeeds, with the result True, if the range's status is still `expected`.
+
+    The range removes the rows that it no longer owns. If it has loaded rows for a span that it now owns, it starts serving them.
     """
 
     prefix: str
@@ -250,13 +265,16 @@ class Reconcile(Command[bool], tag=76, frozen=True):
 
 
 class RaiseIndex(Command[int], tag=69, frozen=True):
-    """Rise of the group's state index to at least `index`. The result is the state index."""
+    """Command that raises the group's state index to at least `index`. The result is the new state index."""
 
     index: int
 
 
 class DeletePart(Command[bool], tag=70, frozen=True):
-    """Deletion of the group's keys under `prefix`. Fails with `Moved` unless the group owns exactly `expected` under it."""
+    """Command that deletes the group's keys under `prefix`.
+
+    It fails with `Moved` unless the group owns exactly `expected` under that prefix.
+    """
 
     prefix: str
     expected: Ownership
@@ -264,7 +282,7 @@ class DeletePart(Command[bool], tag=70, frozen=True):
 
 
 class WithSessions(Command[R], tag=71, frozen=True):
-    """Write to a range, with copies of the main group's sessions for which it locks keys. The result is that of `command`."""
+    """Write to a range, together with copies of the sessions that its locks need. The result is the result of `command`."""
 
     sessions: list[Session]
     command: c.KV | c.Txn
@@ -284,15 +302,18 @@ def list_locks(command: c.KV | c.Txn) -> list[c.KV]:
 
 
 class EndSession(Command[None], tag=72, frozen=True):
-    """Removal of a range's copy of a session, and release of its locks. The main group ignores it."""
+    """Command that removes a range's copy of a session and releases the session's locks. The main group ignores it."""
 
     session_id: str
 
 
 class SetMaxSize(Command[None], tag=73, frozen=True):
-    """Bytes of keys and values from which on a range rejects writes that add data. 0: no limit.
+    """Command that sets the size at which a range rejects writes that add data.
 
-    With `is_full`, it rejects them at any size, because all ranges of its prefix together have reached the limit.
+    `max_size` counts the bytes of keys and values, and 0 means no limit.
+
+    If `is_full` is set, the range rejects such writes regardless of its own size, because the prefix as a whole has reached the
+    limit.
     """
 
     max_size: int
@@ -308,7 +329,7 @@ COMMANDS: Final = (
 
 
 class GroupRow(Record, frozen=True, kw_only=True):
-    """What a group knows about itself. `move` belongs to `status`, and `delays` are those that it has loaded."""
+    """A group's own state in a snapshot. `move` is the move that `status` refers to, and `delays` are the loaded lock-delays."""
 
     ownership: Ownership
     size: int = 0

@@ -1,4 +1,4 @@
-"""Log commands and RPC methods for backups of ranges. `backups/` describes their use."""
+"""Log commands and RPC methods for backing up and restoring ranges. `backups/` explains how they are used."""
 
 from typing import Final
 
@@ -10,33 +10,36 @@ from discovery.model.rpc.requests import Empty, QueryOptions, Request
 from .spans import Span
 
 STAGED: Final = "staged"
-"""Phase of a new range that receives the rows of an archive. It is removed if the restore fails."""
+"""Phase of a new range that is being loaded from an archive. The range is removed if the restore fails."""
 RESTORED: Final = "restored"
-"""Phase of that range from the replacement of the main state until it serves its keys."""
+"""Phase of a staged range after the main group's state has been replaced, until the range serves its keys."""
 RETIRED: Final = "retired"
-"""Phase of a range of the replaced state."""
+"""Phase of a range that belongs to the state from before the restore."""
 
 
 class Retire(Command[int], tag=74, frozen=True):
-    """End of a range with keys under `prefix`. It drops them, and ignores all moves. The result is its state index."""
+    """Command that makes a range drop its keys under `prefix` and ignore all further moves. The result is its state index."""
 
     prefix: str
 
 
 class RemoveRetired(Command[None], tag=75, frozen=True):
-    """Removal of all retired ranges from the table, at a state index above `index`, which is the highest of theirs."""
+    """Command that removes all retired ranges from the table.
+
+    It raises the state index above `index`, the highest index that those ranges have reached.
+    """
 
     index: int
 
 
 class OpenViewRequest(QueryOptions, frozen=True, kw_only=True):
-    """Request to hold the current rows of a range. It fails with `Moved` unless the range owns exactly `span`."""
+    """Request for a point-in-time view of a range's rows. It fails with `Moved` unless the range owns exactly `span`."""
 
     span: Span = Span("", "")
 
 
 class OpenViewReply(Record, frozen=True, kw_only=True):
-    """Name of a view, address of the process that holds it, and bytes of its encoded snapshot."""
+    """Name of the view, address of the process that holds it, and size of its encoded snapshot in bytes."""
 
     view: str = ""
     address: str = ""
@@ -49,7 +52,7 @@ class ViewRequest(Request, frozen=True, kw_only=True):
 
 OPEN_VIEW: Final = Method("Range.OpenView", OpenViewRequest, OpenViewReply, servers_only=True)
 READ_VIEW: Final = Method("Range.ReadView", ViewRequest, bytes, servers_only=True)
-"""Returns the next bytes of a view. The process executes this method and the next two, not a replica."""
+"""Returns the next bytes of a view. This method and the next two are handled by the range process itself, not by a replica."""
 HOLD_VIEW: Final = Method("Range.HoldView", ViewRequest, Empty, servers_only=True)
 CLOSE_VIEW: Final = Method("Range.CloseView", ViewRequest, Empty, servers_only=True)
 

@@ -1,6 +1,6 @@
-"""RPC methods of the controller: the requests of operators, and the reports that it collects from the servers.
+"""The controller's RPC methods: operator requests, and the reports that it collects from the servers.
 
-The main leader executes the requests. They return when the range table has changed; `Range.Status` shows the progress.
+The main leader executes operator requests. They return as soon as the range table is updated, and `Range.Status` shows progress.
 """
 
 from typing import Any, Final
@@ -19,14 +19,17 @@ DELETING: Final = "deleting"
 
 HEALTHY: Final = "healthy"
 NO_LEADER: Final = "no leader"
-"""Two states of a range. The others name a server, as in `adding s6`."""
+"""Two of the states of a range. Other states may include a server name, as in `adding s6`."""
 
 
-# --- Requests of operators ---
+# --- Operator requests ---
 
 
 class CreateRequest(Request, frozen=True, kw_only=True):
-    """Declaration of a ranged prefix. Sizes are bytes. 0 means no limit for `max_size`, and the default for `split_size`."""
+    """Request to create a ranged prefix.
+
+    Sizes are in bytes. 0 means no limit for `max_size`, and the default for `split_size`.
+    """
 
     prefix: str = ""
     depth: int = 0
@@ -49,21 +52,25 @@ class DeleteRequest(Request, frozen=True, kw_only=True):
 
 
 class SplitRequest(Request, frozen=True, kw_only=True):
-    """Request that a range start at the key group `key`. `cancel` allows a merge there again."""
+    """Request to split a range at the key group `key`. `cancel` allows the ranges to merge there again."""
 
     key: str = ""
     cancel: bool = False
 
 
 class DrainRequest(Request, frozen=True, kw_only=True):
-    """Request to move all replicas away from a server, which is given by name or ID. It may be repeated."""
+    """Request to move all replicas off a server, identified by name or node ID. It is safe to repeat."""
 
     server: str = ""
     cancel: bool = False
 
 
 class DrainReply(Record, frozen=True, kw_only=True):
-    """IDs of the ranges that still have a replica on the server. `obstacle` says why they cannot move now, if that is so."""
+    """Progress of a drain.
+
+    `remaining` lists the IDs of the ranges that still have a replica on the server. If they cannot move right now, `obstacle`
+    says why.
+    """
 
     server: str = always(str)
     remaining: list[int] = always(new_list)
@@ -71,21 +78,21 @@ class DrainReply(Record, frozen=True, kw_only=True):
 
 
 class RecoverRequest(Request, frozen=True, kw_only=True):
-    """Request to recover all ranges with these IDs. If one of them must not be recovered, none is."""
+    """Request to recover the ranges with these IDs. If any of them is rejected, none is recovered."""
 
     ids: tuple[int, ...] = ()
 
 
 class RecoverReply(Record, frozen=True, kw_only=True):
-    """Name of the server from whose replica the range continues. For several ranges, their servers, separated by commas."""
+    """Name of the server whose replica the range is recovered from. For several ranges, a comma-separated list of names."""
 
     server: str = always(str)
 
 
 class PrefixStatus(Record, frozen=True, kw_only=True):
-    """Ranged prefix. Its state is `creating`, `ready` or `deleting`. Sizes are bytes.
+    """Status of a ranged prefix. `state` is `creating`, `ready` or `deleting`. Sizes are in bytes.
 
-    `size` is null while that of one of its ranges is unknown.
+    `size` is null while the size of any of its ranges is unknown.
     """
 
     prefix: str = always(str)
@@ -98,9 +105,9 @@ class PrefixStatus(Record, frozen=True, kw_only=True):
 
 
 class ReplicaStatus(Record, frozen=True, kw_only=True):
-    """Replica of a range. `server` is a name, and `process` the number of the range process there.
+    """Status of a replica. `server` is the server's name, and `process` is the number of the range process on that server.
 
-    Only a replica whose state no longer follows its log has `problem`, which is the reason.
+    `problem` is set only if the replica has stopped applying its log, and gives the reason.
     """
 
     id: int = always(int)
@@ -114,10 +121,10 @@ class ReplicaStatus(Record, frozen=True, kw_only=True):
 
 
 class RecoveryPlan(Record, frozen=True, kw_only=True):
-    """What a recovery would do with a range that has no quorum. All values are names of servers.
+    """What a recovery would do with a range that has lost quorum. All values are server names.
 
-    `survivor` has the newest log that can be reached; it is empty if there is none. The replicas on `lost` would be given up.
-    Those on `starting` are not open yet, and a recovery waits for them.
+    `survivor` has the newest reachable log, and is empty if there is none. The replicas on the `lost` servers would be abandoned.
+    The `starting` servers have not opened their replicas yet, and a recovery waits for them.
     """
 
     survivor: str = always(str)
@@ -126,11 +133,11 @@ class RecoveryPlan(Record, frozen=True, kw_only=True):
 
 
 class RangeStatus(Record, frozen=True, kw_only=True):
-    """Range. An empty `end` is the end of the prefix. `size` is in bytes, and `write_rate` per second.
+    """Status of a range. An empty `end` means the end of the prefix. `size` is in bytes, and `write_rate` in writes per second.
 
-    These two and `keys` are null while no reachable replica has applied its log, which needs a leader after a restart.
-    `leader` is the name of a server, or empty. `healthy`: the range has a leader, and all its voters follow it.
-    Only a range without a quorum has `recovery`.
+    `keys`, `size` and `write_rate` are null until a reachable replica has applied its log, which requires a leader after a
+    restart. `leader` is a server name, or empty. `healthy` means that the range has a leader and all voters are keeping up with
+    it. `recovery` is set only if the range has lost quorum.
     """
 
     id: int = always(int)
@@ -149,9 +156,9 @@ class RangeStatus(Record, frozen=True, kw_only=True):
 
 
 class RangeList(Record, frozen=True, kw_only=True):
-    """All ranged prefixes and ranges, in key order. `draining` has the names of servers.
+    """All ranged prefixes and ranges, in key order. `draining` lists server names.
 
-    `prevents_rollback`: the cluster has or had a ranged prefix, so a release without ranges cannot read its data.
+    `prevents_rollback` is true if the cluster has ever had a ranged prefix. A release without ranges cannot read its data then.
     """
 
     prefixes: list[PrefixStatus] = always(new_list)
@@ -164,7 +171,7 @@ class RangeList(Record, frozen=True, kw_only=True):
 
 
 class MemberReport(Record, frozen=True, kw_only=True):
-    """Replica in the Raft configuration of a range. `healthy`: it replies to the leader and has almost all entries."""
+    """Member of a range's Raft configuration. `healthy` means that it responds to the leader and is nearly caught up."""
 
     id: int
     voter: bool = False
@@ -172,15 +179,18 @@ class MemberReport(Record, frozen=True, kw_only=True):
 
 
 class ReplicaReport(Record, frozen=True, kw_only=True):
-    """State of a replica whose directory exists. `lost`: it does not, although the replica was started once.
+    """State of one replica, as reported to the controller.
 
-    `members` is the Raft configuration that the replica knows. Only a leader knows their health. `last_term` and `last_index`
-    describe the last entry of the log. `size` is in bytes, and `write_rate` per second. `split_key` divides a range that is
-    too large into halves. `is_outdated`: it serves no requests, because its server does not know the current tokens and sessions.
-    `unfit_to_lead` has the followers of a leader that might not keep the leadership, for example because of their disks.
-    `is_replaying`: its store is older than it once was, so `keys` and `size` say nothing about the range.
-    `is_rebuilding`: it may have lost entries, and has no vote until a leader has rebuilt it.
-    `problem` is the reason why its state is frozen, or empty.
+    - `lost`: the replica was started once, but its log is now missing or corrupt.
+    - `members`: the Raft configuration as this replica knows it. Only a leader knows the members' health.
+    - `last_term`, `last_index`: the last log entry.
+    - `size`, `write_rate`: in bytes, and in writes per second.
+    - `split_key`: the key that would split the range roughly in half, if it is too large.
+    - `is_outdated`: the replica serves no requests, because its server does not know the current tokens and sessions.
+    - `unfit_to_lead`: the leader's followers that might not keep leadership, for example because of disk problems.
+    - `is_replaying`: the store has not caught up with its earlier state, so `keys` and `size` are meaningless.
+    - `is_rebuilding`: the replica may have lost entries, and cannot vote until a leader has rebuilt it.
+    - `problem`: why the replica has stopped applying its log, or empty.
     """
 
     id: int
@@ -202,7 +212,10 @@ class ReplicaReport(Record, frozen=True, kw_only=True):
 
 
 class ServerReport(Record, frozen=True, kw_only=True):
-    """State of a server. `processes` is the number of range processes that it may start. `is_leaving`: it leaves the cluster."""
+    """State of a server.
+
+    `processes` is its maximum number of range processes. `is_leaving` is set while it leaves the cluster.
+    """
 
     zone: str = ""
     processes: int = 1

@@ -1,4 +1,4 @@
-"""RPC methods by which a server executes a request that concerns several groups, and by which client agents get the table."""
+"""RPC methods for requests that span several groups, and for client agents to fetch the range table."""
 
 from typing import Final
 
@@ -21,13 +21,13 @@ class PartRequest(QueryOptions, frozen=True, kw_only=True):
 
 
 class PartIndex(QueryMeta, frozen=True, kw_only=True):
-    """`index` is that of the last change under the prefix. `counter` is the group's state index, or an earlier one."""
+    """`index` is the index of the last change under the prefix. `counter` is the group's state index, or a lower bound on it."""
 
     counter: int = 0
 
 
 class RaiseRequest(Request, frozen=True, kw_only=True):
-    """Rise of a group's state index. `is_optional`: the caller can go on without it, and must not be kept waiting for long."""
+    """Request to raise a group's state index. With `is_optional`, the caller can do without it and waits only briefly."""
 
     index: int = 0
     is_optional: bool = False
@@ -37,11 +37,11 @@ class DeletePartRequest(Request, frozen=True, kw_only=True):
     prefix: str = ""
     expected: Ownership = Ownership()
     author: list[str] | None = None
-    """Fields of the `Author`, from the server that has checked the token."""
+    """Fields of the `Author`, set by the server that checked the token."""
 
 
 class RoutesRequest(QueryOptions, frozen=True, kw_only=True):
-    """Query of the client agent `node` for the range table."""
+    """Query for the range table from the client agent `node`."""
 
     node: str = ""
 
@@ -53,7 +53,7 @@ class RoutesReply(QueryMeta, frozen=True, kw_only=True):
 PART_INDEX: Final = Method("Range.PartIndex", PartRequest, PartIndex, servers_only=True)
 PART_ENTRIES: Final = Method("Range.PartEntries", PartRequest, IndexedDirEntries, servers_only=True)
 PART_KEYS: Final = Method("Range.PartKeys", PartRequest, IndexedKeyList, servers_only=True)
-"""The `index` in the replies of these two is the state index at which the group has read."""
+"""In replies to `PART_ENTRIES` and `PART_KEYS`, `index` is the group's state index at the time of the read."""
 RAISE_INDEX: Final = Method("Range.RaiseIndex", RaiseRequest, Empty, write=True, servers_only=True)
 DELETE_PART: Final = Method("Range.DeletePart", DeletePartRequest, bool, write=True, servers_only=True)
 ROUTES: Final = Method("Range.Routes", RoutesRequest, RoutesReply)

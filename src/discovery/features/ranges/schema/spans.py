@@ -9,12 +9,12 @@ from discovery.base.identifiers import prefix_end
 from discovery.model.records import Record
 
 MAIN: Final = 0
-"""Id of the main group. Every other group has the id of its range."""
+"""Group id of the main group. A range's group id is its range id."""
 MAX_BOUNDARY_BYTES: Final = 512
 
 
 class Span(Record, frozen=True, order=True):
-    """Keys from `start` up to, but without, `end`. A span is never empty, and lies within one ranged prefix."""
+    """Keys from `start` (inclusive) to `end` (exclusive). A span is never empty, and lies within one ranged prefix."""
 
     start: str
     end: str
@@ -26,17 +26,17 @@ class Span(Record, frozen=True, order=True):
         return f'from "{self.start}" to "{self.end}"'
 
     def intersect(self, other: "Span") -> "Span | None":
-        """Return the keys that both spans have. None: there are none."""
+        """Return the overlap of the two spans, or None if they do not overlap."""
         start = max(self.start, other.start)
         end = min(self.end, other.end)
         return Span(start, end) if start < end else None
 
     def under(self, prefix: str) -> "Span | None":
-        """Return the part whose keys start with `prefix`, which may be any text. None: there is none."""
+        """Return the part of the span whose keys start with `prefix`, or None. `prefix` can be any string."""
         return self.intersect(Span(prefix, prefix_end(prefix) or self.end))
 
     def covers(self, prefix: str) -> bool:
-        """Return whether the span has all keys that start with `prefix`."""
+        """Return whether the span contains all keys that start with `prefix`."""
         end = prefix_end(prefix)
         return end is not None and self.start <= prefix and end <= self.end
 
@@ -47,7 +47,7 @@ def span_of(prefix: str) -> Span:
 
 
 def join_spans(spans: Iterable[Span]) -> tuple[Span, ...]:
-    """Return the same keys in as few spans as possible, in ascending order."""
+    """Merge overlapping and adjacent spans, and return the result in ascending order."""
     joined: list[Span] = []
     for span in sorted(spans):
         if joined and span.start <= joined[-1].end:
@@ -68,9 +68,10 @@ def subtract_span(spans: Iterable[Span], removed: Span) -> tuple[Span, ...]:
 
 
 def key_group(prefix: str, depth: int, key: str) -> str:
-    """Return the name of the key group of a key under a ranged prefix. It is also the lowest key of the group.
+    """Return the name of the key group that contains `key`. The name is also the lowest key in that key group.
 
-    The name is the prefix and the next `depth` segments with their slashes. A key with fewer segments is a group alone.
+    It consists of the ranged prefix and the next `depth` path segments, with their slashes. A key with fewer segments forms its
+    own key group.
     """
     end = len(prefix)
     for _ in range(depth):
@@ -81,7 +82,7 @@ def key_group(prefix: str, depth: int, key: str) -> str:
 
 
 def is_too_long(boundary: str) -> bool:
-    """Return whether a range must not start at a key. Each change of the table writes all of them to the main group's log."""
+    """Return whether a key is too long for a range boundary. Every table update writes all boundaries to the main group's log."""
     return len(boundary.encode(errors="replace")) > MAX_BOUNDARY_BYTES
 
 
@@ -118,13 +119,13 @@ class Ownership(Record, frozen=True):
         return Ownership(not self.is_main, self.spans).owns_span(span)
 
     def under(self, prefix: str) -> "Ownership":
-        """Return what this says about the keys that start with `prefix`."""
+        """Return this ownership with its spans clipped to the keys that start with `prefix`."""
         return replace(self, spans=tuple(part for span in self.spans if (part := span.under(prefix))))
 
     def add(self, span: Span) -> "Ownership":
-        """Return the ownership that also has `span`."""
+        """Return a copy that also owns `span`."""
         return replace(self, spans=subtract_span(self.spans, span) if self.is_main else join_spans((*self.spans, span)))
 
     def remove(self, span: Span) -> "Ownership":
-        """Return the ownership without `span`."""
+        """Return a copy that does not own `span`."""
         return replace(self, spans=join_spans((*self.spans, span)) if self.is_main else subtract_span(self.spans, span))

@@ -1,7 +1,7 @@
 """Replicated state of ranges. `schema/__init__.py` describes the commands.
 
-The main group and the ranges have the same `State`. `owner.py` decides which keys a group serves, `source.py` and `target.py`
-have the two sides of a move, and `table.py` has the range table.
+The main group and the ranges use the same `State` class. `owner.py` decides which keys a group serves, `source.py` and
+`target.py` implement the two sides of a move, and `table.py` stores the range table.
 """
 
 from collections.abc import Iterator, Mapping
@@ -48,7 +48,10 @@ class State(FeatureState):
         self._target = Target(core, self._owner)
 
     def become_range(self) -> None:
-        """Make this the state of a range, which owns nothing at first. The state from a range's snapshot stays as it is."""
+        """Turn this into the state of a range, which initially owns nothing.
+
+        State loaded from a range's snapshot is unchanged.
+        """
         if self._owner.ownership.is_main:
             self._owner.ownership = Ownership()
             self._owner.install()
@@ -72,12 +75,12 @@ class State(FeatureState):
 
     @property
     def move(self) -> s.Move | None:
-        """The move of `status`. None: there has been none, or it was dropped."""
+        """The move that `status` refers to, or None if there has been no move or it was dropped."""
         return self._owner.move
 
     @property
     def size(self) -> int:
-        """Bytes of the keys and values of a range, with the loaded ones. The main group counts only the loaded ones."""
+        """Bytes of keys and values, including rows loaded by a move in progress. The main group counts only the loaded rows."""
         return self._owner.size + self._target.size
 
     @property
@@ -89,11 +92,11 @@ class State(FeatureState):
         return s.SetMaxSize(self._owner.max_size, self._owner.is_full)
 
     def list_ended_holders(self) -> list[Session]:
-        """Return the sessions that have ended, but whose locks remain because the keys are frozen."""
+        """Return the invalidated sessions whose locks remain because the keys are frozen."""
         return list(self._owner.sessions.rows.values()) if self.status.phase == s.FROZEN else []
 
     def read_chunk(self, move_id: int, attempt: int, start: s.Cursor, max_keys: int = CHUNK_KEYS) -> s.Chunk | None:
-        """Return the source's chunk at a cursor, without `delays`. None: the attempt cannot go on, so begin a new one."""
+        """Return the source's chunk at a cursor, without `delays`. None means that the caller must begin a new attempt."""
         return self._source.read_chunk(move_id, attempt, start, max_keys)
 
     def require_ownership(self, prefix: str, expected: Ownership) -> None:
@@ -125,14 +128,14 @@ class State(FeatureState):
         ]
 
     def _can_start(self, move_id: int, attempt: int) -> bool:
-        """Return whether an attempt is later than all known ones, and its move has not ended here."""
+        """Return whether an attempt is newer than any seen so far, and its move has not already ended in this group."""
         status = self.status
         if move_id != status.move_id:
             return move_id > status.move_id
         return attempt > status.attempt and status.phase not in (s.RELEASED, s.OWNED, s.DROPPED)
 
     def _end_attempt(self) -> Steps[None]:
-        """Give up the current attempt, if there is one, as its source or its target."""
+        """Abandon the current attempt, if any, whether this group is its source or its target."""
         yield from self._source.abort(s.Abort(self.status.move_id, self.status.attempt))
         yield from self._target.discard()
         self._owner.take_sessions()
@@ -190,7 +193,7 @@ class State(FeatureState):
     def _delete_part(self, command: s.DeletePart) -> Steps[bool]:
         self.require_ownership(command.prefix, command.expected)
         self._owner.check_not_frozen(command.prefix, is_tree=True)
-        # Nothing can fail from here on, and a journal of a million keys is expensive.
+        # Nothing can fail from here on, and an undo journal for a million keys would be expensive.
         self.changes.recording = False
         return self._core.kv.delete_tree(command.prefix)
 
@@ -200,7 +203,7 @@ class State(FeatureState):
         if not self.ownership.is_main:
             ended = {fold(lock.session) for lock in s.list_locks(write)} - {session.id for session in command.sessions}
             if any(session_id in core.sessions.table.rows for session_id in ended):
-                # A move or another lock has brought this copy after the leader's check. The next attempt ends it first.
+                # A move or another lock added the copy after the leader's check. The retry removes the copy first.
                 raise Moved("the copy of an ended session has just arrived, try again")
             for session in command.sessions:
                 store_copy(core, session)
@@ -223,7 +226,7 @@ class State(FeatureState):
         if replaced.table.index or self.table.index:
             table = merge_tables(self.table, replaced.table)
             yield from self._end_attempt()
-            # The old ranges may still send the commands of their moves.
+            # Ignore any move commands that the old ranges may still send.
             self._owner.move = None
             self._owner.set_phase(table.next_id - 1, 0, s.DROPPED)
             self.stored_table.put(table)
@@ -296,14 +299,14 @@ def get_move_status(store: StateStore) -> s.MoveStatus:
 
 
 def create_range_store(schema: Schema) -> StateStore:
-    """Return the store for a replica of a range. It serves no key until a move gives it a span."""
+    """Return a new store for a range replica. It serves no keys until a move gives it a span."""
     return StateStore(schema, lambda database: database.feature(State).become_range())
 
 
 def merge_tables(saved: RangeTable, replaced: RangeTable) -> RangeTable:
-    """Return the table after a restore: the prefixes of the backup, and the ranges that exist in this cluster.
+    """Return the table after a restore, which combines the backup's prefixes with the ranges that exist in this cluster.
 
-    The id before `next_id` is unused, and above that of every move in both tables.
+    The id `next_id - 1` is left unused, and is higher than every move id in both tables.
     """
     spans = {row.span for row in saved.ranges}
     return RangeTable(
@@ -317,7 +320,7 @@ def merge_tables(saved: RangeTable, replaced: RangeTable) -> RangeTable:
 
 
 def retire(core: CoreTables, owner: Owner, command: Retire) -> Steps[int]:
-    """Make a range whose move attempt has ended serve nothing for good, and return its state index."""
+    """Make a range permanently stop serving, and return its state index. End any move attempt before calling this."""
     span = span_of(command.prefix)
     owner.ownership = Ownership()
     owner.move = None
@@ -332,6 +335,6 @@ def remove_retired(core: CoreTables, stored: StoredTable, command: RemoveRetired
     table = stored.get()
     core.changes.index = max(core.changes.index, command.index + 1)
     for prefix in sorted({row.prefix for row in table.ranges if row.phase == RETIRED}):
-        # The main group may serve these keys now, and clients still have indexes of the range.
+        # The main group may serve these keys now, while clients still hold indexes from the retired range.
         core.kv.record_transfer(prefix)
     stored.put(replace(table, ranges=tuple(row for row in table.ranges if row.phase != RETIRED)))

@@ -1,4 +1,4 @@
-"""The keys that a group serves: the checks that its KV store makes for each read and write."""
+"""Key ownership: the checks that a group's KV store runs on every read and write."""
 
 import weakref
 from typing import Final
@@ -15,14 +15,14 @@ from discovery.state.txn import TREE_VERBS
 from .table import StoredTable
 
 GROUP: Final = ("range-group",)
-"""Topic that changes with the phase of a move, and so with the ownership."""
+"""Topic that fires whenever the move phase changes, which includes changes of ownership."""
 MAX_CHANGED_KEYS: Final = 5_000_000
-"""Number of changes at which an attempt fails. It limits the memory of a source whose target does not load them."""
+"""Number of recorded changes at which an attempt fails. This bounds the source's memory if the target stops loading."""
 _GROWING_VERBS: Final = frozenset({"set", "cas", "lock"})
 
 
 class Owner:
-    """Implementation of `KeyOwner`, with the state that both sides of a move share. Changes of its attributes have no undo."""
+    """Implementation of `KeyOwner`, plus the state shared by both sides of a move. Attribute changes cannot be undone."""
 
     def __init__(self, core: CoreTables, table: StoredTable) -> None:
         self.ownership = Ownership(is_main=True)
@@ -45,11 +45,11 @@ class Owner:
 
     @property
     def size(self) -> int:
-        """Sum of `entry_size` in a range. The main group does not count."""
+        """Sum of `entry_size` over the range's rows. Always 0 in the main group."""
         return 0 if self.ownership.is_main else int(self._kv.size)
 
     def install(self) -> None:
-        """Make the KV store call the checks. A main group that has all keys and no move needs none."""
+        """Attach these checks to the KV store, unless this is a main group that owns all keys and is not moving any away."""
         self._outgoing = self.move.span if self.move and self.status.phase in (COPYING, FROZEN) else None
         self._kv.owner = self if self._outgoing or self.ownership != Ownership(is_main=True) else None
 
@@ -65,7 +65,7 @@ class Owner:
         return (self.status.move_id, self.status.attempt) == (move_id, attempt) and self.status.phase in phases
 
     def take_sessions(self) -> list[Session]:
-        """Remove all of `sessions`, and return them by id."""
+        """Empty `sessions`, and return its contents sorted by id."""
         taken = [self.sessions.rows[session_id] for session_id in sorted(self.sessions.rows)]
         for session in taken:
             self.sessions.remove(session.id)
@@ -85,7 +85,7 @@ class Owner:
             raise Moved(f'another Raft group serves {"keys under" if is_tree else "the key"} "{key}", try again')
 
     def check_write(self, verb: str, key: str, value: bytes | None) -> None:
-        """Raise `Moved` for keys that are not owned or are frozen, and `RequestFailed` for new data in a full range."""
+        """Raise `Moved` if the key is frozen or not owned, and `RequestFailed` if the write adds data to a full range."""
         is_tree = verb in TREE_VERBS
         self.check_read(key, is_tree=is_tree)
         self.check_not_frozen(key, is_tree=is_tree)
@@ -97,7 +97,7 @@ class Owner:
             )
 
     def find_excluded(self, prefix: str, *, can_move: bool) -> list[str]:
-        """Return the ranged prefixes of which the main group does not have keys under `prefix`. Raises `Moved`."""
+        """Return the ranged prefixes that have keys under `prefix` which this group does not own. Raises `Moved`."""
         ranged = self._table.get().prefixes
         if can_move and (self._table.get().find_prefix(prefix) or not self.ownership.is_main):
             self.check_read(prefix, is_tree=True)
@@ -105,7 +105,7 @@ class Owner:
         return sorted(each.prefix for each in ranged if not lacking.owns_tree(each.prefix))
 
     def find_end(self, key: str) -> str:
-        """Return the next boundary after a key that the group owns. Raises `Moved`."""
+        """Return the first span boundary after `key`, or an empty string. Raises `Moved` unless the group owns `key`."""
         self.check_read(key, is_tree=False)
         return min((each for span in self.ownership.spans for each in (span.start, span.end) if each > key), default="")
 

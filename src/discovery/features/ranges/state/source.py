@@ -32,7 +32,7 @@ _KEYS_PER_STEP: Final = 4096
 
 
 class Source:
-    """Commands and reads of a group that gives a span away."""
+    """Commands and reads for the group that a span is moving out of."""
 
     def __init__(self, core: CoreTables, owner: Owner) -> None:
         self._kv = core.kv
@@ -79,7 +79,7 @@ class Source:
             yield
 
     def read_chunk(self, move_id: int, attempt: int, start: Cursor, max_keys: int = CHUNK_KEYS) -> Chunk | None:
-        """Return the chunk at a cursor, without `delays`. None: the attempt cannot go on, so begin a new one."""
+        """Return the chunk at a cursor, without `delays`. None means that the caller must begin a new attempt."""
         owner = self._owner
         move = self._owner.move
         changed = self._owner.changed_keys
@@ -106,7 +106,7 @@ class Source:
         )
 
     def _read_rows(self, keys: Iterable[str]) -> tuple[int, dict[str, DirEntry | None]]:
-        """Return how many of `keys`, which may repeat, fit into a chunk, and the row of each."""
+        """Return how many of `keys` fit into one chunk, and their rows. `keys` may contain duplicates."""
         found: dict[str, DirEntry | None] = {}
         count = size = 0
         for key in keys:

@@ -1,4 +1,4 @@
-"""The range table, which only the main group has."""
+"""The range table, which is stored only in the main group."""
 
 from typing import Final
 
@@ -51,7 +51,7 @@ class StoredTable:
 
 
 def publish_move(table: RangeTable, move: Move) -> RangeTable:
-    """Return the table after a move."""
+    """Return the table with a finished move applied."""
     ranges = tuple(changed for each in table.ranges if (changed := _after_move(each, move)))
     has_ranges = any(each.prefix == move.prefix for each in ranges)
     return replace(
@@ -63,7 +63,7 @@ def publish_move(table: RangeTable, move: Move) -> RangeTable:
 
 
 def _after_move(row: Range, move: Move) -> Range | None:
-    """Return a range after a move, or None if it has given away all keys. A move takes or adds keys only at an end of a span."""
+    """Return the range after a move, or None if it has no span left. A move only adds or removes keys at one end of a span."""
     spans = (row.span,) if row.span else ()
     if row.id == move.target:
         return replace(row, span=join_spans((*spans, move.span))[0])

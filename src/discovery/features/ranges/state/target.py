@@ -70,7 +70,7 @@ class Target:
         self._owner.delays = []
 
     def own_loaded_rows(self, span: Span) -> Steps[None]:
-        """Serve what has been loaded, because a recovery has lost the `Own` of this move, and perhaps the last chunks."""
+        """Start serving the loaded rows after a recovery that lost this move's `Own`, and possibly its last chunks."""
         owner = self._owner
         status = self._owner.status
         highest = 0
@@ -78,7 +78,7 @@ class Target:
             row = self.rows.rows[key]
             highest = max(highest, row.modify_index)
             if row.session and row.session not in owner.sessions.rows:
-                # Only the last chunk has the sessions. A lock without a copy would never be released.
+                # Sessions arrive only with the last chunk. Add a placeholder, or the lock would never be released.
                 owner.sessions.put(row.session, Session(id=row.session))
             yield
         owner.status = replace(status, phase=LOADED)
@@ -107,7 +107,7 @@ class Target:
 
 
 def store_copy(core: CoreTables, session: Session) -> None:
-    """Store a session of the main group in a range."""
+    """Store a copy of a main group session in a range."""
     if session.id not in core.sessions.table.rows:
         core.sessions.table.put(session.id, session)
         core.topics.touch(SESSIONS)
