@@ -334,7 +334,7 @@ class _LongFrame:
             if len(self._pending) > self._max_row_bytes:
                 raise InvalidSnapshot(
                     f"a row has more than {self._max_row_bytes} bytes, which is more than its archive; if you trust the file, "
-                    "repack it without compression (docs/operations/backups.md)"
+                    "decompress it and repack it with gzip compression level 0"
                 ) from None
             if self.missing_bytes:
                 return

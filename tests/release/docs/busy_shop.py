@@ -20,7 +20,7 @@ progress = {"rounds": 0, "terms": 0}
 async def resolve() -> bool:
     command = ("dig", "@127.0.0.1", "-p", "8600", "+short", "+timeout=20", "shop.service.consul")
     process = await asyncio.create_subprocess_exec(*command, stdout=asyncio.subprocess.PIPE)
-    return (await process.communicate())[0] == b"10.77.0.5\n"
+    return (await process.communicate())[0] == b"10.0.0.5\n"
 
 
 async def write(client: AsyncClient) -> None:

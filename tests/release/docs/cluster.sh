@@ -33,3 +33,5 @@ start_cluster() {
     export CONSUL_HTTP_TOKEN=$(<operator/management.token)
     retry "test \$(discovery catalog nodes | wc -l) = $(wc -w <<<"heading $servers $clients")"
 }
+
+. "${BASH_SOURCE[0]%/*}/workstation.sh"

@@ -1,13 +1,8 @@
-"""The commands of the operator's pages, one after the other on the same cluster, from fresh machines to a restored backup.
+"""The operator's pages, run on a workstation: from fresh machines to a restored backup, and through each disaster.
 
-docs/operations/deploy.md gives the order. The test follows its links to the pages on the web interface, monitoring, backups,
-credentials and disaster recovery.
-
-Each machine has its own network, host name and system folders. The folder `machine` has replacements for ssh, scp and systemctl.
 The machines cannot reach a package registry, so their pip finds the dependencies among the libraries of the tests.
 """
 
-import shlex
 import shutil
 import subprocess
 import sys
@@ -15,135 +10,98 @@ from pathlib import Path
 
 import pytest
 
-from discovery import __version__
 from tests.framework.installed_programs import needs
-from tests.framework.network import network
 from tests.framework.paths import ROOT
 
-from .machines import prepare_machines
-from .pages import CLUSTER_PAGE, CONTINUATIONS, DOCS, add_programs_to_path, needs_namespaces, read_sections, run_commands
+from .machines import run_on_machines
+from .pages import CLUSTER_PAGE, CREDENTIALS_PAGE, RECOVERY_PAGE, needs_namespaces, read_scenario, read_sections
+from .steps import read_setup
 
-pytestmark = [pytest.mark.long, needs_namespaces, needs("chromium")]
-
-NEXT_VERSION = "99.0.0"
-"""The upgrade installs the same code under this number. `tests/compatibility/upgrade` has the upgrades from earlier releases."""
-LAUNCHER = f"""#!/bin/sh
-PYTHONPATH=$(dirname "$(readlink -f "$0")")/modules exec {shlex.quote(sys.executable)} -m discovery "$@"
-"""
-"""Program of the Debian package, in place of PyInstaller's, whose build takes minutes.
-
-`tests/release/packaging` runs that one.
-"""
+pytestmark = [pytest.mark.long, needs_namespaces]
 
 HELPERS = """
-https() { curl -sS --cacert "$CONSUL_CACERT" --cert "$CONSUL_CLIENT_CERT" --key "$CONSUL_CLIENT_KEY" "$@"; }
-get() { https --fail --retry 30 --retry-delay 1 -H "X-Consul-Token: $CONSUL_HTTP_TOKEN" "https://${2:-10.77.0.2}:8501/v1/$1"; }
-expect_voters() { test "$(get operator/raft/configuration | jq -r '.Servers[] | select(.Voter).Node' | sort | xargs)" = "$*"; }
-expect_release() { for host in $servers; do test "$(get agent/version "$host" | jq -r .HumanVersion)" = "$1"; done; }
-expect_color() { test "$(get 'kv/app/color?raw')" = "$1"; }
+retry_seconds=120
 expect_in_browser() {
+  database=browser/.pki/nssdb
+  rm -rf "$database" && mkdir -p "$database"
+  certutil -d "sql:$database" -N --empty-password
+  certutil -d "sql:$database" -A -n discovery -t C,, -i consul-agent-ca.pem
+  pk12util -d "sql:$database" -i operator/browser.p12 -W discovery
   PYTHONPATH=$repository python -m tests.release.docs.browser \
     "$PWD/browser" "$CONSUL_HTTP_ADDR/ui/" operator/management.token "$1"
 }
-expect_scraped_since() {
+is_scraped_since() {
   query="query=up == 1 and timestamp(up) > $1 and on (instance) process_resident_memory_bytes"
-  until test "$(curl -s localhost:9090/api/v1/query --data-urlencode "$query" |
-    jq -r '.data.result[].metric.instance | rtrimstr(":8501")' | sort | xargs)" = "$servers"; do sleep 1; done
-}
-expect_shop_at_client() {
-  until ssh root@10.77.0.5 curl -s -H @- "'localhost:8500/v1/health/service/shop?passing&consistent'" \\
-    <<<"X-Consul-Token: $CONSUL_HTTP_TOKEN" | jq -e 'length == 1'; do sleep 1; done
+  test "$(curl -s localhost:9090/api/v1/query --data-urlencode "$query" |
+    jq -r '.data.result[].metric.instance | rtrimstr(":8501")' | sort | xargs)" = "10.0.0.1 10.0.0.2 10.0.0.3"
 }
 """
-RESULTS = {
-    "Secure and start": f"""
-        expect_voters host1 host2 host3
-        expect_release {__version__}
-        get agent/self | jq -e '.Stats.serf_lan.encrypted == "true"'
-        https -X PUT "$CONSUL_HTTP_ADDR/v1/kv/without-token" | grep 'Permission denied'
-        if curl --cacert "$CONSUL_CACERT" "$CONSUL_HTTP_ADDR/v1/status/leader"; then exit 1; fi
-    """,
-    "Open it over HTTPS": "expect_in_browser consul",
-    "Fetch a scheduled backup": """
-        expect_scraped_since 0
-        curl -s localhost:9090/api/v1/rules | jq -e '.data.groups | length == 2'
-        cp -r operator/tls ../former
-    """,
-    "Renew certificates": "if cmp operator/tls/agent.pem ../former/agent.pem; then exit 1; fi",
-    "Change the authority": """
-        changed_at=$(date +%s.%N)
-        import_into_browser
-        expect_in_browser shop
-        for host in $servers; do
-          get agent/self "$host" >/dev/null
-          if CONSUL_CACERT=../former/ca.pem https "https://$host:8501/v1/status/leader"; then exit 1; fi
-          if CONSUL_CLIENT_CERT=../former/agent.pem CONSUL_CLIENT_KEY=../former/agent-key.pem \\
-            https "https://$host:8501/v1/status/leader"; then exit 1; fi
-        done
-        expect_scraped_since "$changed_at"
-    """,
-    "Find a failed server": "expect_color green",
-    "Replace a server": "expect_voters host2 host3 host4; kill -HUP $prometheus_pid",
-    "Upgrade": f"""
-        expect_release {NEXT_VERSION}
-        ssh root@10.77.0.5 discovery version | grep -F {NEXT_VERSION}
-        expect_voters host2 host3 host4
-        expect_color green
-    """,
-    "Restore a backup": """
-        expect_color blue
-        get catalog/service/web | jq -e 'length == 1'
-        expect_shop_at_client
-        restoring_at=$(date +%s)
-    """,
-    "Restore after a total loss": """
-        ssh root@10.77.0.2 'ls /var/lib/discovery-old.*/backups/*'
-        expect_color blue
-        expect_voters host2 host3 host4
-        expect_shop_at_client
-        expect_scraped_since "$restoring_at"
-        node_id=$(get agent/self | jq .Config.NodeID)
-        until get 'health/service/web?passing' | jq -e "map(.Node.ID) == [$node_id]"; do sleep 1; done
-    """,
-    "Recover from lost quorum": "expect_voters host2; expect_color blue; discovery kv put app/recovered yes",
-}
-"""Commands that check the result of a section, by its heading."""
+USERS = """
+prometheus --config.file=prometheus/prometheus.yml --storage.tsdb.path=metrics \
+  --web.listen-address=127.0.0.1:9090 >prometheus.log 2>&1 &
+cat >shop.py <<'END'
+from aiohttp import web
+from discovery_client import Service
+from discovery_client.aiohttp import register_aiohttp
+
+web.run_app(register_aiohttp(web.Application(), Service("shop", port=8080)), port=8080)
+END
+discovery acl token create -service-identity=shop -format=json | jq -r .SecretID >shop.token
+scp shop.py shop.token discovery_agent_client-*.whl root@10.0.0.5:/opt/
+ssh root@10.0.0.5 python3.11 -m venv --without-pip /opt/shop
+ssh root@10.0.0.5 'python3.11 -m pip --python /opt/shop install -q aiohttp /opt/*.whl'
+ssh root@10.0.0.5 'CONSUL_HTTP_TOKEN_FILE=/opt/shop.token exec /opt/shop/bin/python /opt/shop.py' &>shop.log &
+retry 'ssh root@10.0.0.5 dig @127.0.0.1 -p 8600 +short shop.service.consul | grep -x 10.0.0.5'
+expect_in_browser consul
+retry 'is_scraped_since 0'
+curl -s localhost:9090/api/v1/rules | jq -e '.data.groups | length == 2'
+cp -r operator/tls ../former
+"""
+"""Prometheus, an application with the Python client, and a browser."""
+AFTER_ROTATION = """
+rotated_at=$(date +%s.%N)
+expect_in_browser shop
+for host in $servers; do
+  call_api "$host" agent/self >/dev/null
+  if CONSUL_CACERT=../former/ca.pem https "https://$host:8501/v1/status/leader"; then exit 1; fi
+  if CONSUL_CLIENT_CERT=../former/agent.pem CONSUL_CLIENT_KEY=../former/agent-key.pem \\
+    https "https://$host:8501/v1/status/leader"; then exit 1; fi
+done
+retry "is_scraped_since $rotated_at"
+"""
+RESTORE = """
+discovery kv put app/color blue
+discovery snapshot save backup.snap
+discovery kv put app/color green
+discovery snapshot restore backup.snap
+test "$(discovery kv get app/color)" = blue
+retry 'is_passing_at_client web && is_passing_at_client shop'
+"""
+AFTER_TOTAL_LOSS = """
+retry "is_scraped_since $(date +%s)"
+retry 'is_passing_at_client shop'
+"""
 
 
-def read_commands_with_checks() -> str:
-    sections = []
-    for heading, commands in read_sections(CLUSTER_PAGE).items():
-        sections.append((heading, commands))
-        sections += [(other, read_sections(DOCS / page)[other]) for page, other in CONTINUATIONS.get(heading, ())]
-    assert RESULTS.keys() | CONTINUATIONS.keys() <= dict(sections).keys()
-    steps = "".join(f"{commands}{RESULTS.get(heading, '')}\n" for heading, commands in sections)
-    return add_programs_to_path(f"repository={shlex.quote(str(ROOT))}{HELPERS}{steps}")
-
-
-def provide_releases(work: Path, source: Path) -> None:
-    """Create the files that the page expects in `work`. The build uses a copy in `source`, because it writes there."""
-    shutil.copytree(ROOT / "src/discovery", source / "src/discovery", ignore=shutil.ignore_patterns("__pycache__"))
-    for name in ("pyproject.toml", "README.md", "LICENSE"):
-        shutil.copy(ROOT / name, source)
+def build_client_wheel(work: Path, source: Path) -> None:
+    """Build the Python client in `work`. The build uses a copy in `source`, because it writes there."""
+    shutil.copytree(ROOT / "packaging/python-client", source)
     build = "import sys, setuptools.build_meta as backend; backend.build_wheel(sys.argv[1])"
-    subprocess.run([sys.executable, "-c", build, work / "dist"], cwd=source, stdout=subprocess.DEVNULL, check=True)
-    program = source / "src"
-    for name in ("LICENSE", "packaging/discovery.service"):
-        shutil.copy(ROOT / name, program)
-    (program / "modules").mkdir()
-    module = (program / "discovery").rename(program / "modules/discovery") / "__init__.py"
-    (program / "discovery").write_text(LAUNCHER)
-    (program / "discovery").chmod(0o755)
-    (work / "next-dist").mkdir()
-    for folder, version in (("dist", __version__), ("next-dist", NEXT_VERSION)):
-        module.write_text(module.read_text().replace(f'"{__version__}"', f'"{version}"'))
-        subprocess.run([ROOT / "packaging/debian/build-package", program, version, work / folder], check=True)
-    library = shutil.copytree(ROOT / "packaging/python-client", source / "library")
-    subprocess.run([sys.executable, "-c", build, work / "dist"], cwd=library, stdout=subprocess.DEVNULL, check=True)
+    subprocess.run([sys.executable, "-c", build, work], cwd=source, stdout=subprocess.DEVNULL, check=True)
 
 
-@pytest.mark.timeout(1300)
-def test_page_leads_from_fresh_machines_to_restored_backup(tmp_path: Path) -> None:
-    provide_releases(tmp_path / "work", tmp_path / "source")
-    with network(5) as hosts:
-        run_commands(prepare_machines(tmp_path / "machines", hosts) + read_commands_with_checks(), tmp_path, timeout_seconds=1200)
+@needs("chromium")
+@pytest.mark.timeout(900)
+def test_pages_lead_from_fresh_machines_to_restored_backup(tmp_path: Path) -> None:
+    build_client_wheel(tmp_path / "work", tmp_path / "source")
+    rotation = read_sections(CREDENTIALS_PAGE)
+    steps = [HELPERS, read_setup(read_scenario(CLUSTER_PAGE)), *read_sections(CLUSTER_PAGE).values(), USERS]
+    steps += [rotation["Before you start"], rotation["Renew certificates"], rotation["Rotate the CA"], AFTER_ROTATION]
+    steps += [RESTORE, read_sections(RECOVERY_PAGE)["Restore after a total loss"], AFTER_TOTAL_LOSS]
+    run_on_machines("".join(steps), tmp_path, host=None, timeout_seconds=800)
+
+
+@pytest.mark.timeout(600)
+def test_cluster_recovers_from_each_disaster(tmp_path: Path) -> None:
+    steps = [read_setup(read_scenario(RECOVERY_PAGE)), *read_sections(RECOVERY_PAGE).values()]
+    run_on_machines("".join(steps), tmp_path, host=None, timeout_seconds=500)

@@ -6,24 +6,13 @@ that would have fired in the meantime. All other programs, such as `curl` and `d
 """
 
 import os
-import shlex
 from pathlib import Path
 
 import pytest
 
-from tests.framework.network import network
-
-from .machines import SERVERS, SLOW_MACHINES, prepare_machines, provide_program
-from .pages import (
-    CLUSTER_PAGE,
-    CREDENTIALS_PAGE,
-    DOCS,
-    RECOVERY_SECTION,
-    add_programs_to_path,
-    needs_namespaces,
-    read_sections,
-    run_commands,
-)
+from .machines import run_on_machines
+from .pages import CREDENTIALS_PAGE, DOCS, needs_namespaces, read_sections
+from .steps import list_steps
 
 LIBRARY = next(Path(os.environ.get("LIBFAKETIME_ROOT", "/")).glob("usr/lib/*/faketime/libfaketimeMT.so.1"), None)
 
@@ -34,8 +23,8 @@ pytestmark = [
 ]
 
 HELPERS = r"""
-hour=3600 day=86400
-retry() {
+hour=3600 day=86400 retry_seconds=180
+repeat() {
   local limit=$((SECONDS + 180))
   until "$@"; do ((SECONDS < limit)) || exit 1; sleep 1; done
 }
@@ -50,7 +39,7 @@ set_clocks() {
 }
 jump_to() {
   set_clocks "$1"
-  for host in $servers $clients; do retry has_time "$host" "$1"; done
+  for host in $servers $clients; do repeat has_time "$host" "$1"; done
 }
 get() { ssh "root@$1" curl -fsS -m 20 -H "'X-Consul-Token: ${3:-$CONSUL_HTTP_TOKEN}'" "'localhost:8500/v1/$2'"; }
 matches() { get "$1" "$2" | jq -e "$3" >/dev/null; }
@@ -59,7 +48,7 @@ read_end() {
   case $1 in
   certificates) end_of <$server/tls/agent.pem ;;
   authority) end_of <$server/tls/ca.pem ;;
-  root) retry get $server connect/ca/roots?stale | jq -r '.Roots[] | select(.Active).RootCert' | end_of ;;
+  root) repeat get $server connect/ca/roots?stale | jq -r '.Roots[] | select(.Active).RootCert' | end_of ;;
   esac
 }
 ends_after() { test "$(read_end $1)" -gt $2; }
@@ -70,16 +59,16 @@ has_agent_certificate_for_days() {
     'any(.Gauges[]; (.Name | endswith("days_left")) and .Labels.file == "auto_encrypt" and .Value > '$1')'
 }
 expect_working() {
-  retry has_agent_certificate_for_days 0
-  retry matches $clients 'kv/kept?consistent' '.[0].Value | @base64d == "since the first day"'
-  retry ssh root@$clients curl -fsS -m 20 -o /dev/null 127.0.0.1:9191
-  retry discovery kv put written "$(now)"
+  repeat has_agent_certificate_for_days 0
+  repeat matches $clients 'kv/kept?consistent' '.[0].Value | @base64d == "since the first day"'
+  repeat ssh root@$clients curl -fsS -m 20 -o /dev/null 127.0.0.1:9191
+  repeat discovery kv put written "$(now)"
   wait_until_healthy
 }
 
 # Give promtool the current metrics of a server as constant series, and compare the alerts about deadlines with the argument.
 expect_alerts() {
-  retry get $server 'agent/metrics?format=prometheus' | grep -E '^consul_(tls|mesh|acl_token_days)_' |
+  repeat get $server 'agent/metrics?format=prometheus' | grep -E '^consul_(tls|mesh|acl_token_days)_' |
     jq -Rn --arg expected "$1" '{
     rule_files: ["prometheus/agent-alerts.yml"],
     tests: [{
@@ -103,19 +92,26 @@ expect_finding() { read_findings ${2:-} | tee -a findings.log | grep -E "$1"; }
 # A jump lets the certificate of the client agent expire, and a server reports a failed handshake for five minutes.
 has_no_finding() { findings=$(read_findings | sed '/cannot use this server/d') && test -z "$findings"; }
 expect_no_announcement() {
-  retry has_no_finding
-  retry expect_alerts ''
-  retry matches $clients agent/metrics 'all(.Gauges[] | select(.Name | endswith("certificate.days_left")); .Value > 0)'
+  repeat has_no_finding
+  repeat expect_alerts ''
+  repeat matches $clients agent/metrics 'all(.Gauges[] | select(.Name | endswith("certificate.days_left")); .Value > 0)'
 }
 """
 
-SET_UP = r"""
-server=10.77.0.1 clients=10.77.0.4
-for host in $servers; do
-  ssh root@$host 'echo "auto_encrypt { allow_tls = true }" >/etc/discovery/auto-encrypt.hcl'
-done
+SET_UP = rf"""
+server=10.0.0.1 clients=10.0.0.5
+# libfaketime names its shared memory after the process ID, which is unique only in the namespaces of this test.
+mount -t tmpfs tmpfs /dev/shm
+for host in 10.0.0.1 10.0.0.2 10.0.0.3 $clients; do ssh root@$host mount -t tmpfs tmpfs /dev/shm; done
+echo +0 >offset
+# Without NO_FAKE_STAT, each jump would change the modification time of all files, and the agents would load them again.
+variables="LD_PRELOAD={LIBRARY} FAKETIME_TIMESTAMP_FILE=$PWD/offset FAKETIME_CACHE_DURATION=1 NO_FAKE_STAT=1"
+sed -i "s|exec env|& $variables|" "$MACHINES/program"
+discovery() {{ "$MACHINES/program" "$@"; }}
+server_hcl='auto_encrypt {{ allow_tls = true }}
+performance {{ raft_multiplier = 5 }}
+backup {{ retain = 5 }}' start_servers -history-prefix=config/
 """
-"""Commands before the start of the servers."""
 
 APPLICATION = r"""
 started=$(now)
@@ -132,14 +128,12 @@ service {
   connect { sidecar_service {} }
 }
 END
-install_agent $clients
-configure $clients
-ssh root@$clients systemctl start discovery
+start_agent $clients $clients
 discovery intention create web api
 discovery kv put kept 'since the first day'
 ssh root@$clients 'cd /opt && exec python3.11 -m http.server 8080' &>/dev/null &
-retry get $clients agent/connect/ca/leaf/api >/dev/null
-retry ssh root@$clients CONSUL_HTTP_TOKEN=$mesh_token discovery connect proxy -sidecar-for api &>api-proxy.log &
+repeat get $clients agent/connect/ca/leaf/api >/dev/null
+repeat ssh root@$clients CONSUL_HTTP_TOKEN=$mesh_token discovery connect proxy -sidecar-for api &>api-proxy.log &
 ssh root@$clients CONSUL_HTTP_TOKEN=$mesh_token discovery connect proxy -service web -upstream api:9191 &>web-proxy.log &
 expect_working
 """
@@ -151,37 +145,37 @@ discovery kv put config/color blue
 discovery kv put config/color green
 has_old_value() { discovery kv history config/color | grep blue; }
 has_lost_old_value() { rows=$(discovery kv history config/color) && [[ $rows == *green* && $rows != *blue* ]]; }
-retry has_old_value
+repeat has_old_value
 
 # Certificates that last 72 hours are renewed after at most 90 % of that time.
 jump_to $((started + 66 * hour))
-retry has_new_leaf
-retry has_agent_certificate_for_days 2
+repeat has_new_leaf
+repeat has_agent_certificate_for_days 2
 jump_to $((started + 73 * hour))
 expect_working
 
 jump_to $((started + 29 * day))
-retry has_old_value
+repeat has_old_value
 jump_to $((started + 31 * day))
-retry has_lost_old_value
+repeat has_lost_old_value
 
 expect_alerts ''
 jump_to $((token_end - 30 * day + 1))
 expect_alerts DiscoveryTokenExpiring
-retry expect_finding '^warning: A long-lived token .* expires in 30.0 days' tokens
+repeat expect_finding '^warning: A long-lived token .* expires in 30.0 days' tokens
 jump_to $((started + 90 * day - hour))
-retry get $server acl/token/self $expiring_token
+repeat get $server acl/token/self $expiring_token
 jump_to $((started + 90 * day + hour))
 expect_working
 is_refused() { { get $server acl/token/self $1 2>&1 || true; } | grep 'error: 403'; }
-retry is_refused $expiring_token
+repeat is_refused $expiring_token
 """
 
 YEARS = r"""
 declare -A alert=([certificates]=DiscoveryCertificateExpiring [authority]=DiscoveryCertificateExpiring)
 alert[root]=DiscoveryMeshRootExpiring
-declare -A finding=([certificates]='agent.pem .*tls cert renew' [authority]='ca.pem .*Replace the authority')
-finding[root]='root of the mesh .*Rotate'
+declare -A finding=([certificates]='agent.pem .*tls cert renew' [authority]='ca.pem .*Rotate the CA')
+finding[root]='(root of the mesh|mesh root.*) .*Rotate'
 declare -A renewals=()
 while (($(now) < started + 12 * 365 * day)); do
   read -r end kind < <(for each in certificates authority root; do echo "$(read_end $each) $each"; done | sort -n)
@@ -193,12 +187,12 @@ while (($(now) < started + 12 * 365 * day)); do
   jump_to $((end - 30 * day))
   expect_alerts "${alert[$kind]}"
   if ((renewals[$kind] == 1)); then
-    retry expect_finding "^warning: .*${finding[$kind]}"
+    repeat expect_finding "^warning: .*${finding[$kind]}"
     expect_working
   fi
   wait_until_healthy
   renew_$kind
-  retry ends_after $kind $((end + 300 * day))
+  repeat ends_after $kind $((end + 300 * day))
   if ((renewals[$kind] == 1)); then
     jump_to $((end + hour))
     expect_working
@@ -209,7 +203,7 @@ done
 expect_working
 # Seconds since 1970 no longer fit into a signed 32-bit number.
 (($(now) > 2 ** 31))
-retry ssh root@$clients dig @127.0.0.1 -p 8600 +short api.service.consul | grep -x $clients
+repeat ssh root@$clients dig @127.0.0.1 -p 8600 +short api.service.consul | grep -x $clients
 """
 
 BACKUPS = r"""
@@ -218,7 +212,7 @@ has_backup_of_today() { list_backups $1 | grep "$(date -u -d "@$(now)" +%Y%m%d)T
 has_all_backups() { test "$(list_backups $1 | wc -l)" = 5; }
 jump_to $((($(now) / day + 1) * day))
 jump_to $(($(now) + 2 * hour))
-for host in $servers; do retry has_backup_of_today $host; retry has_all_backups $host; done
+for host in $servers; do repeat has_backup_of_today $host; repeat has_all_backups $host; done
 """
 
 OUTAGES = r"""
@@ -228,58 +222,44 @@ switch_off_until() {
   for host in $servers $clients; do ssh root@$host systemctl start discovery; done
 }
 switch_off_until $(($(read_end certificates) + day))
-retry expect_finding '^error: .*agent.pem .* expired'
+repeat expect_finding '^error: .*agent.pem .* expired'
 matches $server status/leader '. == ""'
 recover_certificates
 expect_working
 expect_no_announcement
 
 switch_off_until $(($(read_end root) + day))
-retry expect_finding '^error: .*ca.pem .* expired'
+repeat expect_finding '^error: .*ca.pem .* expired'
 recover_authority
 recover_certificates
-retry expect_finding '^error: .*root of the mesh expired'
+repeat expect_finding '^error: .*(root of the mesh|mesh root.*) expired'
 renew_root
 expect_working
-retry has_new_leaf
+repeat has_new_leaf
 """
 
 
 def read_procedures() -> str:
     """Return shell functions with the commands that the pages give for each renewal."""
     sections = read_sections(CREDENTIALS_PAGE)
-    new_authority, renew, rest = sections[RECOVERY_SECTION].partition("discovery tls cert renew")
-    # The last command of that section calls a service of its own page.
-    rotation = read_sections(DOCS / "mesh/overview.md")["Rotate the root certificate"].partition("curl")[0]
+    new_authority, renew, rest = sections["Recover from expired certificates"].partition("discovery tls cert renew")
     functions = {
         "renew_certificates": sections["Renew certificates"],
-        "renew_authority": sections["Change the authority"],
-        "renew_root": rotation,
+        "renew_authority": sections["Rotate the CA"],
+        "renew_root": read_root_rotation(),
         "recover_authority": new_authority,
         "recover_certificates": renew + rest,
     }
     return sections["Before you start"] + "".join(f"{name}() {{\n{body}}}\n" for name, body in functions.items())
 
 
-def provide_program_with_offset(work: Path) -> None:
-    """Create the files that `SERVERS` installs, with a program that adds the seconds in `work/offset` to its clocks."""
-    provide_program(work)
-    (work / "offset").write_text("+0\n")
-    # Without NO_FAKE_STAT, each jump would change the modification time of all files, and the agents would load them again.
-    variables = [f"LD_PRELOAD={LIBRARY}", f"FAKETIME_TIMESTAMP_FILE={work}/offset", "FAKETIME_CACHE_DURATION=1", "NO_FAKE_STAT=1"]
-    program = work / "program"
-    program.write_text(program.read_text().replace("exec env", f"exec env {shlex.join(variables)}"))
+def read_root_rotation() -> str:
+    """Return the commands that rotate the mesh root certificate, without the page's expected output."""
+    section = (DOCS / "mesh/ca.md").read_text().split("\n## Rotate")[1].split("\n## ")[0]
+    return "".join(f"{step.command}\n" for step in list_steps(section))
 
 
 @pytest.mark.timeout(1900)
 def test_cluster_passes_all_deadlines_of_twelve_years(tmp_path: Path) -> None:
-    provide_program_with_offset(tmp_path / "work")
-    start = read_sections(CLUSTER_PAGE)["Secure and start"]
-    few_backups = "for host in $servers; do echo 'backup { retain = 5 }' >>$host/site.hcl; done"
-    start = start.replace("init $servers", f"init -history-prefix=config/ $servers; {few_backups}")
-    steps = [SERVERS, SLOW_MACHINES, HELPERS, SET_UP, start, read_procedures(), APPLICATION]
-    steps += [FIRST_MONTHS, YEARS, BACKUPS, OUTAGES]
-    with network(4) as hosts:
-        # libfaketime names its shared memory after the process ID, which is unique only in the namespaces of this test.
-        commands = "mount -t tmpfs tmpfs /dev/shm\n" + prepare_machines(tmp_path / "machines", hosts)
-        run_commands(commands + add_programs_to_path("\n".join(steps)), tmp_path, timeout_seconds=1800)
+    steps = [HELPERS, SET_UP, read_procedures(), APPLICATION, FIRST_MONTHS, YEARS, BACKUPS, OUTAGES]
+    run_on_machines("\n".join(steps), tmp_path, host=None, timeout_seconds=1800)

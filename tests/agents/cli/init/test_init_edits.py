@@ -12,6 +12,7 @@ import re
 import shutil
 import subprocess
 import sys
+import tempfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -29,12 +30,14 @@ from discovery.cli.init.recommended_config import NOTICE, Cluster, format_promet
 from tests.compatibility.upgrade.releases import build_release
 from tests.framework.command_line import read_working_directory
 from tests.release import PREVIOUS_COMMIT
-from tests.release.docs.pages import CLUSTER_PAGE, DOCS, read_commands
+from tests.release.docs.pages import DOCS
+from tests.release.docs.steps import build_sections
 from tests.unit.config.helpers import load_fragments
 
 SERVERS = ["10.77.0.1", "10.77.0.2", "10.77.0.3"]
 CLIENT = "10.77.0.5"
 OPTIONS = ["-history-prefix=app/", "-backup-dir=/mnt/backups", "-config-dir=/srv/discovery", f"-client={CLIENT}"]
+OTHER_EDITS = ['service { name = "web", port = 8080 }', 'autopilot { redundancy_zone_tag = "zone" }']
 SUGGESTION = re.compile(r"(?m)^#(?=\w)")
 PROMETHEUS = Path("prometheus/prometheus.yml")
 
@@ -114,15 +117,20 @@ class Procedures:
         assert load(CLIENT).encrypt == key
 
     def replace_server(self) -> None:
-        section = CLUSTER_PAGE.read_text().partition("\n## Replace a server")[2]
-        old, new = self.servers[0], next(self._addresses)
-        for line in read_commands(section).partition(". operator/env.sh")[0].splitlines():
-            if line.startswith("servers="):
-                self.servers = [*self.servers[1:], new]
-            elif line == "discovery init -overwrite $servers":
-                self.upgrade()
-            else:
-                subprocess.run(["bash", "-ec", line.replace("10.77.0.1", old).replace("10.77.0.4", new)], check=True)
+        """Run the commands of the page that change the cluster directory, with the current addresses."""
+        sections = build_sections((DOCS / "operations/servers.md").read_text())
+        addresses = [*self.servers, next(self._addresses)]
+        commands = re.sub(r"10\.0\.0\.([1-4])", lambda shown: addresses[int(shown[1]) - 1], "".join(sections.values()))
+        for command in re.findall(r"(?m)^(?:discovery init|cp) .*", commands):
+            match command.split():
+                case ["discovery", "init", flag] if flag == f"-retire={addresses[0]}":
+                    # The command needs a cluster. It ends by moving the directory aside.
+                    shutil.move(addresses[0], tempfile.mkdtemp(prefix="retired_", dir="."))
+                case ["discovery", "init", *arguments]:
+                    assert INIT(arguments) == 0
+                case arguments:
+                    subprocess.run(arguments, check=True)
+        self.servers = addresses[1:]
 
     def replace_tokens(self) -> None:
         cluster = Mock()
@@ -146,9 +154,10 @@ def list_suggestions(path: Path) -> list[str]:
 
 
 def list_page_edits() -> list[str]:
-    """Return the settings that the commands of the pages write into a server's directory."""
-    pattern = re.compile(r"(?ms)^cat >>?10\.77\.0\.[1-3]/[\w-]+\.hcl <<'?END'?\n(.*?)^END$")
-    return [found[1] for page in sorted(DOCS.glob("*.md")) for found in pattern.finditer(page.read_text())]
+    """Return the settings that the pages on deployment, servers and backups put into `site.hcl`."""
+    pattern = re.compile(r'(?ms)^```hcl title="10\.0\.0\.[1-3]/site\.hcl"\n(.*?)^```$')
+    pages = [DOCS / "operations" / name for name in ("deploy.md", "servers.md", "backups.md")]
+    return [found[1] for page in pages for found in pattern.finditer(page.read_text())]
 
 
 def test_each_suggestion_changes_the_loaded_configuration() -> None:
@@ -200,8 +209,10 @@ def test_each_file_names_its_owner_and_only_the_operators_invite_edits() -> None
 
 def test_pages_edit_no_file_of_init() -> None:
     own = r"(server\.hcl|client\.hcl|secrets\.hcl|env\.sh|(agent|raft|\*)-alerts\.yml)"
-    for page in DOCS.glob("*.md"):
-        assert not re.search(rf"(sed -i [^`\n]*|>>? ?(10\.|\$|client|operator|prometheus)\S*){own}", page.read_text()), page
+    for page in DOCS.rglob("*.md"):
+        assert not re.search(
+            rf"(sed -i [^`\n]*|(>>? ?|title=.)(10\.|\$|client|operator|prometheus)\S*){own}", page.read_text()
+        ), page
 
 
 @pytest.mark.usefixtures("any_folder")
@@ -230,7 +241,9 @@ def test_suggested_edits_survive_each_procedure_twice(place: str, monkeypatch: p
     assert len(list_page_edits()) >= 2
     for folder in (*SERVERS, CLIENT) if place == "." else (server, CLIENT):
         site = Path(place, folder, "site.hcl")
-        append(site, "\n".join([*list_suggestions(site), *(list_page_edits() if folder != CLIENT else ())]))
+        edits = [*list_suggestions(site), *([*list_page_edits(), *OTHER_EDITS] if folder != CLIENT else ())]
+        # A file may have each block only once.
+        append(site, "\n".join({edit.split()[0]: edit for edit in edits}.values()))
     (alerting,) = (line[1:] for line in format_prometheus(Cluster(())).splitlines() if SUGGESTION.match(line))
     text = Path(place, PROMETHEUS).read_text().replace("sample_limit: 20000", "sample_limit: 7")
     Path(place, PROMETHEUS).write_text(text.replace("\nrule_files:", f"\n{alerting}\nrule_files:"))
