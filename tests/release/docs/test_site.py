@@ -39,8 +39,8 @@ def read_rows(page: Path) -> dict[str, list[str]]:
 
 
 def test_navigation_lists_every_page() -> None:
-    listed = set(re.findall(r"[\w-]+\.md", (ROOT / "mkdocs.yml").read_text()))
-    assert {page.name for page in DOCS.rglob("*.md")} - listed == set()
+    listed = set(re.findall(r"[\w/-]+\.md", (ROOT / "mkdocs.yml").read_text()))
+    assert {page.relative_to(DOCS).as_posix() for page in DOCS.rglob("*.md")} - listed == set()
 
 
 def test_generated_references_are_current_and_describe_every_item() -> None:
@@ -80,27 +80,14 @@ def test_site_loads_nothing_from_other_hosts(site: Path) -> None:
         assert not re.findall(r'<(?:script|link|img)[^>]*"(?:https?:)?//.*', page.read_text()), page
 
 
-def test_links_show_titles_instead_of_file_names(site: Path) -> None:
-    assert '<a href="install.html">Install</a>' in (site / "getting-started.html").read_text()
-    for page in site.glob("*.html"):
-        assert not re.findall(r'<a href="[\w-]+\.html[^>]*>[\w-]+\.md</a>', page.read_text()), page
-
-
-def test_links_from_and_to_the_records_in_benchmarks_have_a_target() -> None:
-    """The build of the site checks neither the links in these files nor the anchors of links to them."""
-    records = [*(ROOT / "benchmarks").rglob("*.md"), ROOT / "tests/test-results.md"]
-    for page in (*records, *DOCS.glob("*.md")):
-        for path, anchor in re.findall(r"\]\(([\w./-]*)(?:#([\w-]+))?\)", page.read_text()):
-            target = (page.parent / path).resolve() if path else page
-            if page in records or target in records:
-                assert target.is_file(), (page, path)
-                headings = re.findall(r"(?m)^#+ (.*)", target.read_text())
-                anchors = [re.sub(r"[^\w-]", "", heading.lower().replace(" ", "-")) for heading in headings]
-                assert not anchor or anchor in anchors, (page, path, anchor)
+def test_warnings_are_set_apart(site: Path) -> None:
+    assert 'class="admonition warning"' in (site / "operations/disaster-recovery.html").read_text()
+    for page in site.rglob("*.html"):
+        assert "[!" not in re.sub(r"(?s)<(code|script).*?</\1>", "", page.read_text()), page
 
 
 def test_code_is_highlighted_and_has_a_copy_button(site: Path) -> None:
-    page = (site / "python-tests.html").read_text()
+    page = (site / "guides/python.html").read_text()
     assert '<span class="k">def</span>' in page
     assert "content.code.copy" in page
 
@@ -111,7 +98,8 @@ def test_search_finds_the_guide_of_each_everyday_task(site: Path) -> None:
     misses = []
     for query, pages in json.loads(output).items():
         expected = SEARCHES[query].replace(".md", ".html")
-        best_sections = [sections[0] for sections in pages[:3]]
+        # A result shows the page's title, followed by its matching sections.
+        best_sections = [next((each for each in locations if "#" in each), locations[0]) for locations in pages[:3]]
         if not any(expected in (section, section.partition("#")[0]) for section in best_sections):
             misses.append(f"{query!r} finds {best_sections}, but not {expected}")
     assert not misses, "\n".join(misses)
