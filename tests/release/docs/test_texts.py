@@ -9,7 +9,7 @@ import pytest
 
 from tests.framework.paths import ROOT
 
-from .pages import CLUSTER_PAGE, CREDENTIALS_PAGE, DOCS, RECOVERY_PAGE, read_commands
+from .pages import CREDENTIALS_PAGE, DOCS, RECOVERY_PAGE, read_commands
 
 _FOLDERS = ("src", "tests", "scripts", "benchmarks", "docs", "examples", "packaging", "config", "monitoring")
 _FILES = [
@@ -20,18 +20,24 @@ _FILES = [
 ]
 _PAGES = [*ROOT.glob("*.md"), *(path for path in _FILES if path.suffix == ".md")]
 _SOURCES = [path for path in _FILES if path.suffix == ".py" and path.is_relative_to(ROOT / "src")]
+_OTHER_TEXTS = [
+    path
+    for path in (*_FILES, *ROOT.glob(".github/**/*.yml"))
+    if path.is_file() and path.suffix in ("", ".py", ".js", ".sh", ".hcl", ".yml", ".yaml", ".txt", ".toml", ".service")
+    if path != Path(__file__)
+]
 _PACKAGES = "|".join(path.name for path in (ROOT / "src/discovery").iterdir() if (path / "__init__.py").exists())
 
 _MODULE_PATH = re.compile(r"`((?:[\w-]+/)*\w+\.py)`")
 _FOLDER_PATH = re.compile(rf"`((?:{_PACKAGES}|src|tests|scripts|benchmarks)/(?:[a-z0-9_]+/)*)`")
 _SCRIPT_PATH = re.compile(r"`(scripts/[\w/-]+)[` ]")
 _DOTTED_NAME = re.compile(rf"`((?:{_PACKAGES})(?:\.[a-z_]+)+)(?:\.[A-Z]\w*)*`")
-_PAGE_PATH = re.compile(r"(?<![\w./-])docs/([\w-]+\.md)(?:#([\w-]+))?")
+_PAGE_PATH = re.compile(r"(?<![\w./-])docs/([\w/-]+\.md)(?:#([\w-]+))?")
+_NAMED_SECTION = re.compile(r'\\?"([A-Z][^"\n\\]*)\\?" (?:in|of) docs/([\w/-]+\.md)')
 _LINK = re.compile(r"\]\(([\w./-]*)(?:#([\w-]+))?\)")
 _UNUSUAL_WORDS = re.compile(r"\b(?:the\s+present|at\s+present|also\s+if|for\s+ever)\b", re.IGNORECASE)
 _EXAMPLES = {"app.py", "commands/auth_method.py"}
 """Names of files that a reader might write."""
-_GENERATED_PAGES = DOCS / "http"
 
 
 @cache
@@ -45,7 +51,11 @@ def list_path_endings() -> set[str]:
 def list_anchors(page: Path) -> set[str]:
     text = re.sub(r"(?ms)^ *```.*?^ *```$", "", page.read_text())
     headings = (re.sub(r"\]\(.*?\)", "", heading) for heading in re.findall(r"(?m)^#+ (.*)", text))
-    return {re.sub(r"[^\w-]", "", heading.lower().replace(" ", "-")) for heading in headings}
+    return {*map(format_anchor, headings), *re.findall(r"\{ #([\w-]+) \}", text)}
+
+
+def format_anchor(heading: str) -> str:
+    return re.sub(r"[^\w-]", "", heading.lower().replace(" ", "-"))
 
 
 def is_module_or_member(name: str) -> bool:
@@ -75,10 +85,11 @@ def is_key_or_module(name: str) -> bool:
 def list_missing_pages(text: str, page: Path | None = None) -> Iterator[str]:
     """Yield the pages and anchors that `text` names, and that do not exist. With `page`, also examine its links."""
     targets = [(DOCS / name, anchor) for name, anchor in _PAGE_PATH.findall(text)]
+    targets += [(DOCS / name, format_anchor(heading)) for heading, name in _NAMED_SECTION.findall(text)]
     if page is not None:
         targets += [((page.parent / path).resolve() if path else page, anchor) for path, anchor in _LINK.findall(text)]
     for target, anchor in targets:
-        if target.parent != _GENERATED_PAGES and not (target.exists() and (not anchor or anchor in list_anchors(target))):
+        if not target.exists() or (anchor and anchor not in list_anchors(target)):
             yield f"{target.name}#{anchor}".removesuffix("#")
 
 
@@ -91,8 +102,8 @@ def test_texts_name_only_code_that_exists() -> None:
 def test_texts_name_only_pages_and_anchors_that_exist() -> None:
     assert [
         f"{file.relative_to(ROOT)}: {name}"
-        for file in (*_PAGES, *_SOURCES)
-        for name in list_missing_pages(file.read_text(), file if file.suffix == ".md" else None)
+        for file in (*_PAGES, *_OTHER_TEXTS)
+        for name in list_missing_pages(file.read_text(errors="replace"), file if file.suffix == ".md" else None)
     ] == []
 
 
@@ -109,22 +120,30 @@ def test_name_of_missing_code_is_found(name: str) -> None:
 
 @pytest.mark.parametrize("name", ["missing.md", "architecture.md#missing"])
 def test_name_of_missing_page_is_found(name: str) -> None:
-    assert list(list_missing_pages(f"See docs/{name} and docs/contributing/architecture.md#features.")) == [name]
-    assert list(list_missing_pages(f"See [this]({name}) and [that](#terms).", DOCS / "index.md")) == [name]
+    assert list(list_missing_pages(f"See docs/contributing/{name} and docs/contributing/architecture.md#features.")) == [name]
+    assert list(list_missing_pages(f"See [this]({name}) and [that](#terms).", DOCS / "contributing/architecture.md")) == [name]
+
+
+def test_message_that_names_a_missing_section_is_found() -> None:
+    text = 'See "Terms" in docs/contributing/architecture.md, and "No such section" in docs/contributing/architecture.md.'
+    assert list(list_missing_pages(text)) == ["architecture.md#no-such-section"]
 
 
 @pytest.mark.parametrize("runbook", [CREDENTIALS_PAGE, RECOVERY_PAGE], ids=lambda page: page.stem)
 def test_runbook_repeats_the_functions_that_it_calls(runbook: Path) -> None:
     """An operator follows that page months after the set-up, in a new shell."""
     commands = read_commands(runbook.read_text())
-    for page in (CLUSTER_PAGE, DOCS / "guides/web-ui.md"):
-        for function in re.finditer(r"(?ms)^(\w+)\(\) \{$.*?^\}$", read_commands(page.read_text())):
-            if re.search(rf"(?<![\w-]){function[1]}\b", commands):
-                assert function[0] in commands
+    assert commands.startswith(". operator/env.sh\n")
+    others = [read_commands(page.read_text()) for page in DOCS.glob("operations/*.md")]
+    others += [path.read_text() for path in Path(__file__).parent.glob("*.sh")]
+    # `read_commands` adds the function that compares the output.
+    for name in set(re.findall(r"(?m)^(\w+)\(\) \{$", "\n".join(others))) - {"expect_output"}:
+        if re.search(rf"(?m)(?:^|[;&|'(]) *{name}(?![\w:-])", commands):
+            assert f"{name}() {{" in commands
 
 
 def test_code_blocks_cause_no_outage_and_recoveries_delete_nothing() -> None:
-    """Such commands belong in `FAULTS` of `pages.py`."""
+    """Such commands belong in the page's scenario."""
     found: list[tuple[str, str, str]] = []
     for page in _PAGES:
         for section in re.split(r"(?m)^##+ ", page.read_text()):
