@@ -378,7 +378,7 @@ class Metrics:
         self.client_view_snapshots = self._counter("client.view.snapshots", "Complete lists of instances received for views")
 
     def _declare_listeners(self) -> None:
-        self.client_http_exceeded = self._counter("client.http.exceeded", "Connections refused by the limit per client")
+        self.client_http_exceeded = self._counter("client.http.exceeded", "Connections rejected by the per-client limit")
         self.api_http = self._sample_family("api.http", "Duration of an HTTP request", "method", "path")
         self.dns_domain_query = self._sample_family("dns.domain_query", "Duration of a DNS query", "node").of(self._node)
         self.dns_ptr_query = self._sample_family("dns.ptr_query", "Duration of a reverse DNS query", "node").of(self._node)

@@ -54,7 +54,7 @@ _REASONS: Final = {
     "TLSV13_ALERT_CERTIFICATE_REQUIRED": TlsFailure("the peer requires a certificate, and this agent has none", "cert_file"),
     # Before TLS 1.3, there is no alert of its own for a missing certificate.
     "SSLV3_ALERT_HANDSHAKE_FAILURE": TlsFailure(
-        "the peer refuses the connection, because it requires a certificate or supports no common cipher suite", "cert_file"
+        "the peer rejected the connection, because it requires a certificate or supports no common cipher suite", "cert_file"
     ),
     "SSLV3_ALERT_CERTIFICATE_EXPIRED": TlsFailure("the peer rejects this agent's certificate, which has expired", "cert_file"),
     "TLSV1_ALERT_UNKNOWN_CA": TlsFailure(

@@ -75,9 +75,9 @@ def test_only_certificates_of_the_authority_give_access(protocol: str, caller: s
 @pytest.mark.parametrize("caller", CALLERS)
 def test_only_server_certificates_give_access_to_raft(caller: str, server_and_callers: Caller) -> None:
     agent, callers = server_and_callers
-    before = agent.log().count("rejecting Raft connection")
+    before = agent.log().count("rejected Raft connection")
     # The Raft protocol itself rejects this hello, which shows that the connection has reached it.
     assert exchange(agent, SERVER_PORT, callers[caller], bytes([RAFT]) + encode_frame(b"invalid")) == b""
     if caller == "server":
-        until(lambda: agent.log().count("rejecting Raft connection") > before, "the Raft protocol to reject the hello")
-    assert agent.log().count("rejecting Raft connection") - before == (caller == "server")
+        until(lambda: agent.log().count("rejected Raft connection") > before, "the Raft protocol to reject the hello")
+    assert agent.log().count("rejected Raft connection") - before == (caller == "server")

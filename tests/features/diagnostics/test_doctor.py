@@ -204,7 +204,7 @@ def test_client_of_other_authority_is_found_on_both_sides(tmp_path: Path, start:
     assert f"TLS handshake with {server.address}:{SERVER_PORT}" in until(lambda: find_first_error(client), "the client's error")
     assert "cannot use this server" in until(lambda: find_first_error(server), "the server's error")
     for agent, peer in ((server, r"[\d.]+"), (client, server.address)):
-        assert re.search(rf"\[WARN\].* peer={peer}:\d+ reason=.*authority.* setting=.", agent.log())
+        assert re.search(rf"\[WARN\].* peer={peer}:\d+ reason=.*(unknown authority|whose CA).* setting=.", agent.log())
 
 
 def test_refused_token_leaves_the_other_checks(tmp_path: Path, start: Start) -> None:
@@ -317,7 +317,7 @@ def test_page_of_another_web_server_is_not_printed() -> None:
         report = doctor(f"-http-addr={web.socket.getsockname()[0]}:{web.server_port}")
         web.shutdown()
     assert list_errors(report) == ["agent"]
-    assert "another program" in report["error agent"]
+    assert "not from an agent" in report["error agent"]
     assert "<" not in "".join(report.values())
 
 

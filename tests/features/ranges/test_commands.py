@@ -57,7 +57,7 @@ def test_operator_creates_inspects_drains_and_deletes_a_range(tmp_path: Path) ->
         assert read_findings(agent)['Ranged prefix "é ?/" uses 1000B of 1000B.'] == "error"
         expected = {"count": 1, "unhealthy": 0, "without_leader": 0, "failure_tolerance": 1, "max_size_usage": 1}
         until(lambda: read_gauges(cluster.leader()).items() >= expected.items(), "the gauges of the leader")
-        with pytest.raises(AssertionError, match="needs no recovery"):
+        with pytest.raises(AssertionError, match="does not need recovery"):
             run_command(agent, "range", "recover", "-id=1", "-yes")
 
         drained = cluster.find_range_leader("é ?/").name

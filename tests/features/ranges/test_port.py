@@ -155,4 +155,4 @@ async def test_failed_write_of_a_replica_announces_no_stop_of_the_server(
     monkeypatch.setattr(LogStore, "append", Mock(side_effect=StorageError("input/output error")))
     with pytest.raises(RpcError):
         await process.call(process.client, methods.KVS_APPLY, write("v/a"))
-    assert "failed to write the Raft log, this replica stops" in caplog.text
+    assert "failed to write the Raft log, this replica is stopping" in caplog.text

@@ -483,7 +483,7 @@ async def test_snapshot_that_does_not_fit_is_refused_before_the_transfer(
             (disk / "filler").write_bytes(bytes(shutil.disk_usage(disk).free - 2_500_000))
             await behind.start()
             await wait_until(lambda: "failed to send snapshot" in caplog.text, "the rejection")
-            (first, *_) = (each for each in caplog.records if each.msg == "rejecting snapshot")
+            (first, *_) = (each for each in caplog.records if each.msg == "rejected snapshot")
             assert "; free disk space" in vars(first)["fields"]["reason"]
             assert await behind.get("old", allow_stale=True) == b"1"
             (disk / "filler").unlink()

@@ -159,7 +159,10 @@ def _reset(args: Arguments) -> None:
         lines += ["These management tokens remain valid. Delete them with -revoke or `acl token delete`:", *others]
     print_result(args, "\n".join(lines), {"Token": token, "OtherManagementTokens": others, "Revoked": args.flag("revoke")})
     if through_roles := [accessor for accessor in with_role if accessor not in (*others, _ANONYMOUS_ACCESSOR)]:
-        notes += ["Warning: these tokens keep all rights through a role. Delete them with `acl token delete`:", *through_roles]
+        notes += [
+            "Warning: these tokens keep full permissions through a role. Delete them with `acl token delete`:",
+            *through_roles,
+        ]
     if _ANONYMOUS_ACCESSOR in (*with_policy, *with_role):
         notes.append(_ANONYMOUS_HAS_ALL)
     for note in filter(None, notes):

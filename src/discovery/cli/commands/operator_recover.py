@@ -1,4 +1,4 @@
-"""`operator recover`: restores a cluster from the surviving servers after the permanent loss of a majority."""
+"""`operator recover`: restores a cluster from the surviving servers after a permanent loss of quorum."""
 
 import socket
 import sys

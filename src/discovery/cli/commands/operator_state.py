@@ -93,7 +93,7 @@ STATE: Final = Group(
             "Compares the states of all servers at the same index",
             _compare,
             (*SERVER_FLAGS, FORMAT),
-            "The result of a server includes its replicas of ranges. The exit code is 2 if a server differs or was not compared.",
+            "The result of a server includes its range replicas. The exit code is 2 if a server differs or was not compared.",
         ),
         "repair": Action(
             "operator state repair [options] SERVER",

@@ -108,7 +108,7 @@ _NEXT_STEPS: Final = """\
 
       {program} agent -config-dir {config_dir}
 
-==> When all servers run, use the cluster from here:
+==> Once all servers are running, use the cluster from here:
 
       . {operator}/env.sh
       {program} members
@@ -128,8 +128,8 @@ _NEXT_STEPS: Final = """\
       {config_dir}/resolver/dnsmasq.conf           ->  /etc/dnsmasq.d/discovery.conf
       {config_dir}/resolver/unbound.conf           ->  /etc/unbound/unbound.conf.d/discovery.conf
 
-==> Put your own settings into site.hcl in the directory of an agent. It has suggestions, and later runs keep it.
-==> Name your Alertmanager in {prometheus}/prometheus.yml, and import {prometheus}/dashboard.json into Grafana.
+==> Put your own settings in each agent's site.hcl. It contains suggestions, and init never overwrites it.
+==> Add your Alertmanager to {prometheus}/prometheus.yml, and import {prometheus}/dashboard.json into Grafana.
 ==> Each server saves a backup every hour in {backup_dir}.{backup_access}
 ==> Protect this directory, and keep a copy: it gives access to the whole cluster."""
 _REPLACED_SECRETS: Final = """\
@@ -730,7 +730,7 @@ def _update_prometheus(cluster: Cluster) -> tuple[Files, list[str]]:
     updated = text if set(old) == set(new) else replace_servers(text, old, new)
     steps = describe_remaining_steps(updated, old, new)
     files = {path: updated.encode(errors="surrogateescape")} if updated != text else {}
-    return files, [f"Change the servers in {path} by hand: {', '.join(steps)}."] if steps else []
+    return files, [f"Change the servers in {path} manually: {', '.join(steps)}."] if steps else []
 
 
 def _find_lost_files(cluster: Cluster, roles: Mapping[str, str], new: Files, checksums: Mapping[str, str]) -> list[Path]:
@@ -845,7 +845,7 @@ def _describe(cluster: Cluster, changes: _Changes, report: Sequence[str]) -> str
     if changed:
         width = max(map(len, changed)) + 1
         lines += [f"      {f'{one}/':<{width}}  ->  {targets.get(one, f'{one}, {cluster.config_dir}')}" for one in changed] + [""]
-        script = f"sh {_OPERATOR}{cluster.suffix}/copy.sh FOLDER root@HOST DIRECTORY"
+        script = f"sh {_OPERATOR}{cluster.suffix}/copy.sh SOURCE root@HOST DESTINATION"
         lines += [f"    This command keeps the edits that were made on a machine:  {script}", ""]
     if changes.kept:
         lines += ["==> These files differ from what the command would write. To replace them, add -overwrite:", ""]

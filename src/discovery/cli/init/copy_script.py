@@ -12,12 +12,12 @@ from discovery.cli.init.recommended_config import NOTICE
 COPY_SCRIPT: Final = (
     NOTICE
     + r"""
-# Usage: sh operator/copy.sh FOLDER USER@HOST DIRECTORY
+# Usage: sh operator/copy.sh SOURCE USER@HOST DESTINATION
 # Copies a directory of "discovery init" to a machine. Edits that were made on the machine remain, and files that an earlier copy
 # brought and the directory no longer has are removed. If an edit conflicts with the directory, it is shown, and nothing is
 # changed.
 set -eu
-test $# = 3 && test -d "$1" || { echo "Usage: sh $0 FOLDER USER@HOST DIRECTORY" >&2; exit 2; }
+test $# = 3 && test -d "$1" || { echo "Usage: sh $0 SOURCE USER@HOST DESTINATION" >&2; exit 2; }
 replaced=$(grep -sF " $(basename "$1")/" "$(dirname "$0")/../checksums.json" | grep -oE '[0-9a-f]{64}' | tr '\n' ' ')
 
 COPYFILE_DISABLE=1 tar -C "$1" -chf - . | ssh "$2" "target='$3' host='$2' replaced='$replaced'"'
@@ -68,7 +68,7 @@ while read -r file; do
   cp "$work/result/$file" "$file"
 done <$work/files
 while read -r file; do
-  test ! -e "$file" || { rm "$file"; echo "$host: $target/$file was removed, because the folder no longer has it."; }
+  test ! -e "$file" || { rm "$file"; echo "$host: $target/$file was removed, because it is no longer in the source directory."; }
 done <$work/removed
 rm -rf .copied
 cp -R $work/new .copied

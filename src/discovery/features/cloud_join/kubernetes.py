@@ -110,7 +110,7 @@ async def _load_kubeconfig(paths: str, configuration: Configuration) -> None:
     except (ConfigException, yaml.YAMLError, TypeError, ValueError) as error:
         # The library's texts quote the user's entry and the plugin's output, which contain secrets.
         if str(error).startswith("exec:"):
-            raise RequestFailed(f"the credential plugin in {paths} failed. Run it by hand to see why") from None
+            raise RequestFailed(f"the credential plugin in {paths} failed. Run it manually to see why") from None
         raise RequestFailed(f'{paths} is not a valid kubeconfig file. Check it with "kubectl get pods"') from None
 
 

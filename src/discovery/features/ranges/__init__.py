@@ -45,12 +45,12 @@ UNHEALTHY: Final = Metric(
     "ranges.unhealthy", "leader_gauge", "Ranges without a leader, or with a replica that is not healthy", initial=0
 )
 WITHOUT_LEADER: Final = Metric("ranges.without_leader", "leader_gauge", "Ranges whose keys are unavailable", initial=0)
-FAILURE_TOLERANCE: Final = Metric("ranges.failure_tolerance", "leader_gauge", "Replicas that the weakest range may lose")
+FAILURE_TOLERANCE: Final = Metric("ranges.failure_tolerance", "leader_gauge", "Lowest failure tolerance of any range")
 SIZE_BYTES: Final = Metric("ranges.size_bytes", "leader_gauge", "Size of the keys and values in all ranges", initial=0)
 MAX_SIZE_USAGE: Final = Metric(
-    "ranges.max_size_usage", "leader_gauge", "Highest share of its size limit that a prefix uses", initial=0
+    "ranges.max_size_usage", "leader_gauge", "Highest fraction of its size limit that any prefix uses", initial=0
 )
-PROCESS_RESTARTS: Final = Metric("ranges.process.restarts", "counter", "Unexpected ends of range processes")
+PROCESS_RESTARTS: Final = Metric("ranges.process.restarts", "counter", "Unexpected exits of range processes")
 
 FEATURE: Final = Feature(
     package=__name__,
@@ -62,7 +62,7 @@ FEATURE: Final = Feature(
     has_external_data=True,
     keys=("ranges.",),
     paths=("/v1/operator/range/",),
-    cli={"range": "Moves prefixes of the KV store into Raft groups of their own"},
+    cli={"range": "Moves KV prefixes into their own Raft groups"},
     client_tag=routing_schema.CLIENT_TAG,
     metrics=(RANGE_COUNT, UNHEALTHY, WITHOUT_LEADER, FAILURE_TOLERANCE, SIZE_BYTES, MAX_SIZE_USAGE, PROCESS_RESTARTS),
 )

@@ -27,8 +27,8 @@ _OUTAGE_SECONDS: Final = 60.0
 _CONFIRMATION: Final = "yes"
 _UNKNOWN: Final = "unknown"
 _ROLLBACK_NOTICE: Final = (
-    "This is the first range of the cluster. The servers can no longer be rolled back to a release without ranges, not even "
-    'after "range delete". Going back needs a backup from before this command (docs/operations/upgrade.md).'
+    "This is the cluster's first range. The servers can no longer be rolled back to a release without ranges, not even "
+    'after "range delete". A rollback requires a backup from before this command (docs/operations/upgrade.md).'
 )
 _NUMBERS: Final = {"replicas": "Replicas", "depth": "Depth"}
 _SIZES: Final = {"max-size": "MaxSize", "split-size": "SplitSize"}
@@ -99,7 +99,7 @@ def _create(args: Arguments) -> None:
     def describe_rest() -> str:
         status = _read_list(client)
         if not (found := _find_prefix(status, prefix)):
-            raise CommandError(f'Error creating range: "{prefix}" was deleted meanwhile. Its keys are in the main group.')
+            raise CommandError(f'Error creating range: "{prefix}" was deleted in the meantime. Its keys are in the main group.')
         return "" if found.state == READY else _describe_ranges(status, prefix)
 
     with error_context("Error creating range"):
@@ -147,7 +147,7 @@ def _split(args: Arguments) -> None:
     def describe_rest() -> str:
         status = _read_list(client)
         if not (prefix := next((each.prefix for each in status.prefixes if key.startswith(each.prefix)), "")):
-            raise CommandError(f'Error splitting range: the ranged prefix of "{key}" was deleted meanwhile')
+            raise CommandError(f'Error splitting range: the ranged prefix of "{key}" was deleted in the meantime')
         is_split = any(each.end == key for each in status.ranges if each.prefix == prefix)
         return "" if is_split else _describe_ranges(status, prefix)
 
@@ -243,7 +243,7 @@ def _recover(args: Arguments) -> None:
         return f"{len(waiting)} of {len(ids)} have no leader yet, such as range {waiting[0].id}" if waiting else ""
 
     is_done = not args.flag("dry-run") and _wait(args, "Recovering ranges", describe_rest)
-    text = "Nothing was changed" if rows else "No range needs a recovery"
+    text = "Nothing was changed" if rows else "No range needs recovery"
     if server:
         subject = f"Range {ids[0]} continues from its replica" if len(ids) == 1 else f"{len(ids)} ranges continue from replicas"
         text = escape_unprintable(f"{subject} on {server}")
@@ -281,10 +281,10 @@ def _format_plan(rows: Sequence[RangeStatus]) -> str:
         table.append(cells)
     return (
         f"{format_table(table)}\n\n"
-        "A range continues from its surviving replica with the newest log. This may be lost:\n"
+        "Each range is recovered from the surviving replica with the newest log. You may lose:\n"
         "- Acknowledged writes, deletions and locks that only the lost replicas have stored.\n"
-        "- Keys that moved into the range after the survivor had failed. The log of its server then names their span.\n"
-        "Do not start a lost server with its old directories of these ranges: they could serve old data."
+        "- Keys that moved into the range after the survivor had failed. The server logs their span in that case.\n"
+        "Do not start a lost server with its old range directories: it could serve stale data."
     )
 
 
@@ -299,8 +299,10 @@ def _confirm(args: Arguments) -> None:
 
 
 _FLAGS: Final = (*(flag for flag in SERVER_FLAGS if flag.name != "stale"), FORMAT)
-_DETACH: Final = Flag("detach", FlagType.BOOL, "Whether to return at once. The servers continue in any case.")
-_REPLICAS: Final = Flag("replicas", FlagType.UINT, "Number of servers that store the keys. Three survive one failure, five two.")
+_DETACH: Final = Flag("detach", FlagType.BOOL, "Whether to return immediately, while the servers continue in the background.")
+_REPLICAS: Final = Flag(
+    "replicas", FlagType.UINT, "Number of servers that store the keys. Three tolerate one failure, and five tolerate two."
+)
 _MAX_SIZE: Final = Flag(
     "max-size",
     help="Size of keys and values, such as 8GiB, above which writes that add data fail. 0 means no limit.",
@@ -313,22 +315,21 @@ _DEPTH: Final = Flag(
 
 RANGE: Final = Group(
     "range",
-    "Moves prefixes of the KV store into Raft groups of their own",
+    "Moves KV prefixes into their own Raft groups",
     {
         "create": Action(
             "range create [options] PREFIX",
             "Moves the keys under a prefix into a range",
             _create,
             (*_FLAGS, _REPLICAS._replace(default=DEFAULT_REPLICAS), _MAX_SIZE, _DEPTH, _SPLIT_SIZE, _DETACH),
-            "PREFIX ends with a slash. Clients can use the keys meanwhile. Afterwards, a transaction that has one of these keys "
-            "cannot have keys of another key group. The first use ends the possibility of a rollback to a release without "
-            "ranges.",
+            "PREFIX must end with a slash. The keys stay available during the move. Afterwards, a transaction cannot span key "
+            "groups. Once you have created a range, you cannot roll back to a release without ranges.",
             examples=("-max-size=8GiB vault/",),
         ),
         "list": Action("range list [options]", "Lists the ranges with their replicas and state", _list, _FLAGS),
         "update": Action(
             "range update [options] PREFIX",
-            "Changes the settings of a ranged prefix",
+            "Updates the settings of a ranged prefix",
             _update,
             (*_FLAGS, _REPLICAS, _MAX_SIZE, _SPLIT_SIZE),
             examples=("-replicas=5 vault/",),
@@ -359,7 +360,7 @@ RANGE: Final = Group(
         ),
         "recover": Action(
             "range recover [options]",
-            "Continues ranges after the permanent loss of most of their replicas",
+            "Recovers ranges that have permanently lost quorum",
             _recover,
             (
                 *_FLAGS,

@@ -39,7 +39,7 @@ async def list_ranges(context: RequestContext) -> Reply:
     return context.json_reply(await context.call(control.RANGE_LIST, DCSpecificRequest(**context.request_fields())))
 
 
-@documented("Starts to move the keys under a prefix into a range.", subpath="{prefix}", params=COMMON, body=PrefixSettings)
+@documented("Starts moving the keys under a prefix into a range.", subpath="{prefix}", params=COMMON, body=PrefixSettings)
 async def create_ranged_prefix(context: RequestContext) -> Reply:
     prefix = context.require_subpath(_MISSING_PREFIX)
     settings = await context.decode_body(_settings_body)
@@ -55,7 +55,7 @@ async def create_ranged_prefix(context: RequestContext) -> Reply:
     return DONE
 
 
-@documented("Changes the settings of a ranged prefix.", subpath="{prefix}", params=COMMON, body=PrefixSettings)
+@documented("Updates the settings of a ranged prefix.", subpath="{prefix}", params=COMMON, body=PrefixSettings)
 async def update_ranged_prefix(context: RequestContext) -> Reply:
     prefix = context.require_subpath(_MISSING_PREFIX)
     settings = await context.decode_body(_settings_body)
@@ -72,14 +72,14 @@ async def update_ranged_prefix(context: RequestContext) -> Reply:
     return DONE
 
 
-@documented("Starts to move the keys under a ranged prefix back into the main group.", subpath="{prefix}", params=COMMON)
+@documented("Starts moving the keys under a ranged prefix back into the main group.", subpath="{prefix}", params=COMMON)
 async def delete_ranged_prefix(context: RequestContext) -> Reply:
     request = control.DeleteRequest(prefix=context.require_subpath(_MISSING_PREFIX), **context.request_fields())
     await context.call(control.RANGE_DELETE, request)
     return DONE
 
 
-@documented("Starts to split a range at a key group, and keeps that boundary.", subpath="{key}", params=COMMON)
+@documented("Starts splitting a range at a key group, and keeps that boundary.", subpath="{key}", params=COMMON)
 async def split_range(context: RequestContext) -> Reply:
     return await _set_boundary(context, cancel=False)
 
@@ -96,7 +96,7 @@ async def _set_boundary(context: RequestContext, *, cancel: bool) -> Reply:
 
 
 @documented(
-    "Starts to move all replicas away from a server, and lists those that remain.",
+    "Starts moving all replicas away from a server, and lists those that remain.",
     subpath="{node}",
     params=COMMON,
     reply=control.DrainReply,
@@ -116,8 +116,7 @@ async def _set_draining(context: RequestContext, *, cancel: bool) -> Reply:
 
 
 @documented(
-    "Continues ranges, whose IDs are separated by commas, from a surviving replica after the loss of a majority. "
-    "Writes may be lost.",
+    "Recovers ranges from a surviving replica after quorum loss. Separate several IDs with commas. Writes may be lost.",
     subpath="{id}",
     params=COMMON,
     reply=control.RecoverReply,

@@ -37,7 +37,7 @@ def distrust(options: Options, raft_directory: Path) -> None:
             fsync_dir(directory)
     except OSError as error:
         raise StorageFailed(
-            f"this server has no complete Raft log, and cannot mark its replicas of ranges as possibly outdated: {error}. "
+            f"this server has no complete Raft log, and cannot mark its range replicas as possibly outdated: {error}. "
             f"Make {root} readable and writable for the agent, or set ranges.data_dir to an empty directory"
         ) from error
 

@@ -8,4 +8,4 @@ from discovery.config.options import Options
 
 def find_warnings(options: Options, _settings: Settings) -> Iterator[str]:
     if not options.server:
-        yield "ranges has no effect on a client agent. Move it to the configuration of the servers."
+        yield "ranges has no effect on a client agent. Move it to the server configuration."

@@ -300,7 +300,7 @@ def _list_sentences(report: _Json) -> Iterator[str]:
     if down:
         yield f"{format_names(down)} {'is' if len(down) == 1 else 'are'} down."
     if closed := sorted({each["Name"] for each in report["ClosedProxies"]}):
-        yield f"{format_names(closed)} {'refuses' if len(closed) == 1 else 'refuse'} all traffic."
+        yield f"{format_names(closed)} {'rejects' if len(closed) == 1 else 'reject'} all traffic."
     if degraded:
         yield f"{_count(len(degraded), 'service is', 'services are')} degraded."
     failed = sum(each["Check"]["CheckID"] in (SERF_CHECK_ID, PING_CHECK_ID) for each in report["FailedNodes"])

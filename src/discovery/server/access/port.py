@@ -154,7 +154,7 @@ class PortGate:
             raise NoLeader(rule.reason)
         if presented == PENDING_ID:
             raise NoLeader("the caller does not know the cluster id yet")
-        self._log.warning("rejecting call without the cluster id", client=client_address.get(), method=name, reason=rule.reason)
+        self._log.warning("rejected call without the cluster id", client=client_address.get(), method=name, reason=rule.reason)
         raise PermissionDenied(f"Permission denied: {rule.reason}")
 
     def end_refused_calls(self, rpc: RpcServer) -> bool:

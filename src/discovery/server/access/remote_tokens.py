@@ -12,7 +12,7 @@ The rule: a fetched token is cached for `acl.token_ttl`. After that time the ser
 2. The link to the primary datacenter fails. Requests within the 30 seconds use the cached token.
 3. A later request starts a refresh, waits for at most a second, and then uses the cached token. A request with a token that is
    not cached fails.
-4. The link returns. The next refresh finds that the token was deleted meanwhile, and the server rejects it from then on.
+4. The link returns. The next refresh finds that the token was deleted in the meantime, and the server rejects it from then on.
 
 With `async-cache`, the request of step 3 does not wait at all.
 

@@ -108,7 +108,7 @@ class TlsListener:
                 self._handshakes.setdefault(host, {})[connection] = False
                 self._spawn(self._handle(connection, host))
             else:
-                _log.warning("refused connection, too many unfinished TLS handshakes", port=self._name, client=host, limit=limit)
+                _log.warning("rejected connection, too many unfinished TLS handshakes", port=self._name, client=host, limit=limit)
                 connection.close()
 
     def _close_silent_connection(self, host: str) -> bool:
@@ -143,7 +143,7 @@ class TlsListener:
                     await self._start_tls(connection, client)
                     established = True
                 elif first is not None:
-                    _log.warning("refused connection without TLS", port=self._name, client=client)
+                    _log.warning("rejected connection without TLS", port=self._name, client=client)
                     connection.recv(_MAX_DISCARDED_BYTES)
                     connection.send(_PLAIN_HTTP)
         except HandshakeRefused as refusal:

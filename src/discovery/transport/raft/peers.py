@@ -329,6 +329,6 @@ class InboundConnection(FrameConnection):
 
     def _refuse(self, refusal: PeerRefused) -> None:
         setting = {"setting": refusal.setting} if refusal.setting else {}
-        self._refusals.warning("rejecting Raft connection", peer=self.peer, reason=str(refusal), **setting, **refusal.values)
+        self._refusals.warning("rejected Raft connection", peer=self.peer, reason=str(refusal), **setting, **refusal.values)
         self._handle_frames = lambda frames: None
         self.transport.abort()

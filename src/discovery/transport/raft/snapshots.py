@@ -236,7 +236,7 @@ class InboundSnapshot:
 
     async def _refuse(self, reason: str) -> bytes:
         """Discard the snapshot, and return the reason for the acknowledgement."""
-        log.warning("rejecting snapshot", extra=fields(sender=self._sender, peer=self._connection.peer, reason=reason))
+        log.warning("rejected snapshot", extra=fields(sender=self._sender, peer=self._connection.peer, reason=reason))
         self._is_refused = True
         self._queued_bytes = 0
         self._frames.clear()

@@ -143,7 +143,7 @@ def test_damaged_meta_page_is_not_replaced_by_the_other(position: int) -> None:
 @pytest.mark.parametrize(
     ("content", "error"),
     [
-        ({b"logs": {}}, "another program"),
+        ({b"logs": {}}, "etcd did not write it"),
         ({**SAMPLE, layout.KEYS: {encode_revision(2): b"\x0a\x7f"}}, "not a valid KeyValue"),
         ({**SAMPLE, layout.KEYS: encode_put(2**63, b"a", b"")}, "not a revision"),
         ({**SAMPLE, layout.USERS: {}}, "root is missing"),

@@ -134,7 +134,7 @@ def test_client_agent_cannot_remove_members(members: list[Member], tmp_path: Pat
         for member in members:
             status, _, text = intruder.status_of("DELETE", f"/v1/operator/raft/peer?address={member.address}:2380")
             assert (status, b"cluster id" in text) == (403, True)
-    assert any("rejecting call without the cluster id" in member.log() for member in members)
+    assert any("rejected call without the cluster id" in member.log() for member in members)
 
 
 async def test_range_processes_serve_only_servers(members: list[Member]) -> None:

@@ -37,7 +37,7 @@ from tests.framework.server_rig import LEFT, PORT, TIMEOUT, Cluster, Node, start
 from tests.framework.waiting import wait_until
 
 OPEN = {"Status.Ping", "Status.Leader", "Status.Peers", "Status.Bootstrap", "Etcd.GossipKey"}
-REFUSAL = "only servers that know the cluster id"
+REFUSAL = "only for servers with the cluster id"
 
 
 @pytest.fixture
@@ -88,7 +88,7 @@ async def test_port_refuses_every_method_that_is_not_listed(
             if method not in OPEN:
                 with pytest.raises(RpcError, match="cluster id"):
                     await pool.call_encoded(node.address, method, msgpack_rpc.EMPTY_BODY, TIMEOUT)
-    assert 0 < caplog.text.count("rejecting call without the cluster id") < len(METHODS)
+    assert 0 < caplog.text.count("rejected call without the cluster id") < len(METHODS)
     assert servers.nodes[0].server.replica.configuration.cluster_id not in caplog.text
 
 

@@ -123,7 +123,7 @@ def test_lost_directory_is_replaced_under_a_new_id() -> None:
     del model.directories[lost.id]
     model.settle()
     assert (model.list_holders(), get_state(model)) == (["s1", "s2", "s3"], "healthy")
-    assert model.events.count("starting replica of range") == 4
+    assert model.events.count("starting range replica") == 4
     assert lost.id not in model.groups[model.table.ranges[0].id].members
 
 
@@ -247,7 +247,7 @@ def test_server_is_needed_only_if_the_others_are_no_majority() -> None:
 
 def test_range_without_majority_waits_for_the_operator() -> None:
     model = start("abcde")
-    with pytest.raises(InvalidRequest, match="needs no recovery"):
+    with pytest.raises(InvalidRequest, match="does not need recovery"):
         declarations.recover_ranges(model.survey, [1])
     lose(model, "s1", "s2")
     repair(model)
@@ -276,7 +276,7 @@ def test_plan_of_recovery_names_exactly_the_ranges_that_can_and_must_be_recovere
         if len(running) == 1 and not starting:
             recoverable.append(listed.id)
         else:
-            reason = "needs no recovery" if len(running) > 1 else "has not opened" if starting else "No replica"
+            reason = "does not need recovery" if len(running) > 1 else "has not opened" if starting else "No replica"
             with pytest.raises(InvalidRequest, match=reason):
                 declarations.recover_ranges(model.survey, [*recoverable, listed.id])
     model.table = declarations.recover_ranges(model.survey, recoverable)

@@ -105,7 +105,7 @@ def test_two_commands_recover_the_main_group_and_all_ranges(tmp_path: Path) -> N
     prefixes = ("a/", "b/", "c/")
     with run_ranges(RangeCluster(tmp_path, settings=NO_REPAIR), *prefixes) as cluster:
         survivor, *lost = cluster.servers
-        assert run_range(survivor, "recover", "-all") == (0, "No range needs a recovery\n", "")
+        assert run_range(survivor, "recover", "-all") == (0, "No range needs recovery\n", "")
         for prefix in prefixes:
             assert survivor.put(prefix + "key", b"value")
         # The survivor may not be part of the majority that has acknowledged a write.

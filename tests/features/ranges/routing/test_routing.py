@@ -252,7 +252,7 @@ async def test_partial_deletion_names_the_rest_and_deletes_nothing_twice() -> No
     groups = Groups()
     groups.errors[3] = NoLeader()
     groups.on_pause = lambda: groups.groups[2].set("t/a", b"written meanwhile")
-    with pytest.raises(RequestFailed, match=r"only in part.* remain in range 3 with .*, the main group\.") as caught:
+    with pytest.raises(RequestFailed, match=r"only partially deleted.* remain in range 3 with .*, the main group\.") as caught:
         await groups.execute(methods.KVS_APPLY, write("delete-tree", "t"))
     assert "No cluster leader" not in str(caught.value)
     assert groups.groups[2].list_keys() == ["t/a"]

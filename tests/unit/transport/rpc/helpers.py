@@ -73,8 +73,8 @@ def first_entry(reply: v.KeyReply) -> v.DirEntry:
 
 
 def first_refusal(caplog: pytest.LogCaptureFixture) -> dict[str, str]:
-    """Return the fields of the first log line about a refused connection."""
-    record = next(record for record in caplog.records if record.message.startswith("refusing"))
+    """Return the fields of the first log line about a rejected connection."""
+    record = next(record for record in caplog.records if record.message.startswith("rejected "))
     return {name: str(value) for name, value in record.__dict__["fields"].items()}
 
 

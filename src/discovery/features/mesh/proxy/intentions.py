@@ -60,7 +60,9 @@ class Intentions:
             except RequestError as error:
                 watch.record_failure(error)
                 if (self._matches or self._allows_by_default) and await run_in_thread(self._is_refusal, error):
-                    _log.error("the agent refuses to return intentions, denying new connections; check the token and the limits")
+                    _log.error(
+                        "the agent rejected the query for intentions, denying new connections; check the token and the limits"
+                    )
                     self._matches = []
                     self._allows_by_default = False
 

@@ -46,7 +46,7 @@ class _View:
             # The view would keep the whole old state in memory.
             raise RequestFailed("its replica has installed a snapshot since the backup began, try again")
         if (chunk := next(self._chunks, None)) is None:
-            raise RequestFailed("a part of its data was lost on the way, try again")
+            raise RequestFailed("some of its data was lost in transit, try again")
         return chunk
 
 

@@ -120,10 +120,10 @@ class Controller:
         except DiscoveryError as error:
             self._next_transfer = runtime.monotonic() + _FAILED_TRANSFER_SECONDS
             values = fields(**details, error=error, retry_seconds=_FAILED_TRANSFER_SECONDS)
-            self._log.warning("leadership of range not transferred, will retry", extra=values)
+            self._log.warning("range leadership not transferred, will retry", extra=values)
         else:
             self._next_transfer = runtime.monotonic() + REPORT_SECONDS
-            self._log.info("leadership of range transferred for balance", extra=fields(**details))
+            self._log.info("range leadership transferred for balance", extra=fields(**details))
 
     async def _cancel_needless_move(self) -> None:
         """Cancel the initial move of a prefix that is being deleted.

@@ -52,14 +52,14 @@ class Reporter:
         if not self._list_shared_ranges():
             return
         log = self._server.log
-        log.info("moving replicas of ranges to other servers", extra=fields(timeout_seconds=LEAVE_TIMEOUT_SECONDS))
+        log.info("moving range replicas to other servers", extra=fields(timeout_seconds=LEAVE_TIMEOUT_SECONDS))
         try:
             async with asyncio.timeout(LEAVE_TIMEOUT_SECONDS):
                 while self._list_shared_ranges():  # noqa: ASYNC110 - gossip has no event to wait for
                     await asyncio.sleep(_LEAVE_CHECK_SECONDS)
         except TimeoutError:
             log.warning(
-                'leaving with replicas of ranges, keep the data directory until "range list" no longer shows this server',
+                'leaving with range replicas, keep the data directory until "range list" no longer shows this server',
                 extra=fields(ranges=self._list_shared_ranges()),
             )
 

@@ -46,7 +46,7 @@ def _decode(data: bytes, kind: Any) -> Any:
     try:
         return msgspec.msgpack.decode(data, type=kind, dec_hook=convert_field)
     except msgspec.DecodeError as error:
-        raise InvalidRequest(f"malformed message of a move: {error}") from None
+        raise InvalidRequest(f"malformed move message: {error}") from None
 
 
 class LeaderLink:
@@ -76,7 +76,7 @@ class LeaderLink:
                     # These two errors are normal during elections, and a leaderless group is reported elsewhere.
                     level = logging.INFO if isinstance(error, NoLeader | OutcomeUnknown) else logging.WARNING
                     self._limited_log.log(
-                        level, "task of a range failed, will retry", task=name, error=error, retry_seconds=RETRY_SECONDS
+                        level, "range task failed, will retry", task=name, error=error, retry_seconds=RETRY_SECONDS
                     )
                     await asyncio.sleep(RETRY_SECONDS)
 

@@ -93,7 +93,7 @@ class Members:
         await self._group.host.server_check.is_outdated.wait()
         if voters := self._group.list_fresher_voters():
             successor = max(voters, key=lambda voter: self._replica.followers.find_progress(voter)[0])
-            self._group.log.info("transferring leadership of range, the server is outdated", extra=fields(to=successor))
+            self._group.log.info("transferring range leadership, the server is outdated", extra=fields(to=successor))
             await self._replica.transfer_leadership(successor)
         await asyncio.sleep(_CHECK_SECONDS)
 

@@ -30,7 +30,9 @@ def create_prefix(survey: Survey, request: CreateRequest) -> RangeTable:
     _validate_name(name)
     for other in table.prefixes:
         if other.prefix == name:
-            advice = "is being deleted. Wait until that has ended" if other.deleting else 'exists. Change it with "range update"'
+            advice = (
+                "is being deleted. Wait for the deletion to finish" if other.deleting else 'exists. Change it with "range update"'
+            )
             raise InvalidRequest(f'Ranged prefix "{name}" {advice}.')
         if name.startswith(other.prefix) or other.prefix.startswith(name):
             raise InvalidRequest(f'Prefix "{name}" overlaps the ranged prefix "{other.prefix}". Ranged prefixes cannot nest.')
@@ -74,7 +76,7 @@ def set_boundary(survey: Survey, key: str, *, is_kept: bool) -> RangeTable:
     _validate_text(key)
     boundaries = {*prefix.boundaries, key} if is_kept else set(prefix.boundaries) - {key}
     if len(boundaries) > MAX_BOUNDARIES:
-        raise InvalidRequest(f'"{prefix.prefix}" was split by hand {MAX_BOUNDARIES} times. Cancel one of these splits first.')
+        raise InvalidRequest(f'"{prefix.prefix}" was split manually {MAX_BOUNDARIES} times. Cancel one of these splits first.')
     table = put_prefix(survey.table, replace(prefix, boundaries=tuple(sorted(boundaries))))
     _require_capacity(survey, table)
     return table
@@ -111,19 +113,19 @@ def recover_ranges(survey: Survey, range_ids: Iterable[int]) -> RangeTable:
 def _recover_range(survey: Survey, row: Range) -> Range:
     view = RangeView(survey, row)
     if view.leader or (not row.recovery and view.has_majority):
-        raise InvalidRequest(f"Range {row.id} has a majority of its replicas, and needs no recovery.")
+        raise InvalidRequest(f"Range {row.id} has a majority of its replicas, and does not need recovery.")
     if starting := view.list_starting():
         name = survey.get_server(starting[0].server).name
         raise InvalidRequest(
-            f"Server {name} runs, but has not opened its replica of range {row.id}, which may have the newest log. "
-            "Try again. If the log of that server shows that it cannot open the replica, stop the server."
+            f"Server {name} is running, but has not opened its replica of range {row.id}, which may have the newest log. "
+            "Try again. If that server's log shows that it cannot open the replica, stop the server."
         )
     survivor = view.find_survivor()
     if survivor is None:
         raise InvalidRequest(
             f"No replica of range {row.id} with data can be reached. Start one of its servers. "
             'If its replicas are corrupt, stop the servers and see "discovery operator recover -help", which may lose writes. '
-            "Otherwise restore a backup, which loses all changes of the cluster since then."
+            "Otherwise restore a backup, which loses all changes made since then."
         )
     return replace(row, replicas=(replace(survivor, leaving=False),), recovery=survivor.id)
 
@@ -138,7 +140,7 @@ def _get_prefix(table: RangeTable, name: str) -> RangedPrefix:
 
 def _require_no_restore(table: RangeTable) -> None:
     if any(row.phase for row in table.ranges):
-        raise InvalidRequest("A backup is being restored. Try again when that has ended.")
+        raise InvalidRequest("A backup is being restored. Try again when the restore has finished.")
 
 
 def _require_servers(survey: Survey, count: int) -> None:
@@ -176,7 +178,7 @@ def _list_missing_ranges(table: RangeTable) -> list[int]:
 
 def _validate_text(name: str) -> None:
     if is_too_long(name):
-        raise InvalidRequest(f"Prefix is too long: it may have {MAX_BOUNDARY_BYTES} bytes")
+        raise InvalidRequest(f"Prefix is too long: the maximum is {MAX_BOUNDARY_BYTES} bytes")
     if not name.isprintable():
         raise InvalidRequest(f"Invalid prefix {name!r}: it must have only printable characters")
 

@@ -16,7 +16,7 @@ class Step(Enum):
     ADD_LEARNER = "replica added as learner"
     PROMOTE = "replica promoted to voter"
     REMOVE = "replica removed from the Raft configuration"
-    HAND_OVER = "leadership of range transferred"
+    HAND_OVER = "range leadership transferred"
 
 
 class MemberChange(NamedTuple):

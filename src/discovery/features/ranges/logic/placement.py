@@ -82,7 +82,7 @@ def _retire_replica(survey: Survey, view: RangeView, replica: RangeReplica, even
 def _mark_started(survey: Survey, view: RangeView) -> Action | None:
     for replica in view.staying:
         if not replica.started and any(report.id == replica.id for report in view.reports):
-            return _put_replica(survey, view, replace(replica, started=True), "starting replica of range")
+            return _put_replica(survey, view, replace(replica, started=True), "starting range replica")
     return None
 
 
@@ -106,7 +106,7 @@ def _drop_removed(survey: Survey, view: RangeView) -> Action | None:
     for replica in view.row.replicas:
         if replica.leaving and view.leader and replica.id not in view.members:
             row = replace(view.row, replicas=tuple(each for each in view.row.replicas if each.id != replica.id))
-            return Action(put_range(survey.table, row), "replica of range removed", _describe(survey, view, replica))
+            return Action(put_range(survey.table, row), "range replica removed", _describe(survey, view, replica))
     return None
 
 
@@ -121,7 +121,7 @@ def _retire_useless(survey: Survey, view: RangeView) -> Action | None:
     """Remove a replica that does not contribute to quorum, which frees its server for a new replica."""
     for replica in view.staying if view.leader else ():
         if view.is_lost(replica) or (view.must_go(replica) and not view.is_voter(replica)):
-            return _retire_replica(survey, view, replica, "removing unusable replica of range")
+            return _retire_replica(survey, view, replica, "removing unusable range replica")
     return None
 
 
@@ -139,7 +139,7 @@ def _retire_surplus(survey: Survey, view: RangeView) -> Action | None:
         zone = survey.get_server(replica.server).failure_domain
         return view.must_go(replica), not view.follows(replica), zones[zone], load[replica.server], -replica.id
 
-    return _retire_replica(survey, view, max(view.staying, key=rank), "removing replica of range")
+    return _retire_replica(survey, view, max(view.staying, key=rank), "removing range replica")
 
 
 def _restore_missing(survey: Survey, view: RangeView) -> Action | None:
@@ -155,7 +155,7 @@ def _restore_missing(survey: Survey, view: RangeView) -> Action | None:
     # Like the main group, a range shrinks when a server leaves. Otherwise it would lose quorum when a second server leaves.
     for replica in view.staying if kept else ():
         if survey.get_server(replica.server).is_leaving:
-            return _retire_replica(survey, view, replica, "removing replica of range, no server can replace it")
+            return _retire_replica(survey, view, replica, "removing range replica, no server can replace it")
     return None
 
 

@@ -283,7 +283,7 @@ class Router:
             # Avoid the `NoLeader` error text, because Consul agents retry any request that fails with it.
             cause = error.reason if isinstance(error, NoLeader) else error.text
             raise RequestFailed(
-                f"The tree {go_quote(prefix)} was deleted only in part: {cause or 'the main group has no leader'}."
+                f"The tree {go_quote(prefix)} was only partially deleted: {cause or 'the main group has no leader'}."
                 f" Its keys may remain in {remaining}. Repeat the request."
             ) from None
 
@@ -291,7 +291,7 @@ class Router:
 def _classify(routes: Routes, group: int, error: DiscoveryError) -> DiscoveryError:
     """Convert a group's error to `_NotExecuted` if the router should retry. Otherwise return it unchanged."""
     if is_moved(error):
-        return _NotExecuted(f"a move of keys from or to {routes.describe(group)} has not ended; try again")
+        return _NotExecuted(f"a move of keys from or to {routes.describe(group)} has not finished; try again")
     if isinstance(error, NoLeader) and group != MAIN:
         return _NotExecuted(f"{routes.describe(group)} is unavailable: {error.reason or 'it has no leader'}")
     return error

@@ -29,7 +29,7 @@ def explain_need(survey: Survey, server_id: str) -> str:
     for view in survey.list_ranges():
         if view.has_data and view.needs_server(server_id):
             name = survey.get_server(server_id).name
-            recover = f'"range recover -id={view.row.id}" or "-all" if its servers are lost for good; that may lose writes'
+            recover = f'"range recover -id={view.row.id}" or "-all" if its servers are permanently lost; that may lose writes'
             advice = f'"range drain {name}"' if view.leader else recover
             return f'range {view.row.id} ("{view.row.prefix}") has no quorum without server {name}: first run {advice}'
     return ""

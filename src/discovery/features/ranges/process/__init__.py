@@ -1,17 +1,17 @@
-"""Range processes: child processes of a server, which hold the replicas of ranges.
+"""Range processes: child processes of a server that host its range replicas.
 
 | runs in       | module            | job                                                                     |
 |---------------|-------------------|-------------------------------------------------------------------------|
-| any agent     | `group_client.py` | calls a method at the leader of a range, or at any of its voters        |
-| server        | `manager.py`      | follows the range table, and decides which replicas run                 |
-|               | `directories.py`  | creates and deletes their directories                                   |
-|               | `child.py`        | supervises one process, and passes connections to it                    |
+| any agent     | `group_client.py` | sends an RPC to a range's leader, or to any of its voters               |
+| server        | `manager.py`      | watches the range table, and decides which replicas to run              |
+|               | `directories.py`  | creates and deletes the replicas' directories                           |
+|               | `child.py`        | supervises one process, and hands connections over to it                |
 | range process | `host.py`         | opens and closes replicas                                               |
-|               | `group.py`        | one replica: Raft node, store, dispatcher and endpoints                 |
-|               | `port.py`         | serves the connections for Raft and RPC                                 |
+|               | `group.py`        | runs one replica: its Raft node, store, dispatcher and endpoints        |
+|               | `port.py`         | serves Raft and RPC connections                                         |
 |               | `server_link.py`  | calls the main group through the server                                 |
-|               | `server_check.py` | notices that the server does not know the current tokens and sessions   |
+|               | `server_check.py` | detects when the server's view of tokens and sessions is stale          |
 
-`addresses.py` names processes and replicas, `calls.py` has the form of RPC calls to a range, and `messages.py` that of the
-channel between a server and its process.
+`addresses.py` defines how processes and replicas are named. `calls.py` defines the format of RPC calls to a range, and
+`messages.py` defines the messages between a server and its range process.
 """

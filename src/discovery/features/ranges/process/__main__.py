@@ -1,4 +1,4 @@
-"""Entry point of a range process. Only a server starts it."""
+"""Entry point of a range process. Only a server starts this process."""
 
 from functools import partial
 
@@ -12,7 +12,7 @@ from .host import serve
 
 
 def _install(group: RangeGroup) -> None:
-    """Add the endpoints and leader tasks that a range has besides those for keys and transactions."""
+    """Install the endpoints and leader tasks that a range needs in addition to its KV and transaction endpoints."""
     parts.install(group)
     duties.install(group)
 

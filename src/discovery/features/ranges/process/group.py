@@ -189,7 +189,7 @@ class RunningReplica:
                 leadership_acquired=lambda: self._duties.start(),
                 leadership_lost=lambda: self._duties.stop(),
                 failed=failed,
-                failure_effect="this replica stops",
+                failure_effect="this replica is stopping",
             ),
             memory=host.memory,
             dialer=host.dialer,

@@ -118,7 +118,7 @@ class ProcessManager:
                 await self._change_directories(found)
         except (StorageError, OSError) as error:
             self._limited_log.warning(
-                "cannot use the directory of the ranges, will retry",
+                "cannot use the ranges directory, will retry",
                 directory=self._directories.root,
                 error=error,
                 setting="ranges.data_dir",

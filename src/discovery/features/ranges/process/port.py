@@ -133,7 +133,7 @@ class Port:
         method = self._methods[name]
         replica = self._replicas.get(range_id or 0)
         if replica is None:
-            raise NoLeader("the replica does not run")
+            raise NoLeader("the replica is not running")
         if method is not PROBE and is_stale and not replica.is_voter:
             raise NoLeader("the replica is not a voter")
         if replica.group.is_recovering and method not in (PROBE, MOVE_STEP):

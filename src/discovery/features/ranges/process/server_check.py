@@ -101,4 +101,4 @@ class ServerCheck:
             self.is_outdated.clear()
             # Clear the token cache, because the queries that watch for ACL changes may not have been retried yet.
             self._identities.forget_all()
-            _log.info("server is no longer outdated, its replicas of ranges serve requests again")
+            _log.info("server is no longer outdated, its range replicas serve requests again")

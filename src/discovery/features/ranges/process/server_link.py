@@ -1,4 +1,4 @@
-"""RPC calls from a range process to the main Raft group. The process sends them to its server, which executes them."""
+"""RPC calls from a range process to the main Raft group. The process sends them to its parent server, which executes them."""
 
 import asyncio
 import itertools
@@ -13,9 +13,10 @@ from .messages import Call, Cancel, Outcome
 
 
 class ServerLink:
-    """Client with which a range process calls RPC methods through the channel to its server.
+    """RPC client that a range process uses to send calls over the channel to its parent server.
 
-    The owner reads the channel, and must pass each `Outcome` to `receive`, which completes the waiting call.
+    This class does not read from the channel. Its owner does, and must pass each `Outcome` to `receive`, which completes the
+    waiting call.
     """
 
     def __init__(self, channel: Channel) -> None:
@@ -25,7 +26,7 @@ class ServerLink:
         self._is_closed = False
 
     async def call(self, method: Method[Request, Reply], request: Request) -> Reply:
-        """Execute a request as the server would for itself. Raises the errors of `GroupClient.call`."""
+        """Have the server execute a request as if it were its own. Raises the same errors as `GroupClient.call`."""
         if self._is_closed:
             raise NoLeader("this server has stopped")
         number = next(self._numbers)
@@ -46,7 +47,7 @@ class ServerLink:
         self._finish(outcome.number, outcome)
 
     def close(self) -> None:
-        """Fail all calls, because the channel has closed."""
+        """Fail all pending and future calls. Call this when the channel has closed."""
         self._is_closed = True
         for number in list(self._waiting):
             self._finish(number, None)

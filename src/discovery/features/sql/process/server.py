@@ -211,7 +211,7 @@ class Server:
                 accessor = login.accessor if login else ""
                 reason = error.state.name.lower()
                 _limited_log.warning(
-                    "refused SQL connection", client=host, accessor=accessor, sqlstate=error.state, reason=reason
+                    "rejected SQL connection", client=host, accessor=accessor, sqlstate=error.state, reason=reason
                 )
                 client.close(error)
             except HandshakeRefused as refusal:

@@ -25,7 +25,7 @@ from ..errors import SqlError, State
 _MAX_PREFIX_LENGTH: Final = 512
 """A prefix is a part of the URL, whose length is limited."""
 _NOT_APPLIED: Final = (ErrorKind.NO_LEADER, ErrorKind.NO_SERVERS, ErrorKind.NO_PATH_TO_DATACENTER)
-SPLIT_HINT: Final = "Nothing has changed. Change fewer or smaller keys at once."
+SPLIT_HINT: Final = "Nothing has changed. Change fewer or smaller keys per statement."
 
 
 class Entry(NamedTuple):
