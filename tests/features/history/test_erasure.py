@@ -78,7 +78,7 @@ def test_absent_recorders_are_named_and_erase_when_they_return(tmp_path: Path) -
         server.start().ready()
         wait_for_pending(server, "c2", "c3")
         result = erase(server, "-check")
-        assert (result.code, "show them: c2, c3\n" in result.err) == (1, True)
+        assert (result.code, "serve the values: c2, c3\n" in result.err) == (1, True)
         current_links().heal_all()
         wait_for_pending(server, "c3")
         erase(server, "-forget=c3")
@@ -101,7 +101,7 @@ def test_restarted_recorder_shows_no_value_until_it_knows_the_erasures(tmp_path:
         server.kill()
         client.start()
         status, _, body = until(lambda: client.status_of("GET", "/v1/history/kv"), "a response")
-        assert (status, b"asked the leader for erasures" in body) == (500, True)
+        assert (status, b"applied the leader's erasures" in body) == (500, True)
         assert client.http("GET", "/v1/history/checks")["Rows"]
         server.start()
         assert until(lambda: client.http("GET", "/v1/history/kv"), "the values")["Rows"] == []
@@ -211,7 +211,7 @@ def test_token_cannot_hide_a_recorder_of_keys_that_it_cannot_read(tmp_path: Path
             client.kill()
             client.flags = (*flags, flag)
             write([client.start().ready()], key, b"1")
-        assert "show them: c1\n" in erase(server).err
+        assert "serve the values: c1\n" in erase(server).err
 
 
 def test_file_of_a_development_build_is_refused_until_it_is_moved(tmp_path: Path) -> None:
@@ -223,8 +223,8 @@ def test_file_of_a_development_build_is_refused_until_it_is_moved(tmp_path: Path
         agent.start().ready()
         for table in ("checks", "kv"):
             status, _, body = agent.status_of("GET", f"/v1/history/{table}")
-            assert (status >= 500, b"move the files history.db* away" in body) == (True, True), body
-        assert "move the files history.db* away" in agent.log()
+            assert (status >= 500, b"move the history.db* files elsewhere" in body) == (True, True), body
+        assert "move the history.db* files elsewhere" in agent.log()
         for path in agent.data_dir.glob("history.db*"):
             path.unlink()
         until(lambda: list_values(agent, "config/") == [b"2"], "the new history")

@@ -100,7 +100,7 @@ def test_client_stops_until_its_token_reads_everything(server: Agent, tmp_path: 
     flags = (HISTORY, ACL, f'-hcl=acl {{ tokens {{ history = "{token}" agent = "{own}" }} }}', f"-retry-join={server.address}")
     register(server, "before", "passing")
     with run_agent(tmp_path, "client", *flags) as client:
-        until(lambda: "acl.tokens.history must have operator:read" in client.log(), "the rejection")
+        until(lambda: "acl.tokens.history needs operator:read" in client.log(), "the rejection")
         assert is_stopped(client)
         assert select(client, "* FROM checks") == []
         put(server, f"acl/policy/{policy['ID']}", {"Name": "history", "Rules": rules})
@@ -176,7 +176,7 @@ def test_damaged_file_and_full_disk_stop_only_the_history(tmp_path: Path) -> Non
             # This is more than Raft reserves, and less than the history does.
             (disk / "ballast").write_bytes(bytes(shutil.disk_usage(disk).free - (15 << 20)))
             register(agent, "db", "critical")
-            until(lambda: "lack of disk space" in agent.log(), "the error")
+            until(lambda: "the disk is almost full" in agent.log(), "the error")
             assert agent.put("config/a", b"2")
             assert agent.put("config/a", b"3")
             assert is_stopped(agent)

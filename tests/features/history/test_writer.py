@@ -261,7 +261,7 @@ def test_history_stops_long_before_raft(tmp_path: Path, monkeypatch: pytest.Monk
         assert raised.value.errno == errno.ENOSPC
 
 
-@pytest.mark.parametrize(("version", "advice"), [(1, "move the files history.db"), (3, "use the release that wrote it")])
+@pytest.mark.parametrize(("version", "advice"), [(1, "move the history.db"), (3, "use the release that wrote it")])
 async def test_file_of_another_format_is_refused(file: File, version: int, advice: str) -> None:
     file.connection.execute(f"PRAGMA user_version = {version}")
     with pytest.raises(HistoryUnavailable, match=f"the file has format {version}, expected 2; {advice}"):

@@ -34,7 +34,7 @@ def test_versions_show_differences_and_gaps(tab: Tab, past: Past) -> None:
     tab.open(past.agent, "dc1/kv/app/payments/pool/edit")
     rows = tab.page.locator(".key-versions li")
     expect(rows).to_contain_text(
-        ["20present", "may be missing. The recording agent was stopped.", "written100", "written800", "first seen10"]
+        ["20current", "may be missing. The recording agent was stopped.", "written100", "written800", "first seen10"]
     )
     tab.tab_to(rows.filter(has_text="written800").get_by_role("button"))
     tab.press("Enter")

@@ -143,7 +143,7 @@ def _confirm(args: Arguments) -> None:
     if args.flag(_CONFIRMATION):
         return
     if is_json(args):
-        raise CommandError("Error recovering: -format=json allows no confirmation, so -yes is required")
+        raise CommandError("Error recovering: -format=json cannot prompt for confirmation, so -yes is required")
     print(f'Type "{_CONFIRMATION}" to write these changes into {args.positional[0]}: ', end="", flush=True)
     if sys.stdin.readline().strip() != _CONFIRMATION:
         raise CommandError("Nothing was changed")

@@ -1,15 +1,15 @@
-"""History of checks, registrations, chosen keys and objects such as tokens, which an agent records in an SQLite file of its own.
+"""History of checks, registrations, selected keys and objects such as tokens, recorded in a local SQLite file.
 
-The store has only the current state, so it cannot tell when a service failed, or which value a key had yesterday. An agent with
-`history.retention` therefore follows the servers' change feed, and stores each change as a row. Such an agent is a *recorder*.
-Its file is not replicated. If it misses changes, it stores a *gap*: a period in which rows may be missing.
+The state store holds only the current state, so it cannot show when a service failed or which value a key had yesterday. An agent
+with `history.retention` set therefore reads the servers' change feed and stores each change as a row. Such an agent is called a
+*recorder*. Its file is not replicated. If a recorder misses changes, it stores a *gap*: a period for which rows may be missing.
 
-Where to find what:
+Package layout:
 
-- `records.py` defines the rows, and `tables.py` and `store.py` the file.
-- `recording/` fills the file. Begin with `recording/followers.py`.
-- `reading/` answers queries, which arrive through `http.py`. `commands/` has the command line.
-- `erasures.py` and `state.py` let an operator remove the values of a key from the files of all recorders.
+- `records.py` defines the rows. `tables.py` and `store.py` define the file.
+- `recording/` writes to the file. Start with `recording/followers.py`.
+- `reading/` serves the queries that arrive through `http.py`. `commands/` implements the CLI.
+- `erasures.py` and `state.py` let an operator erase a key's values from every recorder's file.
 """
 
 from typing import Final
@@ -28,7 +28,7 @@ _SECTIONS: Final = ("history_erasures", "history_recorders")
 
 STOPPED: Final = Metric("history.stopped", "gauge", "1 while the history cannot record", initial=0)
 SIZE_BYTES: Final = Metric("history.size_bytes", "gauge", "Size of the history")
-GAPS: Final = Metric("history.gaps", "counter", "Gaps in the history, apart from those by its limits")
+GAPS: Final = Metric("history.gaps", "counter", "Gaps in the history, excluding those caused by its size limits")
 
 FEATURE: Final = Feature(
     package=__name__,
@@ -36,7 +36,7 @@ FEATURE: Final = Feature(
     keys=("history.", "acl.tokens.history"),
     paths=("/v1/history/",),
     cli={
-        "history": "Shows earlier changes of services, nodes and checks",
+        "history": "Shows past changes to services, nodes and checks",
         "kv history": "Shows the earlier values of a key",
         "kv rollback": "Restores an earlier value of a key",
     },

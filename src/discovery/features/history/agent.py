@@ -1,4 +1,4 @@
-"""Start of the history in an agent: its file, its recorder and its reader."""
+"""Startup of the history in an agent: sets up the file, the recorder and the reader."""
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -45,7 +45,7 @@ async def run(agent: AgentContext) -> AsyncIterator[None]:
 
 
 async def _offer(agent: AgentContext, reader: HistoryReader) -> None:
-    """Pass the reader to this agent's HTTP API and, on a server, to the RPC method by which other agents read the history."""
+    """Give the reader to this agent's HTTP API. On a server, also give it to the RPC endpoint that other agents query."""
     agent.http.api.share(OwnHistory).reader = reader
     if agent.server is not None:
         await load_module("discovery.features.history.rpc")
@@ -63,9 +63,9 @@ async def _report(agent: AgentContext, request: ErasuresRequest) -> Erasures:
 
 
 class _Servers:
-    """Source of changes for a recorder on a client agent.
+    """Source of changes for a recorder that runs on a client agent.
 
-    It queries the leader, because a follower's index could be below the index that is already recorded.
+    It queries the leader, because a lagging follower could be behind the index that has already been recorded.
     """
 
     def __init__(self, agent: AgentContext) -> None:

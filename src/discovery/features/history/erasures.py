@@ -1,16 +1,17 @@
-"""RPC methods by which an operator orders an erasure, and by which recorders learn of it. The leader executes them.
+"""Leader RPC endpoints that let an operator request an erasure, and let recorders find out about it.
 
-An *erasure* removes the recorded values of a key or a prefix, for example a leaked password. These values are in the files of the
-*recorders*, the agents that record a history, and a recorder may be stopped at the time. So the order is stored in the replicated
-state, and each recorder executes it when it next reaches the leader.
+An *erasure* removes the recorded values of a key or a prefix, such as a leaked password. The values are stored in the files of
+the *recorders* (the agents that record a history), and some recorders may be down at the time. The erasure is therefore stored in
+the replicated state, and each recorder executes it the next time it contacts the leader.
 
-The operator must also learn which files may still have the values. So a recorder sends a *report* with its prefixes before it
-records any value. The report also has a *digest*, a hash of the erasures that the recorder has executed. For example:
+The operator also needs to know which files may still contain the values. Before a recorder stores any value, it sends the leader
+a *report* that lists its prefixes. The report includes a *digest*, which is a hash of the erasures that the recorder has
+executed. For example:
 
-1. The agents `a` and `b` report the prefix `app/`. Then `b` is stopped.
+1. Agents `a` and `b` both report the prefix `app/`. Then `b` is stopped.
 2. An operator erases `app/password`. `a` receives the erasure, executes it, and reports the new digest.
-3. The status lists `a` as erased and `b` as pending, because the report of `b` still has the old digest.
-4. `b` starts, and executes the erasure before it shows any value.
+3. The status lists `a` as erased. It lists `b` as pending, because its report still has the old digest.
+4. `b` restarts, and executes the erasure before it serves any values.
 """
 
 from collections.abc import Sequence
@@ -45,14 +46,14 @@ def install(server: ServerContext) -> None:
 def _list_forgotten(store: StateStore, nodes: Sequence[str]) -> list[s.KeyRecorder]:
     state = store.feature(State)
     if unknown := [node for node in nodes if not state.list_recorders(node)]:
-        raise InvalidRequest(f"Invalid forget: {go_quote(unknown[0])} is not known as an agent that records keys")
+        raise InvalidRequest(f"Invalid forget: {go_quote(unknown[0])} is not an agent that is known to record keys")
     return [recorder for node in nodes for recorder in state.list_recorders(node)]
 
 
 def _read_status(store: StateStore, request: s.EraseRequest) -> s.ErasureStatus:
     state = store.feature(State)
     if (erasure := state.erasures.rows.get((request.key, request.is_prefix))) is None:
-        raise NotFound("The servers know of no erasure of exactly this key or prefix. Erase it first.")
+        raise NotFound("No erasure was found for this exact key or prefix. Erase it first.")
     recorders = [recorder for recorder in state.recorders.rows.values() if erasure.overlaps(recorder.prefixes)]
     pending = {each.node for each in recorders if each.digest != compute_digest(state.list_erasures(each.prefixes))}
     return s.ErasureStatus(sorted({each.node for each in recorders} - pending), sorted(pending))
@@ -71,7 +72,7 @@ class _Endpoints:
     async def erase(self, request: s.EraseRequest) -> s.ErasureStatus:
         """Store an erasure, unless `is_check` is set, and return which recorders have executed it."""
         if request.key.startswith("/") or not (request.key or request.is_prefix):
-            raise InvalidRequest(f'Invalid key {go_quote(request.key)}: a key is not empty, and does not begin with "/"')
+            raise InvalidRequest(f'Invalid key {go_quote(request.key)}: it must not be empty or begin with "/"')
         if not request.is_check:
             removed = await self._server.reader.read(_list_forgotten, request.forgotten)
             added = s.Erasure(runtime.create_uuid(), request.key, request.is_prefix)
@@ -79,7 +80,10 @@ class _Endpoints:
         return await self._server.reader.read(_read_status, request)
 
     async def report(self, request: s.ErasuresRequest, *, is_from_server: bool) -> s.Erasures:
-        """Store a recorder's report if it has changed, and return its erasures. Wait for a new one if it has executed all."""
+        """Store a recorder's report if it has changed, and return the erasures that affect the recorder.
+
+        If the recorder has already executed all of them, block until there is a new erasure or the query times out.
+        """
         server = self._server
         reported = s.KeyRecorder(request.node, request.prefixes, request.digest) if request.prefixes else None
         stored = await server.reader.read(lambda store: store.feature(State).list_recorders(request.node))
@@ -94,9 +98,9 @@ class _Endpoints:
         return await server.reader.read(_read_erasures, request)
 
     async def _require_node(self, request: s.ErasuresRequest) -> None:
-        """Require `node:write` for the reporting node from `token` or `node_token`.
+        """Require that `token` or `node_token` has `node:write` on the reporting node.
 
-        Only a report that changes the state needs this permission. Any other report is a read.
+        This is needed only for a report that changes the state. An unchanged report is just a read.
         """
         identity = await self._server.identities.resolve(request.token)
         if request.node_token and not identity.authorizer.allows(NODE, WRITE, request.node):
@@ -104,11 +108,11 @@ class _Endpoints:
         identity.require(NODE, WRITE, request.node)
 
     def _validate(self, request: s.ErasuresRequest) -> None:
-        """Reject a report that is too large or names an unknown node, so that reports cannot fill the state."""
+        """Reject a report that is too large or names an unknown node, so that reports cannot bloat the replicated state."""
         if sum(len(text) + 1 for text in (request.digest, *request.prefixes)) > _MAX_REPORT_CHARACTERS:
             raise InvalidRequest(f"history.kv_prefixes has more than {_MAX_REPORT_CHARACTERS} characters. Use fewer prefixes.")
         if not any(member.name == request.node for member in self._server.members.list_all()):
-            raise InvalidRequest(f"the leader does not know {go_quote(request.node)} as a member of the cluster yet")
+            raise InvalidRequest(f"the leader does not see {go_quote(request.node)} as a cluster member yet")
 
 
 def _check_report(_store: StateStore, call: Call[s.ErasuresRequest]) -> None:
@@ -118,9 +122,9 @@ def _check_report(_store: StateStore, call: Call[s.ErasuresRequest]) -> None:
 
 
 def _keep_unreadable(store: StateStore, call: Call[s.ErasuresRequest]) -> s.ErasuresRequest:
-    """Return the request with `kept` set to the node's earlier reports whose prefixes the token may not read.
+    """Return the request with `kept` set to the prefixes of the node's earlier reports that the token cannot fully read.
 
-    These reports stay stored. If the token could withdraw them, an erasure would no longer list the node as pending.
+    Those reports are not replaced. If the token could withdraw them, an erasure would no longer list the node as pending.
     """
     request = call.request
     reports = (recorder.prefixes for recorder in store.feature(State).list_recorders(request.node))
@@ -129,9 +133,9 @@ def _keep_unreadable(store: StateStore, call: Call[s.ErasuresRequest]) -> s.Eras
 
 
 def _check_erase(_store: StateStore, call: Call[s.EraseRequest]) -> None:
-    """Require `operator:write` and write access to the keys, or read access to both for a request that only reads the status.
+    """Require `operator:write` and write access to the keys. A status check requires only read access to both.
 
-    Write access to the keys is not enough, because an application could then hide its changes and prevent their rollback.
+    Write access to the keys alone is not enough, because an application could then hide its changes and prevent a rollback.
     """
     request = call.request
     access = READ if request.is_check else WRITE

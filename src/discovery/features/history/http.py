@@ -1,4 +1,4 @@
-"""`/v1/history/`: recorded changes, from the history of this agent or of a server."""
+"""The `/v1/history/` endpoints, which return recorded changes from this agent's history or from a server's."""
 
 import re
 from contextlib import suppress
@@ -49,14 +49,15 @@ _ALL_FILTERS: Final = frozenset(name for names in _FILTERS.values() for name in 
 
 
 class HistoryPage(Record, Generic[RowsT], frozen=True):
-    """Rows from the history of the agent `node`, which begins at the time `start`.
+    """One page of the history recorded by the agent `node`. `start` is the time at which that history begins.
 
-    - `more`: the next page may have rows, even if this one has none. `cursor` requests that page.
-    - `reset`: the client must drop the rows of earlier pages.
-    - `recorded`: whether the values of the requested key are recorded.
-    - `recorded_index`: the index up to which each change of the requested key is either recorded or covered by a gap.
-    - `stopped_seconds`: how long the recording has been interrupted, if it is interrupted now.
-    - `unreachable`: the servers that may have a history, if the request has the parameter `optional` and none was found.
+    - `more`: there may be more rows, even if this page is empty. Pass `cursor` to get the next page.
+    - `reset`: the client must discard the rows from earlier pages.
+    - `recorded`: whether the agent records values for the requested key.
+    - `recorded_index`: the index up to which every change to the requested key is either recorded or covered by a gap.
+    - `stopped_seconds`: how long recording has been interrupted, or None if it is running.
+    - `unreachable`: servers that did not reply but may have a history. Set only if the request has the `optional` parameter and
+      no history was found.
     """
 
     rows: RowsT
@@ -72,7 +73,7 @@ class HistoryPage(Record, Generic[RowsT], frozen=True):
 
 
 class OwnHistory:
-    """State that the agent shares with the handlers (`ApiServices.share`). `reader` is None without a history."""
+    """State that the agent shares with the handlers (`ApiServices.share`). `reader` is None if the history is disabled."""
 
     def __init__(self, _api: ApiServices) -> None:
         self.reader: HistoryReader | None = None
@@ -82,7 +83,7 @@ class OwnHistory:
 
 
 @documented(
-    "Lists earlier transitions of checks.",
+    "Lists past health check transitions.",
     params=(*_PAGING, *_FILTERS[CHECKS]),
     reply=HistoryPage[list[schema.CheckTransition]],
 )
@@ -91,7 +92,7 @@ async def list_checks(context: RequestContext) -> Reply:
 
 
 @documented(
-    "Lists earlier changes of nodes and services.",
+    "Lists past changes to nodes and services.",
     params=(*_PAGING, *_FILTERS[CATALOG]),
     reply=HistoryPage[list[schema.CatalogChange]],
 )
@@ -105,7 +106,7 @@ async def list_keys(context: RequestContext) -> Reply:
 
 
 @documented(
-    "Lists earlier changes of config entries, intentions, tokens, policies, roles, prepared queries and sessions.",
+    "Lists past changes to config entries, intentions, tokens, policies, roles, prepared queries and sessions.",
     params=(*_PAGING, "kind-of-object", "name"),
     reply=HistoryPage[list[schema.ObjectChange]],
 )
@@ -125,14 +126,14 @@ async def list_gaps(context: RequestContext) -> Reply:
 )
 async def list_health(context: RequestContext) -> Reply:
     if missing := [name for name in ("service", "since") if not context.params.get(name)]:
-        raise InvalidRequest(f"Missing parameter {missing[0]}: /v1/history/health needs service and since")
+        raise InvalidRequest(f"Missing parameter {missing[0]}: /v1/history/health requires service and since")
     if paging := [name for name in ("limit", "cursor", "after") if name in context.params]:
-        raise InvalidRequest(f"Invalid parameter {paging[0]}: /v1/history/health has a single page")
+        raise InvalidRequest(f"Invalid parameter {paging[0]}: /v1/history/health is not paginated")
     return await _list_rows(context, schema.HEALTH)
 
 
 @documented(
-    "Orders all agents to erase the recorded values of a key or a prefix.",
+    "Erases the recorded values of a key or a prefix on all agents.",
     params=(*COMMON, "key", "recurse", "forget"),
     reply=schema.ErasureStatus,
 )
@@ -141,7 +142,7 @@ async def erase(context: RequestContext) -> Reply:
 
 
 @documented(
-    "Shows which agents have not executed an erasure yet.", params=(*COMMON, "key", "recurse"), reply=schema.ErasureStatus
+    "Shows which agents have not completed an erasure yet.", params=(*COMMON, "key", "recurse"), reply=schema.ErasureStatus
 )
 async def read_erasure(context: RequestContext) -> Reply:
     return await _call_erase(context, is_check=True)
@@ -150,7 +151,7 @@ async def read_erasure(context: RequestContext) -> Reply:
 async def _call_erase(context: RequestContext, *, is_check: bool) -> Reply:
     params = context.params
     if "key" not in params:
-        raise InvalidRequest("Missing parameter key: name a key, or a prefix together with recurse")
+        raise InvalidRequest("Missing parameter key: specify a key, or a prefix together with recurse")
     request = schema.EraseRequest(
         key=params.get("key"),
         is_prefix="recurse" in params,
@@ -202,7 +203,7 @@ async def _read_from_servers(context: RequestContext, request: HistoryRequest, *
     if reply.unreachable:
         names = ", ".join(reply.unreachable)
         raise DiscoveryError(
-            f"No history is available now. These servers do not respond, or cannot read theirs: {names}", status=503
+            f"No history is available right now. These servers are unreachable or cannot read their history: {names}", status=503
         )
     if request.required_agent:
         raise InvalidRequest(f"Invalid agent or cursor: {go_quote(request.required_agent)} is not a server with a history")
@@ -218,7 +219,7 @@ async def _read_from_servers(context: RequestContext, request: HistoryRequest, *
 
 def _parse_request(context: RequestContext, table: str) -> HistoryRequest:
     params = context.params
-    # If an unsupported filter were ignored, the client would assume that all returned rows match it.
+    # Reject unsupported filters. If they were ignored, the client would assume that the returned rows match them.
     if unknown := sorted(params.keys() & (_ALL_FILTERS | {"filter", "index"}) - set(_FILTERS[table])):
         raise InvalidRequest(f"Invalid parameter {unknown[0]}: /v1/history/{table} does not support it")
     if empty := [
@@ -227,9 +228,9 @@ def _parse_request(context: RequestContext, table: str) -> HistoryRequest:
         raise InvalidRequest(f"Invalid parameter {empty[0]}: it is empty. Omit it to get all rows.")
     for first, second in (("after", "cursor"), ("key", "prefix")):
         if first in params and second in params:
-            raise InvalidRequest(f"Invalid parameters: {first} and {second} exclude each other")
+            raise InvalidRequest(f"Invalid parameters: {first} and {second} are mutually exclusive")
     if "node-checks" in params and not params.get("service"):
-        raise InvalidRequest("Invalid parameter node-checks: it needs the parameter service")
+        raise InvalidRequest("Invalid parameter node-checks: it requires the service parameter")
     since = _parse_time(context, "since")
     until = _parse_time(context, "until")
     if since is not None and until is not None and since > until:
@@ -265,12 +266,12 @@ def _parse_limit(text: str) -> int:
 
 
 def _parse_time(context: RequestContext, name: str) -> int | None:
-    """Return a time or an age as microseconds since 1970, or None if the parameter is missing."""
+    """Parse a timestamp or age parameter into a Unix time in microseconds. Return None if the parameter is missing."""
     if not (text := context.params.get(name)):
         return None
     with suppress(ValueError, OverflowError):
         if ":" in text:
-            # An unescaped plus sign of the time zone arrives as a space.
+            # An unescaped plus sign in the UTC offset is decoded as a space.
             return Timestamp.parse(re.sub(r" (?=\d\d:\d\d$)", "+", text)) // 1000
         if (age := Duration.parse(text, with_days=True)) >= 0:
             return (runtime.time_ns() - age) // 1000
@@ -286,6 +287,7 @@ ROUTES: Final = without_namespaces(
     Route("/v1/history/kv", {"GET": list_keys}, server_decides, originals=("/v1/kv/",)),
     Route("/v1/history/objects", {"GET": list_objects}, server_decides, originals=_OBJECT_READS),
     Route("/v1/history/erasure", {"GET": read_erasure, "PUT": erase}, server_decides, originals=("/v1/kv/",)),
-    # Gaps show only when the agent had no contact to the servers. They must stay open if only some of the others are blocked.
+    # Gaps reveal only when the agent was out of contact with the servers. This route must stay available when only some of the
+    # other history routes are blocked.
     Route("/v1/history/gaps", {"GET": list_gaps}, server_decides, originals=("/v1/status/leader",)),
 )

@@ -1,15 +1,17 @@
-"""Rows of the history, and the RPC methods by which a recorder gets them from a server. Consul has none of these methods.
+"""Row types of the history, and the RPC methods that a recorder uses to fetch rows from a server.
+
+None of these methods exist in Consul.
 
 Terms:
 
 - A *recorder* is an agent that records a history.
-- An *item* is one check, node, service instance, key or named object. Each row describes one change of one item.
-- A *transition* is a change of the catalog other than a new output of a check.
-- A *loss* is a reply that says that the server no longer has the requested changes. The recorder then stores a `Gap`.
-- A *part* is a prefix of keys that ranges (additional Raft groups) serve. A *move* transfers keys between two Raft groups.
+- An *item* is one check, node, service instance, key or named object. Each row describes one change to one item.
+- A *transition* is any catalog change, except one that only updates a check's output.
+- A *loss* is a reply saying that the server no longer has the requested changes. The recorder then stores a `Gap`.
+- A *part* is a key prefix that is served by ranges (additional Raft groups).
+- A *move* transfers keys from one Raft group to another.
 
-Times are Unix times in microseconds. A server rounds the time of a change down to the second, and sends 0 if it does not know the
-time.
+Times are Unix times in microseconds. A server rounds the time of a change down to the second, and sends 0 if the time is unknown.
 """
 
 from enum import StrEnum
@@ -34,9 +36,9 @@ OBJECTS: Final = "objects"
 TABLES: Final = (CHECKS, CATALOG, KV, OBJECTS)
 
 FOUND: Final = "found"
-"""Action of a row that records the state in which an item was found, when the recording began or after a gap.
+"""Action of a row that records an item's existing state, as seen when recording started or resumed after a gap.
 
-The item got this state at some earlier time, which is not known.
+The item entered this state at some unknown earlier time.
 """
 CREATED: Final = "created"
 MODIFIED: Final = "modified"
@@ -60,7 +62,7 @@ class Reason(StrEnum):
 
 
 class Gap(msgspec.Struct, frozen=True, kw_only=True):
-    """Period in which rows of `tables` may be missing."""
+    """Period for which rows may be missing from `tables`."""
 
     start_time: int
     end_time: int
@@ -69,11 +71,14 @@ class Gap(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class AuthoredRow(msgspec.Struct, frozen=True, kw_only=True, gc=False):
-    """Base of all rows. The fields `author_*` name the token and the agent that made the change, and are empty if unknown."""
+    """Base class of all rows.
+
+    The `author_*` fields identify the token and agent that made the change, and are empty if unknown.
+    """
 
     time: int = 0
     clock_offset: int = 0
-    """Total time by which the recorder's clock had been set back when it stored this row (`recording/clock.py`)."""
+    """Total microseconds by which the recorder's clock had been set back when it stored this row. See `recording/clock.py`."""
     state_index: int
     action: str
     author_accessor: str = ""
@@ -86,7 +91,7 @@ class AuthoredRow(msgspec.Struct, frozen=True, kw_only=True, gc=False):
 
 
 class CheckRow(AuthoredRow, frozen=True, kw_only=True, gc=False):
-    """Transition of a check. `old_status` is empty if the check is new, and `status` if it was deleted."""
+    """Status change of a check. `old_status` is empty for a new check, and `status` is empty for a deleted one."""
 
     node: str
     service: str
@@ -102,7 +107,7 @@ class CheckRow(AuthoredRow, frozen=True, kw_only=True, gc=False):
 
 
 class CatalogRow(AuthoredRow, frozen=True, kw_only=True, gc=False):
-    """Change of a registration. `kind` is `node` or `service`."""
+    """Change to a node or service registration. `kind` is `node` or `service`."""
 
     kind: str
     node: str
@@ -115,13 +120,14 @@ class CatalogRow(AuthoredRow, frozen=True, kw_only=True, gc=False):
 
 
 class KeyRow(AuthoredRow, frozen=True, kw_only=True, gc=False):
-    """Version of a key. `value` is None if the value is empty, or if the key was deleted.
+    """Version of a key. `value` is None if the value is empty or the key was deleted.
 
-    `previous_index` links the row to the version directly before it, so that readers can detect a missing version:
+    `previous_index` links the row to the version immediately before it, so that readers can detect a missing version:
 
-    - In the file, it is the state index of the row with that version. It is 0 if the key did not exist before, and None if the
-      previous version is not known.
-    - In a server's reply, it is set only if the server has dropped the previous version, and is then that version's index.
+    - In the file, it is the state index of the previous version's row. It is 0 if the key did not exist before, and None if the
+      previous version is unknown.
+    - In a server's reply, it is set only if the server has dropped the previous version. It is then the index of the dropped
+      version.
     """
 
     key: str
@@ -135,7 +141,7 @@ class KeyRow(AuthoredRow, frozen=True, kw_only=True, gc=False):
 
 
 class ObjectRow(AuthoredRow, frozen=True, kw_only=True, gc=False):
-    """Change of a `NamedObject`, such as a token, or an intention from `source` to `name`. The content is not recorded."""
+    """Change to a `NamedObject`, such as a token or an intention from `source` to `name`. The content is not recorded."""
 
     kind: str
     name: str
@@ -150,9 +156,9 @@ Row = CheckRow | CatalogRow | KeyRow | ObjectRow
 
 
 def _join_names(node: str, name: str) -> str:
-    """Return a text that identifies a check or an instance on a node.
+    """Return a string that uniquely identifies a check or an instance on a node.
 
-    Names may contain any separator, so the text begins with the length of the node's name.
+    Names can contain any separator character, so the string starts with the length of the node name.
     """
     node = fold(node)
     return f"{len(node)}:{node}:{fold(name)}"
@@ -167,17 +173,17 @@ class CatalogRows(msgspec.Struct, frozen=True):
 
 
 class CatalogChangesRequest(QueryOptions, frozen=True, kw_only=True):
-    """Query that waits up to `max_query_time` for transitions after `min_query_index`, which may be 0."""
+    """Blocking query for the transitions after `min_query_index`, which may be 0. It waits for up to `max_query_time`."""
 
     wants_state: bool = False
-    """Whether the reply with the latest changes should also contain the whole catalog."""
+    """Whether the last page of changes should also include the full catalog."""
 
 
 class ChangesReply(QueryMeta, frozen=True, kw_only=True):
-    """Base of the replies that contain the changes up to the state index `index`.
+    """Base class of replies that contain the changes up to the state index `index`.
 
-    If the server no longer has the requested changes, `loss` has the `Reason`. `has_more` means that the reply is one page, and
-    that further changes can be requested at once.
+    If the server no longer has the requested changes, `loss` is set to a `Reason`. If `has_more` is true, the reply is one of
+    several pages, and the next one can be requested immediately.
     """
 
     loss: str = ""
@@ -185,10 +191,10 @@ class ChangesReply(QueryMeta, frozen=True, kw_only=True):
 
 
 class CatalogChanges(ChangesReply, frozen=True, kw_only=True):
-    """Transitions of the catalog, oldest first.
+    """Catalog transitions, oldest first.
 
-    `state` has all nodes, instances and checks as they were at `index`. It is set after a loss, and on the last page if the
-    request has `wants_state`.
+    `state` contains all nodes, instances and checks as of `index`. It is set if the reply is a loss, and on the last page if the
+    request set `wants_state`.
     """
 
     changes: CatalogRows = always(CatalogRows)
@@ -196,19 +202,20 @@ class CatalogChanges(ChangesReply, frozen=True, kw_only=True):
 
 
 class ObjectChanges(ChangesReply, frozen=True, kw_only=True):
-    """Changes of named objects after the request's `min_query_index`, oldest first."""
+    """Changes to named objects after the request's `min_query_index`, oldest first."""
 
     rows: list[ObjectRow] = always(new_list)
 
 
 class KeyChangesRequest(QueryOptions, frozen=True, kw_only=True):
-    """Query that waits up to `max_query_time` for changes of the keys under `prefixes` after `min_query_index`.
+    """Blocking query for changes to keys under `prefixes` after `min_query_index`. It waits for up to `max_query_time`.
 
-    - `is_part`: the request has one prefix, and is for the ranges that serve it. Otherwise it is for the main Raft group.
-    - `max_index` is set when the request is divided among several Raft groups (`KeyRead`). Each group then replies even though it
-      serves only some of the keys.
-    - `start_time` is set if the recorder has no index from which it could continue. The reply is then a loss, and its index is
-      the one from which to request the changes since that time.
+    - If `is_part` is set, the request has a single prefix and goes to the ranges that serve it. Otherwise it goes to the main
+      Raft group.
+    - `max_index` is set when the request is fanned out to several Raft groups (see `KeyRead`). Each group then replies even
+      though it serves only some of the keys.
+    - `start_time` is set if the recorder has no index to resume from. The reply is then a loss, and its index tells the recorder
+      where to resume in order to get the changes since that time.
     """
 
     prefixes: list[str] = always(new_list)
@@ -218,13 +225,13 @@ class KeyChangesRequest(QueryOptions, frozen=True, kw_only=True):
 
 
 class KeyChanges(ChangesReply, frozen=True, kw_only=True):
-    """Versions of keys up to `index`, oldest first.
+    """Key versions up to `index`, oldest first.
 
-    `excluded` has the prefixes whose keys are left out, because other Raft groups serve them. `last_move` is the index of the
-    latest move of keys after the request's index, or 0 if there was none.
+    `excluded` lists the prefixes that were omitted because other Raft groups serve them. `last_move` is the index of the latest
+    move after the requested index, or 0 if there was none.
 
-    A loss usually has no rows, but one with the reason `KEYS_MOVED` may have some. For each of their keys, they are the next
-    versions after the request's index, so the recorder can store them. Later versions up to `index` may still be missing.
+    A loss normally has no rows, but a `KEYS_MOVED` loss may have some. The recorder can store them, because they directly follow
+    each key's state at the requested index. Later versions up to `index` may still be missing.
     """
 
     rows: list[KeyRow] = always(new_list)
@@ -233,9 +240,9 @@ class KeyChanges(ChangesReply, frozen=True, kw_only=True):
 
 
 class KeyValuesRequest(QueryOptions, frozen=True, kw_only=True):
-    """Query for the keys under `prefix` as they were at `state_index`, beginning with the key `start`.
+    """Query for the keys under `prefix` as of `state_index`, starting at the key `start`.
 
-    With `is_part`, the request is for the range that serves the first key, and otherwise for the main Raft group.
+    If `is_part` is set, the request goes to the range that serves the first key. Otherwise it goes to the main Raft group.
     """
 
     prefix: str = ""
@@ -245,10 +252,10 @@ class KeyValuesRequest(QueryOptions, frozen=True, kw_only=True):
 
 
 class KeyValues(ChangesReply, frozen=True, kw_only=True):
-    """Page of keys in sorted order. `next_key` is the start of the next page, or empty on the last page.
+    """Page of keys in sorted order. `next_key` is where the next page starts, and is empty on the last page.
 
-    If `loss` is set, the server could not reconstruct the requested state, and the page has the current values. `excluded` has
-    the prefixes whose keys are left out, because other Raft groups serve them.
+    If `loss` is set, the server could not reconstruct the requested state and returned the current values instead. `excluded`
+    lists the prefixes that were omitted because other Raft groups serve them.
     """
 
     rows: list[KeyRow] = always(new_list)
@@ -262,27 +269,27 @@ HISTORY_KEY_CHANGES: Final = Method("History.KeyChanges", KeyChangesRequest, Key
 HISTORY_KEY_VALUES: Final = Method("History.KeyValues", KeyValuesRequest, KeyValues)
 SERVER_KEY_CHANGES: Final = Method("History.ServerKeyChanges", KeyChangesRequest, KeyChanges, servers_only=True)
 SERVER_KEY_VALUES: Final = Method("History.ServerKeyValues", KeyValuesRequest, KeyValues, servers_only=True)
-"""A recorder on a server has no token, so it reads the keys of other Raft groups with the two `SERVER_` methods."""
+"""A recorder on a server has no token, so it uses the two `SERVER_` methods to read keys from other Raft groups."""
 
 
 def get_part(request: KeyChangesRequest) -> str | None:
-    """Return the prefix by which a request is routed to ranges, or None if it is for the main Raft group."""
+    """Return the prefix used to route a request to ranges, or None if the request is for the main Raft group."""
     return request.prefixes[0] if request.is_part and request.prefixes else None
 
 
 def get_page_start(request: KeyValuesRequest) -> str | None:
-    """Return the first key of the requested page, by which it is routed to a range, or None if it is for the main Raft group."""
+    """Return the key used to route a request to a range (the start of the page), or None if it is for the main Raft group."""
     return max(request.prefix, request.start) if request.is_part else None
 
 
 def merge_key_changes(request: KeyChangesRequest, replies: list[KeyChanges]) -> KeyChanges:
-    """Combine the replies of several Raft groups into one reply, which ends at the index that all of them have reached.
+    """Merge the replies from several Raft groups into one that ends at the highest index that all of them have reached.
 
-    If any reply is a loss, the result is a loss too.
+    If any reply is a loss, so is the result.
     """
     rows = merge(*(reply.rows for reply in replies), key=lambda row: row.time)
     if losses := [reply.loss for reply in replies if reply.loss]:
-        # The groups record one move at different indexes. Keys that have not moved may have versions at these indexes too.
+        # Each group records the same move at a different index. Keys that did not move may also have versions at those indexes.
         index = min(request.max_index, max(reply.index if reply.loss else reply.last_move for reply in replies))
         is_move = set(losses) == {Reason.KEYS_MOVED.value}
         return KeyChanges(index=index, loss=losses[0], rows=[row for row in rows if is_move and row.state_index <= index])

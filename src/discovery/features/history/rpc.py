@@ -1,4 +1,4 @@
-"""RPC methods of the history."""
+"""Registration of the history's RPC endpoints."""
 
 from discovery.server.context import GroupContext, ServerContext
 

@@ -1,6 +1,6 @@
-"""Requests and replies for reading a history, and the records, command and RPC methods for erasures.
+"""Request and reply types for history queries, and the records, Raft command and RPC methods for erasures.
 
-Consul has none of them. `erasures.py` explains erasures, and `records.py` has the methods by which a history is recorded.
+None of these exist in Consul. `erasures.py` explains erasures, and `records.py` defines the RPC methods used for recording.
 """
 
 from typing import Final
@@ -15,25 +15,28 @@ from discovery.syntax.field_names import always, new_list
 
 GAPS: Final = "gaps"
 HEALTH: Final = "health"
-"""Name of the table that summarizes a service's health. It is computed from `checks` and `catalog`, and has a single page."""
+"""Name of the virtual table that summarizes a service's health.
+
+It is computed from `checks` and `catalog`, and is not paginated.
+"""
 REGISTERED: Final = "registered"
 CHECK_STATE: Final = """CASE WHEN status != 'passing' AND action != 'deleted' THEN
     CASE WHEN check_id = '_node_maintenance' OR check_id GLOB '_service_maintenance:*' THEN 'maintenance'
     WHEN status = 'critical' THEN status ELSE 'warning' END
 END"""
-"""SQL for the problem that a check's row means for its instance or node: `maintenance`, `critical`, `warning`, or NULL for none.
+"""SQL expression for the problem that a check row indicates: `maintenance`, `critical`, `warning`, or NULL if there is none.
 
-Both SQLite and the feature `sql` evaluate it.
+It must be valid both in SQLite and in the `sql` feature.
 """
 MAX_START_SECONDS: Final = 60
-"""Maximum time for which a new check without a result counts as starting.
+"""Maximum time for which a new check without a result is considered to be starting.
 
-After a longer time, the check has probably had a critical result. That adds no row, because a new check is already critical.
+After that, the check has probably run and failed. Such a failure adds no row, because a new check is already critical.
 """
 AWAITS_RESULT: Final = f"action = 'created' AND coalesce(output, '') = '' AND {CHECK_STATE} = 'critical'"
-"""SQL that is true for the row of a new check without a result.
+"""SQL condition that matches the row of a new check that has no result yet.
 
-Such a row counts as a start, not as a failure, if the same change has created the check's instance, and the check's next row
+Such a row counts as starting rather than failing if the check was created in the same change as its instance, and its next row
 follows within `MAX_START_SECONDS`.
 """
 MAX_ROWS: Final = 10_000
@@ -41,14 +44,14 @@ MAX_ROWS: Final = 10_000
 
 
 class HistoryRequest(Request, frozen=True, kw_only=True):
-    """Query for one page of a table. Empty filters select all rows. `since` and `until` are microseconds since 1970."""
+    """Query for one page of a table. Empty filters match all rows. `since` and `until` are Unix times in microseconds."""
 
     table: str = ""
     service: str = ""
     service_id: str = ""
     node: str = ""
     with_node_checks: bool = False
-    """Whether to add the checks of the nodes on which the selected instances run."""
+    """Whether to include the node checks of the nodes that run the selected instances."""
     only_maintenance: bool = False
     key: str = ""
     prefix: str = ""
@@ -58,35 +61,35 @@ class HistoryRequest(Request, frozen=True, kw_only=True):
     since: int | None = None
     until: int | None = None
     with_start: bool = False
-    """Whether to add the rows with the state at the time `since`."""
+    """Whether to include the older rows that were still current at the time `since`."""
     limit: int = MAX_ROWS
     is_ascending: bool = False
     cursor: str = ""
     agent: str = ""
-    """Name of the only agent that may reply."""
+    """Name of the agent whose history to read, or empty for any agent."""
     forwarded: bool = False
-    """Whether another server has forwarded the request, so that the receiver must not forward it again."""
+    """Whether another server forwarded this request. If so, the receiver must not forward it again."""
 
     @property
     def preferred_agent(self) -> str:
-        """Name of the agent whose history the client has read so far. A cursor ends with it, after the first dot."""
+        """Name of the agent to try first: `agent`, or else the agent that issued the cursor (the part after its first dot)."""
         return self.agent or self.cursor.partition(".")[2]
 
     @property
     def required_agent(self) -> str:
-        """Name of the only agent that may reply, or an empty text if any agent may.
+        """Name of the only agent that may reply, or an empty string if any agent may.
 
-        A cursor requires its own agent, unless the client reads oldest first. Such a client can start again with another agent's
-        history.
+        A cursor normally pins the request to the agent that issued it. The exception is a client that reads oldest first, because
+        it can start over with another agent's history.
         """
         return self.agent if self.is_ascending else self.preferred_agent
 
 
 class HistoryReply(Record, frozen=True, kw_only=True):
-    """Page of the history of the agent `node`. `node` is empty if no history was found.
+    """One page of the history recorded by the agent `node`. `node` is empty if no history was found.
 
-    `rows` is a list in JSON, so that servers and agents pass it on without decoding it. `unreachable` has the servers that may
-    have a history, but did not reply. `HistoryPage` in `http.py` explains the other fields.
+    `rows` is a JSON-encoded list, so that servers and agents can forward it without decoding it. `unreachable` lists the servers
+    that may have a history but did not reply. See `HistoryPage` in `http.py` for the other fields.
     """
 
     node: str = ""
@@ -102,9 +105,9 @@ class HistoryReply(Record, frozen=True, kw_only=True):
 
 
 class ChangeAuthor(Record, frozen=True):
-    """Token that made a change, with its description at that time, and the agent that received the request.
+    """Author of a change: the token, its description at the time, and the agent that received the request.
 
-    Unknown fields are empty.
+    A field is empty if its value is unknown.
     """
 
     accessor_id: str
@@ -113,7 +116,7 @@ class ChangeAuthor(Record, frozen=True):
 
 
 class CheckTransition(Record, frozen=True):
-    """Transition of a check. `old_status` is empty for a new check, and `status` for a removed one."""
+    """Status change of a check. `old_status` is empty for a new check, and `status` is empty for a deleted one."""
 
     time: str
     sequence: int
@@ -130,7 +133,7 @@ class CheckTransition(Record, frozen=True):
 
 
 class CatalogChange(Record, frozen=True):
-    """Change of a node or of an instance of a service."""
+    """Change to a node or a service instance."""
 
     time: str
     sequence: int
@@ -144,7 +147,7 @@ class CatalogChange(Record, frozen=True):
 
 
 class KeyVersion(Record, frozen=True):
-    """Version of a key. If `after_gap` is true, versions directly before it may be missing."""
+    """Version of a key. If `after_gap` is true, the versions immediately before this one may be missing."""
 
     time: str
     sequence: int
@@ -158,7 +161,7 @@ class KeyVersion(Record, frozen=True):
 
 
 class ObjectChange(Record, frozen=True):
-    """Change of a config entry, an intention from `source` to `name`, an ACL object, a prepared query or a session."""
+    """Change to a config entry, an ACL object, a prepared query, a session, or an intention from `source` to `name`."""
 
     time: str
     sequence: int
@@ -171,11 +174,15 @@ class ObjectChange(Record, frozen=True):
 
 
 class HealthPeriod(Record, frozen=True):
-    """Period in which an instance, or a node if `service_id` is empty, had a state. `end_time` is empty while it lasts.
+    """Period during which an instance was in one state. If `service_id` is empty, the period describes a node.
 
-    `state` is `critical`, `warning`, `maintenance`, `deregistered`, `starting` for the wait of a new instance for its first
-    check, or `registered` for the time from the first registration to the end of the last. If `count` is above 1, the period
-    combines that many short ones, and the state did not last throughout.
+    `end_time` is empty if the period is ongoing. `state` is one of:
+
+    - `critical`, `warning`, `maintenance` or `deregistered`.
+    - `starting`: a new instance is waiting for its first check result.
+    - `registered`: the whole time from the first registration to the end of the last one.
+
+    A `count` above 1 means that this many short periods were merged, so the state was intermittent.
     """
 
     node: str
@@ -203,7 +210,7 @@ HISTORY_READ: Final = Method("History.Read", HistoryRequest, HistoryReply)
 
 
 class Erasure(msgspec.Struct, frozen=True):
-    """Order to remove the recorded values of a key, or of all keys under a prefix. Each recorder executes each `id` once."""
+    """Instruction to erase the recorded values of a key, or of all keys under a prefix. A recorder executes each `id` once."""
 
     id: str
     key: str
@@ -217,7 +224,10 @@ class Erasure(msgspec.Struct, frozen=True):
 
 
 class KeyRecorder(msgspec.Struct, frozen=True):
-    """Agent whose history may have values of keys under `prefixes`. `digest` identifies the erasures that it has executed."""
+    """Report from an agent whose history may contain values of keys under `prefixes`.
+
+    `digest` identifies the set of erasures that the agent has executed.
+    """
 
     node: str
     prefixes: tuple[str, ...]
@@ -225,9 +235,9 @@ class KeyRecorder(msgspec.Struct, frozen=True):
 
 
 class ErasureChange(Command[None], tag=140, frozen=True):
-    """Log command that removes and adds reports of recorders, or stores an erasure.
+    """Raft command that removes and adds recorder reports, and optionally stores an erasure.
 
-    `erasure` replaces an earlier erasure of the same key or prefix.
+    `erasure` replaces any earlier erasure of the same key or prefix.
     """
 
     removed: list[KeyRecorder]
@@ -238,8 +248,8 @@ class ErasureChange(Command[None], tag=140, frozen=True):
 class EraseRequest(Request, frozen=True, kw_only=True):
     """Request to erase the recorded values of a key or a prefix.
 
-    `forgotten` names agents whose history no longer exists, so that they do not stay pending. With `is_check`, the request only
-    returns the status of an earlier erasure.
+    `forgotten` lists agents whose history no longer exists, so that the erasure stops waiting for them. If `is_check` is set, the
+    request changes nothing and returns the status of an earlier erasure.
     """
 
     key: str = ""
@@ -249,22 +259,23 @@ class EraseRequest(Request, frozen=True, kw_only=True):
 
 
 class ErasureStatus(Record, frozen=True):
-    """Agents that record the keys of an erasure. Those in `pending` may still have the values, and show them."""
+    """Progress of an erasure on the agents that record its keys. Agents in `pending` may still store and serve the values."""
 
     erased: list[str] = always(new_list)
     pending: list[str] = always(new_list)
 
 
 class ErasuresRequest(QueryOptions, frozen=True, kw_only=True):
-    """Report of a recorder to the leader, and query for the erasures that concern its `prefixes`.
+    """A recorder's report to the leader, combined with a blocking query for the erasures that affect its `prefixes`.
 
-    `digest` identifies the erasures that the recorder has executed. The query waits up to `max_query_time` until there are
-    others.
+    `digest` identifies the erasures that the recorder has executed. If there are no new ones, the query blocks for up to
+    `max_query_time`.
 
-    The report replaces the earlier reports of `node`, except those whose prefixes are in `kept`. The server sets that field.
+    The report replaces the earlier reports from `node`, except those whose prefixes are listed in `kept`. The server fills in
+    `kept`.
 
-    A report that changes the state needs `node:write`. The history's token usually only reads, so the agent also sends its own
-    token as `node_token`.
+    A report that changes the replicated state requires `node:write`. The history token is usually read-only, so the agent also
+    sends its own token as `node_token`.
     """
 
     node: str = ""
@@ -275,7 +286,7 @@ class ErasuresRequest(QueryOptions, frozen=True, kw_only=True):
 
 
 class Erasures(QueryMeta, frozen=True, kw_only=True):
-    """All erasures that concern a recorder, and their digest. The list is left empty if the request had the same digest."""
+    """All erasures that affect a recorder, and their digest. The list is empty if the digest matches the one in the request."""
 
     digest: str = ""
     erasures: list[Erasure] = always(new_list)

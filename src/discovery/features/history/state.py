@@ -1,4 +1,4 @@
-"""Replicated state of the history: the erasures, and the agents that must execute them. `erasures.py` explains both."""
+"""Replicated state of the history: the erasures, and the agents that must execute them. See `erasures.py`."""
 
 import hashlib
 from collections.abc import Iterable, Iterator, Mapping
@@ -16,10 +16,10 @@ ERASURES: Final[Topic] = ("history-erasures",)
 
 
 class State(FeatureState):
-    """Tables of the erasures and of the recorders' reports.
+    """Tables of erasures and recorder reports.
 
-    Erasures never expire, because a stopped recorder may return at any time. Older servers skip both tables, so a change only
-    wakes the watches, and stores no index in the core's `Topics`.
+    Erasures never expire, because a stopped recorder may come back at any time. Older servers skip both tables, so a change only
+    wakes up watchers and does not store an index in the core's `Topics`.
     """
 
     def __init__(self, core: CoreTables) -> None:
@@ -37,7 +37,7 @@ class State(FeatureState):
         }
 
     def take_over(self, replaced: Self, unix_seconds: float) -> Iterator[None]:
-        """Keep both tables of the replaced state, because a restore does not change the recorders' files."""
+        """Carry both tables over from the replaced state, because a restore does not affect the recorders' files."""
         self.erasures.load(replaced.erasures.rows)
         self.recorders.load(replaced.recorders.rows)
         return iter(())
@@ -52,7 +52,7 @@ class State(FeatureState):
             self.changes.topics.append(ERASURES)
 
     def list_erasures(self, prefixes: tuple[str, ...]) -> list[Erasure]:
-        """Return the erasures that concern any key under `prefixes`."""
+        """Return the erasures that affect any key under `prefixes`."""
         return [erasure for erasure in self.erasures.rows.values() if erasure.overlaps(prefixes)]
 
     def list_recorders(self, node: str) -> list[KeyRecorder]:
@@ -60,7 +60,7 @@ class State(FeatureState):
 
 
 def compute_digest(erasures: Iterable[Erasure]) -> str:
-    """Return a text that identifies a set of erasures. It is empty for none."""
+    """Return a hash that identifies a set of erasures, or an empty string for the empty set."""
     ids = " ".join(sorted(erasure.id for erasure in erasures))
     return ids and hashlib.sha256(ids.encode()).hexdigest()
 

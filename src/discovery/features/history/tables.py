@@ -1,18 +1,18 @@
-"""Tables of the history's SQLite file.
+"""Schema of the history's SQLite file.
 
-An *item* is one check, node, service instance or key. Each row of the tables `checks`, `catalog` and `kv` has the state of an
-item from `time` until `ended`, which is the time of the item's next row. Times are Unix times in microseconds. For example:
+An *item* is one check, node, service instance or key. Each row in the `checks`, `catalog` and `kv` tables holds an item's state
+from `time` until `ended`, which is the time of the item's next row. Times are Unix times in microseconds. For example:
 
-1. A check is created as passing at 10:00. Its row has `time` 10:00 and `ended` `FOREVER`.
-2. It becomes critical at 10:30. A trigger sets `ended` of the first row to 10:30 when the second row is inserted.
-3. A query for the period from 10:15 to 11:00 selects `ended >= 10:15 AND time <= 11:00`. It gets both rows, so it also knows the
-   state at the start of the period.
+1. A check is created as passing at 10:00. In its row, `time` is 10:00 and `ended` is `FOREVER`.
+2. The check turns critical at 10:30. When the second row is inserted, a trigger sets the first row's `ended` to 10:30.
+3. A query for 10:15 to 11:00 selects `ended >= 10:15 AND time <= 11:00`. This matches both rows, so the result includes the state
+   at the start of the period.
 
-Old rows are removed in the order of `ended`, so the current state of an item remains however old it is. A deletion and a row of
-`objects` describe only an event, and end at their own time. Columns whose names end in `_key` have names in lower case.
+Rows expire by `ended`, so an item's current state is kept no matter how old it is. Deletions and `objects` rows describe an event
+rather than a state, so their `ended` equals their `time`. Columns ending in `_key` hold lowercase copies of names.
 
-SQLite does not detect corrupt content, so each row of `kv` has a `checksum`. Rows from releases without that column have none,
-and are not checked.
+SQLite does not detect corrupt data, so each `kv` row has a `checksum`. Rows written by releases that predate this column have no
+checksum and are not verified.
 """
 
 import sqlite3
@@ -28,9 +28,9 @@ from .records import CATALOG, CHECKS, DELETED, KV, OBJECTS, CatalogRow, CheckRow
 
 FORMAT_VERSION: Final = 2
 FOREVER: Final = 2**62
-"""Value of `ended` in the row with the current state of an item."""
+"""Value of `ended` in the row that holds an item's current state."""
 PROTECTED_VERSIONS: Final = 2
-"""Number of versions that a key retains when it changes so often that it loses versions early. A rollback needs two."""
+"""Minimum number of versions to keep when a frequently changed key is trimmed to free up space. A rollback needs two."""
 
 ROW_TYPES: Final[dict[str, type[Row]]] = {CHECKS: CheckRow, CATALOG: CatalogRow, KV: KeyRow, OBJECTS: ObjectRow}
 _ROW_OVERHEAD_BYTES: Final = 200
@@ -38,7 +38,7 @@ _NAMES: Final = """node TEXT, service TEXT, service_id TEXT,
     item TEXT, node_key TEXT, service_key TEXT, service_id_key TEXT"""
 _AUTHOR: Final = ("author_accessor", "author_description", "author_agent")
 _ADDED_COLUMNS: Final = ((KV, "checksum", "INTEGER"), *((CATALOG, name, "TEXT DEFAULT ''") for name in _AUTHOR))
-"""Table, name and type of each column that the files of earlier releases do not have."""
+"""Table, name and type of each column that is missing from files created by earlier releases."""
 _COLUMNS: Final = {
     OBJECTS: "item TEXT, kind TEXT, name TEXT, source TEXT, name_key TEXT",
     CHECKS: f"{_NAMES}, check_id TEXT, old_status TEXT, status TEXT, output TEXT",
@@ -47,13 +47,13 @@ _COLUMNS: Final = {
     KV: "key TEXT, flags TEXT, value BLOB, previous_index INTEGER",
 }
 _NAME_INDEXES: Final = ("node_key", "service_key", "service_id_key", "service_key, ended", "node_key, ended")
-"""Indexes for searches by name. SQLite appends `id` to each index, so equal names are in the order of their rows."""
+"""Indexes for lookups by name. SQLite appends `id` to every index, so rows with the same name are in insertion order."""
 _INDEXES: Final = {CHECKS: _NAME_INDEXES, CATALOG: _NAME_INDEXES, KV: ("key",), OBJECTS: ("name_key",)}
 _CHECKED_COLUMNS: Final = (
     *("key", "value", "flags", "state_index", "action", "time", "clock_offset"),
     *_AUTHOR,
 )
-"""Columns of `kv` that the checksum covers. The others change after the insertion, or are not shown."""
+"""The `kv` columns that the checksum covers. The other columns either change after insertion or are never shown."""
 
 _OTHER_TABLES: Final = """
 CREATE TABLE meta (name TEXT PRIMARY KEY, value);
@@ -95,7 +95,7 @@ END;
 
 
 def build_script() -> str:
-    """Return the statements that create all tables in one transaction."""
+    """Return the SQL script that creates all tables in one transaction."""
     parts = [_OTHER_TABLES]
     for name, columns in _COLUMNS.items():
         all_columns = columns if name == CATALOG else ", ".join([*(f"{each} TEXT" for each in _AUTHOR), columns])
@@ -109,9 +109,9 @@ def build_script() -> str:
 
 
 def add_columns(connection: sqlite3.Connection) -> None:
-    """Add the columns that the file does not have.
+    """Add any columns that are missing from the file.
 
-    The format version does not change, so that earlier releases can still use the file.
+    This leaves the format version unchanged, so that earlier releases can still use the file.
     """
     for table, name, kind in _ADDED_COLUMNS:
         if not connection.execute("SELECT 1 FROM pragma_table_info(?) WHERE name = ?", [table, name]).fetchone():
@@ -126,25 +126,25 @@ def _compute_checksum(columns: Iterable[bytes]) -> int:
 
 
 def find_damaged_versions(connection: sqlite3.Connection, ids: Sequence[int], key: str) -> dict[int, str]:
-    """Verify the rows of `kv` with these `ids`, and return the key of each corrupt row by its id.
+    """Verify the `kv` rows with these `ids`, and return a map from the id of each corrupt row to its key.
 
-    `key` is the key that all rows are expected to have, or empty if they were not selected by one key.
+    `key` is the key that every row should have, or empty if the query was not for a single key.
     """
-    # Corrupt columns may have any type and invalid UTF-8, which only `hex` accepts.
+    # A corrupt column can have any type or contain invalid UTF-8. Only `hex` can read such values safely.
     columns = ",".join(f"hex({name})" for name in ("checksum", *_CHECKED_COLUMNS))
     statement = f"SELECT json_group_array(json_array(id, {columns})) FROM {KV} WHERE id IN (SELECT value FROM json_each(?))"
     (text,) = connection.execute(statement, [str(list(ids))]).fetchone()
     damaged = {}
     for row_id, *encoded in msgspec.json.decode(text):
         checksum, *content = map(bytes.fromhex, encoded)
-        # A corrupt index of SQLite can lead to an intact row of another key.
+        # Also compare the key, because a corrupt SQLite index can point to an intact row of a different key.
         if checksum not in (b"", b"%d" % _compute_checksum(content)) or (key and key.encode() != content[0]):
             damaged[row_id] = key or content[0].decode(errors="replace")
     return damaged
 
 
 def estimate_bytes(row: Row) -> int:
-    """Return the approximate space that a row needs. Names are repeated in columns and indexes."""
+    """Return a row's approximate size on disk. Names count several times, because columns and indexes repeat them."""
     author = row.author_accessor + row.author_description + row.author_agent
     return _estimate_content_bytes(row) + len(author.encode())
 
@@ -159,7 +159,7 @@ def _estimate_content_bytes(row: Row) -> int:
 
 
 def insert(connection: sqlite3.Connection, table: str, rows: Sequence[Row]) -> None:
-    """Add rows with as few statements as possible, because the thread must wait for Python's global lock after each statement."""
+    """Insert rows with as few statements as possible, because the thread has to reacquire the GIL after each statement."""
     records = [_to_columns(row) for row in rows]
     names = list(records[0])
     count = connection.getlimit(sqlite3.SQLITE_LIMIT_VARIABLE_NUMBER) // len(names)
@@ -184,12 +184,12 @@ def _to_columns(row: Row) -> dict[str, object]:
 
 
 def select_present(connection: sqlite3.Connection, table: str, condition: str = "1", *parameters: object) -> Iterator[Any]:
-    """Yield the row with the current state of each item that exists and meets an SQL condition."""
+    """Yield the current row of each existing item that matches an SQL condition."""
     return _select(connection, table, f"INDEXED BY {table}_present WHERE ended = {FOREVER} AND {condition}", parameters)
 
 
 def select_newest_keys(connection: sqlite3.Connection, rows: Sequence[Row]) -> Iterator[KeyRow]:
-    """Yield the newest stored row for each key that occurs in `rows`, even if that row is a deletion."""
+    """Yield the newest stored row for each key in `rows`, even if that row is a deletion."""
     keys = ",".join(["(?)"] * len(rows))
     ids = f"SELECT (SELECT max(id) FROM {KV} WHERE key = column1) FROM (VALUES {keys})"
     return _select(connection, KV, f"WHERE id IN ({ids})", [row.item for row in rows])

@@ -1,4 +1,4 @@
-"""Errors and warnings for the block `history` of the configuration."""
+"""Validation of the `history` configuration block."""
 
 from collections.abc import Iterator
 from typing import Final
@@ -20,7 +20,7 @@ def validate(options: Options, errors: ErrorCollector) -> None:
         errors.add(f"history.max_bytes cannot be {history.max_bytes}. Must be at least {_MIN_BYTES}", "history.max_bytes")
     for prefix in history.kv_prefixes:
         if prefix.startswith("/"):
-            errors.add(f'history.kv_prefixes has "{prefix}", but keys do not begin with "/". Remove it', "history.kv_prefixes")
+            errors.add(f'history.kv_prefixes entry "{prefix}" must not begin with "/". Remove the slash', "history.kv_prefixes")
 
 
 def find_warnings(options: Options, settings: Settings) -> Iterator[str]:

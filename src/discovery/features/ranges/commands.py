@@ -292,7 +292,7 @@ def _confirm(args: Arguments) -> None:
     if args.flag(_CONFIRMATION):
         return
     if is_json(args):
-        raise CommandError("Error recovering range: -format=json allows no confirmation, so -yes is required")
+        raise CommandError("Error recovering range: -format=json cannot prompt for confirmation, so -yes is required")
     print(f'Type "{_CONFIRMATION}" if the lost replicas will never return: ', end="", flush=True)
     if sys.stdin.readline().strip() != _CONFIRMATION:
         raise CommandError("Nothing was changed")

@@ -136,7 +136,7 @@ def test_rollback_keeps_a_change_during_the_review(
         write(agent, key, value)
     assert run(agent, "kv", "rollback", key, stdin="no\n").err == "Nothing was changed\n"
     assert "In a script, set -yes" in run(agent, "kv", "rollback", key).err
-    assert "changed the key meanwhile" in run(agent, "kv", "rollback", key, stdin=SlowOperator()).err
+    assert "changed the key after it was read" in run(agent, "kv", "rollback", key, stdin=SlowOperator()).err
     assert agent.get(key) == b"other"
 
 

@@ -93,7 +93,7 @@ async def test_too_many_periods_are_refused_instead_of_cut(monkeypatch: pytest.M
     monkeypatch.setattr(health, "MAX_ROWS", 1)
     rig = Rig()
     await rig.add(CATALOG, registration(1), registration(2, "n2"))
-    with pytest.raises(InvalidRequest, match="Select a shorter one"):
+    with pytest.raises(InvalidRequest, match="Select a shorter period"):
         await read(rig)
 
 

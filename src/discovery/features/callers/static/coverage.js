@@ -47,7 +47,8 @@ export function Coverage({ answer: { From, To, Lacking, Hidden, Truncated } }) {
       ${hasOnlyGaps && html`<p>It is complete since ${formatTime(latest[0].To)}.</p>`}
       ${warnings.map((text) => html`<p class="warning"><${Shape} state="warning" /> ${text}</p>`)}
       <p class="quiet">
-        Behind a forwarding resolver, the caller is that resolver's machine. A client that caches an address makes no further lookups.
+        Behind a forwarding resolver, the caller is that resolver's machine.
+        A client that caches an address makes no further lookups.
       </p>
     </div>`;
 }

@@ -1,1 +1,1 @@
-"""`history`, `kv history` and `kv rollback`."""
+"""The `history`, `kv history` and `kv rollback` commands."""

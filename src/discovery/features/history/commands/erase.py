@@ -1,4 +1,4 @@
-"""`history erase`: removes the recorded values of keys from the histories of all agents."""
+"""The `history erase` command, which erases recorded key values from every agent's history."""
 
 import sys
 import time
@@ -17,7 +17,9 @@ from .versions import parse_key
 
 _PATH: Final = "/v1/history/erasure"
 _POLL_SECONDS: Final = 0.2
-_PRESENT_VALUES: Final = "The current value of a key remains, and is recorded again. Replace or delete a secret first."
+_PRESENT_VALUES: Final = (
+    "A key's current value is kept and recorded again. Overwrite or delete the key first, and rotate any leaked secret."
+)
 
 
 def _erase(args: Arguments) -> None:
@@ -42,28 +44,28 @@ def _erase(args: Arguments) -> None:
     deadline = time.monotonic() + args.duration("wait") / 1e9
     while status["Pending"] and time.monotonic() < deadline:
         time.sleep(_POLL_SECONDS)
-        with error_context("Error! The erasure is stored, but its result is not known. Run the command with -check. Cause"):
+        with error_context("Error! The erasure was accepted, but its status is unknown. Run the command with -check. Cause"):
             status = client.get(_PATH, params).json()
     if status["Pending"]:
         raise CommandError(
-            f"Error! These agents may still have the values, and show them: {escape_unprintable(', '.join(status['Pending']))}\n"
-            "Each erases them when its history reaches the servers. Start it or read its log, and run the command with -check.\n"
-            "If its files history.db* no longer exist, run the command with -forget=NODE."
+            f"Error! These agents may still store and serve the values: {escape_unprintable(', '.join(status['Pending']))}\n"
+            "Each agent erases them once it reaches the servers. Start it or check its log, then run the command with -check.\n"
+            "If its history.db* files no longer exist, run the command with -forget=NODE."
         )
     names = escape_unprintable(", ".join(status["Erased"]))
     text = f"Success! Erased the recorded values of {subject} on: {names}\n{_PRESENT_VALUES}"
     if key.endswith("/") and not is_prefix:
-        text += "\nThe keys under it were not erased. For those, run the command with -recurse."
+        text += "\nThe keys under it were not erased. To erase them, run the command with -recurse."
     print_result(args, text if names else f"No agent of this datacenter records {subject}.", status)
 
 
 def _confirm(args: Arguments, subject: str) -> None:
     if is_json(args):
-        raise CommandError("Error! -format=json allows no confirmation, so -yes is required")
+        raise CommandError("Error! -format=json cannot prompt for confirmation, so -yes is required")
     print(f"This erases the recorded values of {subject} on all agents of the datacenter, and cannot be undone.")
     print(f'{_PRESENT_VALUES}\nType "yes" to erase them: ', end="", flush=True)
     if not (answer := sys.stdin.readline()):
-        raise CommandError("\nError! The input has ended without an answer. In a script, set -yes. Nothing was erased.")
+        raise CommandError("\nError! No confirmation was received. In a script, set -yes. Nothing was erased.")
     if answer.strip() != "yes":
         raise CommandError("Nothing was erased")
 
@@ -78,9 +80,9 @@ ERASE: Final = Action(
         Flag("recurse", FlagType.BOOL, 'Whether KEY is a prefix. "/" stands for all keys.'),
         Flag("yes", FlagType.BOOL, "Whether to skip the confirmation."),
         Flag("wait", FlagType.DURATION, "Time to wait until all agents have erased the values.", default=Duration.parse("30s")),
-        Flag("check", FlagType.BOOL, "Whether to only wait for an earlier erasure of the same key or prefix."),
+        Flag("check", FlagType.BOOL, "Whether to wait for an earlier erasure of the same key or prefix instead of starting one."),
         Flag("forget", FlagType.LIST, "Agent whose history no longer exists. May be repeated.", metavar="node"),
     ),
-    "Fails and names the agents that have not erased the values in time. These erase them later by themselves.",
+    "If some agents do not erase the values in time, the command fails and lists them. They catch up automatically later.",
     examples=("app/password",),
 )

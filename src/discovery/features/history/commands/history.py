@@ -1,4 +1,4 @@
-"""`history`: recorded changes, newest first."""
+"""The `history` commands, which list recorded changes, newest first."""
 
 from typing import Final
 
@@ -31,7 +31,7 @@ def _show_all(args: Arguments) -> None:
 
 def _show_service(args: Arguments) -> None:
     filters = {"service": _parse_name(args), "service-id": args.text("id"), "node": args.text("node")}
-    # An instance also fails with its node, so the checks of the node belong to its history.
+    # Include node checks, because an instance fails when its node does.
     _show_changes(args, filters, {"node-checks": True})
 
 
@@ -84,19 +84,19 @@ def _format_change(row: Row) -> tuple[str, ...]:
 
 HISTORY: Final = Group(
     "history",
-    "Shows earlier changes of services, nodes and checks",
+    "Shows past changes to services, nodes and checks",
     {
         "all": Action(
             "history all [options]",
-            "Shows the changes of all services, nodes, checks, recorded keys and objects",
+            "Shows changes to all services, nodes, checks, recorded keys and objects",
             _show_all,
             (
                 *LIST_FLAGS,
                 Flag(
                     "accessor",
                     FlagType.LIST,
-                    "Accessor of a token, which may be deleted. Shows only its changes and those of the tokens that it has "
-                    "created, and lists what still exists of them. May be repeated.",
+                    "Accessor ID of a current or deleted token. Shows only changes made by this token and by tokens that it "
+                    "created, and lists the affected items that still exist. May be repeated.",
                     metavar="id",
                     excludes=("until",),
                 ),
@@ -106,38 +106,38 @@ HISTORY: Final = Group(
         "erase": ERASE,
         "node": Action(
             "history node [options] NAME",
-            "Shows the changes of a node, its services and its checks",
+            "Shows changes to a node, its services and its checks",
             _show_node,
             LIST_FLAGS,
             examples=("-since=12h db1",),
         ),
         "objects": Action(
             "history objects [options]",
-            "Shows the changes of config entries, intentions, ACLs and prepared queries",
+            "Shows changes to config entries, intentions, ACLs and prepared queries",
             _show_objects,
             (
                 *LIST_FLAGS,
                 Flag(
                     "kind",
-                    help="Only kind to show, such as service-defaults, intention, policy or query. Sessions are shown only "
+                    help="Kind of object to show, such as service-defaults, intention, policy or query. Sessions are shown only "
                     "with -kind=session.",
                     refuses_empty=True,
                 ),
                 Flag(
                     "name",
-                    help="Only name to show. For an intention its destination, for a token its accessor.",
+                    help="Name of the object to show. Use the destination for an intention, and the accessor ID for a token.",
                     refuses_empty=True,
                 ),
             ),
         ),
         "service": Action(
             "history service [options] NAME",
-            "Shows the changes of a service, its checks and the checks of its nodes",
+            "Shows changes to a service, its checks and its nodes' checks",
             _show_service,
             (
                 *LIST_FLAGS,
-                Flag("id", help="ID of the only instance to show.", refuses_empty=True),
-                Flag("node", help="Node of the only instances to show.", refuses_empty=True),
+                Flag("id", help="ID of the instance to show.", refuses_empty=True),
+                Flag("node", help="Node whose instances to show.", refuses_empty=True),
             ),
             examples=("web",),
         ),

@@ -1,4 +1,4 @@
-"""`kv history`: recorded values of a key, newest first."""
+"""The `kv history` command, which lists a key's recorded values, newest first."""
 
 from itertools import chain, islice
 from typing import Final
@@ -31,6 +31,6 @@ KV_HISTORY: Final = Action(
     "Shows the earlier values of a key",
     _show_key,
     LIST_FLAGS,
-    "Long values are shortened. With -format=json they are complete, in base64.",
+    "Long values are truncated. Use -format=json to get the full values in base64.",
     examples=("app/port",),
 )

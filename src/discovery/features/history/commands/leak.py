@@ -1,10 +1,11 @@
-"""`history all -accessor`: what a token has changed, which of those items still exist, and what the history cannot tell.
+"""The `history all -accessor` report: what a token changed, which of those items still exist, and what may be missing.
 
-An operator runs it after a token has leaked. The cluster does not store who has created an item, so only the history knows that.
-The *selected tokens* are those of `-accessor`, and all tokens that they have created, directly or through others.
+An operator runs it after a token has leaked. The cluster does not store who created an item, so only the history can tell. The
+*selected tokens* are the tokens passed with `-accessor`, plus all tokens that they created, directly or indirectly.
 
-The command reads all rows of the period and filters them itself, for two reasons. It can then also list the items without a
-recorded creator. And if the operator passes a secret as an accessor by mistake, the secret reaches no URL and no log.
+The command reads every row in the period and filters on the client side, for two reasons. First, this lets it list the items that
+have no recorded creator. Second, if the operator passes a secret instead of an accessor by mistake, the secret never appears in a
+URL or a log.
 """
 
 import json
@@ -33,25 +34,25 @@ from .reader import Reader, Row
 from .timeline import describe_gap, format_time, merge, with_type
 
 _RANKS: Final = {"token": -2, "check": -1, SESSION_KIND: 1, "node": 2}
-"""Position of each kind in the list of items to remove. Other kinds have the rank 0.
+"""Sort order of each kind in the list of items to remove. Kinds that are not listed have rank 0.
 
-Tokens come first, because they could undo the other removals. Checks precede their instances, and nodes come last, so that no
-command names an item that an earlier command has already removed.
+Tokens come first, because they could be used to undo the other removals. Checks come before their instances and nodes come last,
+so that no command refers to an item that an earlier command has already removed.
 """
 _RENAMABLE: Final = {"policy": "policies", "role": "roles"}
-"""Kinds that can be renamed, each with its plural. The history records a new name as a modification under that name."""
+"""Kinds that can be renamed, mapped to their plurals. The history records a rename as a modification under the new name."""
 _MAX_EXAMPLES: Final = 5
 _LIMITS: Final = (
     "Keys are listed only under the history.kv_prefixes of {agent}.",
-    "Never recorded: what a token has read, which with acl:write includes the secrets of all tokens; its logins, events and "
-    "operator requests; changes of a check other than its status; the token of a deregistration or a check result at an agent.",
-    "An agent can hold instances and checks that the catalog does not have. After the token's deletion, "
-    "its log names them as blocked.",
+    "Never recorded: reads (with acl:write, these can include every token's secret); logins, events and operator requests; "
+    "check changes other than status; the token used to deregister or to update a check through an agent.",
+    "An agent can have instances and checks that are not in the catalog. After you delete the token, "
+    "the agent logs them as blocked.",
 )
 
 
 class _Item(NamedTuple):
-    """Identity of what a row describes. `scope` is the node of an instance or a check, or the source of an intention."""
+    """Identity of the item that a row describes. `scope` is the node of an instance or check, or the source of an intention."""
 
     kind: str
     name: str
@@ -64,7 +65,7 @@ class _Item(NamedTuple):
 
 
 class _State(NamedTuple):
-    """Current state of an item. `removal` is the command or the HTTP request that removes it."""
+    """Current state of an item. `removal` is the command or HTTP request that removes it."""
 
     details: str
     removal: str
@@ -72,25 +73,25 @@ class _State(NamedTuple):
 
 @dataclass(slots=True)
 class _Trace:
-    """Summary of an item's rows, from the newest back to the item's creation.
+    """Summary of an item's rows, built by walking from the newest row back to the item's creation.
 
-    `own` is the oldest of these rows that a selected token has caused. `is_complete` means that older rows no longer matter.
+    `own` is the oldest of these rows that was written by a selected token. `is_complete` means that older rows can be ignored.
     """
 
     is_deleted: bool
     is_complete: bool = False
     has_creator: bool = False
     is_synced: bool = False
-    """Whether a check was created together with its instance.
+    """Whether this is a check that was created together with its instance.
 
-    The recorded token may then not be its creator, because an agent registers all checks of an instance with the instance's
-    token.
+    If so, the recorded token may not be the real creator, because an agent registers all of an instance's checks with the
+    instance's token.
     """
     own: Row | None = None
 
 
 class TokenReport:
-    """Changes and remaining items of the selected tokens. The constructor reads them, and raises `CommandError`."""
+    """Report of the selected tokens' changes and remaining items. The constructor fetches the data, and raises `CommandError`."""
 
     def __init__(self, args: Arguments, reader: Reader) -> None:
         self._args = args
@@ -99,33 +100,35 @@ class TokenReport:
         self._traces: dict[_Item, _Trace] = {}
         self._existing: dict[_Item, _State] = {}
         self._listed_kinds: set[str] = set()
-        """Kinds of which `_existing` has all items. For the others, the last row tells whether an item exists."""
+        """Kinds for which `_existing` is complete. For other kinds, an item's newest row determines whether it exists."""
         self._expected: list[_Item] = []
         """Existing items that usually have a recorded creator."""
         self._unknown: list[str] = []
         self._renamed: dict[tuple[str, int], _Item] = {}
-        """Current identity of each policy and role, by its kind and the index of its creation."""
-        with error_context("Error listing the tokens, for which the command needs ACLs and acl:read"):
+        """Current identity of each policy and role, keyed by kind and create index."""
+        with error_context("Error listing tokens (this command requires ACLs and acl:read)"):
             tokens = decode_reply(self._client.get("/v1/acl/tokens"), list[AclToken])
         given = set(map(fold, args.texts("accessor")))
         if mistaken := [token.accessor_id for token in tokens if fold(token.secret_id) in given - {""}]:
-            raise CommandError(f"This is the secret of a token, not its accessor. Use -accessor={mistaken[0]}.")
+            raise CommandError(f"This is a token's secret, not its accessor ID. Use -accessor={mistaken[0]}.")
         try:
             objects = [row for row in reader.read("objects", {}) if row["Kind"] != SESSION_KIND]
         except CommandError as error:
-            raise CommandError(f"{error}\nOnly a history knows what a token has done, and only since it was enabled.") from None
+            raise CommandError(
+                f"{error}\nAuditing a token requires the history, and covers only the time since it was enabled."
+            ) from None
         self._add_renamable()
         self._created_instances: set[tuple[str, str, int]] = set()
         self._accessors = _add_descendants(given, objects)
         self.changes = self._read_changes(objects)
-        """Rows that the tokens have caused, newest first."""
+        """Rows written by the selected tokens, newest first."""
         self._read_existing(tokens)
         known = {item.name for item in (*self._existing, *self._traces) if item.kind == "token"}
         if missing := given - known - set(map(_get_accessor, self.changes)):
-            # The value may be a secret, so it is not repeated.
+            # Don't echo the value, because it may be a secret.
             problem = (
-                f"{len(missing)} of the {len(given)} values of -accessor is neither a current token nor in the history of "
-                f'{reader.agent}. "history objects -kind=token" lists the accessors of deleted tokens.'
+                f"{len(missing)} of the {len(given)} values of -accessor matched neither a current token nor one in the history "
+                f'of {reader.agent}. "history objects -kind=token" lists the accessors of deleted tokens.'
             )
             if missing == given:
                 raise CommandError(problem.replace("1 of the 1 values", "The value"))
@@ -141,7 +144,7 @@ class TokenReport:
         print("\nStill exists:" if self._remaining else "\nNothing that the history attributes to the token still exists.")
         for each in self._remaining:
             summary = f"{each['Item']}: {each['Action']} at {format_time(each['Time'])}; {each['Details']}".removesuffix("; ")
-            print(format_table([("", summary), ("", f"  {each['Removal'] or 'Check its content, and correct it.'}")]))
+            print(format_table([("", summary), ("", f"  {each['Removal'] or 'Review its content and correct it if needed.'}")]))
         print("\nWhat this list may be missing:")
         for line in self._unknown:
             print(f"  - {escape_unprintable(line)}")
@@ -157,12 +160,12 @@ class TokenReport:
             with_type("object", objects),
             with_type("object", read("objects", {"kind": SESSION_KIND})),
         ]
-        # The trace of a check needs the rows of its instance.
+        # Process the catalog first, because tracing a check requires its instance's rows.
         catalog, checks, *others = (list(self._follow(rows)) for rows in tables)
         return list(merge(checks, catalog, *others))
 
     def _follow(self, rows: Iterable[Row]) -> Iterator[Row]:
-        """Update the traces with rows that are sorted newest first, and yield those of the selected tokens."""
+        """Update the traces from `rows`, which must be newest first, and yield the rows written by the selected tokens."""
         for row in rows:
             action = row["Action"]
             is_own = _get_accessor(row) in self._accessors
@@ -195,7 +198,7 @@ class TokenReport:
             yield {**fields, "Action": row["Action"], "Time": row["Time"], "AccessorID": _get_accessor(row)}
 
     def _describe_removal(self, item: _Item) -> str:
-        """Return the command that removes an item, or an empty text if the command needs more than the item's kind and name."""
+        """Return the command that removes an item, or an empty string if its kind and name are not enough to build one."""
         match item.kind:
             case "key":
                 return self._command("kv", "delete", "--", item.name)
@@ -216,14 +219,14 @@ class TokenReport:
             item = _Item("token", fold(token.accessor_id))
             self._add(item, token.description, self._describe_removal(item), is_expected=item.name != ANONYMOUS_ACCESSOR)
             if item.name in map(fold, self._args.texts("accessor")):
-                self._unknown.append(f"The token {item.name} still works. Delete it, and repeat this command.")
+                self._unknown.append(f"The token {item.name} still works. Delete it and run this command again.")
         try:
             sees_all = has_management_policy(decode_reply(self._client.get("/v1/acl/token/self"), AclToken))
         except RequestError as error:
             self._unknown.append(f"Cannot read the permissions of your token: {error}")
             sees_all = False
         if not sees_all:
-            self._unknown.append("Your token does not have the policy global-management. What it may not read is missing.")
+            self._unknown.append("Your token does not have the global-management policy. Items that it cannot read are omitted.")
         for path, subject, kinds, add in (
             ("/v1/internal/ui/nodes", "the catalog", ("node", "instance", "check"), self._add_nodes),
             ("/v1/session/list", "the sessions", (SESSION_KIND,), self._add_sessions),
@@ -263,7 +266,8 @@ class TokenReport:
                         "maint", "-disable", f"-node={name}", *([f"-service={service_id}"] * bool(service_id))
                     )
                 elif has_agent:
-                    # The agent would register the check again.
+                    # Deregister the check on its agent. If it were removed only from the catalog, the agent would register it
+                    # again.
                     removal = f"On that node: PUT /v1/agent/check/deregister/{quote(check_id, safe='')}"
                 item = _Item("check", fold(check_id), fold(name))
                 self._add(item, check["Status"], removal, is_expected=not service_id and check_id != SERF_CHECK_ID)
@@ -271,9 +275,10 @@ class TokenReport:
     def _add_sessions(self, sessions: list[Row]) -> None:
         items = {_Item(SESSION_KIND, shorten_id(session["ID"])): session for session in sessions}
         locks = defaultdict(list)
-        # No request returns the locks of a session, and this one returns all values.
+        # No endpoint lists a session's locks. Reading the whole KV store is expensive, so do it only if a selected token changed
+        # one of the sessions.
         if any(item in self._traces and self._traces[item].own for item in items):
-            for entry in self._read("/v1/kv/", "the keys, which show the locks", recurse=True) or ():
+            for entry in self._read("/v1/kv/", "the keys to find session locks", recurse=True) or ():
                 locks[entry.get("Session")].append(entry["Key"])
         for item, session in items.items():
             details = f"on {session['Node']}" + (f", locks {', '.join(keys)}" if (keys := locks.get(session["ID"])) else "")
@@ -290,7 +295,7 @@ class TokenReport:
             self._expected.append(item)
 
     def _read(self, path: str, subject: str, **params: bool) -> Any:
-        """Return the decoded response, or None after noting that the request has failed."""
+        """Return the decoded response. If the request fails, add a caveat to the report and return None."""
         try:
             response = self._client.get(path, params, accept=(200, 404) if params else (200,))
             return (response.status == 200 and response.json()) or []
@@ -299,7 +304,7 @@ class TokenReport:
             return None
 
     def _command(self, *words: str) -> str:
-        """Return a command for a shell. The holder of the token has chosen the names, so they are quoted."""
+        """Return a shell command. Arguments are quoted, because an attacker may have chosen the names."""
         flags_start = next(position for position, word in enumerate(words) if word.startswith("-"))
         scope = [f"-datacenter={name}"] if (name := self._args.text("datacenter")) else []
         return shlex.join(["discovery", *words[:flags_start], *scope, *words[flags_start:]])
@@ -308,7 +313,7 @@ class TokenReport:
         scope = f"?dc={name}" if (name := self._args.text("datacenter")) else ""
         return shlex.join([method, f"/v1/{path}{scope}", *([json.dumps(body)] if body else [])])
 
-    # --- What is not known ---
+    # --- Caveats ---
 
     def _describe_period(self) -> Iterator[str]:
         reader = self._reader
@@ -332,8 +337,8 @@ class TokenReport:
             return
         if consul_servers:
             yield (
-                f"These servers run Consul: {', '.join(consul_servers)}. With such a server as leader or recorder, "
-                "registrations, sessions and prepared queries have no token."
+                f"These servers run Consul: {', '.join(consul_servers)}. While one of them is the leader or the recorder, "
+                "no token is recorded for registrations, sessions and prepared queries."
             )
         if len(datacenters) > 1:
             flags = " ".join(f"-accessor={each}" for each in sorted(self._accessors) if _Item("token", each) in self._traces)
@@ -348,12 +353,12 @@ def _get_accessor(row: Row) -> str:
 
 
 def _locate(row: Row) -> tuple[str, str, int]:
-    """Return the node, the instance and the state index of a row of the catalog or of a check."""
+    """Return the node, instance ID and state index of a catalog or check row."""
     return fold(row["Node"]), fold(row["ServiceID"]), row["Index"]
 
 
 def _add_descendants(accessors: set[str], objects: list[Row]) -> set[str]:
-    """Return `accessors` with the tokens that they have created, directly or through others. `objects` are newest first."""
+    """Return `accessors` plus all tokens that they created, directly or indirectly. `objects` must be newest first."""
     found = set(accessors)
     for row in reversed(objects):
         if (row["Kind"], row["Action"]) == ("token", CREATED) and _get_accessor(row) in found:

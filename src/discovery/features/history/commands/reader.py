@@ -1,4 +1,4 @@
-"""Requests to `/v1/history/`, and the flags that the commands share."""
+"""Client for `/v1/history/`, and the flags that the history commands share."""
 
 import sys
 from collections.abc import Iterator
@@ -17,7 +17,7 @@ from discovery.cli.output import FORMAT, escape_unprintable
 from discovery.model.records import Node
 
 Row: TypeAlias = dict[str, Any]
-"""Row of a response. Times have a fixed width, so they can be compared as text."""
+"""Row in a response. Times have a fixed width, so they can be compared as strings."""
 
 _PAGE_ROWS: Final = 1000
 _TIME_HELP: Final = "a time such as 2030-01-31T08:00:00Z, or an age such as 90m or 7d."
@@ -25,7 +25,7 @@ _TIME_HELP: Final = "a time such as 2030-01-31T08:00:00Z, or an age such as 90m 
 SOURCE_FLAGS: Final = (
     *SERVER_FLAGS,
     FORMAT,
-    Flag("agent", help="Server whose history is read. Default: this agent, or any server that has one.", metavar="node"),
+    Flag("agent", help="Server whose history to read. Default: this agent, or any server that has one.", metavar="node"),
 )
 LIST_FLAGS: Final = (
     *SOURCE_FLAGS,
@@ -36,21 +36,21 @@ LIST_FLAGS: Final = (
 
 
 class _Blocked(CommandError):
-    """Error for a table whose endpoint the agent's `block_endpoints` blocks."""
+    """Error raised when the agent's `block_endpoints` setting blocks a table's endpoint."""
 
 
 class Reader:
-    """Client that reads all tables from the history of one agent: that of `-agent`, or else the one that sent the first page."""
+    """Client that reads every table from the same agent's history: the `-agent` flag, or else whichever served the first page."""
 
     def __init__(self, args: Arguments) -> None:
         self.client: Client = create_client(args)
         self.agent = args.text("agent")
         self.start = ""
-        """Time at which the history begins. Known after the first response."""
+        """Time at which the history begins. Empty until the first response arrives."""
         self.is_key_recorded = True
-        """Whether the key of the last request is under `kv_prefixes`."""
+        """Whether the most recently requested key is under `kv_prefixes`."""
         self.recorded_index = 0
-        """Index up to which each change of that key is either recorded or covered by a gap."""
+        """Index up to which every change to that key is either recorded or covered by a gap."""
         self._tables: set[str] = set()
         self._period = {name: args.text(name) for name in ("since", "until") if name in args.values}
 
@@ -70,19 +70,19 @@ class Reader:
             yield from page["Rows"]
 
     def read_unless_blocked(self, table: str, page_rows: int) -> Iterator[Row]:
-        """Yield rows like `read`, or none if the agent's `block_endpoints` closes the table."""
+        """Yield rows like `read`. If the agent's `block_endpoints` blocks the table, print a note and yield nothing."""
         try:
             yield from self.read(table, {}, page_rows)
         except _Blocked:
-            print(f"The changes of {table} are missing: the agent blocks /v1/history/{table}.", file=sys.stderr)
+            print(f"Changes to {table} are omitted: the agent blocks /v1/history/{table}.", file=sys.stderr)
 
     def list_gaps(self, period: Params) -> list[Row]:
-        """Return the gaps in the tables that were read, sorted by their end, newest first. Raises `CommandError`."""
+        """Return the gaps in the tables read so far, sorted by end time, newest first. Raises `CommandError`."""
         gaps = (gap for gap in self.read("gaps", period) if not self._tables.isdisjoint(gap["Tables"]))
         return sorted(gaps, key=itemgetter("EndTime"), reverse=True)
 
     def find_recorder(self, key: str) -> str:
-        """Return another server that records a key, or an empty text. Servers that cannot be listed or asked are left out."""
+        """Return the name of another server that records `key`, or an empty string if none is found. Errors are ignored."""
         with suppress(RequestError):
             servers = decode_reply(self.client.get("/v1/catalog/service/consul", {"stale": True}), list[Node])
             for name in sorted({each.node for each in servers} - {self.agent}):
@@ -97,7 +97,7 @@ class Reader:
         except RequestError as error:
             reason = error.text if isinstance(error, StatusError) and error.status in (400, 501) else str(error)
             if isinstance(error, StatusError) and error.status == 404:
-                reason = "the agent runs Consul or a release without a history. Upgrade it, or use another agent."
+                reason = "the agent runs Consul or a release that does not support the history. Upgrade it, or use another agent."
             is_blocked = isinstance(error, StatusError) and error.kind is ErrorKind.ENDPOINT_BLOCKED
             raise (_Blocked if is_blocked else CommandError)(f"Error reading the history: {escape_unprintable(reason)}") from None
         return page

@@ -1,4 +1,4 @@
-"""`kv rollback`: restores an earlier version of a key, unless the key changes meanwhile."""
+"""The `kv rollback` command, which restores an earlier version of a key with a check-and-set write."""
 
 import shlex
 import time
@@ -27,18 +27,18 @@ _CATCH_UP_SECONDS: Final = 3.0
 _POLL_SECONDS: Final = 0.1
 _PAGE_ROWS: Final = 20
 _SHOWN_BY_VERSIONS: Final = (Reason.OVERWRITTEN, Reason.SIZE_LIMIT)
-"""Reasons of gaps that the rollback can ignore: if a key has lost versions in such a gap, its next version has `AfterGap`."""
+"""Gap reasons that a rollback can ignore, because a key that lost versions in such a gap has `AfterGap` on its next version."""
 _SHOWN_BY_INDEX: Final = (Reason.TOO_MANY_CHANGES, Reason.KEYS_MOVED, Reason.PREFIXES_CHANGED)
-"""Reasons of gaps that the rollback can ignore if the key still has the index of its newest recorded version.
+"""Gap reasons that a rollback can ignore if the key's current index matches its newest recorded version.
 
-With any other reason, an equal index proves nothing: the gap may hide a restore, which brings an old index back.
+For any other reason, a matching index proves nothing, because the gap could hide a restore that brought back an old index.
 """
 
 
 class Target(NamedTuple):
-    """Version to restore. `state_index` is 0 for the time before the key was created.
+    """Version to restore. A `state_index` of 0 stands for the state before the key was created.
 
-    `doubts` are the reasons why it may not be the version directly before the current one.
+    `doubts` lists reasons why this may not be the version immediately before the current one.
     """
 
     content: Content
@@ -51,7 +51,7 @@ def _roll_back(args: Arguments) -> None:
     key = parse_key(args)
     reader = Reader(args)
     if is_json(args) and not (args.flag("yes") or args.flag("dry-run")):
-        raise CommandError("Error! -format=json allows no confirmation, so -yes or -dry-run is required")
+        raise CommandError("Error! -format=json cannot prompt for confirmation, so -yes or -dry-run is required")
     try:
         if "index" in args.explicit:
             (entry, _) = _read_entry(reader.client, key)
@@ -59,14 +59,14 @@ def _roll_back(args: Arguments) -> None:
         else:
             entry, target = _find_previous(reader, key)
     except (CommandError, EndpointError) as error:
-        advice = f'If a backup has the key, "snapshot restore -key={escape_unprintable(shlex.quote(key))} FILE" brings it back.'
+        advice = f'If a backup has the key, "snapshot restore -key={escape_unprintable(shlex.quote(key))} FILE" can restore it.'
         raise CommandError(f"{error}\n{advice}") from None
     present = Content.of(entry)
-    present_name = f"present: index {entry['ModifyIndex']}" if entry else "present: the key does not exist"
+    present_name = f"current: index {entry['ModifyIndex']}" if entry else "current: the key does not exist"
     difference = format_difference(present, target.content, present_name, target.name)
     result = {"Key": key, "Index": target.state_index, "Exists": target.content.value is not None, "Difference": difference}
     if present == target.content:
-        print_result(args, "The key equals this version already. Nothing was changed.", {**result, "Changed": False})
+        print_result(args, "The key already matches this version. Nothing was changed.", {**result, "Changed": False})
         return
     if not is_json(args):
         print(*difference, sep="\n", flush=True)
@@ -81,11 +81,11 @@ def _roll_back(args: Arguments) -> None:
     print_result(args, f"Success! {outcome}: {escape_unprintable(key)}", {**result, "Changed": True})
 
 
-# --- Choice of the version ------------------------------------------------------------------------------------------
+# --- Version selection ----------------------------------------------------------------------------------------------
 
 
 def _read_entry(client: Client, key: str) -> tuple[Row | None, int]:
-    """Return the entry, and the index of its last change or of its deletion."""
+    """Return the key's entry (None if it does not exist), and the index at which it was last changed or deleted."""
     with error_context("Error reading the key"):
         return read_exact_key(client, key)
 
@@ -106,7 +106,7 @@ def _find_version(reader: Reader, key: str, index: int) -> Target:
 def _find_previous(reader: Reader, key: str) -> tuple[Row | None, Target]:
     """Return the current entry, and the newest version that differs from it. Raises `CommandError` if there is none.
 
-    The target has no doubts only if the history has lost no change of the key, either before its newest version or after it.
+    The target has `doubts` if the history may have missed a change to the key, either just before its newest version or since.
     """
     deadline = time.monotonic() + _CATCH_UP_SECONDS
     while True:
@@ -116,15 +116,15 @@ def _find_previous(reader: Reader, key: str) -> tuple[Row | None, Target]:
         if not reader.is_key_recorded:
             raise CommandError(f"Error! {describe_unrecorded(reader, key)}")
         is_same_write = bool(entry and newest and newest["Index"] == index)
-        # An equal content is not enough: the key may have had another one since.
+        # Matching content is not enough, because the key may have changed and then changed back.
         is_current = Content.of(entry) == Content.of(newest) and (is_same_write or reader.recorded_index >= index)
         if is_current or time.monotonic() >= deadline:
             break
         time.sleep(_POLL_SECONDS)
     if newest is None or (target := _select_previous(Content.of(entry), chain([newest], versions))) is None:
-        start = f"It begins at {format_time(reader.start)}, or at the last erasure of the key."
+        start = f"It begins at {format_time(reader.start)}, or when the key was last erased."
         raise CommandError(f"Error! The history has no earlier version of this key. {start}")
-    doubts = [] if is_current else ["the history has not recorded the current value, so it may be missing others too"]
+    doubts = [] if is_current else ["the history has not recorded the current value, so other versions may be missing too"]
     if newest["AfterGap"]:
         doubts.append(f"the history has a gap: versions of this key before index {newest['Index']} may be missing")
     harmless = (*_SHOWN_BY_VERSIONS, *(_SHOWN_BY_INDEX if is_same_write else ()))
@@ -147,7 +147,7 @@ def _select_previous(present: Content, versions: Iterator[Row]) -> Target | None
 
 
 def _confirm(args: Arguments, entry: Row | None, target: Target) -> None:
-    """Raise `CommandError` unless the change may be written."""
+    """Check for a lock and ask for confirmation. Raise `CommandError` if the rollback must not proceed."""
     if entry and entry.get("Session") and not args.flag("force"):
         raise CommandError(f"Error! Session {entry['Session']} has locked this key. Release the lock, or set -force.")
     if not args.flag("yes"):
@@ -160,7 +160,7 @@ def _confirm(args: Arguments, entry: Row | None, target: Target) -> None:
 def _write(client: Client, key: str, modify_index: int, content: Content) -> None:
     with error_context("Error! Failed writing data"):
         if not write_change(client, KeyChange(key, content.flags, content.value, modify_index)):
-            raise CommandError("Error! Another client has changed the key meanwhile. Nothing was changed. Run the command again.")
+            raise CommandError("Error! Another client changed the key after it was read. Nothing was written. Try again.")
 
 
 ROLLBACK: Final = Action(
@@ -170,11 +170,11 @@ ROLLBACK: Final = Action(
     (
         *SOURCE_FLAGS,
         Flag("index", FlagType.UINT, 'Index of the version, from "kv history". Default: the version before the current one.'),
-        Flag("dry-run", FlagType.BOOL, "Whether to show the difference without changing anything."),
+        Flag("dry-run", FlagType.BOOL, "Whether to show the diff without changing anything."),
         Flag("force", FlagType.BOOL, "Whether to change a key that a session has locked."),
         Flag("yes", FlagType.BOOL, "Whether to skip the confirmation."),
     ),
-    "Shows the difference and asks for confirmation. The key is written only if it has not changed since it was shown. "
-    'This needs a history of the key. Without one, use a backup: "snapshot restore -key=KEY FILE".',
+    "Shows a diff and asks for confirmation. The key is written only if it has not changed since it was shown. "
+    'The history must record the key. If it does not, use a backup: "snapshot restore -key=KEY FILE".',
     examples=("app/port",),
 )

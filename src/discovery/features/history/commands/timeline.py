@@ -1,4 +1,4 @@
-"""List of changes from several tables, with the gaps among them."""
+"""Output of changes from several tables as one list, interleaved with gaps."""
 
 import heapq
 import sys
@@ -17,17 +17,17 @@ _MAX_DETAIL_CHARACTERS: Final = 100
 
 
 def with_type(name: str, rows: Iterable[Row]) -> Iterator[Row]:
-    """Yield `rows` with the field `Type`, by which scripts tell the tables apart."""
+    """Yield `rows` with an added `Type` field, which lets scripts tell the tables apart."""
     return ({"Type": name, **row} for row in rows)
 
 
 def merge(*tables: Iterable[Row], field: str = "Sequence") -> Iterator[Row]:
-    """Combine rows that are sorted newest first."""
+    """Merge lists of rows that are each sorted newest first."""
     return heapq.merge(*tables, key=itemgetter(field), reverse=True)
 
 
 def count_needed_rows(args: Arguments) -> int:
-    """Return how many rows to read: one more than `-limit`, which shows whether the list is complete."""
+    """Return how many rows to read. This is one more than `-limit`, to detect whether the list was truncated."""
     return min(args.number("limit") + 1, sys.maxsize) if args.number("limit") else sys.maxsize
 
 
@@ -41,9 +41,9 @@ def print_timeline(
     is_one_key: bool = False,
     more_fields: Row | None = None,
 ) -> None:
-    """Print the newest `changes` and the gaps in their period. `header` and `to_cells` give the columns after the time.
+    """Print the newest `changes` and the gaps in the same period.
 
-    `more_fields` are added to the output in JSON.
+    `header` and `to_cells` define the columns that follow the time and the author. `more_fields` are added to the JSON output.
     """
     rows = list(islice(changes, count_needed_rows(args)))
     oldest = rows.pop()["Time"] if len(rows) == count_needed_rows(args) else ""
@@ -60,14 +60,14 @@ def print_timeline(
     if oldest:
         note("There are older changes. To see them, raise -limit or set -until.")
     elif len(rows) == len(gaps):
-        note(f"No changes found that this token may read. The history of {reader.agent} begins at {format_time(reader.start)}.")
+        note(f"No changes found that this token can read. The history of {reader.agent} begins at {format_time(reader.start)}.")
 
 
 def _list_gaps_of_key(versions: list[Row], gaps: list[Row], start: str) -> list[Row]:
-    """Return the gaps to show in the history of one key, newest first.
+    """Return the gaps to show in one key's history, newest first.
 
-    A stored gap with the reason `OVERWRITTEN` does not say which key has lost versions, so these gaps are left out. Instead, each
-    version with `AfterGap` gets such a gap before it, unless another gap already explains the missing versions.
+    Stored `OVERWRITTEN` gaps are omitted, because they do not say which key lost versions. Instead, an `OVERWRITTEN` gap is
+    generated before each version that has `AfterGap`, unless another gap already explains the missing versions.
     """
     common = [gap for gap in gaps if gap["Reason"] != Reason.OVERWRITTEN]
     own = [
@@ -89,7 +89,7 @@ def _print_table(rows: list[Row], header: tuple[str, ...], to_cells: Callable[[R
 
 
 def _describe_author(row: Row) -> tuple[str, str]:
-    """Return the token and the agent of a change."""
+    """Return the Token and Agent cells for a change."""
     author = row.get("Author") or {}
     token = author.get("AccessorID") or "-"
     description = author.get("Description")
@@ -102,7 +102,7 @@ def describe_gap(gap: Row) -> str:
 
 
 def format_time(text: str) -> str:
-    """Return a time of the API without the fraction of its second."""
+    """Return an API timestamp without its fractional seconds."""
     return f"{text.partition('.')[0]}Z"
 
 
@@ -111,5 +111,5 @@ def shorten(text: str) -> str:
 
 
 def note(text: str) -> None:
-    """Print a line that is not part of the result."""
+    """Print a message to stderr, so that it stays out of the command's result."""
     print(escape_unprintable(text), file=sys.stderr)

@@ -1,4 +1,4 @@
-"""Versions of a key, and the difference between two of them."""
+"""Helpers for displaying and diffing versions of a key."""
 
 import difflib
 import hashlib
@@ -23,11 +23,11 @@ class Content(NamedTuple):
 
     @classmethod
     def of(cls, row: Row | None) -> Self:
-        """Return the content of a row of the history, or of an entry of `/v1/kv/`."""
+        """Return the content of a history row or a `/v1/kv/` entry."""
         return cls() if row is None or row.get("Action") == "deleted" else cls(decode_value(row), row["Flags"])
 
     def to_text(self) -> str:
-        """Return the value, or the size and the hash of one that is not text."""
+        """Return the value as text, or its size and hash if it is binary."""
         value = self.value or b""
         try:
             if b"\0" not in value:
@@ -38,7 +38,7 @@ class Content(NamedTuple):
 
 
 def parse_key(args: Arguments) -> str:
-    """Return the only argument. Raises `CommandError`."""
+    """Return the KEY argument without a leading slash. Raises `CommandError` unless it is the only argument and is not empty."""
     require_arguments(1, args.positional, _MISSING_KEY)
     if not (key := args.positional[0].removeprefix("/")):
         raise CommandError(_MISSING_KEY)
@@ -46,18 +46,18 @@ def parse_key(args: Arguments) -> str:
 
 
 def describe_unrecorded(reader: Reader, key: str) -> str:
-    """Return a message that says that the agent of `reader` does not record `key`, and what the operator can do."""
+    """Return an error message that explains that the reader's agent does not record `key`, and what to do about it."""
     problem = f"This key is not under history.kv_prefixes of {escape_unprintable(reader.agent)}."
     if other := reader.find_recorder(key):
         return f"{problem} Another server records it. To use that history, add -agent={escape_unprintable(other)}."
     return (
-        f"{problem} If another server records it, name that one with -agent. Otherwise add a prefix and restart the agent,"
-        " which also shows the values that it has recorded earlier."
+        f"{problem} If another server records it, select it with -agent. Otherwise add a prefix and restart the agent,"
+        " which also makes any previously recorded values visible again."
     )
 
 
 def format_difference(old: Content, new: Content, old_name: str, new_name: str) -> list[str]:
-    """Return the lines of a unified diff, with escaped control characters."""
+    """Return the lines of a unified diff, with control characters escaped."""
     lines = [f"--- {old_name}", f"+++ {new_name}"]
     if old.flags != new.flags and new.value is not None:
         lines.append(f"Flags: {old.flags} -> {new.flags}")
@@ -66,5 +66,5 @@ def format_difference(old: Content, new: Content, old_name: str, new_name: str) 
 
 
 def _split_lines(content: Content) -> list[str]:
-    # `splitlines` would hide a difference in the kind of line break, or in the final one.
+    # `splitlines` would hide differences in line endings and in the trailing newline.
     return content.to_text().split("\n") if content.value else []

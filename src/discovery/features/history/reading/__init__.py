@@ -1,1 +1,1 @@
-"""Queries of the history. They return pages that contain only the rows that the client's token may read."""
+"""History queries. Results are paginated, and contain only the rows that the client's token may read."""

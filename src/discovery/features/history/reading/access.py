@@ -1,6 +1,6 @@
-"""Decisions about which rows of the history a token may read.
+"""ACL filtering of history rows.
 
-A token may read a row if it could read the same item in a health query, in the KV store, or at the object's own endpoint.
+A token may read a row if it could read the same item through a health query, the KV store, or the object's own endpoint.
 """
 
 from discovery.acl.identity import Identity
@@ -14,18 +14,18 @@ from discovery.state.acl import OBJECT_KINDS
 
 
 def sees_authors(identity: Identity) -> bool:
-    """Return whether a token may read who made each change, which needs `acl:read`.
+    """Return whether a token may see who made each change, which requires `acl:read`.
 
-    This uses the token's actual rules. Otherwise the ACLs' report mode, which allows and records what it would reject, would list
-    `acl:read` as missing for every reader of the history.
+    This checks the token's actual rules and bypasses ACL report mode, which allows and records requests that would be denied.
+    Otherwise report mode would list `acl:read` as a missing permission for every client that reads the history.
     """
     return identity.authorizer.actual.allows(ACL, Access.READ, "")
 
 
 class Visibility:
-    """Access decisions for one request. The constructor raises `PermissionDenied` if the request names a forbidden key or prefix.
+    """Access checks for one request. The constructor raises `PermissionDenied` if the requested key or prefix is forbidden.
 
-    `kv_prefixes` are the prefixes that this agent records. `needs_list` says whether listing keys needs the permission `list`.
+    `kv_prefixes` are the prefixes that this agent records. `needs_list` is true if listing keys requires the `list` permission.
     """
 
     def __init__(self, identity: Identity, request: HistoryRequest, kv_prefixes: tuple[str, ...], *, needs_list: bool) -> None:
@@ -38,13 +38,13 @@ class Visibility:
         elif needs_list and request.prefix:
             identity.require(KEY, Access.LIST, request.prefix)
         elif needs_list and request.table == KV and not self._authorizer.allows(KEY, Access.LIST, ""):
-            # The token may not list all keys, so it gets those that it could list one by one.
+            # The token cannot list the whole KV store, so return only the keys on which it has `list` permission.
             self._key_access = Access.LIST
 
     def sees_selection(self) -> bool:
-        """Return whether the token may read the node and the service that the request names.
+        """Return whether the token may read the node and the service named in the request.
 
-        If it may not, the caller must not search at all. Even the number of empty pages would reveal that the name exists.
+        If not, the caller must skip the search entirely. Even the number of empty pages would reveal that the name exists.
         """
         names = ((NODE, self._request.node), (SERVICE, self._request.service))
         return all(self._may_read(resource, name) or self._may_read(resource, fold(name)) for resource, name in names if name)
@@ -53,9 +53,9 @@ class Visibility:
         return self._may_read(SERVICE, name)
 
     def sees_row(self, names: tuple[str, ...]) -> bool:
-        """Return whether a row is visible. `names` are the columns of `selection.Table.names`."""
+        """Return whether the token may read a row. `names` holds the row's values for the `selection.Table.names` columns."""
         if self._request.table == KV:
-            # The newest row of a key that is no longer recorded would pass for its current value.
+            # Hide keys that are no longer recorded, because their newest row would be mistaken for the current value.
             return names[0].startswith(self._kv_prefixes) and self._authorizer.allows(KEY, self._key_access, names[0])
         if self._request.table == GAPS:
             return any(map(self._sees_part_of, names[0].split()))
@@ -72,7 +72,7 @@ class Visibility:
         return kind in PUBLIC_KINDS or self._authorizer.allows(*find_read_permission(kind, name))
 
     def _sees_part_of(self, table: str) -> bool:
-        """Return whether the token could read any row of `table`. If not, the gaps of that table are hidden from it too."""
+        """Return whether the token could read at least one row of `table`. If not, that table's gaps are hidden too."""
         authorizer = self._authorizer
         if authorizer.actual is not authorizer:
             return True

@@ -1,6 +1,6 @@
-"""The RPC method `History.Read`, which returns a page of a server's history.
+"""The `History.Read` RPC endpoint, which returns a page of a server's history.
 
-Any server executes it, even without a leader. A server that has no history tries the other servers in turn.
+Any server can handle it, even if there is no leader. A server without a history tries the other servers one by one.
 """
 
 import asyncio
@@ -20,20 +20,20 @@ from discovery.server.context import ServerContext
 from .reader import HistoryReader
 
 _ATTEMPT_SECONDS: Final = 10.0
-"""Maximum time to wait for another server, whose process may be suspended."""
+"""Timeout for a request to another server, whose process may be suspended."""
 
 
 class HistoryEndpoint:
-    """Handler of `History.Read` on one server. `reader` is None unless this server records a history."""
+    """Handler for `History.Read` on one server. `reader` is None unless this server records a history."""
 
     def __init__(self, server: ServerContext) -> None:
         self._server = server
         self.reader: HistoryReader | None = None
 
     async def read(self, request: HistoryRequest) -> HistoryReply:
-        """Return a page from the first server that has a history. If none has, the reply's `node` is empty.
+        """Return a page from the first server that has a history. If no server has one, the reply's `node` is empty.
 
-        Raises `DiscoveryError` for an invalid token or request.
+        Raises `DiscoveryError` if the token or the request is invalid.
         """
         identity = await self._server.identities.resolve(request.token)
         own_name = self._server.agent_options.node_name
@@ -53,7 +53,7 @@ class HistoryEndpoint:
         try:
             return await self.reader.read(request, identity) if self.reader else HistoryReply()
         except HistoryUnavailable:
-            # Another server may have a file that works.
+            # Don't fail the request, because another server may have a readable history.
             return HistoryReply(unreachable=[name])
 
     def _find_others(self) -> dict[str, ServerMember]:
@@ -78,7 +78,7 @@ class HistoryEndpoint:
 
 
 def _order(names: list[str], request: HistoryRequest) -> list[str]:
-    """Return the servers to try, beginning with the one whose history the client has read so far."""
+    """Return the servers to try, starting with the one that served the client's previous pages."""
     if request.required_agent:
         return [name for name in names if fold(name) == fold(request.required_agent)]
     return sorted(names, key=lambda name: name != request.preferred_agent)
@@ -86,6 +86,6 @@ def _order(names: list[str], request: HistoryRequest) -> list[str]:
 
 def install(server: ServerContext) -> HistoryEndpoint:
     endpoint = HistoryEndpoint(server)
-    # Rows are filtered while they are read, so that the limit and the cursor count only visible ones.
+    # The endpoint filters rows as it reads them, so that the limit and the cursor count only visible rows.
     server.add_endpoint(HISTORY_READ, endpoint.read, rule=SELF_CHECKED, any_server=True)
     return endpoint

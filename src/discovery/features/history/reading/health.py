@@ -1,18 +1,19 @@
-"""Summary of a service's history: the periods in which its instances were registered, and those in which they had problems.
+"""Summary of a service's history: when its instances were registered, and when they had problems.
 
-A check that changes every second has far more rows than a client can use. So the requested time is divided into intervals. A
-period is *short* if it is shorter than an interval. The short periods of one instance that have the same state and begin in the
-same interval are combined into one, which covers them all. So no problem is left out.
+A check that flaps every second produces far more rows than a client can use. To keep the result small, the requested time range
+is divided into equal intervals. A period is *short* if it lasts less than one interval. Short periods are merged if they belong
+to the same instance, have the same state, and start in the same interval. The merged period spans all of them, so no problem is
+dropped.
 
-For example, a request for six hours has intervals of one minute:
+For example, a request for six hours uses one-minute intervals:
 
-1. A check is critical for two seconds at 10:00:05, 10:00:20 and 10:00:50.
-2. The result has one critical period from 10:00:05 to 10:00:52, with the count 3.
+1. A check is critical for two seconds each at 10:00:05, 10:00:20 and 10:00:50.
+2. The result is a single critical period from 10:00:05 to 10:00:52, with a count of 3.
 
-Long periods are combined only if they begin at the same moment, such as those of two checks that fail together. The state then
-lasted without interruption, so their count is 1.
+Long periods are merged only if they start at the same moment, as when two checks fail together. The state was then continuous, so
+the count is 1.
 
-`find_periods` blocks, and runs in a thread.
+`find_periods` blocks, so it runs in a thread.
 """
 
 import sqlite3
@@ -39,23 +40,24 @@ from .access import Visibility
 from .selection import format_time
 
 _INTERVALS: Final = 360
-"""Number of intervals in the requested time. If the result has too many periods, the search repeats with longer intervals."""
+"""Initial number of intervals in the time range. If that yields too many periods, the query is retried with longer intervals."""
 _COARSER: Final = 8
 MAX_SECONDS: Final = 10.0
-"""Maximum duration of a search. The recorder cannot write meanwhile, because the file has only one connection."""
+"""Time limit for a search. The file has only one connection, so the recorder cannot write during a search."""
 _STEPS_PER_CHECK: Final = 1_000_000
-"""Number of SQLite's instructions between two checks of the deadline. Each check must wait for Python's global lock."""
-_ADVICE: Final = "Select a shorter one, or one instance."
+"""Number of SQLite instructions between deadline checks. Each check has to acquire the GIL."""
+_ADVICE: Final = "Select a shorter period or a single instance."
 
 _IS_START: Final = f"""{AWAITS_RESULT} AND ended - time <= {MAX_START_SECONDS * SECOND}
     AND (+node_key, +service_id_key, +state_index) IN (
         SELECT node_key, service_id_key, state_index FROM catalog
         WHERE service_key IN names AND ended >= :since - {MAX_START_SECONDS * SECOND} AND +action = 'created'
     )"""
-"""SQL that is true for the row of a check that was created together with its instance, and was waiting for its first result."""
+"""SQL condition that matches a check that was created together with its instance and was waiting for its first result."""
 _IN_PERIOD: Final = "ended >= :since AND time <= :until AND action != 'deleted'"
-# The plus signs make SQLite use the index of service and end.
-# The checks of an instance that has moved to this service have the former name until they are registered again.
+# A unary plus stops SQLite from using an index for that term, so that it picks the (service_key, ended) index.
+# `names` includes earlier service names: when an instance moves to this service, its checks keep the old name until they are
+# registered again.
 _STATEMENT: Final = f"""
 WITH registrations AS MATERIALIZED (
     SELECT node_key, service_id_key, node, service, service_id, time, ended,
@@ -110,7 +112,8 @@ def find_periods(connection: sqlite3.Connection, request: HistoryRequest) -> lis
     try:
         return _combine_periods(connection, request)
     except sqlite3.OperationalError:
-        # If it is interrupted while it compiles the query, a recent SQLite can report another error than SQLITE_INTERRUPT.
+        # Don't rely on the error code. Recent SQLite versions may report an error other than SQLITE_INTERRUPT if they are
+        # interrupted while compiling the query.
         if not is_interrupted:
             raise
         raise InvalidRequest(f"Invalid period: its changes cannot be read within {MAX_SECONDS:g} s. {_ADVICE}") from None
@@ -142,7 +145,7 @@ def _combine_periods(connection: sqlite3.Connection, request: HistoryRequest) ->
 async def select_visible(periods: list[HealthPeriod], visibility: Visibility) -> list[HealthPeriod]:
     """Return the periods that a token may read.
 
-    The periods of a node are included only if the node has a visible instance. Otherwise they would reveal a hidden instance.
+    A node's periods are included only if the node runs a visible instance. Otherwise they would reveal a hidden instance.
     """
     readable = [
         period

@@ -1,8 +1,8 @@
-"""Reads of this agent's history, one page at a time.
+"""Paginated reads of this agent's history.
 
-A token may be allowed to read only a few of millions of rows. So the search for a page ends at a maximum number of rows, of
-bytes, or of seconds, and the reply has a *cursor* from which the next request continues. A page can therefore be empty even
-though more rows follow.
+A token may have access to only a few rows out of millions, so filling a page could take very long. The search therefore stops
+when it reaches a row, size or time limit, and the reply includes a *cursor* from which the next request resumes. As a result, a
+page can be empty even though more rows follow.
 """
 
 import asyncio
@@ -35,19 +35,19 @@ from .selection import Selection, find_start
 T = TypeVar("T")
 
 MAX_PAGE_BYTES: Final = 2 << 20
-"""Total size of the stored rows at which a page ends."""
+"""Page size limit. A page ends once the stored size of its rows reaches this value."""
 MAX_PAGE_SECONDS: Final = 1.0
-"""Time after which the search for visible rows ends. The next page continues it."""
+"""Time limit for finding one page of visible rows. The next page resumes the search."""
 _ERASURE_SECONDS: Final = 3.0
-"""Maximum time for which a read of keys waits until the recorder has executed all erasures."""
+"""Maximum time that a read of key values waits for the recorder to execute all erasures."""
 
 
 class Cursors:
-    """Encoding of the cursors for one table. A cursor is an encrypted row id, a dot, and the name of the agent.
+    """Encoder and decoder for one table's cursors. A cursor consists of an encrypted row id, a dot, and the agent's name.
 
-    The id is encrypted, because ids would tell a client how many rows are hidden from it. The encryption key derives from
-    `secret`, so a new secret makes all cursors invalid. The name is plain text, so that a server can forward the request to that
-    agent.
+    The id is encrypted because it would reveal how many rows are hidden from the client. The encryption key is derived from
+    `secret`, so changing the secret invalidates all cursors. The agent's name is in plain text, so that a server can forward the
+    request to that agent.
     """
 
     def __init__(self, secret: str, table: str, agent: str) -> None:
@@ -58,7 +58,7 @@ class Cursors:
         return f"{self._cipher.encrypt(row_id.to_bytes(8)).decode()}.{self._agent}"
 
     def decode(self, cursor: str) -> int | None:
-        """Return the id of the last row that was examined, or None if the cursor is not from this table."""
+        """Return the id of the last row examined, or None if the cursor was not issued for this table with this secret."""
         try:
             return int.from_bytes(self._cipher.decrypt(cursor.partition(".")[0].encode()))
         except InvalidToken:
@@ -66,14 +66,14 @@ class Cursors:
 
 
 class _Found(NamedTuple):
-    """Result of a search: the ids of a page's rows, and the ids that later pages must still examine."""
+    """Result of a search: the row ids for one page, and the ids that later pages still have to examine."""
 
     ids: list[int]
     remaining: range
 
 
 class HistoryReader:
-    """Reader that answers clients' queries from `store`. `options` are those with which the agent has started."""
+    """Reader that serves client queries from `store`. `options` are the options that the agent started with."""
 
     def __init__(self, store: HistoryStore, options: Options) -> None:
         self._store = store
@@ -98,19 +98,19 @@ class HistoryReader:
         if request.with_node_checks and not visibility.sees_service(request.service):
             request = replace(request, with_node_checks=False)
         selection = Selection(request, self._store.open_gap)
-        # This comes first, so that the rows are at least as new as the index.
+        # Read the index before the rows, so that the rows are at least as recent as the index.
         recorded_index = await self._run(partial(find_recorded_index, key=request.key)) if request.key else None
         ids, start = await self._run(lambda connection: (selection.find_ids(connection), find_start(connection, request.table)))
         cursors = Cursors(await self._find_cursor_secret(request), request.table, self._node)
         position = cursors.decode(request.cursor)
         is_foreign = bool(request.cursor) and position is None
         if is_foreign and not request.is_ascending:
-            raise InvalidRequest("Invalid cursor: it is not from this endpoint and this history. Start again without it.")
+            raise InvalidRequest("Invalid cursor: it belongs to a different endpoint or history. Start over without it.")
         ids = _list_after(ids, position, is_ascending=request.is_ascending)
         found = await self._search(selection, visibility, ids, request.limit) if visibility.sees_selection() else None
         page, remaining = found or _Found([], ids[:0])
         if request.table == KV and (damaged := await self._run(partial(find_damaged_versions, ids=page, key=request.key))):
-            # The page ends before the corruption, so that a rollback to a newer version remains possible.
+            # End the page before the first corrupt row, so that a rollback to a newer version is still possible.
             first = next(each for each in page if each in damaged)
             if first == page[0]:
                 raise DamagedVersion(damaged[first], self._node)
@@ -135,19 +135,19 @@ class HistoryReader:
             async with asyncio.timeout(_ERASURE_SECONDS):
                 await self._store.may_show_keys.wait()
         except TimeoutError:
-            # If the file cannot be opened, that is the cause.
+            # The cause may be that the file cannot be opened. If so, this raises that more specific error.
             await self._run(lambda _connection: None)
             raise HistoryUnavailable(
-                "the history of this agent shows values only after it has asked the leader for erasures and executed them; "
+                "this agent cannot return recorded values until it has fetched and applied the leader's erasures; "
                 "try again, or see its log"
             ) from None
 
     async def _find_cursor_secret(self, request: HistoryRequest) -> str:
-        """Return the secret for the cursors of a request, which is usually the file's id.
+        """Return the secret for a request's cursors, which is normally the file's id.
 
-        A client that reads keys oldest first keeps a copy of the rows. It does not notice when the limits remove the versions of
-        a frequently changed key, so its copy would grow without limit. Its secret therefore changes whenever another `max_bytes`
-        of such versions have been removed. The client then gets `Reset`, and starts a new copy.
+        A client that reads keys oldest first maintains its own copy of the rows. It cannot tell when the size limits remove
+        versions of a frequently changed key, so its copy would grow without bound. To prevent that, its secret changes each time
+        another `max_bytes` of such versions has been removed. The client then receives `Reset` and starts a new copy.
         """
         is_copy = request.table == KV and request.is_ascending
         generation = await self._run(read_displaced_bytes) // self._max_bytes if is_copy else 0
@@ -169,7 +169,7 @@ class HistoryReader:
     async def _search(self, selection: Selection, visibility: Visibility, ids: range, limit: int) -> _Found:
         """Find the first `limit` visible rows among `ids`.
 
-        The search continues to the next visible row after them. So the reply does not announce a further page if only hidden rows
+        The search looks ahead for one more visible row, so that the reply does not announce another page when only hidden rows
         remain.
         """
         deadline = runtime.monotonic() + MAX_PAGE_SECONDS
@@ -177,7 +177,7 @@ class HistoryReader:
         size = 0
         while ids:
             rows, remaining = await self._run(partial(selection.scan, ids=ids))
-            # Authorizers belong to the event loop: in report mode they record their decisions.
+            # Check permissions on the event loop, not in the thread, because authorizers record their decisions in report mode.
             visible = [row[:2] async for batch in in_batches(rows) for row in batch if visibility.sees_row(row[2:])]
             for row_id, row_bytes in visible:
                 if len(page) == limit or size >= MAX_PAGE_BYTES:
@@ -190,13 +190,14 @@ class HistoryReader:
         return _Found(page, ids)
 
     async def _run(self, function: Callable[[sqlite3.Connection], T]) -> T:
-        # The store has one connection. Readers that waited for it in threads would take all threads of the agent.
+        # The store has only one connection. Queue up here, because readers that waited in threads would exhaust the agent's
+        # thread pool.
         async with self._lock:
             return await self._store.read(function)
 
 
 def _list_after(ids: range, position: int | None, *, is_ascending: bool) -> range:
-    """Return the ids that follow the cursor's `position`, in the order in which the pages list them."""
+    """Return the ids that come after the cursor's `position`, in page order."""
     if is_ascending:
         return range(max(ids.start, (position or 0) + 1), ids.stop)
     return range(ids.start, ids.stop if position is None else min(ids.stop, position))[::-1]

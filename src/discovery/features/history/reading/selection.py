@@ -1,10 +1,12 @@
-"""SQL that selects the rows for one request. Functions that take a connection block, and run in a thread.
+"""SQL queries that select the rows for one request. Functions that take a connection block, so they run in a thread.
 
-A page is read in three steps: `find_ids` limits the ids to examine, `scan` returns the names in the matching rows so that the
-caller can check permissions, and `encode` returns the visible rows.
+A page is read in three steps:
 
-Each statement returns all its rows as one JSON text, because the thread would have to wait for Python's global lock after every
-single row.
+1. `find_ids` narrows down the range of ids to examine.
+2. `scan` returns the names in the matching rows, so that the caller can check permissions.
+3. `encode` returns the visible rows in full.
+
+Each statement aggregates its rows into one JSON string. Otherwise the thread would have to reacquire the GIL after every row.
 """
 
 import sqlite3
@@ -26,13 +28,13 @@ from discovery.tasks import runtime
 _Columns: TypeAlias = tuple[Any, ...]
 
 _STEP_ROWS: Final = 2000
-"""Maximum number of rows that one call of `scan` returns."""
+"""Maximum number of rows that one `scan` call returns."""
 _STEP_IDS: Final = 100_000
-"""Maximum number of ids that one call of `scan` examines. The recorder cannot write during a call."""
+"""Maximum number of ids that one `scan` call examines. The recorder cannot write during the call."""
 _MAX_PERIOD_IDS: Final = 20_000
-"""Number of rows in the requested period at which `find_ids` gives up, and returns the ids of the whole table.
+"""Number of rows in the requested period at which `find_ids` stops narrowing and returns the whole table's id range.
 
-For such a long period, one scan of the table is cheaper than finding the period's first and last id again for each page.
+For a period with that many rows, scanning the table once is cheaper than looking up the period's bounds again for every page.
 """
 _STORED_AND_OPEN_GAPS: Final = """(
     SELECT id, 200 AS bytes, start_time, end_time, reason, tables FROM gaps UNION ALL
@@ -41,7 +43,7 @@ _STORED_AND_OPEN_GAPS: Final = """(
 
 
 def format_time(column: str) -> str:
-    """Return SQL for RFC 3339 text of a fixed width, so that clients can compare times as text."""
+    """Return SQL that formats a time column as fixed-width RFC 3339, so that clients can compare times as strings."""
     return f"strftime('%Y-%m-%dT%H:%M:%S', {column} / 1000000, 'unixepoch') || printf('.%06dZ', {column} % 1000000)"
 
 
@@ -60,10 +62,10 @@ def _add_author(row: msgspec.Struct, author: list[str] | None) -> msgspec.Struct
 
 
 class Table(NamedTuple):
-    """Description of how one table of the API is read.
+    """Description of how to read one of the API's tables.
 
-    `source` is the SQL table or subquery. `names` are the columns that decide whether a row is visible. `build` converts the
-    values of `columns` to a row of the API.
+    `source` is the SQL table or subquery. `names` lists the columns that determine whether a row is visible. `build` converts the
+    values of `columns` into an API row.
     """
 
     source: str
@@ -78,7 +80,8 @@ _PERIOD: Final = f"{format_time('start_time')}, {format_time('end_time')}"
 _OLDER_INDEX: Final = (
     "(SELECT state_index FROM kv AS older WHERE older.key = kv.key AND older.id < kv.id ORDER BY id DESC LIMIT 1)"
 )
-# The indexes are compared, because the limits may remove a row between two others if the clock was set back.
+# Compare `previous_index` with the preceding row's index, because the limits can remove a row from the middle of a key's versions
+# if the clock was set back.
 _AFTER_GAP: Final = f"""iif(
     previous_index IS NULL,
     action != '{FOUND}' OR {_OLDER_INDEX} IS NOT NULL,
@@ -96,9 +99,10 @@ _TABLES: Final = {
 
 
 class Selection:
-    """Rows that match a request, without a check of permissions. The caller must have validated the request's `table`.
+    """The rows that match a request, before permission checks. The caller must have validated the request's `table`.
 
-    `open_gap` is the recorder's current interruption, if any. It is not stored yet, but is listed with the stored gaps.
+    `open_gap` is the ongoing gap if recording is currently interrupted. It is not in the file yet, but is listed with the stored
+    gaps.
     """
 
     def __init__(self, request: HistoryRequest, open_gap: Gap | None) -> None:
@@ -129,9 +133,10 @@ class Selection:
         source = self._table.source
         since = None if request.with_start else request.since
         if request.table != GAPS and (since, request.until) != (None, None):
-            # All ids of the period are examined, because times do not grow with the ids if the clock was set back.
+            # Examine every id in the period, because ids are not in time order if the clock was set back.
             period = f"SELECT id FROM {source} WHERE time <= :until {'' if since is None else 'AND time >= :since'} LIMIT :count"
-            # A cursor that is used again later must not pass the rows after `until`. Other bounds only save work.
+            # An ascending read with `until` needs exact bounds. Otherwise its cursor would move past the rows after `until`, and
+            # a client that reuses the cursor would miss them. In all other cases, the bounds are only an optimization.
             limit = -1 if request.is_ascending and request.until is not None else _MAX_PERIOD_IDS
             statement = f"SELECT min(id), max(id), count(*) FROM ({period})"
             low, high, count = connection.execute(statement, {**self._parameters, "count": limit}).fetchone()
@@ -142,14 +147,14 @@ class Selection:
         return range(0) if low is None or high is None else range(low, high + 1)
 
     def scan(self, connection: sqlite3.Connection, ids: range) -> tuple[list[_Columns], range]:
-        """Return the id, size and names of the first matching rows among `ids`, and the ids that are not examined yet.
+        """Return the id, size and names of the first matching rows among `ids`, along with the ids not yet examined.
 
-        `ids` must not be empty. It may be descending, and the rows are returned in its order.
+        `ids` must not be empty. It may be ascending or descending, and the rows are returned in the same order.
         """
         source = self._table.source
         order = "ASC" if ids.step > 0 else "DESC"
         within = f"FROM {source} WHERE id BETWEEN min(:first, :last) AND max(:first, :last)"
-        # Old rows remain while they are the current state, so most ids between them are unused.
+        # Skip to the first id that exists. An old row is kept for as long as it is current, so old ids are sparse.
         bounds = {**self._parameters, "first": ids[0], "last": ids[-1]}
         existing = connection.execute(f"SELECT id {within} ORDER BY id {order} LIMIT 1", bounds).fetchone()
         if existing is None:
@@ -179,7 +184,7 @@ class Selection:
 
 
 def find_start(connection: sqlite3.Connection, table: str) -> str:
-    """Return the time since which a table is complete: the start of the recording, or the end of the removed rows."""
+    """Return the time from which a table is complete: when recording started, or when the last removed row ended."""
     times = " UNION ALL ".join(f"SELECT min(time) AS time FROM {name}" for name in TABLES if name != OBJECTS or name == table)
     removed = "SELECT complete_since FROM totals WHERE name = :table"
     start = f"SELECT max(coalesce(min(time), :now), coalesce(({removed}), 0)) AS start FROM ({times})"
@@ -190,13 +195,13 @@ def find_start(connection: sqlite3.Connection, table: str) -> str:
 def _build_conditions(request: HistoryRequest) -> list[str]:
     if request.table == GAPS:
         return ["end_time >= :since", "start_time <= :until"]
-    # The plus sign keeps SQLite from using an index whose order is not that of the ids.
+    # The unary plus stops SQLite from using an index that is not in id order.
     conditions = ["+ended >= :since" if request.with_start else "+time >= :since", "+time <= :until"]
     if request.table == KV:
         by_key = {"key = :key": request.key, "substr(CAST(key AS BLOB), 1, length(:prefix)) = :prefix": request.prefix}
         return conditions + [condition for condition, value in by_key.items() if value]
     if request.table == OBJECTS:
-        # Sessions can be so frequent that they would hide all other objects.
+        # Omit sessions by default, because they can change so often that they would drown out all other objects.
         conditions.append("kind = :kind" if request.kind else f"kind != '{SESSION_KIND}'")
         return [*conditions, "name_key = :name"] if request.name else conditions
     if request.only_maintenance and request.table == CHECKS:
@@ -205,7 +210,7 @@ def _build_conditions(request: HistoryRequest) -> list[str]:
     by_name["service_id_key = :service_id"] = request.service_id
     names = " AND ".join(condition for condition, value in by_name.items() if value) or "1"
     if request.with_node_checks and request.table == CHECKS:
-        # The permission was checked for this spelling of the service only.
+        # Match the service name case-sensitively, because permissions were checked only for this exact spelling.
         instances = f"{names} AND service = :spelled_service AND ended >= :since AND time <= :until"
         names = f"({names} OR service_id_key = '' AND node_key IN (SELECT node_key FROM catalog WHERE {instances}))"
     return [*conditions, names]

@@ -1,5 +1,5 @@
-"""Recording of the history.
+"""Recording of changes into the history.
 
-`source.py` reads changes from a server's store, `followers.py` requests them in loops, and `writer.py` stores them in the file.
-`recorder.py` starts these parts, and starts them again after a failure.
+`source.py` reads changes from a server's state store, the loops in `followers.py` fetch them, and `writer.py` stores them in the
+file. `recorder.py` starts these components and restarts them after a failure.
 """

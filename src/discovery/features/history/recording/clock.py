@@ -1,15 +1,15 @@
-"""Times and order of the history's rows.
+"""Timestamps and ordering of history rows.
 
-Clients merge the rows of several tables, so they need one order for all rows. That order is the *sequence*, `time +
-clock_offset`. The offset is 0 until the recorder's clock is set back by a minute or more. For example:
+Clients merge rows from several tables, so they need a single order across all rows. Rows are ordered by their *sequence*, which
+is `time + clock_offset`. The offset stays 0 unless the recorder's clock is set back by a minute or more. For example:
 
-1. A row is stored at 12:00, with the offset 0.
+1. A row is stored at 12:00 with an offset of 0.
 2. The clock is set back by an hour.
-3. The next row has the time 11:00 and an offset of about an hour. So it shows the corrected time, and still follows the first
+3. The next row gets the time 11:00 and an offset of about an hour. It shows the corrected time, but still sorts after the first
    row.
 
-State indexes cannot give the order, because a restore brings old indexes back. A counter would tell a client how many rows are
-hidden from it. It would also put all keys after all checks when the recorder catches up, because it reads them separately.
+Ordering by state index would not work, because a restore brings back old indexes. A counter would reveal how many rows are hidden
+from a client. It would also sort all keys after all checks when the recorder catches up, because they are read separately.
 """
 
 import sqlite3
@@ -21,16 +21,16 @@ from msgspec.structs import replace
 from discovery.features.history import records as r
 
 _LIVE_DELAY: Final = 1_200_000
-"""Maximum age in microseconds at which a change gets the recorder's current time. The server's time has only whole seconds."""
+"""Age in microseconds below which a change is stamped with the recorder's clock, because server times have only whole seconds."""
 _CLOCK_JUMP: Final = 60 * r.SECOND
-"""Minimum step back of the clock after which the times of rows go back too.
+"""Smallest backward clock step, in microseconds, that also moves row times back.
 
-After a smaller step, each row is a microsecond later than the previous one, until the clock has caught up.
+After a smaller step, each row is stamped one microsecond after the previous row until the clock catches up.
 """
 
 
 class RowClock:
-    """Clock that gives new rows their times, so that they follow the rows in the file. It blocks, and raises `sqlite3.Error`."""
+    """Clock that timestamps new rows so that they sort after the stored ones. It blocks, and raises `sqlite3.Error`."""
 
     def __init__(self, connection: sqlite3.Connection) -> None:
         self._connection = connection
@@ -42,17 +42,14 @@ class RowClock:
             r.KV: last[r.KV][0],
             r.OBJECTS: last[r.OBJECTS][0],
         }
-        """Latest sequence for the catalog with its checks, for keys, and for objects.
-
-        The recorder reads these three separately.
-        """
+        """Latest sequence in each of the three streams that the recorder reads: the catalog (with checks), keys, and objects."""
 
     def stamp(self, rows: Sequence[r.Row], now: int, *, is_one_change: bool = False) -> list[r.Row]:
         """Return `rows` with their final `time` and `clock_offset`.
 
-        The rows must be oldest first, and be either all keys, all objects, or all checks and registrations. Checks and
-        registrations with the same state index get the same time, so that no state between them appears to have existed. With
-        `is_one_change`, all of them get the same time.
+        The rows must be oldest first, and must all come from one stream: keys, objects, or checks and registrations. Checks and
+        registrations with the same state index get the same time, so that readers never see an intermediate state that did not
+        exist. With `is_one_change`, all checks and registrations get the same time.
         """
         if not rows:
             return []
@@ -65,7 +62,7 @@ class RowClock:
         newest = max(self._last.values())
         if newest - self._offset >= now + _CLOCK_JUMP:
             self._offset = newest + 1 - min(times)
-            # A start in the future would make readers drop all rows until then.
+            # If the history's start time were left in the future, readers would drop all rows before it.
             self._connection.execute("UPDATE totals SET complete_since = min(complete_since, ?)", [now])
         kind = {r.KeyRow: r.KV, r.ObjectRow: r.OBJECTS}.get(type(rows[0]), r.CATALOG)
         stamped: list[r.Row] = []

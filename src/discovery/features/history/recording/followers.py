@@ -1,33 +1,32 @@
-"""Loops that read the cluster's changes for the history, and pass them to the writer's thread as jobs.
+"""Loops that read the cluster's changes and submit them as jobs to the writer thread.
 
-The history must contain each change once, or else state that changes may be missing. That is hard because servers hold only their
-latest changes in memory, while the recorder may be stopped or disconnected for any length of time.
+The history must either contain each change exactly once, or say that changes may be missing. This is hard because servers keep
+only their most recent changes in memory, while a recorder can be stopped or disconnected for any length of time.
 
 Terms:
 
-- The source is what the loops query: the server's own store, or the servers if the recorder runs on a client agent.
-- A position is the index up to which a loop has read the changes, together with a time that precedes all later changes.
-- A loss is a reply that says that the source no longer has the changes after the requested index.
-- A gap is a period in which changes may be missing. The history stores its gaps and shows them to users.
-- A part is a prefix of keys that ranges (additional Raft groups) serve. Each part has its own loop and position.
+- The *source* is what the loops query: the local state store on a server, or the servers if the recorder runs on a client agent.
+- A *position* is the index up to which a loop has read, together with a time that is earlier than any unread change.
+- A *loss* is a reply saying that the source no longer has the changes after the requested index.
+- A *gap* is a period for which changes may be missing. Gaps are stored in the history and shown to users.
+- A *part* is a key prefix that is served by ranges (additional Raft groups). Each part has its own loop and position.
 
-There are separate loops for the catalog, for objects (configuration entries, intentions and ACLs) and for keys. Each loop asks
-for the changes after its position, and the writer stores them in one transaction with the new position. After a loss, the loop
-records a gap. The loops for the catalog and for keys then fetch the complete current state, and the writer adds a row for each
-difference from the history. They also make this comparison once after each start, because a restore can bring back old indexes
-with different data.
+The catalog, objects (config entries, intentions and ACLs) and keys each have their own loop. A loop requests the changes after
+its position, and the writer stores them together with the new position in one transaction. After a loss, the loop records a gap.
+The catalog and key loops then fetch the full current state, and the writer adds a row wherever it differs from the history. They
+also run this comparison once after every start, because a restore can reuse old indexes for different data.
 
 An example with the catalog:
 
-1. The recorder stores the position "index 100, 12:00", and its agent is stopped.
-2. A check becomes critical at index 130, and many other changes follow.
-3. At 12:30 the recorder starts again, and asks for the changes after index 100.
+1. The recorder stores the position "index 100, 12:00", and then its agent is stopped.
+2. A check turns critical at index 130, and many other changes follow.
+3. At 12:30 the recorder restarts and requests the changes after index 100.
 4. If the server still has them, the recorder stores them with their original times, and there is no gap.
-5. Otherwise the server replies with a loss and the current state. The recorder stores a gap from 12:00 to 12:30 with the reason
-   `agent_down`, and a row that says that the check is now critical.
+5. Otherwise the server replies with a loss and the current state. The recorder stores an `agent_down` gap from 12:00 to 12:30,
+   and a row saying that the check is now critical.
 
-Comparing the results of ordinary blocking queries would be simpler. But it would miss a check that fails and recovers between two
-replies, and the history could not even say that something is missing.
+Comparing the results of ordinary blocking queries would be simpler. But that would miss a check that fails and recovers between
+two replies, and the history would not even know that something was missing.
 
 The loops raise `DiscoveryError` if the source fails.
 """
@@ -55,26 +54,26 @@ from .writer import CATALOG_TABLES, KEY_TABLES, OBJECT_TABLES, Position, Progres
 _log = logging.getLogger(__name__)
 
 _WAIT_SECONDS: Final = 10.0
-"""Time between two stored positions while nothing changes.
+"""Interval at which the position is stored while nothing changes.
 
-A gap begins at the time of the last stored position, so its start may be too early by up to three times this value.
+A gap starts at the time of the last stored position, so its start can be early by up to three times this value.
 """
 _POLL_SECONDS: Final = 0.1
 _PAUSE_SECONDS: Final = 0.05
-"""Pause between two queries, so that several changes accumulate and are written in one transaction."""
+"""Pause between queries, so that changes are batched into one transaction."""
 _RETRY_SECONDS: Final = 5.0
 _NO_WAIT: Final = 1
 _ROW_BYTES: Final = 1024
 
 Submit = Callable[[Callable[[], None], int], Awaitable[None]]
-"""Function that accepts a job for the writer's thread, and the approximate number of bytes that it holds."""
+"""Function that queues a job for the writer thread. The second argument is the job's approximate size in bytes."""
 
 
 class Source(Protocol):
-    """Source of the changes. A server reads its own store, and a client agent queries the servers."""
+    """Source of changes. A server reads its own state store, and a client agent queries the servers."""
 
     async def is_current(self) -> bool:
-        """Return whether later replies include all writes that ended before this call."""
+        """Return whether subsequent replies will include every write that completed before this call."""
 
     async def read_catalog(self, request: r.CatalogChangesRequest) -> r.CatalogChanges: ...
     async def read_objects(self, request: QueryOptions) -> r.ObjectChanges: ...
@@ -88,9 +87,10 @@ def read_clock() -> int:
 
 
 class Followers:
-    """Loops that read changes from the start of the recorder until it stops or fails.
+    """The loops for one run of the recorder, which read changes until the recorder stops or fails.
 
-    `interruption` says why the recorder was not running before. If a loop's first reply is a loss, the gap gets this reason.
+    `interruption` is the reason why the recorder was not running before. If a loop's first reply is a loss, the gap gets this
+    reason.
     """
 
     def __init__(self, source: Source, writer: Writer, submit: Submit, options: History, interruption: r.Reason) -> None:
@@ -102,13 +102,16 @@ class Followers:
         self._prefixes = sorted(each for each in prefixes if not each.startswith(tuple(prefixes - {each})))
         self._wait_ns = int(min(_WAIT_SECONDS, options.retention) * 1e9)
         self._current_at = read_clock()
-        """Time at which the source last had all writes. A server may lag, and then skip to a snapshot."""
+        """Last time at which the source was known to be up to date.
+
+        A server can fall behind and then skip ahead to a snapshot.
+        """
 
     async def wait_until_current(self) -> None:
-        """Wait until the source has all completed writes, for example after a server's restart.
+        """Wait until the source has caught up with all completed writes, for example after a server restart.
 
-        Before that, an index below the recorded position may only mean that the server is catching up. Afterwards, it means that
-        the server's state was replaced.
+        Until then, an index below the recorded position may just mean that the server is still catching up. From then on, it
+        means that the server's state was replaced.
         """
         while True:
             started = read_clock()
@@ -123,15 +126,15 @@ class Followers:
             await self.wait_until_current()
 
     async def check_keys(self) -> None:
-        """Fail early if the keys cannot be read, because reading the catalog costs the servers much more."""
+        """Fail early if the keys cannot be read, before starting the much more expensive catalog read."""
         if self._prefixes:
             await self._source.read_keys(r.KeyChangesRequest(max_query_time=_NO_WAIT, prefixes=self._prefixes))
 
     async def follow_catalog(self, position: Position | None) -> None:
-        """Record the catalog's changes after `position`.
+        """Record the catalog changes after `position`.
 
-        When the loop has caught up for the first time, it also compares the whole catalog with the history, because the same
-        index may stand for different data after a restore.
+        The first time the loop catches up, it also compares the full catalog with the history, because the same index can refer
+        to different data after a restore.
         """
         is_resuming = True
         while True:
@@ -145,7 +148,7 @@ class Followers:
             reason = self._interruption if is_resuming and reply.loss else reply.loss
             progress = _measure_progress(position, reply, current_at, reason, CATALOG_TABLES)
             rows = len(reply.changes) + len(reply.state or ())
-            # Changes of outputs and of keys move only the index, and need not be written each time.
+            # Check output updates and KV writes advance the index without adding rows. Don't store the position for each of them.
             if rows or reply.state is not None or position is None or progress.position.time > position.time:
                 await self._submit(partial(self._writer.add_catalog, reply, progress, position), rows * _ROW_BYTES)
             position = progress.position
@@ -153,7 +156,7 @@ class Followers:
             await asyncio.sleep(0 if reply.has_more else _PAUSE_SECONDS)
 
     async def follow_objects(self, position: Position | None) -> None:
-        """Record the changes of config entries, intentions and ACLs after `position`."""
+        """Record the changes to config entries, intentions and ACLs after `position`."""
         is_resuming = True
         while True:
             request = QueryOptions(
@@ -170,18 +173,20 @@ class Followers:
             await asyncio.sleep(_PAUSE_SECONDS)
 
     async def follow_keys(self, position: Position | None, parts: dict[str, Position], start_time: int) -> None:
-        """Record the changes of keys, and start or stop a loop for each part as keys move between Raft groups.
+        """Record key changes, and start or stop a loop for each part as keys move between Raft groups.
 
-        `position` is the stored position for the main Raft group, and `parts` has the stored position of each part by its prefix.
-        A loop without a position begins with the changes since `start_time`.
+        `position` is the stored position for the main Raft group, and `parts` maps each part's prefix to its stored position. A
+        loop that has no position starts with the changes since `start_time`.
         """
         tasks: dict[str, asyncio.Task[None]] = {}
         async with asyncio.TaskGroup() as group:
             async for reply, reached in self._read_keys(position, start_time, self._interruption):
                 wanted = _intersect_prefixes(reply.excluded, self._prefixes)
-                # The versions from before a move must be recorded first.
+                # Don't start a new part until the main group's last page, because the versions from before the move must be
+                # recorded first.
                 for part in (wanted & parts.keys() if reply.has_more else wanted) - tasks.keys():
-                    # Keys that have just moved may change before the first reply of their group, so its gap lasts until then.
+                    # Keys that have just moved can change before their new group first replies, so the gap must extend to that
+                    # reply.
                     start = parts.pop(part, position and Position(0, position.time))
                     tasks[part] = group.create_task(self._follow_part(part, start, start_time))
                 for part in {*tasks, *parts} - wanted:
@@ -192,9 +197,9 @@ class Followers:
                 position = reached
 
     async def _follow_part(self, part: str, position: Position | None, start_time: int) -> None:
-        """Record the keys under the prefix `part`, which ranges serve.
+        """Record the keys under the prefix `part`, which is served by ranges.
 
-        Retry after errors, because a failed range must not stop the rest of the history. Only a lasting ACL rejection is raised.
+        Errors are retried, because one failed range must not stop the rest of the history. Only a permanent ACL denial is raised.
         """
         interruption = self._interruption
         while True:
@@ -204,14 +209,14 @@ class Followers:
             except DiscoveryError as error:
                 if is_lasting_refusal(error):
                     raise
-                _log.warning("history waits for the keys of a range, will retry", extra=fields(prefix=part, error=error))
+                _log.warning("history cannot read keys from a range, will retry", extra=fields(prefix=part, error=error))
             interruption = r.Reason.NO_SERVERS
             await asyncio.sleep(_RETRY_SECONDS)
 
     async def _read_keys(
         self, position: Position | None, start_time: int, interruption: r.Reason, part: str = ""
     ) -> AsyncIterator[tuple[r.KeyChanges, Position | None]]:
-        """Record the keys of the main group or of `part`, and yield each reply with the position that is stored after it."""
+        """Record the keys of `part`, or of the main group if it is empty. Yield each reply with the position stored after it."""
         is_resuming = True
         prefixes = [part] if part else self._prefixes
         is_before_erasures = bool(self._writer.executed.erasures)
@@ -237,14 +242,15 @@ class Followers:
             reached = progress.position
             if position is None and start_time != FOREVER:
                 await self._submit(partial(self._writer.begin_keys, progress.now), 0)
-            # The writer assumes that its rows show the state at its position. After a loss, that is true only once all keys are
-            # compared, so the position does not advance before.
+            # The writer assumes that the stored rows reflect the state at its position. After a loss, that holds only once all
+            # keys have been compared, so don't advance the position until then.
             position = position and replace(position, loss=reason) if reply.loss else reached
             if position:
                 await self._add_keys(reply.rows, replace(progress, position=position), part)
             yield reply, position
             if is_before_erasures and not (reply.loss or reply.has_more):
-                # Only this reply is certain to include the latest change. The comparison then finds the erased keys again.
+                # This is the first reply that is certain to include the latest change, so later changes are newer than every
+                # erasure. Compare again to record the current values of the erased keys.
                 is_before_erasures = False
                 is_resuming = True
                 await self._submit(partial(self._writer.pass_erasures, part), 0)
@@ -268,7 +274,7 @@ class Followers:
     async def _list_keys(
         self, prefixes: list[str], index: int, *, is_part: bool
     ) -> AsyncIterator[tuple[r.KeyValuesRequest, r.KeyValues]]:
-        """Yield each request and its page, for all keys under `prefixes` as they were at the state index `index`."""
+        """Page through all keys under `prefixes` as of the state index `index`, and yield each request with its reply."""
         for prefix in prefixes:
             request = r.KeyValuesRequest(prefix=prefix, state_index=index, is_part=is_part)
             while True:
@@ -280,21 +286,21 @@ class Followers:
 
 
 def _intersect_prefixes(first: Iterable[str], second: Iterable[str]) -> set[str]:
-    """Return the prefixes of the keys that are under one of `first` and under one of `second`."""
+    """Return the prefixes that cover exactly the keys that are under both a prefix in `first` and a prefix in `second`."""
     return {max(a, b, key=len) for a, b in product(first, second) if a.startswith(b) or b.startswith(a)}
 
 
 def _measure_progress(
     old: Position | None, reply: r.ChangesReply, current_at: int, reason: str, tables: tuple[str, ...]
 ) -> Progress:
-    """Return the position after `reply`, and the gap between `old` and now if there is one.
+    """Return the position after `reply`, along with the gap from `old` until now if changes were lost.
 
-    `current_at` is the last time at which the source was known to have all writes. `reason` is the reason for the gap in
-    `tables`, or empty if no changes were lost.
+    `current_at` is the last time at which the source was known to be up to date. `reason` is the cause of the gap in `tables`, or
+    empty if no changes were lost.
     """
     now = read_clock()
     gap = r.Gap(start_time=min(old.time, now), end_time=now, reason=r.Reason(reason), tables=tables) if old and reason else None
-    # The times of changes are rounded down to seconds.
+    # Subtract a second, because the server rounds the time of a change down to the second.
     complete_until = old.time if old and reply.has_more else current_at - r.SECOND
     return Progress(Position(reply.index, complete_until), now, gap)
 

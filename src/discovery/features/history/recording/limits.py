@@ -1,4 +1,4 @@
-"""Limits of the history: age, rows, bytes, and the free space of the disk. All functions block."""
+"""Enforcement of the history's limits on age, row count, file size and free disk space. All functions block."""
 
 import errno
 import math
@@ -14,16 +14,16 @@ from discovery.replication.disk_space import SpaceReserve
 from discovery.storage.disk import measure_space
 
 _RESERVE_FACTOR: Final = 4
-"""Disk space that the history leaves free, as a multiple of Raft's reserve. So it stops long before a server rejects writes."""
+"""Disk space to leave free, as a multiple of Raft's reserve, so that the history stops long before a server rejects writes."""
 _SPARE_BYTES: Final = 1 << 20
-"""Part of `max_bytes` that stays free for the rows of gaps, and for the growth of indexes."""
+"""Portion of `max_bytes` that is reserved for gap rows and index growth."""
 _MAX_REMOVED_ROWS: Final = 2000
 _BUSY_SHARE: Final = 0.01
-"""Share of all rows or bytes in `kv` above which a key is *busy*. When the file is full, busy keys lose their versions first."""
+"""Fraction of the `kv` table's rows or bytes above which a key counts as *busy*. Busy keys are trimmed first in a full file."""
 
 
 def check_free_space(directory: Path, new_bytes: int = 0) -> None:
-    """Raise `OSError` if the disk would have too little free space after the history has written `new_bytes`."""
+    """Raise `OSError` if writing another `new_bytes` would leave too little free disk space."""
     free, total = measure_space(directory)
     required = SpaceReserve().compute_bytes(total) * _RESERVE_FACTOR + new_bytes
     if free < required:
@@ -31,15 +31,15 @@ def check_free_space(directory: Path, new_bytes: int = 0) -> None:
 
 
 def read_displaced_bytes(connection: sqlite3.Connection) -> int:
-    """Return the total size of the versions that busy keys have lost.
+    """Return the total size in bytes of all versions that have been trimmed from busy keys.
 
-    Their removal does not change the time at which the history starts, so a client cannot detect it from that time.
+    Trimming does not change the history's start time, so a client cannot detect it by watching that time.
     """
     return int(connection.execute("SELECT value FROM meta WHERE name = 'displaced bytes'").fetchone()[0])
 
 
 class Limits:
-    """Removal of rows that exceed the limits. Rows are removed in the order of `ended`, so current states remain longest."""
+    """Removal of rows that exceed the limits. Rows are removed in `ended` order, so current states are removed last."""
 
     def __init__(self, connection: sqlite3.Connection, options: History) -> None:
         self._connection = connection
@@ -51,7 +51,7 @@ class Limits:
         return self._read_pragma("page_count") * self._page_bytes
 
     def expire(self, now: int) -> None:
-        """Remove the rows and gaps that ended longer ago than the retention. Each statement is a transaction of moderate size."""
+        """Remove rows and gaps that ended before the retention period. Rows are deleted in batches to keep transactions small."""
         cutoff = now - int(self._options.retention * SECOND)
         for table in TABLES:
             while self._remove(table, _MAX_REMOVED_ROWS, ended_before=cutoff) == _MAX_REMOVED_ROWS:
@@ -59,7 +59,7 @@ class Limits:
         self._connection.execute("DELETE FROM gaps WHERE end_time < ?", [cutoff])
 
     def shrink_file(self) -> None:
-        """Return unused pages to the file system if there are many, and forbid SQLite to grow the file beyond `max_bytes`."""
+        """Release unused pages to the file system if there are many, and cap the file size at `max_bytes`."""
         file_bytes = self.file_bytes
         max_bytes = self._options.max_bytes
         if file_bytes > max_bytes or self._measure_used_bytes() < file_bytes / 2:
@@ -67,14 +67,16 @@ class Limits:
         self._connection.execute(f"PRAGMA max_page_count = {max_bytes // self._page_bytes}")
 
     def remove_excess(self, new_bytes: int) -> Gap | None:
-        """Remove some rows if there are too many, or if `new_bytes` more would not fit. Call it again until it returns None.
+        """Remove a batch of rows if there are too many, or if another `new_bytes` would not fit.
 
-        Return the gap that the removal leaves. The rows come from the largest table, so that many changes of one kind cannot
-        displace all others. For the same reason, the busiest key loses its versions before other keys do.
+        Return the resulting gap, or None if there is nothing to remove. Call this repeatedly until it returns None.
+
+        Rows are taken from the largest table, so that a flood of one kind of change cannot evict all the others. For the same
+        reason, the busiest key is trimmed before other keys.
         """
         totals = self._connection.execute("SELECT name, rows, bytes, complete_since FROM totals").fetchall()
         excess_rows = sum(total[1] for total in totals) - self._options.max_rows
-        # Pages may be half empty.
+        # Count the new bytes twice, because pages may be only half full.
         excess_bytes = self._measure_used_bytes() + 2 * new_bytes + _SPARE_BYTES - self._options.max_bytes
         table, rows, size, start = max(totals, key=lambda total: total[2] if excess_bytes > 0 else total[1])
         if not rows or (excess_rows <= 0 and excess_bytes <= 0):
@@ -91,9 +93,9 @@ class Limits:
         return Gap(start_time=start, end_time=end, reason=Reason.SIZE_LIMIT, tables=(table,))
 
     def _remove_sessions(self, count: int) -> Gap | None:
-        """Remove the oldest rows of sessions, and return their gap, or None if there are no such rows.
+        """Remove the oldest session rows and return the resulting gap, or None if there are no session rows.
 
-        Sessions change often, and must not displace the rare changes of other objects.
+        Sessions change often, and must not evict the much rarer changes to other objects.
         """
         execute = self._connection.execute
         oldest = "SELECT id, time FROM objects WHERE kind = ? ORDER BY id LIMIT ?"
@@ -103,14 +105,14 @@ class Limits:
         complete_since = self._read_number("SELECT complete_since FROM totals WHERE name = 'objects'")
         execute("DELETE FROM objects WHERE kind = ? AND id <= ?", [SESSION_KIND, last_id])
         execute("UPDATE totals SET complete_since = ? WHERE name = 'objects'", [complete_since])
-        # A gap that reaches the next session is extended by the next removal.
+        # End the gap at the next session row, so that the next removal extends this gap instead of adding a new one.
         following = execute(oldest, [SESSION_KIND, 1]).fetchone()
         return Gap(
             start_time=start, end_time=max(end, following[1]) if following else end, reason=Reason.SIZE_LIMIT, tables=(OBJECTS,)
         )
 
     def _reduce_busiest_key(self, excess_rows: int, excess_bytes: int, all_rows: int, all_bytes: int) -> Gap | None:
-        """Remove the oldest versions of the key with the most rows or bytes, and return their gap.
+        """Remove the oldest versions of the key with the most rows or bytes, and return the resulting gap.
 
         Return None if no key is busy.
         """
@@ -125,7 +127,7 @@ class Limits:
         oldest = "SELECT id, time, ended, bytes FROM kv WHERE key = ? ORDER BY id LIMIT ?"
         summary = f"SELECT max(id), min(time), max(ended), sum(bytes) FROM ({oldest})"
         last_id, start, end, removed_bytes = execute(summary, [key, count]).fetchone()
-        # The other keys are as complete as before.
+        # Preserve `complete_since`, which the delete trigger advances, because the other keys lose nothing.
         complete_since = self._read_number("SELECT complete_since FROM totals WHERE name = 'kv'")
         execute("DELETE FROM kv WHERE key = ? AND id <= ?", [key, last_id])
         execute("UPDATE totals SET complete_since = ? WHERE name = 'kv'", [complete_since])

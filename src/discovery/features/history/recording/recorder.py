@@ -1,8 +1,8 @@
-"""Task that records the history.
+"""Background task that records the history.
 
-One *run* opens the file, executes pending erasures, and starts the loops of `followers.py`. The loops queue jobs for the
-`Writer`, which executes them in a thread. A run ends with a failure or a new erasure. The next run continues from the positions
-that are stored in the file, so it needs nothing from the memory of the previous run.
+The task consists of *runs*. Each run opens the file, executes pending erasures, and starts the loops in `followers.py`. The loops
+queue jobs for the `Writer`, which executes them in a thread. A run ends when something fails or a new erasure arrives. The next
+run resumes from the positions stored in the file, so it does not depend on the previous run's in-memory state.
 """
 
 import asyncio
@@ -42,21 +42,21 @@ _ERASURE_WAIT_NS: Final = 10 * 10**9
 _MAX_WAITING_BYTES: Final = 8 << 20
 _JOB_BYTES: Final = 8 << 10
 _ADVICE: Final = {
-    Reason.DISK_FULL: "history has stopped for lack of disk space, and continues when there is more; free disk space",
+    Reason.DISK_FULL: "history has stopped because the disk is almost full; free up disk space and it will resume",
     Reason.FILE_ERROR: (
-        "history has stopped because its file cannot be used; correct its permissions, or move it away if it is corrupt, "
-        "which loses the recorded history"
+        "history has stopped because its file cannot be used; fix its permissions, or move it elsewhere if it is corrupt, "
+        "which discards the recorded history"
     ),
     Reason.PERMISSION_DENIED: (
-        "history has stopped; acl.tokens.history must have operator:read, and read all nodes, services and history.kv_prefixes; "
-        "to record keys, it or acl.tokens.agent must also have node:write for this node"
+        "history has stopped; acl.tokens.history needs operator:read and read access to all nodes, services and "
+        "history.kv_prefixes; to record keys, it or acl.tokens.agent also needs node:write on this node"
     ),
-    Reason.NO_SERVERS: "history waits for a server that sends changes",
+    Reason.NO_SERVERS: "history cannot get changes from any server, will retry",
 }
-"""Log message for each reason why the recording can stop."""
+"""Log message for each reason why recording can stop."""
 
 Report = Callable[[ErasuresRequest], Awaitable[Erasures]]
-"""Function that tells the leader which prefixes this agent records, and returns the erasures for them."""
+"""Function that reports this agent's recorded prefixes to the leader, and returns the erasures that affect them."""
 
 
 class _NewErasure(Exception):
@@ -89,7 +89,7 @@ class Recorder:
             except* (DiscoveryError, sqlite3.Error, OSError) as errors:
                 self._report_failure(_find_first(errors))
             except* Exception as errors:
-                # SQLite returns corrupt values unchecked, so a corrupt file can cause any exception.
+                # SQLite does not validate the values that it returns, so a corrupt file can cause any kind of exception.
                 report_failure("history cannot be recorded", _find_first(errors))
                 self._report_failure(_find_first(errors))
             else:
@@ -98,7 +98,7 @@ class Recorder:
             await asyncio.sleep(self._backoff.advance())
 
     async def _record(self) -> None:
-        """Record until there is a new erasure. The next run executes it before it reads any change."""
+        """Record until a new erasure arrives. The next run executes the erasure before it reads any changes."""
         self._jobs = asyncio.Queue()
         self._waiting_bytes = 0
         started = read_clock()
@@ -118,7 +118,7 @@ class Recorder:
         try:
             async with asyncio.TaskGroup() as group:
                 group.create_task(followers.follow_catalog(catalog))
-                # After a change of the prefixes, the file may have the latest versions already.
+                # If the file already has keys, as after a prefix change, it may contain the latest versions. Don't replay them.
                 group.create_task(followers.follow_keys(keys, parts, started if has_no_keys else FOREVER))
                 group.create_task(followers.follow_objects(objects))
                 group.create_task(self._write(writer))
@@ -129,7 +129,7 @@ class Recorder:
             await self._store.close()
 
     async def _execute_erasures(self, writer: Writer, followers: Followers) -> None:
-        """Report this agent's prefixes to the leader, execute the erasures that it has missed, and report the new digest."""
+        """Report this agent's prefixes to the leader, execute any missed erasures, and report the new digest."""
         while self._list_prefixes() and (wanted := await self._find_erasures(writer.executed.digest, wait_ns=1)):
             if wanted.digest == writer.executed.digest:
                 break
@@ -138,13 +138,13 @@ class Recorder:
             _log.info("history has executed all erasures", extra=fields(count=len(wanted.erasures)))
         self._store.may_show_keys.set()
         if writer.executed.erasures:
-            # If this server lagged behind the leader, it would mistake changes from before an erasure for later ones.
+            # Catch up first. A server that lags behind the leader would mistake changes from before an erasure for newer ones.
             await followers.wait_until_current()
 
     async def _watch_erasures(self, digest: str) -> None:
-        """Raise `_NewErasure` when the digest of the leader's erasures differs from `digest`.
+        """Raise `_NewErasure` once the digest of the leader's erasures differs from `digest`.
 
-        If no server is reachable, retry silently, because the other tasks report that.
+        If no server is reachable, this retries silently, because the other tasks already report the problem.
         """
         prefixes = self._list_prefixes()
         while True:
@@ -157,18 +157,18 @@ class Recorder:
             if wanted is None:
                 await asyncio.sleep(_RETRY_SECONDS)
             elif not prefixes:
-                # This run records no keys, so no erasure concerns it. Its report only had to withdraw that of an earlier run.
+                # No keys are recorded, so no erasure applies. The report was needed only to withdraw any earlier report.
                 return
             elif wanted.digest != digest:
                 self._store.may_show_keys.clear()
                 raise _NewErasure
 
     def _list_prefixes(self) -> tuple[str, ...]:
-        """Return the prefixes of all keys whose values the file may have."""
+        """Return all prefixes for which the file may contain values, including paused ones."""
         return (*self._options.kv_prefixes, *self._paused_prefixes)
 
     async def _find_erasures(self, digest: str, wait_ns: int) -> Erasures | None:
-        """Send this agent's report, and return the reply. The leader waits up to `wait_ns` if its erasures still have `digest`.
+        """Send this agent's report and return the reply. The leader blocks for up to `wait_ns` while its digest equals `digest`.
 
         Return None if the cluster does not support erasures, for example because a server runs Consul.
         """
@@ -179,7 +179,8 @@ class Recorder:
             except DiscoveryError as error:
                 if not (self._paused_prefixes and is_lasting_refusal(error)):
                     raise
-            # The token need not read a paused prefix. The servers then keep the earlier report, so an erasure names this agent.
+            # The token may no longer have access to a paused prefix, so retry without those. The servers then keep the earlier
+            # report, so an erasure still lists this agent.
             return await self._report(replace(request, prefixes=self._options.kv_prefixes))
         except DiscoveryError as error:
             if not is_unavailable(error):
@@ -187,7 +188,7 @@ class Recorder:
             return None
 
     def _erase(self, writer: Writer, wanted: Erasures, connection: sqlite3.Connection) -> None:
-        """Execute the new erasures, and finish earlier ones. Runs in a thread."""
+        """Execute new erasures and finish any interrupted ones. Runs in a thread."""
         writer.erase(wanted)
         overwrite_removed(self._store, connection)
         writer.limits.shrink_file()
@@ -196,7 +197,7 @@ class Recorder:
         writer = Writer(connection, self._options)
         if catalog := writer.read_position(CATALOG_TABLES):
             self._recorded_until = catalog.time
-        # This comes before the check of the disk, so that lower limits free space.
+        # Apply the limits before checking the disk, so that lowering them can free up space.
         writer.start(read_clock())
         self._store.load_id(connection)
         self._check_disk()
@@ -223,7 +224,7 @@ class Recorder:
                 self._jobs.task_done()
 
     def _run_jobs(self, writer: Writer, jobs: list[Callable[[], None]], _connection: sqlite3.Connection) -> int:
-        """Execute the jobs, apply the limits if that is due, and return the file's size in bytes. Runs in a thread."""
+        """Execute the jobs, enforce the limits when due, and return the file size in bytes. Runs in a thread."""
         self._check_disk()
         for job in jobs:
             job()
@@ -235,7 +236,7 @@ class Recorder:
 
     def _report_success(self) -> None:
         if self._backoff.count:
-            _log.info("history continues")
+            _log.info("history has resumed")
             self._backoff.reset()
             self._store.open_gap = None
             self._metrics.gauge(STOPPED).set(0)
@@ -243,8 +244,8 @@ class Recorder:
     def _report_paused(self, prefixes: tuple[str, ...]) -> None:
         if prefixes and prefixes != self._paused_prefixes:
             _log.warning(
-                "history keeps and hides the values of prefixes that history.kv_prefixes no longer has; add them again, "
-                'or run "history erase -recurse PREFIX", which loses these values on all agents',
+                "history still stores hidden values for prefixes that were removed from history.kv_prefixes; add them back, "
+                'or run "history erase -recurse PREFIX" to permanently erase the values on all agents',
                 extra=fields(prefixes=",".join(prefix or "/" for prefix in prefixes)),
             )
         self._paused_prefixes = prefixes
@@ -263,7 +264,8 @@ class Recorder:
         if previous is None or previous.reason != reason:
             level = logging.WARNING if reason == Reason.NO_SERVERS else logging.ERROR
             _log.log(level, _ADVICE[reason], extra=fields(file=self._store.path, error=error))
-        # An agent that has just started seldom knows a server, and that is not why it has missed changes.
+        # An agent that has just started often knows no servers yet. That is not why it missed changes, so keep the earlier
+        # reason.
         if reason != Reason.NO_SERVERS or (not self._backoff.count and self._expired_at):
             self._interruption = reason
         self._store.open_gap = Gap(start_time=self._recorded_until, end_time=read_clock(), reason=reason, tables=TABLES)

@@ -1,10 +1,10 @@
-"""The server's side of the recording: reads that return the changes after a state index.
+"""Server side of recording: reads that return the changes after a given state index.
 
-A *recorder* is an agent that records a history. On a server, it calls `ServerSource` directly. On a client agent, it calls the
-RPC methods that this module installs, and needs a token that may read everything that it records.
+A *recorder* is an agent that records a history. On a server, the recorder calls `ServerSource` directly. On a client agent, it
+calls the RPC endpoints that this module installs, and needs a token that can read everything it records.
 
-The changes come from the store's change feed, which holds only the latest ones. If the feed no longer has the requested changes,
-the reply is a *loss*, and the recorder reads the whole state instead. `followers.py` has an example.
+Changes come from the state store's change feed, which keeps only the most recent ones. If the feed no longer has the requested
+changes, the reply is a *loss*, and the recorder reads the full state instead. See `followers.py` for an example.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -36,10 +36,10 @@ MAX_OUTPUT_CHARACTERS: Final = 4096
 _PAGE_ROWS: Final = 1000
 _PAGE_BYTES: Final = 2 << 20
 _KEY_POLL_SECONDS: Final = 0.5
-"""Interval at which a waiting query checks whether any key has changed, even outside its prefixes.
+"""Interval at which a blocking query checks whether any key has changed, including keys outside its prefixes.
 
-It then returns the new index without rows. The recorder's index must stay recent, because a new leader holds few earlier changes,
-and would reply to an old index with a loss.
+If one has, the query returns the new index with no rows. This keeps the recorder's index recent. A new leader has few past
+changes, and would reply to an old index with a loss.
 """
 _CATALOG_TOPICS: Final = (writes.NODES, writes.SERVICES, writes.CHECKS)
 
@@ -61,7 +61,7 @@ def install_key_reads(group: GroupContext) -> None:
 def _require(group: GroupContext, check: Callable[[StateStore, Call[Request]], None]) -> Rule[Request, Reply]:
     """Return the access rule for recorders on client agents.
 
-    The rule rejects a token that fails `check`. It does not filter rows, because the history would be incomplete without a gap.
+    The rule denies a token that fails `check`. Filtering rows instead would leave the history incomplete with no gap to show it.
     """
     rule: Rule[Request, Reply] = Rule(filter=_hide_authors, keeps_index=True)
     return rule if group.access.report_only else replace(rule, check=check)
@@ -79,7 +79,7 @@ async def _hide_authors(call: Call[object], reply: Reply) -> Reply:
 
 
 async def _hide_objects(call: Call[object], reply: r.ObjectChanges) -> r.ObjectChanges:
-    """Replace the reply by a loss if the token cannot read all objects. An error would stop the rest of the history too."""
+    """Replace the reply with a loss unless the token can read all objects. An error would stop all other recording too."""
     rules = call.identity.authorizer.actual
     sees_all = all(rules.allows_all(each, READ) for each in (SERVICE, INTENTION))
     if sees_all and sees_authors(call.identity) and all(rules.allows(each, READ, "") for each in (OPERATOR, MESH)):
@@ -88,10 +88,10 @@ async def _hide_objects(call: Call[object], reply: r.ObjectChanges) -> r.ObjectC
 
 
 def require_recorder(call: Call[object]) -> None:
-    """Require `operator:read`, which the token of an application usually does not have.
+    """Require `operator:read`, which application tokens usually don't have.
 
-    Servers hold earlier values of keys even if no agent records a history. Consul never shows these, so the permission to read a
-    key must not be enough to get them.
+    Servers keep previous key values in memory even if no agent records a history. Consul never exposes previous values, so read
+    access to a key must not be enough to get them.
     """
     call.require(OPERATOR, READ)
 
@@ -116,7 +116,7 @@ def _check_prefixes(_store: StateStore, call: Call[r.KeyChangesRequest | r.KeyVa
 
 
 class ChangeSource:
-    """Reads of the changes in one server's store. They do not check permissions."""
+    """Reader for the changes in one server's state store. It does not check permissions."""
 
     def __init__(self, server: GroupContext) -> None:
         self._server = server
@@ -165,7 +165,7 @@ class ChangeSource:
 
 
 class ServerSource(ChangeSource):
-    """Source for a recorder that runs on this server. It requests the keys of other Raft groups from their leaders."""
+    """Source for a recorder that runs on this server. It fetches keys in other Raft groups from those groups' leaders."""
 
     async def read_keys(self, request: r.KeyChangesRequest) -> r.KeyChanges:
         if request.is_part:
@@ -212,16 +212,16 @@ def _read_objects(store: StateStore, after: int) -> Steps[r.ObjectChanges]:
 
 
 def _read_versions(store: StateStore, request: r.KeyChangesRequest) -> r.KeyChanges:
-    """Return the next page of versions, or a loss.
+    """Return the next page of key versions, or a loss.
 
-    A move of keys between Raft groups causes a loss. The page ends before the next move, so that the recorder gets all
-    versions up to it, and the gap is short.
+    Moving keys between Raft groups causes a loss. The page ends just before the next move, so that the recorder gets every
+    version up to the move and the gap stays short.
     """
     feed = store.feed
     after = request.min_query_index
     prefixes = tuple(request.prefixes)
     if request.start_time:
-        # Earlier values may have been erased from the histories, or be in this one already.
+        # Start no earlier than the requested second. Older values may have been erased, or may already be in this history.
         second = request.start_time - request.start_time % r.SECOND
         marks = takewhile(lambda mark: _parse_time(mark[1]) >= second, reversed(feed.list_key_times()))
         return r.KeyChanges(index=min((index - 1 for index, _ in marks), default=store.index), loss=r.Reason.AGENT_DOWN.value)
@@ -231,7 +231,8 @@ def _read_versions(store: StateStore, request: r.KeyChangesRequest) -> r.KeyChan
     if (request.is_part and not after) or after + 1 in transfers:
         rows: list[r.KeyRow] = []
         if request.max_index and after and not loss:
-            # Another group may have recorded the move at a later index, and the recorder then continues there.
+            # Include the versions that are available now. Another group may have recorded the move at a later index, and the
+            # recorder will resume from there.
             rows, _ = _read_page(store, _select_continued(versions, after), min(transfers[1:], default=store.index + 1))
         return r.KeyChanges(index=max(transfers, default=store.index), loss=r.Reason.KEYS_MOVED.value, rows=rows)
     if loss:
@@ -241,7 +242,7 @@ def _read_versions(store: StateStore, request: r.KeyChangesRequest) -> r.KeyChan
 
 
 def _read_page(store: StateStore, versions: Iterable[KeyChange], end: int) -> tuple[list[r.KeyRow], int]:
-    """Return one page of rows for the versions before the index `end`, and the index at which the next page begins."""
+    """Return one page of rows for the versions before the index `end`, and the index at which the next page starts."""
     rows: list[r.KeyRow] = []
     size = 0
     for index, changes in groupby(versions, lambda change: change.index):
@@ -261,13 +262,13 @@ def _list_keys(store: StateStore, request: r.KeyValuesRequest) -> r.KeyValues:
     start = max(request.prefix, request.start)
     prefixes = (request.prefix,)
     index = request.state_index
-    # The page of a part ends where another Raft group serves the keys.
+    # For a part, the page ends at the first key that another Raft group serves.
     excluded, end = ([], kv.find_end(start)) if request.is_part else (kv.find_excluded(request.prefix), "")
     loss = _find_loss(store, index, is_complete=versions.is_complete_after(index, prefixes))
     if loss := r.Reason.KEYS_MOVED.value if versions.list_transfers_after(index, prefixes) else loss:
         index = store.index
-    # Reconstruct the values at `index`. If the recorder stored a later value, it could not add the versions before that value
-    # in their order.
+    # Reconstruct the values as of `index`. If the recorder stored a newer value now, it could not insert the versions leading up
+    # to that value in the right order.
     former = {change.key: change.old for change in [*versions.iterate_after(index, prefixes)][::-1] if change.key >= start}
     next_key = end if end.startswith(request.prefix) else ""
     for key, _ in groupby(merge(_iterate_keys(store, start), sorted(former))):
@@ -289,7 +290,7 @@ def _iterate_keys(store: StateStore, start: str) -> Iterator[str]:
 
 
 def _find_loss(store: StateStore, after: int, *, is_complete: bool) -> str:
-    """Return the `Reason` why the changes after the index `after` are not available, or an empty text if they are."""
+    """Return the `Reason` why the changes after the index `after` are unavailable, or an empty string if they are available."""
     if not store.feed.started_at <= after <= store.index:
         return r.Reason.SNAPSHOT.value
     return "" if is_complete else r.Reason.TOO_MANY_CHANGES.value
@@ -312,12 +313,13 @@ def _describe_transitions(transitions: Iterable[Transition]) -> Steps[r.CatalogR
         if isinstance(row, HealthCheck):
             old_status = old.status if isinstance(old, HealthCheck) else ""
             check = _describe_check(row, action, transition.index, changed_at, old_status)
-            # An agent syncs an instance together with its maintenance mode, which another token may have switched.
+            # Leave out the author if a maintenance check was synced along with its instance. The sync uses the instance's token,
+            # but a different token may have enabled maintenance mode.
             is_foreign = is_maintenance(row.check_id) and transition.index == registered_at
             rows.checks.append(check if is_foreign else check.with_author(transition.author))
         elif row is not None and old != new:
             registered_at = transition.index if isinstance(new, NodeService) else registered_at
-            # A comparison with the state recognizes a registration by the index in its row.
+            # Store the record's modify index, because a later comparison with the full state uses it to detect changes.
             index = transition.index if new is None else new.modify_index
             registration = _describe_registration(transition.node, row, action, index, changed_at)
             rows.catalog.append(registration.with_author(transition.author))
@@ -326,9 +328,9 @@ def _describe_transitions(transitions: Iterable[Transition]) -> Steps[r.CatalogR
 
 
 def _split_move(transition: Transition) -> Sequence[Transition]:
-    """Split the transition of an instance or a check that now belongs to another service into a deletion and a creation.
+    """Split a transition into a deletion and a creation if it moves an instance or a check to a different service.
 
-    A token may be allowed to read only one of the two services. Any other transition is returned unchanged.
+    This is needed because a token may have access to only one of the two services. Other transitions are returned unchanged.
     """
     rows = (transition.old, transition.new)
     names = {row.service for row in rows if isinstance(row, NodeService)}
@@ -337,7 +339,7 @@ def _split_move(transition: Transition) -> Sequence[Transition]:
 
 
 def _describe_state(store: StateStore) -> Steps[r.CatalogRows]:
-    """Return rows for the whole catalog as it is at the first step. Its records are immutable, so shallow copies are enough."""
+    """Return rows for the full catalog as of the first step. Records are immutable, so shallow copies of the tables suffice."""
     nodes = dict(store.catalog.nodes.rows)
     services = dict(store.catalog.services.rows)
     checks = list(store.catalog.checks.rows.values())
@@ -391,18 +393,18 @@ def _describe_registration(node: str, row: Node | NodeService, action: str, inde
 
 
 def _select_continued(versions: Iterable[KeyChange], index: int) -> Iterator[KeyChange]:
-    """Yield the changes of those keys whose first change in `versions` directly follows the key's state at `index`.
+    """Yield the changes for each key whose first change in `versions` directly follows its state at `index`.
 
-    Any other key had a version in between that `versions` does not have, for example in another Raft group.
+    Every other key had an intermediate version that is missing from `versions`, for example one written in another Raft group.
     """
     is_continued: dict[str, bool] = {}
     return (each for each in versions if is_continued.setdefault(each.key, each.old is None or each.old.modify_index <= index))
 
 
 def _describe_versions(changes: Iterable[KeyChange], changed_at: int) -> Iterator[r.KeyRow]:
-    """Yield one row for each key that a command has changed.
+    """Yield one row for each key that a command changed.
 
-    If a transaction writes a key several times, only the last value counts, because no client could read the others.
+    If a transaction writes a key several times, only the last value is recorded, because no client could have read the others.
     """
     by_key: dict[str, KeyChange] = {}
     for change in changes:

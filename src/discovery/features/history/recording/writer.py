@@ -1,14 +1,14 @@
-"""Writes to the history's file. All methods block, and raise `sqlite3.Error`.
+"""Writes to the history file. All methods block, and raise `sqlite3.Error`.
 
 The writer receives two kinds of input:
 
-- *Changes* are stored in one transaction with the *position*, the state index up to which the recorder has read. So after a
-  crash, the recorder neither repeats nor skips a change.
-- A *state* is a list of all items, which the recorder fetches after a start or a gap. The writer compares it with the current
-  rows, and adds a row for each difference. A comparison can safely be repeated, so it may take several transactions.
+- *Changes* are stored in the same transaction as the *position*, which is the state index up to which the recorder has read. This
+  ensures that the recorder neither repeats nor skips a change after a crash.
+- A *state* is a full list of items, which the recorder fetches after a start or a gap. The writer compares it with the current
+  rows and adds a row for each difference. The comparison is idempotent, so it can span several transactions.
 
-A *part* is a prefix of keys that ranges (additional Raft groups) serve. Each part has its own position. A prefix is *paused* if
-the file has rows for it, but `history.kv_prefixes` no longer includes it.
+A *part* is a key prefix that is served by ranges (additional Raft groups). Each part has its own position. A prefix is *paused*
+if the file still has rows for it, but it is no longer in `history.kv_prefixes`.
 """
 
 import heapq
@@ -39,12 +39,13 @@ KEY_TABLES: Final = (r.KV,)
 OBJECT_TABLES: Final = (r.OBJECTS,)
 _PART_POSITIONS: Final = "positions of parts"
 _PAUSED: Final = "paused prefixes"
-"""Name of the entry in `meta` that has, for each paused prefix, the time until which it was recorded."""
+"""Name of the `meta` entry that maps each paused prefix to the time at which its recording stopped."""
 _ERASURES: Final = "erasures"
 _PASSED_ERASURES: Final = "passed erasures"
-"""Name of the entry in `meta` that has, for the main group and each part, the number of erasures that its position has passed.
+"""Name of the `meta` entry that stores, for the main group and each part, how many erasures its position has passed.
 
-Until a position has passed an erasure, the changes that arrive may still have the erased values, and are dropped.
+Until the position has passed an erasure, incoming changes to the erased keys may still contain the erased values, so they are
+dropped.
 """
 _CHUNK_ROWS: Final = 500
 _CHUNK_BYTES: Final = 1 << 20
@@ -52,10 +53,10 @@ _MAX_GAPS: Final = 5_000
 
 
 class Position(msgspec.Struct, frozen=True):
-    """Progress of the recording: the state index up to which changes have been read, and a time before all later changes.
+    """Recording progress: the state index up to which changes have been read, and a time earlier than any unread change.
 
-    `loss` is set while the keys are compared after a loss, and has its reason. The stored rows may then be newer than `index`, so
-    the recorder must compare again after a restart, instead of reading the changes after `index`.
+    While keys are being compared after a loss, `loss` holds the reason for that loss. The stored rows may then be newer than
+    `index`, so after a restart the recorder must repeat the comparison instead of reading the changes after `index`.
     """
 
     index: int
@@ -64,7 +65,7 @@ class Position(msgspec.Struct, frozen=True):
 
 
 class Progress(msgspec.Struct, frozen=True):
-    """Position after a reply that arrived at the time `now`. `gap` is set if changes before that position were lost."""
+    """Position reached by a reply that arrived at the time `now`. `gap` is set if changes before that position were lost."""
 
     position: Position
     now: int
@@ -72,48 +73,48 @@ class Progress(msgspec.Struct, frozen=True):
 
 
 class Writer:
-    """Writer for one run of the recorder. It must not be used after an error."""
+    """Writer for one run of the recorder. Do not reuse it after an error."""
 
     def __init__(self, connection: sqlite3.Connection, options: History) -> None:
         self._connection = connection
         self._options = options
         self.limits = Limits(connection, options)
         self.new_gaps: list[r.Gap] = []
-        """Gaps that the caller has not logged yet. It empties the list. Gaps that the size limits cause are not included."""
+        """Gaps for the caller to log and then remove from this list. Gaps caused by the size limits are not included."""
         self.paused_prefixes: tuple[str, ...] = ()
-        """Prefixes that were not configured at the start, but had rows. Readers hide these rows, and erasures remove them."""
+        """Prefixes that still had rows at startup but were no longer configured. Their rows are hidden, but can be erased."""
         self._has_reported_limit = False
         self._clock = RowClock(connection)
         self.executed: Erasures = _read_meta(connection, _ERASURES, Erasures) or Erasures()
-        """All erasures that were executed, in their order, and the digest of the last list from the servers."""
+        """All executed erasures in execution order, with the digest of the last list received from the servers."""
 
     def read_position(self, names: Sequence[str]) -> Position | None:
-        """Return how far these tables have been recorded, or None if they never have."""
+        """Return the position up to which these tables have been recorded, or None if they have never been recorded."""
         position: Position | None = _read_meta(self._connection, f"position of {names[0]}", Position)
         return position
 
     def read_part_positions(self) -> dict[str, Position]:
-        """Return the position of each part by its prefix."""
+        """Return the position of each part, keyed by prefix."""
         return _read_meta(self._connection, _PART_POSITIONS, dict[str, Position]) or {}
 
     def has_no_keys(self) -> bool:
         return self._connection.execute("SELECT 1 FROM kv LIMIT 1").fetchone() is None
 
     def start(self, now: int) -> None:
-        """Apply the options, which may differ from those of the last run."""
+        """Apply the options, which may have changed since the last run."""
         with self._transaction():
             self._apply_prefixes(now)
         self.expire(now)
 
     def expire(self, now: int) -> None:
-        """Apply all limits."""
+        """Enforce all limits."""
         self.limits.expire(now)
         with self._transaction():
             self._make_space(0)
         self.limits.shrink_file()
 
     def _apply_prefixes(self, now: int) -> None:
-        """Pause the prefixes that are no longer configured. Their rows remain, because the setting may be missing by mistake."""
+        """Pause prefixes that are no longer configured. Their rows are kept, in case the prefix was removed by mistake."""
         prefixes = self._options.kv_prefixes
         stored = _read_meta(self._connection, "kv_prefixes", set[str])
         paused: dict[str, int] = _read_meta(self._connection, _PAUSED, dict[str, int]) or {}
@@ -131,16 +132,17 @@ class Writer:
         paused = {prefix: at for prefix, at in paused.items() if not prefix.startswith(prefixes)}
         self.paused_prefixes = tuple(sorted(filter(self.has_hidden_keys, paused)))
         if len(self.paused_prefixes) < len(paused):
-            # No erasure will reach these prefixes any more, and expired rows may have left their bytes.
+            # Future erasures will not cover the dropped prefixes, so schedule an overwrite of any bytes that their expired rows
+            # left behind.
             remove_keys(self._connection, lambda _key: False)
         if self.paused_prefixes != was_paused or (was_paused and before != set(prefixes)):
-            # Other rows are hidden now, so a client that holds a copy of the rows must get `Reset`.
+            # The set of hidden rows has changed, so a client that keeps a copy of the rows must receive `Reset`.
             renew_id(self._connection)
         self._write_meta(_PAUSED, {prefix: paused[prefix] for prefix in self.paused_prefixes})
         self._write_meta("kv_prefixes", [*prefixes, *self.paused_prefixes])
 
     def has_hidden_keys(self, prefix: str) -> bool:
-        """Return whether a prefix has rows of keys that are not recorded now."""
+        """Return whether the file has rows under `prefix` for keys that are no longer recorded."""
         statement = "SELECT key FROM key_totals WHERE key >= ? AND key < CAST(? AS TEXT)"
         with closing(self._connection.execute(statement, [prefix, prefix.encode() + b"\xff"])) as keys:
             return any(not key.startswith(self._options.kv_prefixes) for (key,) in keys)
@@ -148,9 +150,9 @@ class Writer:
     # --- Erasures ---
 
     def erase(self, wanted: Erasures) -> None:
-        """Delete the rows for each erasure in `wanted` that has not been executed yet.
+        """Delete the rows covered by each erasure in `wanted` that has not been executed yet.
 
-        Call it only while no loop reads keys, and start the loops afterwards. Their pending replies could have erased values.
+        Call this only before starting the key loops, because their in-flight replies could contain erased values.
         """
         known = set(self.executed.erasures)
         new = [erasure for erasure in wanted.erasures if erasure not in known]
@@ -161,13 +163,13 @@ class Writer:
             self._write_meta(_ERASURES, self.executed)
 
     def pass_erasures(self, part: str) -> None:
-        """Record that `part` has caught up with the latest change, so that all further changes are newer than all erasures."""
+        """Record that `part` has caught up, which means that all further changes are newer than every executed erasure."""
         self._write_meta(_PASSED_ERASURES, {**self._read_passed_erasures(), part: len(self.executed.erasures)})
 
     def _drop_erased(self, rows: Sequence[r.KeyRow], part: str) -> Sequence[r.KeyRow]:
-        """Return `rows` without the keys of the erasures that the position of `part` has not passed yet.
+        """Return `rows` without the keys covered by erasures that the position of `part` has not passed yet.
 
-        A row's index cannot show whether it precedes an erasure, because each Raft group has its own indexes.
+        A row's index cannot show whether the row predates an erasure, because each Raft group has its own indexes.
         """
         ahead = self.executed.erasures and self.executed.erasures[self._read_passed_erasures().get(part, 0) :]
         return [row for row in rows if not _is_covered(ahead, row.key)] if ahead else rows
@@ -178,9 +180,9 @@ class Writer:
     # --- Catalog ---
 
     def add_catalog(self, reply: r.CatalogChanges, progress: Progress, previous: Position | None) -> None:
-        """Store the reply's transitions and the new position. If the reply has the whole state, also store its differences.
+        """Store the reply's transitions and the new position. If the reply includes the full state, also store any differences.
 
-        `previous` is the position from which the reply was requested.
+        `previous` is the position that was sent in the request.
         """
         now = progress.now
         with self._transaction():
@@ -192,7 +194,7 @@ class Writer:
         checks = self._compare(r.CHECKS, reply.state.checks, reply.index)
         catalog = self._compare(r.CATALOG, reply.state.catalog, reply.index)
         if (checks or catalog) and previous is not None and progress.gap is None:
-            # The servers have the recorded index, but it belongs to another state.
+            # The server reported no loss, yet its state differs from the history. A restore must have reused the recorded index.
             with self._transaction():
                 self._add_gap(r.Gap(start_time=previous.time, end_time=now, reason=r.Reason.SNAPSHOT, tables=r.TABLES))
         self._add_differences([*catalog, *checks], now)
@@ -203,21 +205,22 @@ class Writer:
         with self._transaction():
             self._insert(self._clock.stamp(rows, progress.now))
             self._advance(OBJECT_TABLES, replace(progress, gap=None))
-            # A missing permission extends one gap, and must not fill the log.
+            # Log only new gaps. A missing permission keeps extending the same gap, and would otherwise flood the log.
             if progress.gap is not None and self._store_gap(progress.gap):
                 self.new_gaps.append(progress.gap)
 
     # --- Keys ---
 
     def begin_keys(self, now: int) -> None:
-        """Record that the table of keys is complete only from `now` on.
+        """Record that the `kv` table is complete only from `now` on.
 
-        A new history gets earlier changes of the catalog from the server, but the server may be missing those of keys.
+        A new history backfills earlier catalog changes from the server, but the server may not have the key changes for that
+        period.
         """
         self._connection.execute("UPDATE totals SET complete_since = max(complete_since, ?) WHERE name = ?", [now, r.KV])
 
     def add_keys(self, rows: Sequence[r.KeyRow], progress: Progress, part: str = "") -> None:
-        """Store the rows that are new versions, and the new position. Add a gap if the version before one of them is missing.
+        """Store the new position and any rows that are new versions. Add a gap if a row's previous version is missing.
 
         `part` is the prefix whose position advances, or empty for the main Raft group.
         """
@@ -228,7 +231,7 @@ class Writer:
         for row in rows:
             known = newest.get(row.key)
             if not _is_next(row, known):
-                # This row is needed even if its content is the same: the key may have had another one in between.
+                # Store the row even if its content is unchanged, because the key may have had a different value in between.
                 versions.append(replace(row, previous_index=None))
                 has_skipped = True
             elif _summarize(row) != _summarize(known):
@@ -242,12 +245,12 @@ class Writer:
             self._advance(KEY_TABLES, progress, part)
             if has_skipped and start is not None:
                 gap = _describe_key_gap(start, progress.now, r.Reason.OVERWRITTEN)
-                # A busy key extends one gap, and must not fill the log.
+                # Log only new gaps. A busy key keeps extending the same gap, and would otherwise flood the log.
                 if self._store_gap(gap):
                     self.new_gaps.append(gap)
 
     def forget_part(self, part: str, now: int) -> None:
-        """Remove the position of a prefix whose keys have returned to the main group. Their changes after it are lost."""
+        """Remove the position of a part whose keys have moved back to the main group, and store a gap from that position on."""
         positions = self.read_part_positions()
         if position := positions.pop(part, None):
             with self._transaction():
@@ -256,10 +259,10 @@ class Writer:
                 self._store_gap(_describe_key_gap(position, now, r.Reason.KEYS_MOVED))
 
     def compare_keys(self, request: r.KeyValuesRequest, page: r.KeyValues, now: int) -> None:
-        """Compare a page of keys with the current rows for the same range of keys, and store a row for each difference."""
+        """Compare a page of keys with the current rows in the same key range, and store a row for each difference."""
         start = max(request.start, request.prefix)
         prefix = request.prefix
-        # No text in UTF-8 has the byte 0xff.
+        # The byte 0xff never occurs in UTF-8, so it sorts after every key with this prefix.
         end = page.next_key.encode() or prefix.encode() + b"\xff"
         differences = self._compare(r.KV, page.rows, page.index, "key >= ? AND key < CAST(? AS TEXT)", start, end)
         served = [row for row in differences if isinstance(row, r.KeyRow) and not row.key.startswith(tuple(page.excluded))]
@@ -268,9 +271,10 @@ class Writer:
     # --- All tables ---
 
     def _compare(self, table: str, state: Iterable[r.Row], index: int, *condition: Any) -> list[r.Row]:
-        """Return the rows that must be added so that the current rows of `table` equal `state`.
+        """Return the rows to add so that the current rows of `table` match `state`.
 
-        `condition` is SQL with its parameters, and limits which current rows are compared. Deletions get the state index `index`.
+        `condition` is an SQL condition followed by its parameters, and limits which current rows are compared. Deletions get the
+        state index `index`.
         """
         found = {row.item: row for row in state}
         deleted: list[r.Row] = []
@@ -281,7 +285,8 @@ class Writer:
             elif _summarize(row) == _summarize(known):
                 del found[known.item]
             elif isinstance(row, r.CheckRow | r.CatalogRow) and row.service != known.service:
-                # A token that may read only the former service must see the end.
+                # The item moved to another service. Add a deletion, so that a token that can read only the old service sees it
+                # go.
                 deleted.append(_describe_deletion(known, index))
             elif isinstance(row, r.CheckRow):
                 found[known.item] = replace(row, old_status=known.status)
@@ -306,7 +311,7 @@ class Writer:
             if not self._has_reported_limit:
                 self._has_reported_limit = True
                 _log.warning(
-                    "history is full, its oldest rows are removed before their retention ends; raise its limits to keep them",
+                    "history is full and is dropping its oldest rows early; raise its limits to keep them",
                     extra=fields(table=gap.tables[0], max_rows=self._options.max_rows, max_bytes=self._options.max_bytes),
                 )
 
@@ -325,7 +330,7 @@ class Writer:
     def _store_gap(self, gap: r.Gap) -> bool:
         """Store a gap, and return whether it is new.
 
-        If it overlaps one with the same reason and tables, extend that one instead.
+        If it overlaps a stored gap with the same reason and tables, extend that gap instead.
         """
         values = [gap.start_time, gap.end_time, gap.reason.value, " ".join(gap.tables)]
         extend = """UPDATE gaps SET start_time = min(start_time, ?), end_time = max(end_time, ?)
@@ -333,7 +338,7 @@ class Writer:
         if self._connection.execute(extend, [*values, gap.start_time]).rowcount:
             return False
         self._connection.execute("INSERT INTO gaps VALUES (NULL, ?, ?, ?, ?)", values)
-        # The limit is for each reason, so that a busy key cannot displace the gap of an outage.
+        # The limit applies per reason, so that gaps from a busy key cannot evict the gap from an outage.
         excess = "SELECT id FROM gaps WHERE reason = ? ORDER BY id DESC LIMIT -1 OFFSET ?"
         self._connection.execute(f"DELETE FROM gaps WHERE id IN ({excess})", [gap.reason.value, _MAX_GAPS])
         return True
@@ -349,7 +354,7 @@ class Writer:
 
 
 def find_recorded_index(connection: sqlite3.Connection, key: str) -> int:
-    """Return the state index up to which each change of `key` is either recorded or covered by a gap."""
+    """Return the state index up to which every change to `key` is either recorded or covered by a gap."""
     parts = _read_meta(connection, _PART_POSITIONS, dict[str, Position]) or {}
     main = _read_meta(connection, f"position of {r.KV}", Position)
     return min((at.index for part, at in parts.items() if key.startswith(part)), default=main.index if main else 0)
@@ -364,14 +369,14 @@ def _read_meta(connection: sqlite3.Connection, name: str, kind: Any) -> Any:
 
 
 def _is_next(row: r.KeyRow, known: r.KeyRow | None) -> bool:
-    """Return whether `known`, the newest row of a key, has the content that the key had directly before the change in `row`."""
+    """Return whether `row` directly follows `known`, the key's newest stored row, with no version missing in between."""
     if row.previous_index:
         return known is not None and known.state_index == row.previous_index != row.state_index
     return (row.action == r.CREATED) == (_summarize(known) is None)
 
 
 def _link(row: r.KeyRow, previous: r.KeyRow | None) -> r.KeyRow:
-    """Return `row` as the version directly after `previous`."""
+    """Return `row` with `previous_index` set to mark it as the direct successor of `previous`."""
     if previous is None or previous.action == r.DELETED:
         return replace(row, previous_index=0)
     return replace(row, previous_index=previous.state_index)
@@ -386,7 +391,7 @@ def _describe_key_gap(start: Position, now: int, reason: r.Reason) -> r.Gap:
 
 
 def _summarize(row: r.Row | None) -> object:
-    """Return a value that is equal for two rows of an item if they describe the same state. None means that it does not exist."""
+    """Return a value for comparing two rows of one item. Equal values mean the same state, and None means no such item."""
     if row is None or row.action == r.DELETED:
         return None
     if isinstance(row, r.CheckRow):

@@ -1,4 +1,4 @@
-/** @file The tab History: who has changed objects, keys and maintenance modes. The address has the `table` and the `cursor`. */
+/** @file The History tab: who changed objects, keys and maintenance modes. The URL holds `table` and `cursor`. */
 import { List } from "../../ui/static/components/list.js";
 import { Empty, Loaded } from "../../ui/static/components/page.js";
 import { Off } from "../../ui/static/components/parts.js";
@@ -27,7 +27,7 @@ const TABLES = {
 
 const formatTime = (time) => new Date(time).toLocaleString("en-GB", { dateStyle: "medium", timeStyle: "medium" });
 
-/** Return a page with the rows of the list as `items`: its changes and the gaps among them, newest first. */
+/** Fetch a page and add `items`, the rows to display: its changes interleaved with gaps, newest first. */
 async function readPage(target, table, signal) {
   const page = await read(target, signal);
   if (!page.Node) return page;
@@ -73,7 +73,7 @@ export default function Changes({ params }) {
       const setting = 'history { retention = "30d" }';
       return html`<${Off} text="To see who changes what, enable the history on a server:" setting=${setting} />`;
     }
-    // The view keeps the newest change at the top: a list otherwise appends new rows while the user is active.
+    // `view` includes the newest change to keep it at the top. Otherwise the list appends new rows while the user is active.
     return html`
       <div class="toolbar">
         <nav class="tabs" aria-label="Kinds of changes">${Object.entries(TABLES).map(renderLink)}</nav>
@@ -82,7 +82,7 @@ export default function Changes({ params }) {
       </div>
       <${List} items=${page.items} label="Changes" kind="plain" view=${`${target} ${page.Rows[0]?.Time}`} renderRow=${renderRow}
         headings=${{ name: "Object", action: "Change", author: "Author", time: "Time" }}>
-        <${Empty} text="No change is recorded that this token may read." />
+        <${Empty} text="There are no recorded changes that this token can read." />
       <//>`;
   }
   return html`<${Loaded} query=${query} isPart>${renderPage}<//>`;

@@ -1,4 +1,4 @@
-/** @file Earlier values of a key, page by page. The address has the page (`until`, `cursor`) and the open `version`. */
+/** @file Paginated list of a key's earlier values. The URL holds the page (`until`, `cursor`) and the expanded `version`. */
 import { Actions, rule } from "../../ui/static/components/actions.js";
 import { ErrorNotice } from "../../ui/static/components/page.js";
 import { Off } from "../../ui/static/components/parts.js";
@@ -23,7 +23,7 @@ function formatTime(time) {
   return `${date.toLocaleDateString("en-GB", { day: "numeric", month: "short" })} ${date.toTimeString().slice(0, 8)}`;
 }
 
-/** Return the local time as an input of the type `datetime-local` holds it. */
+/** Return a time in the local time zone, formatted for a `datetime-local` input. */
 function toInputTime(time) {
   const date = new Date(time);
   return Number.isNaN(date.getTime())
@@ -33,7 +33,7 @@ function toInputTime(time) {
 
 const exists = (version) => Boolean(version) && version.Action !== "deleted";
 
-/** Return the first line that the previous version does not have. This is much cheaper than the differences. */
+/** Return the first line that is not in the previous version. This is much cheaper than computing a diff. */
 function findExcerpt(version, previous) {
   if (!exists(version)) return "";
   const { size, format, text, lines } = describeValue(version.Value);
@@ -52,7 +52,7 @@ function describeDifference(version, previous, changes) {
   return `${count(changes, "line differs", "lines differ")} from the version of ${formatTime(previous.Time)}.${flags}`;
 }
 
-/** Differences from the previous version. A deletion has no value, so it offers to restore the one before it. */
+/** Diff against the previous version. A deletion has no value, so its button restores the version before it. */
 function Details({ version, previous, isPresent, onRollBack }) {
   const [before, after] = useMemo(() => [previous, version].map((each) => describeValue(each?.Value)), [previous, version]);
   const { lines, changes } = useMemo(() => compareValues(before, after), [before, after]);
@@ -75,7 +75,7 @@ function Details({ version, previous, isPresent, onRollBack }) {
 }
 
 function Version({ version, older, isPresent, isOpen, onToggle, onRollBack }) {
-  // After a gap, the older version may not be the value that was deleted.
+  // After a gap, the older version is not necessarily the value that was deleted.
   const previous = version.AfterGap && !exists(version) ? undefined : older;
   const excerpt = useMemo(() => findExcerpt(version, previous), [version.Sequence, previous?.Sequence]);
   return html`
@@ -84,7 +84,7 @@ function Version({ version, older, isPresent, isOpen, onToggle, onRollBack }) {
         <time datetime=${version.Time}>${formatTime(version.Time)}</time>
         <span class="quiet">${ACTIONS[version.Action]}</span>
         <code class="cut">${excerpt}</code>
-        <span class="quiet">${isPresent && "present"}</span>
+        <span class="quiet">${isPresent && "current"}</span>
       </button>
       ${isOpen && html`<${Details} ...${{ version, previous, isPresent, onRollBack }} />`}
     </li>`;
@@ -112,7 +112,7 @@ function Versions({ page, entry, params, onRollBack }) {
         isOpen=${isOpen} onToggle=${toggle} onRollBack=${onRollBack} />
       ${hasOwnGap && renderGap({ StartTime: since, EndTime: version.Time, Reason: "overwritten" })}`;
   }
-  // New versions must not push an open one off the page.
+  // Pin the top of the list while a version is expanded, so that new versions cannot push it off the page.
   function pin(isClosing) {
     if (isClosing || params.has("cursor") || params.has("until")) return { top: "" };
     return { top: params.get("top") ?? new Date(Math.max(now(), ...rows.map((row) => Date.parse(row.Time) + 1))).toISOString() };
@@ -135,11 +135,11 @@ function Versions({ page, entry, params, onRollBack }) {
 
 function TimeInput({ until }) {
   function select({ target: { value } }) {
-    // The selected minute is included.
+    // Include the whole selected minute.
     const end = value && new Date(Date.parse(value) + 59_999).toISOString();
     setParams({ until: end, cursor: "", version: "", top: "" });
   }
-  // The value is set only when it differs, so that a half typed date stays.
+  // Set the value only when it differs, so that a partly typed date is not overwritten.
   const show = (input) => input && input.value !== toInputTime(until) && (input.value = toInputTime(until));
   return html`
     <label class="quiet">Up to <input type="datetime-local" max="9999-12-31T23:59" ref=${show} onChange=${select} /></label>`;

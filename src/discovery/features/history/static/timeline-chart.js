@@ -1,16 +1,16 @@
-/** @file Drawing of a timeline, which is also the slider that selects a moment. */
+/** @file The timeline chart, which doubles as a slider for selecting a point in time. */
 import { html, useLayoutEffect, useMemo, useRef, useState } from "../../ui/static/core/html.js";
 import { findAt, isProblem, SECOND } from "./timeline-segments.js";
 import { describeSegment, formatClock, formatDay, formatTime } from "./timeline-text.js";
 
 const HEIGHT = 28;
-/** Heights of the bars in pixels, in the order of drawing, so that no other state covers a critical one. */
+/** Bar heights in pixels, in drawing order. Critical comes last, so that no other state covers it. */
 const BARS = { starting: 2, passing: 6, absent: HEIGHT, gap: HEIGHT, maintenance: 14, warning: 20, critical: HEIGHT };
 const MIN_BAR_WIDTH = 3;
 const LABEL_WIDTH = 110;
 const TICK_DISTANCE = 64;
 const TICK_MINUTES = [5, 10, 15, 30, 60, 120, 180, 360, 720, 1440, 2880];
-/** Distance in pixels within which a pointer selects a problem, which may be too narrow to hit. */
+/** Distance in pixels within which the pointer snaps to a problem, whose bar may be too narrow to hit. */
 const REACH = { mouse: 5, other: 14 };
 const KEY_STEPS = 120;
 
@@ -25,7 +25,7 @@ function useWidth(element) {
   return width;
 }
 
-/** Return round times of the local clock, with enough space between them for their labels. */
+/** Return axis ticks at round local times, spaced far enough apart to fit their labels. */
 function listTicks({ from, to }, width) {
   const fits = (minutes) => ((minutes * 60 * SECOND) / (to - from)) * width >= TICK_DISTANCE;
   const step = TICK_MINUTES.find(fits) ?? TICK_MINUTES.at(-1);
@@ -69,13 +69,13 @@ function drawTimeline(timeline, width, toX) {
     </g>`;
 }
 
-/** Return the start of the last change of state before `time` if `direction` is -1, or else that of the next one. */
+/** Return the time of the last state change before `time` if `direction` is -1, or else of the next one after it. */
 export function findChange({ segments }, time, direction) {
   const starts = segments.slice(1).map(({ start }) => start);
   return direction < 0 ? starts.findLast((start) => start < time) : starts.find((start) => start > time);
 }
 
-/** Return the time that a pointer means: its own, or the start of a problem that is at most `reach` away and worse. */
+/** Return the time to select for a pointer at `time`. It snaps to the most severe problem within `reach`, if there is one. */
 function snap({ segments, periods }, time, reach) {
   const rank = ({ state }) => Object.keys(BARS).indexOf(state);
   const distance = ({ start, end }) => Math.max(0, start - time, time - end + 1);
@@ -84,12 +84,12 @@ function snap({ segments, periods }, time, reach) {
     .sort((a, b) => rank(b) - rank(a) || distance(a) - distance(b));
   if (!nearest) return time;
   const moment = distance(nearest) ? nearest.start : time;
-  // Of a combined period, only the start is known to have its state.
+  // The state of a merged period is certain only at its start.
   const combined = periods.filter(({ row }) => row.Count > 1 && row.State === nearest.state);
   return Math.max(segments[0].start, findAt(combined, moment)?.start ?? moment);
 }
 
-/** `at` is the selected moment, or NaN. `onSelect` gets a new one, or nothing for the current time. */
+/** Timeline chart. `at` is the selected time, or NaN. `onSelect` receives the new time, or no argument for now. */
 export function Chart({ timeline, at, onSelect }) {
   const element = useRef(null);
   const width = useWidth(element);
@@ -109,7 +109,7 @@ export function Chart({ timeline, at, onSelect }) {
   const position = at || to - 1;
   function handleKey(event) {
     const step = (to - from) / KEY_STEPS;
-    // A step ends at a change, so that it cannot skip a short problem.
+    // Stop each step at the next state change, so that it cannot skip over a short problem.
     const back = () => Math.max(clip(position - step), findChange(timeline, position, -1) ?? from);
     const forward = () => Math.min(clip(position + step), findChange(timeline, position, 1) ?? to);
     const move = {

@@ -1,4 +1,4 @@
-/** @file Checks of a service or an instance at a moment of its timeline. */
+/** @file Panel that shows a service's or instance's checks at the time selected in the timeline. */
 import { Code } from "../../ui/static/components/dialog.js";
 import { Loaded, Shape } from "../../ui/static/components/page.js";
 import { read, useLoad } from "../../ui/static/core/api.js";
@@ -15,10 +15,10 @@ import { formatTime, pastPredicate } from "./timeline-text.js";
 
 const PAGE_SIZE = 20;
 const MAX_NAMES = 6;
-/** Time without a further selection before the checks are read, because a key that is held selects many moments. */
+/** Debounce delay before fetching the checks, because holding down an arrow key changes the selection rapidly. */
 const SETTLE_MS = 120;
 
-/** Return the latest row of each check that existed at the moment. */
+/** Return the latest row of each check that existed at the selected time. */
 async function readChecks(target, signal) {
   await new Promise((resolve) => setTimeout(resolve, SETTLE_MS));
   const latest = new Map();
@@ -50,7 +50,7 @@ function renderOwner({ Node, ServiceName, ServiceID, OfSidecar }) {
   return html`<a class="link" href=${address} title="On ${Node}">${OfSidecar && "sidecar of "}${ServiceID}</a>`;
 }
 
-/** Checks with the same state and output. `isInstance`: all belong to one instance, so they are named by their IDs. */
+/** Group of checks with the same state and output. With `isInstance`, they all belong to one instance and are labeled by ID. */
 function CheckGroup({ checks, isInstance }) {
   const [limit, setLimit] = useState(MAX_NAMES);
   const [{ state, Output, Time, Action }] = checks;
@@ -83,13 +83,13 @@ function CheckGroups({ checks, isInstance }) {
     </div>`;
 }
 
-/** `filter` has the query parameters that select the service or the instance. */
+/** Panel for the selected time `at`. `filter` holds the query parameters that select the service or instance. */
 export function Moment({ timeline, filter, sidecars, at, onSelect }) {
   const { state } = findAt(timeline.segments, at);
   const instances = timeline.instances.filter(({ segments }) => findAt(segments, at).state !== "absent");
   const isKnown = state !== "gap" && state !== "absent";
   const time = encodeTime(at);
-  // Checks of nodes are found only for the spelling with which the service was registered.
+  // Use the service name exactly as it was registered, because the lookup of node checks is case-sensitive.
   const params = { ...filter, service: instances[0]?.name, since: time, until: time, agent: timeline.recorder, limit: 2000 };
   const target = isKnown && `history/checks?${new URLSearchParams(params)}&with-start&node-checks`;
   async function load(signal) {

@@ -1,21 +1,24 @@
-/** @file Health over time, from the history's periods and gaps. Times are microseconds, because changes can be that close. */
+/**
+ * @file Health over time, computed from the history's periods and gaps. Times are in microseconds, because changes can be that
+ * close together.
+ */
 import { PROBLEMS } from "../../ui/static/core/health.js";
 
 export const SECOND = 1_000_000;
 
 /**
- * Part of a timeline. `state` is that of a check, `starting` before the first result, `absent` without an instance, or `gap`.
+ * Section of a timeline. `state` is a check state, `starting` (no result yet), `absent` (no instance) or `gap`.
  * @typedef {object} Segment
  * @property {number} start
  * @property {number} end
  * @property {string} state
- * @property {boolean} [isCombined] Only combined periods have the state, so it has not lasted all the time.
- * @property {number} [affected] Instances that are known to have had the state at the same time.
- * @property {number} [possible] The same with all combined periods, whose parts may or may not overlap.
- * @property {number} [total] Instances that are registered.
+ * @property {boolean} [isCombined] Whether the state comes only from merged periods, and so was intermittent.
+ * @property {number} [affected] Number of instances known to have been in this state at the same time.
+ * @property {number} [possible] Upper bound for `affected`. It includes merged periods, which may or may not have overlapped.
+ * @property {number} [total] Number of registered instances.
  */
 
-/** Return the time of a text in RFC 3339 with the zone `Z`, or NaN. */
+/** Parse an RFC 3339 timestamp that ends in `Z`. Return NaN if it is invalid. */
 export function parseTime(text) {
   const [, whole, fraction = ""] = /^(.*?)(?:\.(\d+))?Z$/.exec(text ?? "") ?? [];
   return Date.parse(`${whole}Z`) * 1000 + Number(fraction.padEnd(6, "0").slice(0, 6));
@@ -26,14 +29,14 @@ export function encodeTime(time) {
   return `${new Date(Math.floor(time / SECOND) * 1000).toISOString().slice(0, 19)}${fraction}Z`;
 }
 
-/** Return what identifies the instance of a row, or its node if it has none. Names are compared in lower case. */
+/** Return a case-insensitive key for an instance, or for the node itself if `id` is empty. */
 export const ownerKey = (node, id = "") => JSON.stringify([node, id]).toLowerCase();
 
 export const isProblem = ({ state }) => PROBLEMS.includes(state);
 
 export const findAt = (spans, time) => spans.find(({ start, end }) => start <= time && time < end);
 
-/** Divide the time at the ends of all spans. `evaluate` gets a function that counts the open spans of a state. */
+/** Split the range into segments at every span boundary. `evaluate` receives a function that counts the open spans in a state. */
 function sweep(spans, { from, to }, evaluate) {
   const clip = (time) => Math.min(to, Math.max(from, time));
   const steps = spans.flatMap(({ start, end, state }) => [
@@ -52,7 +55,7 @@ function sweep(spans, { from, to }, evaluate) {
   return segments;
 }
 
-/** Combine neighbours with the same state. Their counts become those of the time with the most affected instances. */
+/** Merge adjacent segments with the same state. The result takes its counts from the segment with the most affected instances. */
 export function joinEqual(segments, fields = ["state"]) {
   const joined = [];
   for (const segment of segments) {
@@ -67,7 +70,10 @@ export function joinEqual(segments, fields = ["state"]) {
   return joined;
 }
 
-/** States of periods, and what they mean for an instance. The first one counts. A state that was interrupted hides no problem. */
+/**
+ * Period states and the instance state that each implies. The first match wins. `partly` states rank below warning and critical,
+ * so that they cannot hide a problem.
+ */
 const PRECEDENCE = [
   ["deregistered", "absent"],
   ["maintenance", "maintenance"],
@@ -79,7 +85,7 @@ const PRECEDENCE = [
   ["registered", "passing"],
 ];
 
-/** Return the spans, and a copy of each combined one with a state such as `combined critical`. */
+/** Return the spans, plus a copy of each merged span with a state such as `combined critical`. */
 const markCombined = (spans) =>
   spans.flatMap((span) => (span.isCombined ? [span, { ...span, state: `combined ${span.state}` }] : span));
 
@@ -107,7 +113,7 @@ function evaluateService(countOpen) {
 }
 
 function toPeriod(row) {
-  // The maintenance of a sidecar hides no problem of its instance either.
+  // Like intermittent maintenance, a sidecar's maintenance must not hide a problem of the instance.
   const isPartial = (row.Count > 1 || row.OfSidecar) && ["maintenance", "deregistered"].includes(row.State);
   return {
     row,
@@ -134,18 +140,18 @@ function listGaps(health, gapRows) {
     .filter(({ Tables }) => Tables.includes("checks") || Tables.includes("catalog"))
     .map((row) => ({ start: parseTime(row.StartTime), end: parseTime(row.EndTime), reason: row.Reason }));
   gaps.unshift({ start: -Infinity, end: parseTime(health.Start), reason: "not_started" });
-  // Rows are newest first, so the first of them is the gap that has not ended.
+  // Gaps are sorted newest first, so the ongoing gap is the first one after the `not_started` entry.
   if (health.StoppedSeconds != null && gaps[1]) gaps[1].end = Infinity;
   return gaps.map((gap) => ({ ...gap, state: "gap" }));
 }
 
-/** Return the timeline for the replies of `history/health` and `history/gaps`. `range` has `from` and `to`. */
+/** Build the timeline from the `history/health` and `history/gaps` responses. `range` has `from` and `to`. */
 export function buildTimeline(health, gapRows, range) {
   const periods = health.Rows.map(toPeriod);
   const instances = listInstances(periods, range);
   const gaps = listGaps(health, gapRows);
   const spans = instances.flatMap((instance) => instance.segments);
-  // A gap omits only some changes. A problem that lies within it was recorded all the same, and must not be hidden.
+  // Some changes may still be recorded during a gap. If a problem lies entirely within one, show it instead of the gap.
   const recorded = spans
     .filter((span) => isProblem(span) && gaps.some(({ start, end }) => start < span.start && span.end < Math.min(end, range.to)))
     .map((span) => ({ ...span, state: "recorded" }));

@@ -1,14 +1,14 @@
-/** @file Rows of sidecars as rows of their instances. The history does not record which instance a proxy serves. */
+/** @file Attribution of sidecar rows to their instances. The history does not record which instance a proxy serves. */
 import { unique } from "../../ui/static/core/format.js";
 import { STATES } from "../../ui/static/core/health.js";
 import { ownerKey } from "./timeline-segments.js";
 
-/** Each name needs a request. The sidecars of a service usually have only one. */
+/** Maximum number of sidecar service names to query. Each takes a request, and a service's sidecars usually share one name. */
 const MAX_NAMES = 3;
 
 /**
- * Return the service `names` of the current sidecars, and `owners`: pairs of a sidecar's key and the ID of its instance.
- * If the names are too many, those with problems are preferred, and `isPartial` is true.
+ * Return the service `names` of the current sidecars, and `owners`, which pairs each sidecar's key with its instance's ID.
+ * If there are too many names, sidecars with problems take priority and `isPartial` is true.
  */
 export function listSidecars(instances) {
   const all = instances.flatMap(({ sidecars }) => sidecars);
@@ -18,7 +18,7 @@ export function listSidecars(instances) {
 }
 
 /**
- * Return the rows of the sidecars, with the names of their instances. A sidecar that is gone is recognized by its default ID.
+ * Return the sidecars' rows, relabeled with their instances' names. A deregistered sidecar is matched by its default ID.
  * @param {{names: string[], owners: [string, string][]}} sidecars
  * @param {{node: string, name: string, id: string}[]} instances
  * @param {(service: string) => Promise<any[]>} readRows

@@ -1,4 +1,4 @@
-/** @file Times and facts of a timeline as text. */
+/** @file Text formatting for a timeline's times and summaries. */
 import { now } from "../../ui/static/core/api.js";
 import { capitalize, count, number } from "../../ui/static/core/format.js";
 import { PROBLEMS, stateWords } from "../../ui/static/core/health.js";
@@ -16,7 +16,7 @@ export function formatTime(time, hasSeconds = false) {
   return `${isToday ? "" : `${formatDay(time)} `}${formatClock(time, hasSeconds)}`;
 }
 
-/** Return the length in the largest unit of which it has at least two, such as "90 minutes". */
+/** Format a duration in the largest unit that fits at least twice, such as "90 minutes". */
 function formatLength(length) {
   if (length < SECOND) return "less than a second";
   const [unit, seconds] = Object.entries(UNITS).find(([, size]) => size === 1 || length >= 2 * size * SECOND);
@@ -29,10 +29,10 @@ const sum = (values) => values.reduce((total, value) => total + value, 0);
 const countTimes = (times) => ["once", "twice"][times - 1] ?? `${number(times)} times`;
 const nameState = (state) => capitalize(stateWords(state));
 
-/** Return "was critical" or "had a warning". `verb` is "was" or "were". */
+/** Return a phrase such as "was critical" or "had a warning". `verb` is "was" or "were". */
 export const pastPredicate = (state, verb) => (state === "warning" ? "had a warning" : `${verb} ${stateWords(state)}`);
 
-/** Return the state of a segment in a few words. */
+/** Return a short description of a segment's state. */
 export function describeSegment({ state, isCombined, affected, possible, total }) {
   if (state === "gap") return "not recorded";
   if (state === "absent") return "not registered";
@@ -44,7 +44,7 @@ function describeShare({ affected, possible, total }) {
   return total > 1 ? `, on ${possible > affected ? "at least" : "up to"} ${number(affected)} of ${number(total)} instances` : "";
 }
 
-/** Return "14 minutes since 03:12". It may have lasted longer if it touches a gap, or the start of the timeline. */
+/** Return a phrase such as "14 minutes since 03:12". It says "at least" if the episode touches a gap or the timeline's edge. */
 function describeEpisode(episode, { episodes, isLive }) {
   const place = episodes.indexOf(episode);
   const lasts = isLive && place === episodes.length - 1;
@@ -54,14 +54,14 @@ function describeEpisode(episode, { episodes, isLive }) {
   return `${length} ${lasts ? "since" : "from"} ${formatTime(episode.start)}${describeShare(episode)}`;
 }
 
-/** Return the sentence about the times with one state, or nothing if there are none. */
+/** Return a sentence that summarizes the episodes in one state, or an empty string if there are none. */
 function describeState(state, timeline) {
   const episodes = timeline.episodes.filter((episode) => episode.state === state);
   if (!episodes.length) return "";
   const [name, last] = [nameState(state), episodes.at(-1)];
   const lasts = timeline.isLive && last === timeline.episodes.at(-1);
   const periods = timeline.periods.filter(({ row }) => row.State === state);
-  // The lengths of combined periods include passing times.
+  // Report a count instead of a duration, because merged periods include time in which the checks were passing.
   if (periods.some(({ row }) => row.Count > 1)) {
     const times = number(sum(periods.map(({ row }) => row.Count)));
     const end = lasts ? "now" : formatTime(last.end);
@@ -94,5 +94,5 @@ function describeLimits({ episodes, gaps: [{ end: start }], from }) {
   ];
 }
 
-/** Return the sentences about the problems of a timeline, and those about the times of which it says nothing. */
+/** Return two strings: a summary of the timeline's problems, and a note about the times for which it has no data. */
 export const describeTimeline = (timeline) => [describeProblems(timeline), describeLimits(timeline).filter(Boolean).join(" ")];

@@ -1,4 +1,4 @@
-/** @file Health of a service or an instance over an hour, a day or a week. The address has `period`, `until` and `at`. */
+/** @file Health of a service or instance over an hour, a day or a week. The URL holds `period`, `until` and `at`. */
 import { Off } from "../../ui/static/components/parts.js";
 import { now, read, useLoad } from "../../ui/static/core/api.js";
 import { capitalize, listNames } from "../../ui/static/core/format.js";
@@ -16,7 +16,7 @@ await loadStyle(import.meta.resolve("./timeline.css"));
 const PERIODS = new Map(Object.entries({ hour: 3600 * SECOND, day: 86_400 * SECOND, week: 604_800 * SECOND }));
 const USUAL_PERIOD = "day";
 const POLL_MS = 3000;
-/** A timeline that is slow to read waits this multiple of its time in addition, because the recorder waits for each read. */
+/** Extra delay between polls, as a multiple of the last load time. Each read blocks the recorder, so slow reads back off. */
 const PAUSE_FACTOR = 10;
 const MAX_PAUSE_MS = 10_000;
 
@@ -31,8 +31,8 @@ function readSidecarProblems(health, sidecars, params, signal) {
 }
 
 /**
- * Return the timeline that ends at `until`, or now if that is NaN. Return null if no server has a history.
- * Without a `chosen` period, it shows a day, or an hour if the history is shorter than that.
+ * Return the timeline that ends at `until`, or now if `until` is NaN. Return null if no server has a history.
+ * If no period is `chosen`, it covers a day, or an hour if the history is less than an hour old.
  */
 async function readTimeline(filter, sidecars, chosen, until, signal) {
   const end = until || now() * 1000;
@@ -41,13 +41,13 @@ async function readTimeline(filter, sidecars, chosen, until, signal) {
   const health = await read(`history/health?${new URLSearchParams({ ...filter, ...period })}&optional`, signal);
   if (health.Unreachable) throw new Error(`No history is available from ${listNames(health.Unreachable)}.`);
   if (!health.Node) return null;
-  // The rows of a day are too coarse for an hour, because the server combines short periods by the length of the request.
+  // Fetch again, because the server merges short periods more coarsely for a day than for an hour.
   if (!chosen && parseTime(health.Start) > end - PERIODS.get("hour"))
     return readTimeline(filter, sidecars, "hour", until, signal);
   const scope = { ...period, ...(filter.node && { node: filter.node }) };
   health.Rows.push(...(await readSidecarProblems(health, sidecars, scope, signal)));
   const gaps = await read(`history/gaps?${new URLSearchParams({ ...period, agent: health.Node, limit: "10000" })}`, signal);
-  // The browser knows the agent's clock only within seconds, and the latest change must lie before the end.
+  // The browser's estimate of the agent's clock can be off by seconds, so make sure that the end is after the latest change.
   const times = [health.Start, ...health.Rows.map((row) => row.EndTime || row.StartTime)];
   const to = until || Math.max(now() * 1000, parseTime(times.reduce((a, b) => (a > b ? a : b))) + 1);
   return { ...buildTimeline(health, gaps.Rows, { from, to, isLive: !until }), period: chosen || USUAL_PERIOD };
@@ -65,13 +65,13 @@ function useTimeline(filter, sidecars, period, until) {
     return timeline;
   }
   const query = useLoad(key, load, until ? 0 : POLL_MS);
-  // The previous period remains until the next one has been read, so that the chart keeps the focus.
+  // Keep showing the previous period until the next one has loaded, so that the chart does not lose focus.
   const shown = useRef(undefined);
   if (query.data !== undefined || query.error) shown.current = query.data;
   return { ...query, data: shown.current };
 }
 
-/** Return the end of the timeline, or NaN for now. A moment outside of the timeline moves it, and is then in its middle. */
+/** Return the end of the timeline, or NaN for now. If `at` is outside the timeline, shift the timeline to center it. */
 function findEnd(until, at, length) {
   const present = now() * 1000;
   const end = at < (until || present) - length || at >= until ? at + length / 2 : until;
@@ -79,7 +79,7 @@ function findEnd(until, at, length) {
 }
 
 function Summary({ query: { data, error }, isPartial }) {
-  // The page itself reports a lost connection.
+  // The page already reports a lost connection, so don't repeat that here.
   if (error && (error.status !== 0 || !data))
     return html`<span class="quiet">The timeline could not be read: ${error.message}</span>`;
   if (!data) return null;
@@ -89,7 +89,7 @@ function Summary({ query: { data, error }, isPartial }) {
   return html`${problems} <span class="quiet">${limits}${rules}${missing}</span>`;
 }
 
-/** `filter` has the query parameters that select the service or the instance. */
+/** Timeline with its summary and controls. `filter` holds the query parameters that select the service or instance. */
 function TimelineView({ filter, sidecars, params }) {
   const fallback = params.has("at") || params.has("until") ? USUAL_PERIOD : "";
   const chosen = PERIODS.has(params.get("period")) ? params.get("period") : fallback;
@@ -101,7 +101,7 @@ function TimelineView({ filter, sidecars, params }) {
   if (timeline === null) return html`<${Off} text="For a timeline, add to a server:" setting='history { retention = "30d" }' />`;
 
   const at = timeline && requested >= timeline.from && requested < timeline.to ? requested : Number.NaN;
-  // A timeline that ends now would move when its first moment has been selected.
+  // Pin the end if the selection is near the start. Otherwise a live timeline would scroll past the selected time.
   const endFor = (time) => until || (time < timeline.from + 60 * SECOND && timeline.to);
   const select = (time) =>
     setParams({ period, at: time && encodeTime(time), until: time && endFor(time) && encodeTime(endFor(time)) });
@@ -120,7 +120,7 @@ function TimelineView({ filter, sidecars, params }) {
     </section>`;
 }
 
-/** `node` and `instanceId` select one instance of the service `name`. */
+/** Timeline of the service `name`, or of one of its instances if `node` and `instanceId` are set. */
 export default function Timeline({ name, node, instanceId, instances, params }) {
   const filter = { service: name, ...(node && { node, "service-id": instanceId }) };
   const sidecars = listSidecars(instances);

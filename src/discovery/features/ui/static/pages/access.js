@@ -91,8 +91,7 @@ export default function Access({ segments: [requested, id], params }) {
   const tab = Object.hasOwn(KINDS, requested) ? requested : "tokens";
   const missing = useMissingRule([rule("acl", "", "read")]);
   const query = useWatch(agent.hasAcls && missing === "" ? `acl/${tab}` : "");
-  if (!agent.hasAcls)
-    return html`<${Headline} title="Access" text="ACLs are disabled.">Set acl.enabled to enable them.<//>`;
+  if (!agent.hasAcls) return html`<${Headline} title="Access" text="ACLs are disabled.">Set acl.enabled to enable them.<//>`;
   const refusal = loginOr(`the ${tab}`, { text: `This page needs ${missing}.` });
   if (missing) return html`<${Headline} title="Access" ...${refusal} /><${Empty} needs=${missing} />`;
   const filter = (params.get("filter") ?? "").toLowerCase();
