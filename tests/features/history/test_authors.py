@@ -297,7 +297,7 @@ def test_report_refuses_to_show_an_empty_list_for_a_mistake(cluster: Cluster) ->
     accessor, secret = ann.token["AccessorID"], ann.token["SecretID"]
     results = {f"Use -accessor={accessor}": report(server, secret), "acl:read": report(server, accessor, token=NO_ACL_READ)}
     send(server, "DELETE", f"acl/token/{accessor}")
-    results["neither a current token nor in the history"] = report(server, secret)
+    results["neither a current token nor one in the history"] = report(server, secret)
     for text, result in results.items():
         assert (result.code, result.out) == (1, "")
         assert text in result.err
