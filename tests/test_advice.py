@@ -19,7 +19,6 @@ RISKY_STEP = re.compile(
 WARNING = re.compile(r"\bloses?\b|\b(is|are|be) lost\b(?! for good)", re.IGNORECASE)
 HARMLESS = {
     "agent was renamed, and joins when": "The node and its sessions no longer have the former name.",
-    "exists and is not a directory. Move it away": "The file is none of ours.",
     "leave out or move away the wrong one": "The directory is from another cluster, and is kept.",
     "move these away": "The files are none of ours.",
     "move the file on the machine away": "The step before it copies the edit, and the file is kept.",

@@ -2,7 +2,7 @@
 
 Services and nodes:
   DiscoveryServiceDown:
-    meaning: A service has no healthy instance. The alert doesn't fire if all instances are in maintenance mode.
+    meaning: A service has no healthy instances. The alert doesn't fire if all instances are in maintenance mode.
     action: Run `discovery status NAME` to see which checks are failing.
   DiscoveryServiceGone:
     meaning: The last instance of a service was deregistered. The alert resolves on its own after an hour.
@@ -11,7 +11,7 @@ Services and nodes:
     meaning: Some services have no health metrics, because there are more than 2,000 services or their names are too long. `DiscoveryServiceGone` can't fire in this state.
     action: Look for unwanted registrations with `discovery catalog services`.
   DiscoveryServicesHidden:
-    meaning: Prometheus can't see any service, so it can't alert you when one goes down.
+    meaning: Prometheus can't see any services, so it can't alert you when one goes down.
     action: Grant `service:read` and `node:read` to the Prometheus token.
   DiscoveryManyNodesFailed:
     meaning: At least 20% of the clients, and at least two, have failed in the last 15 minutes.
@@ -163,5 +163,5 @@ Alerting pipeline:
     meaning: This alert always fires, to prove that Prometheus and Alertmanager are delivering alerts.
     action: Route it to a heartbeat monitor that notifies you when it stops arriving.
   DiscoveryJobMissing:
-    meaning: Prometheus has no target in the `discovery` job, so none of the other alerts can fire.
+    meaning: Prometheus has no targets in the `discovery` job, so none of the other alerts can fire.
     action: Name the agents' scrape job `discovery`, or change the job name in the rule files.

@@ -75,7 +75,7 @@ AclRole, AclToken, AclTokenStub, BootstrapToken:
   NodeIdentities: Node identities, each granting the permissions that an agent needs.
   TemplatedPolicies: Policies generated from built-in templates.
 AclTokenStub:
-  SecretID: Secret of the token. Included only if the request asks for it.
+  SecretID: The token's secret. Included only on request.
 AclToken, AclTokenStub, BootstrapToken:
   AccessorID: Public ID of the token, used to manage it.
   SecretID: Secret that clients send with their requests.
@@ -89,7 +89,7 @@ AclToken, AclTokenStub, BootstrapToken:
   Rules: Embedded rules. Only tokens created through the legacy ACL API have them.
   CreateTime: When the token was created.
 BootstrapToken, LegacyToken, LegacyId:
-  ID: Secret of the token, under the name that legacy clients expect.
+  ID: The token's secret, under the field name that legacy clients expect.
 LegacyToken:
   Name: Name of the token.
   Type: Either `client` or `management`.
@@ -122,7 +122,7 @@ ReplicationStatus:
   ReplicatedTokenIndex: Index in the primary datacenter up to which tokens have been replicated.
   LastSuccess: When replication last succeeded.
   LastError: When replication last failed.
-  LastErrorMessage: Error message of the last failure.
+  LastErrorMessage: Error message from the last failure.
 AuthorizationQuery, AuthorizationResult, RefusedPermission, NeededPermission:
   Resource: Resource type, such as `key`, `service` or `node`.
   Segment: Name of the resource, such as a key or a service name.
@@ -136,13 +136,13 @@ AuthorizationResult, Explanation:
   Allow: Whether the token has the permission.
   Explanation: How the decision was reached. Included only with `?explain`.
   Summary: The decision and its reason, in plain English.
-  DecidedBy: Rule that decided. Null if the default policy decided.
+  DecidedBy: Rule that determined the result. Null if the default policy applied.
   Overridden: Other matching rules that didn't take effect.
   Grant: For a denial, a rule that would allow the request.
 RuleOrigin:
   Rule: Text of the rule.
   Policy: Policy or identity that contains the rule.
-  Role: Role through which the token has the rule, if any.
+  Role: Role that the token inherits the rule from, if any.
   Line: Line number of the rule in the policy.
   Reason: Why the rule didn't take effect. Empty for the deciding rule.
 AccessDecisions, TokenUse:
@@ -202,7 +202,7 @@ MemberInfo:
   DelegateMax: Newest Serf protocol version that the member supports.
   DelegateCur: Serf protocol version that the member uses.
 AgentToken:
-  Token: Secret of the token for the agent to use. An empty value removes the token.
+  Token: Secret ID of the token that the agent should use. An empty value removes the token.
 AgentCommand:
   Action: One of `run-check`, `enable-maintenance`, `disable-maintenance` or `drain`.
   ServiceID: Service instance to act on. Without it, maintenance mode applies to the whole node.
@@ -226,7 +226,7 @@ ServiceSpec:
   Name: Service name, used in lookups. Required.
   Address: IP address or hostname of the instance. Defaults to the node's address.
   Check: Health check for the instance.
-  Checks: Several health checks for the instance.
+  Checks: List of health checks for the instance.
   Token: ACL token used to register the service in the catalog.
   PanicThreshold: Fraction of healthy instances, from 0 to 1, below which lookups also return unhealthy ones.
 ServiceSpec, AgentService, NodeService:
@@ -238,15 +238,15 @@ ServiceSpec, AgentService, NodeService:
   TaggedAddresses: Additional addresses by name, such as `lan` and `wan`.
   Meta: Key-value metadata of the instance.
   Port: Port that the instance listens on.
-  Ports: Named ports, for an instance that listens on several.
+  Ports: Named ports, for an instance that listens on more than one.
   SocketPath: Unix socket that the instance listens on, instead of an address and port.
   Weights: Weights of the instance in DNS SRV records, by health status.
-  EnableTagOverride: Lets other tools change the instance's tags in the catalog without the agent reverting them.
+  EnableTagOverride: Allows other tools to change the instance's tags in the catalog without the agent reverting them.
   Proxy: Proxy settings, if the service is a mesh proxy or gateway.
   Connect: Service mesh settings.
   AI: Metadata about the service's role in an AI application.
   ContentHash: Hash of the definition. Pass it as `?hash` to wait for a change.
-  Datacenter: Datacenter of the agent.
+  Datacenter: The agent's datacenter.
   LocallyRegisteredAsSidecar: Whether the instance was registered through another service's `SidecarService`.
 ServiceAddress:
   Address: IP address or hostname.
@@ -307,7 +307,7 @@ ExposePath:
   ParsedFromCheck: Whether the path was generated from a health check.
 TransparentProxy, TransparentProxyDefaults:
   OutboundListenerPort: Port that outbound traffic is redirected to. Defaults to 15001.
-  DialedDirectly: Lets transparent proxies connect to an individual instance by its IP address.
+  DialedDirectly: Allows transparent proxies to connect to an individual instance by its IP address.
 AccessLogs:
   Enabled: Enables access logs.
   DisableListenerLogs: Omits connections that Envoy rejects because they match no filter chain.
@@ -417,7 +417,7 @@ HealthCheck, ServiceHealthCheck:
   StatusChangedAt: When the status last changed (RFC 3339). Omitted from Consul-compatible endpoints.
   ExposedPort: Port where a sidecar proxy exposes the check, if any.
   Interval: How often the check runs, such as `10s`. For display only.
-  Timeout: Timeout of the check. For display only.
+  Timeout: Check timeout. For display only.
 CheckUpdate:
   Status: New status, one of `passing`, `warning` or `critical`.
   Output: Message to store as the check's output.
@@ -442,7 +442,7 @@ Node, ServiceNode:
   Datacenter: Datacenter of the node.
 NodeInfo:
   Services: Service instances on the node.
-  Checks: Checks of the node and its services.
+  Checks: Health checks for the node and its services.
 RegisterRequest, DeregisterBody, DeregisterEverywhereBody, CoordinateUpdateRequest:
   Datacenter: Datacenter to write to. Defaults to the agent's datacenter.
   Token: ACL token. Prefer the `X-Consul-Token` header.
@@ -451,9 +451,9 @@ RegisterRequest, DeregisterBody, DeregisterEverywhereBody, CoordinateUpdateReque
 RegisterRequest:
   Service: Service instance to register on the node.
   Check: Check to register.
-  Checks: Several checks to register.
+  Checks: List of checks to register.
   SkipNodeUpdate: Leaves the node's own data unchanged if the node already exists.
-  IsReturning: Internal. Agents set it when they re-register something that the catalog had before.
+  IsReturning: Internal. Agents set it when they re-register something that was previously in the catalog.
 DeregisterBody:
   Node: Name of the node. Without `ServiceID` or `CheckID`, the node is deregistered with all its services and checks.
   ServiceID: Service instance to deregister, along with its checks.
@@ -486,7 +486,7 @@ NodeServices, NodeServiceList:
 CheckServiceNode, InstanceWithNullLists:
   Node: Node that runs the instance.
   Service: The service instance.
-  Checks: Checks of the node, followed by those of the instance.
+  Checks: Node checks, followed by the instance's service checks.
 GatewayService:
   Gateway: The gateway.
   Service: Service that the gateway handles.
@@ -507,9 +507,9 @@ ServiceSummary, GatewayConfig:
   Kind: Kind of proxy or gateway. Empty for a regular service.
   Name: Name of the service.
   Tags: Tags of all instances.
-  Nodes: Node of each instance.
+  Nodes: Node that each instance runs on.
   InstanceCount: Number of instances.
-  ProxyFor: Services that the instances are proxies for.
+  ProxyFor: Services that the instances proxy.
   ChecksPassing: Number of passing checks.
   ChecksWarning: Number of checks in the warning state.
   ChecksCritical: Number of critical checks.
@@ -592,7 +592,7 @@ Session, SessionBody:
   TTL: Time after which the session expires unless it is renewed, such as `30s`.
   NodeChecks: IDs of node checks that invalidate the session when they become critical.
   ServiceChecks: Service checks that invalidate the session when they become critical.
-  Checks: Older form of `NodeChecks` and `ServiceChecks`, as one list of check IDs.
+  Checks: Legacy form of `NodeChecks` and `ServiceChecks`, as one list of check IDs.
 ServiceCheckRef:
   ID: ID of the check.
 Operation:
@@ -641,15 +641,15 @@ QueryTemplate:
   RemoveEmptyTags: Drops tags that are empty after interpolation.
 QueryService:
   Service: Name of the service.
-  Failover: Where to look if there is no healthy local instance.
+  Failover: Where to look if there are no healthy local instances.
   OnlyPassing: Omits instances in the warning state as well as critical ones.
   IgnoreCheckIDs: Checks to ignore when determining health.
-  Near: Node to sort the results by distance from, or `_agent` or `_ip`.
+  Near: Sorts results by round-trip time from this node. Also accepts `_agent` and `_ip`.
   Tags: Tags that an instance must have. Prefix a tag with `!` to exclude it.
   NodeMeta: Metadata that an instance's node must have.
   ServiceMeta: Metadata that an instance must have.
   Connect: Returns only mesh-capable instances, such as sidecar proxies.
-  Peer: Cluster peer whose imported instances to return, instead of local ones.
+  Peer: Returns instances imported from this cluster peer instead of local ones.
 QueryFailover:
   NearestN: Number of other datacenters to try, nearest first.
   Datacenters: Datacenters to try in order, after the nearest ones.
@@ -682,7 +682,7 @@ HistoryPage:
   RecordedIndex: Raft index up to which every change to the requested key is either recorded or covered by a gap.
 CheckTransition, CatalogChange, KeyVersion, ObjectChange:
   Time: When the change was recorded.
-  Sequence: Number that orders the rows of this history.
+  Sequence: Sequence number of the row in this history.
   Index: Raft index of the change.
   Action: What happened, such as `created`, `modified` or `deleted`.
   Author: Who made the change, if known.
@@ -701,13 +701,13 @@ ObjectChange:
   Source: For an intention, its source.
 ChangeAuthor:
   AccessorID: Accessor ID of the token that made the change.
-  Description: Description that the token had at the time.
+  Description: The token's description at the time.
   Agent: Agent that received the request.
 HealthPeriod:
   Node: Name of the node.
   ServiceID: ID of the service instance. Empty if the period describes the node.
   State: One of `critical`, `warning`, `maintenance`, `deregistered`, `starting` (waiting for the first check) or `registered` (the instance's whole lifetime).
-  Count: Number of short periods merged into this one. Above 1, the state wasn't continuous.
+  Count: Number of short periods merged into this one. If greater than 1, the state wasn't continuous.
 HealthPeriod, HistoryGap:
   StartTime: Start of the period.
   EndTime: End of the period. Empty if it is ongoing.
@@ -814,11 +814,11 @@ Usage, ServiceUsage:
 RangeList:
   Prefixes: KV prefixes that are stored in ranges.
   Ranges: All ranges, in key order.
-  Draining: Servers whose replicas are being moved away.
+  Draining: Servers that are being drained of replicas.
   PreventsRollback: Whether the cluster has ever had a ranged prefix. If so, a release without ranges can't read its data.
 PrefixStatus, PrefixSettings:
   Prefix: The KV prefix.
-  Depth: Number of path segments after the prefix that name a key group. With 0, the prefix is never split. It can't be changed later.
+  Depth: Number of path segments after the prefix that name a key group. If 0, the prefix is never split. It can't be changed later.
   Replicas: Number of replicas of each range.
   MaxSize: Size limit of the prefix, in bytes. 0 means no limit.
   SplitSize: Size in bytes at which a range is split.
@@ -827,8 +827,8 @@ PrefixStatus, PrefixSettings:
 RangeStatus:
   ID: ID of the range.
   Prefix: Ranged prefix that the range belongs to.
-  Start: Key at which the range starts.
-  End: Key before which the range ends. Empty means the end of the prefix.
+  Start: Key at which the range starts (inclusive).
+  End: Key at which the range ends (exclusive). Empty means the end of the prefix.
   Keys: Number of keys. Null if unknown.
   Size: Size in bytes. Null if unknown.
   WriteRate: Writes per second. Null if unknown.
@@ -856,7 +856,7 @@ DrainReply:
   Remaining: IDs of the ranges that still have a replica on the server.
   Obstacle: Why those replicas can't be moved right now, if anything prevents it.
 RecoverReply:
-  Server: Server whose replica the range was recovered from. For several ranges, a comma-separated list.
+  Server: Server whose replica the range was recovered from. For multiple ranges, a comma-separated list.
 
 # --- Config entries ---
 
@@ -975,8 +975,8 @@ InlineCertificate:
   PrivateKey: Private key in PEM format.
 FileSystemCertificate:
   Kind: Must be `file-system-certificate`.
-  Certificate: Path of the certificate on the gateway's machine.
-  PrivateKey: Path of the private key on the gateway's machine.
+  Certificate: Path to the certificate on the gateway's machine.
+  PrivateKey: Path to the private key on the gateway's machine.
 InlineCertificate, FileSystemCertificate:
   Name: Name that listeners use to refer to the certificate.
 JWTProvider:
@@ -1004,7 +1004,7 @@ ServiceDefaults, UpstreamConfig, IngressListener, APIGatewayListener, Chain:
 ServiceDefaults, UpstreamConfiguration:
   ExternalSNI: TLS server name to use if the service is outside the mesh.
   UpstreamConfig: Settings for the service's connections to its upstreams.
-  Destination: External addresses that the service stands for, reached through a terminating gateway.
+  Destination: External addresses that the service represents, reached through a terminating gateway.
   MaxInboundConnections: Maximum number of concurrent inbound connections per instance.
   LocalConnectTimeoutMs: Timeout for connecting to the local application, in milliseconds.
   LocalRequestTimeoutMs: Timeout for an HTTP request to the local application, in milliseconds.
@@ -1120,8 +1120,8 @@ IngressListener, APIGatewayListener:
   Port: Port to listen on.
   Services: Services to expose on this listener.
   TLS: TLS settings for this listener.
-  Override: Policy that overrides those of the routes.
-  Default: Policy for routes that have none of their own.
+  Override: Policy that overrides route-level policies.
+  Default: Policy for routes that don't define one.
 IngressService:
   Name: Service to expose, or `*` for all services with the listener's protocol.
   Hosts: Hostnames that route to the service.
@@ -1159,7 +1159,7 @@ ListenerTLS:
 EntryReference:
   Kind: Kind of the referenced config entry.
   Name: Name of the referenced config entry.
-  SectionName: For a gateway, the name of one listener. If empty, all listeners are meant.
+  SectionName: For a gateway, the name of one listener. If empty, the reference applies to all listeners.
 ExternalAuthorization:
   Enabled: Enables external authorization. Not supported.
 EntryStatus, Condition:
@@ -1265,9 +1265,9 @@ SourceIntention:
   Peer: Cluster peer of the source service.
   Type: Type of source. Always `consul`.
   LegacyID: UUID of an intention that was created through the ID-based API.
-  LegacyMeta: Metadata of such an intention.
-  LegacyCreateTime: When such an intention was created.
-  LegacyUpdateTime: When such an intention was last updated.
+  LegacyMeta: Metadata of a legacy intention.
+  LegacyCreateTime: When a legacy intention was created.
+  LegacyUpdateTime: When a legacy intention was last updated.
 SourceIntention, Intention:
   Action: Whether to `allow` or `deny` connections. Empty if `Permissions` is set.
   Permissions: Rules for individual HTTP requests. The first match applies.
@@ -1361,7 +1361,7 @@ ChainResolver, ChainFailover:
   RequestTimeout: Timeout for an HTTP request, in nanoseconds.
   Default: Whether the resolver was generated because the service has no `service-resolver` entry.
   Target: ID of the primary target.
-  Failover: Where to send traffic if the primary target has no healthy instance.
+  Failover: Where to send traffic if the primary target has no healthy instances.
   Targets: IDs of the failover targets, in order.
 ChainTarget:
   ID: ID of the target within the chain.
@@ -1397,7 +1397,7 @@ Neighbour:
   Via: Upstream whose routing rules lead to this service, if it has a different name.
   Gateway: Terminating gateway that the upstream is reached through.
   Status: Overall status of the connection.
-  Decision: What the intentions decide. Absent if unknown or hidden by ACLs.
+  Decision: Result of evaluating intentions. Absent if unknown or hidden by ACLs.
   Health: Health of the destination. Absent if unknown or hidden by ACLs.
   MeshGateway: Mesh gateway mode, if the connection passes through mesh gateways.
   HealthyGateways: Number of healthy mesh gateways along the route, by datacenter.
@@ -1420,7 +1420,7 @@ ManualVirtualIps, ManualVirtualIpsResponse:
   Service: Name of the service.
   ManualVIPs: Virtual IPs to assign. They replace the service's current manual IPs.
   Found: Whether the service has a virtual IP.
-  UnassignedFrom: Other services that had one of these IPs before.
+  UnassignedFrom: Other services that previously had one of these IPs.
 UpstreamName:
   ServiceName: The service.
   Peer: Cluster peer of the service, if it is imported.
@@ -1476,12 +1476,12 @@ OmittedRows:
 HealthRow:
   Name: Name of the service or node.
   Kind: Kind of proxy or gateway. Empty for a regular service.
-  Address: Address of the node. Only for nodes.
-  Status: Status of the node's own checks. Only for nodes.
+  Address: Address of the node. Set only for nodes.
+  Status: Status of the node's own checks. Set only for nodes.
   Tags: Tags of the service's instances.
   Meta: Metadata, as `key=value` strings.
   Maintenance: Number of instances in maintenance mode.
-  Impact: Either `DOWN`, `DEGRADED` or empty. Only for services.
+  Impact: Either `DOWN`, `DEGRADED` or empty. Set only for services.
   ImpactSince: When the impact began.
   OnFailedNodes: Number of instances that are critical because of a node check, by node name.
   ChangedAt: When any of the checks last changed status.
@@ -1490,7 +1490,7 @@ Problem:
   Node: Node that the check belongs to.
   Name: Name of the check.
   Status: One of `warning`, `critical` or `maintenance`.
-  Output: Beginning of the check's output.
+  Output: First part of the check's output.
   Since: When the check entered this status.
   OfSidecar: Whether the check belongs to the instance's sidecar. If so, `ServiceID` is the sidecar's.
 RecentChange:
@@ -1552,8 +1552,8 @@ ServerReports, ServerReport:
   Samples: Recent metrics, in ten-second samples.
   Certificates: Certificates that the server uses.
   Backup: Status of scheduled backups.
-  Comparison: Most recent state comparison. Only from the leader.
-  Replication: Replication status. Only from the leader of a secondary datacenter.
+  Comparison: Most recent consistency check. Reported only by the leader.
+  Replication: Replication status. Reported only by the leader of a secondary datacenter.
   Load: Load over the last ten seconds.
 MetricsSample:
   Time: Unix time at the end of the sample.
@@ -1567,7 +1567,7 @@ MetricsSample:
   CommitTime: Raft commit latency. Null if there were no commits.
   DiskTime: Latency of Raft log writes to disk. Null if there were none.
   LoopDelay: Event loop lag.
-  Followers: Number of log entries that each follower lags behind, by name. Only from the leader.
+  Followers: Number of log entries that each follower lags behind, by name. Reported only by the leader.
 Timing:
   Mean: Mean duration, in milliseconds.
   Max: Maximum duration, in milliseconds.
@@ -1579,10 +1579,10 @@ CertificateState:
 BackupState:
   SavedAt: Unix time of the most recent backup, or 0 if there is none.
   SizeBytes: Size of that backup, in bytes.
-  OverdueSeconds: How long the next backup is overdue, in seconds.
+  OverdueSeconds: Number of seconds that the next backup is overdue.
   Failures: Backups that have failed since the last successful one.
 ServerLoad, BusyClient:
-  Saturation: Fraction of the time in which work was queued.
+  Saturation: Fraction of time that work was queued.
   Clients: Busiest clients, in descending order.
   Address: IP address of the client. Empty for the server's own work.
   Endpoint: Endpoint that the client called.

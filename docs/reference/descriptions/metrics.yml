@@ -5,7 +5,7 @@ Service health:
   health.service.down: 1 if a service has a critical instance and none that is passing or warning, otherwise 0. Leader only, Prometheus only. Labeled by `datacenter` and `service`.
   health.service.instances: Number of instances in each status (`passing`, `warning`, `critical` or `maintenance`). Leader only, Prometheus only. Labeled by `datacenter`, `service` and `status`.
   health.services_omitted: Services left out of the two gauges above, which cover at most 2,000 services with names of up to 256 characters. Leader only, Prometheus only. Labeled by `datacenter`.
-  health.service.query: Health lookups of a service.
+  health.service.query: Health lookups for a service.
   health.service.not-found: Health lookups that returned no instances.
   health.service.panic: Lookups that also returned unhealthy instances because the service was below its panic threshold.
   external_checks.running: External service checks that this agent runs.
@@ -16,7 +16,7 @@ Leadership and autopilot:
   raft_leader_last_contact_seconds: Time since this server last heard from a leader, or 0 on the leader. Normally below 1.
   autopilot.healthy: 1 if there is a leader and all servers are healthy. Reported by the leader, and as 0 by a server without one.
   autopilot.failure_tolerance: Number of voters that can fail without losing quorum. Reported by the leader, and as 0 by a server without one.
-  state.differing_servers: Servers whose data differed from the others in the last state comparison. Leader only.
+  state.differing_servers: Servers whose data differed from the others in the last consistency check. Leader only.
   raft.peers: Servers in the Raft configuration.
   raft.state.candidate: Elections that this server has started, including failed pre-votes.
   raft.state.follower: Times this server became a follower.
@@ -60,7 +60,7 @@ Catalog, KV store and sessions:
   state.kv_entries: Keys in the KV store.
   catalog.register: Time to process a catalog registration.
   catalog.deregister: Time to process a catalog deregistration.
-  catalog.service.query: Catalog lookups of a service.
+  catalog.service.query: Catalog lookups for a service.
   catalog.service.not-found: Catalog lookups that returned no instances.
   kvs.apply: Time to complete a KV write.
   txn.apply: Time to complete a transaction.
@@ -113,7 +113,7 @@ RPC:
   client.rpc.unavailable: RPC requests from this agent that no server could answer.
   client.rpc.exceeded: RPC requests rejected by this agent's `limits.rpc_rate`.
   client.views: Services that this agent subscribes to and keeps a local copy of.
-  client.view.reads: Reads answered from such a local copy.
+  client.view.reads: Reads served from the agent's local copy of a service.
   client.view.snapshots: Complete instance lists received for these subscriptions.
   rpc.request: RPC requests that this server handled.
   rpc.request_error: RPC requests that failed on this server.
@@ -164,15 +164,15 @@ ACLs and TLS:
   acl.blocked.check.deregistration: Check deregistrations denied by ACLs.
   tls.certificate.days_left: Days until each of the agent's certificates expires.
   agent.tls.cert.expiry: Seconds until the agent's RPC certificate expires.
-  caller.tls.certificate.days_left: Days until the client certificate that Prometheus scrapes with expires. Prometheus only. Labeled by `file`.
+  caller.tls.certificate.days_left: Days until Prometheus's client certificate expires. Prometheus only. Labeled by `file`.
 
 Memory, CPU and runtime:
-  runtime.loop_lag: How late the event loop runs. Normally below 10 ms. Higher values mean that the agent is short of CPU.
-  runtime.saturation: Fraction of the last ten seconds in which work was queued for the event loop. Normally below 0.8.
-  runtime.busy_client: Fraction of the last ten seconds spent on one client and endpoint. Reported for the three busiest pairs, from 0.05 upward.
+  runtime.loop_lag: Event loop lag. Normally below 10 ms. Higher values mean that the agent is starved for CPU.
+  runtime.saturation: Fraction of the last ten seconds during which work was queued for the event loop. Normally below 0.8.
+  runtime.busy_client: Fraction of the last ten seconds spent on one client and endpoint. Reported for the three busiest pairs with a value of at least 0.05.
   runtime.memory_used_bytes: Memory that counts toward the limit.
   runtime.memory_limit_bytes: The memory limit, taken from `limits.max_memory`, the cgroup or the machine.
-  runtime.memory_pressure: Number of memory thresholds that a server has crossed, from 0 to 3. From 2, it rejects new data.
+  runtime.memory_pressure: Number of memory thresholds that a server has crossed, from 0 to 3. At 2 or higher, it rejects new data.
   runtime.memory_consumer_bytes: Estimated size of the three largest memory consumers, while a server is low on memory.
   runtime.alloc_bytes: Resident memory of the agent process.
   runtime.sys_bytes: Resident memory of the agent process, under a second name for existing dashboards.
@@ -190,7 +190,7 @@ Backups, history and logs:
   backup.last_saved: Unix time of the most recent scheduled backup.
   backup.size_bytes: Size of the most recent backup.
   backup.consecutive_failures: Backups that have failed since the last successful one.
-  backup.overdue_seconds: How long the next backup is overdue, or 0.
+  backup.overdue_seconds: Time since the next backup was due, or 0 if it isn't overdue.
   history.size_bytes: Size of the history database.
   history.gaps: Times the history missed changes, not counting rows dropped by its size limits.
   history.stopped: 1 while the agent can't record history.
@@ -208,9 +208,9 @@ Federation and peering:
 Service mesh:
   mesh.active-root-ca.expiry: Seconds until the active root certificate expires.
   mesh.active-signing-ca.expiry: Seconds until the signing certificate expires.
-  mesh.intermediate.overdue_seconds: How long the renewal of the intermediate certificate is overdue, or 0.
+  mesh.intermediate.overdue_seconds: Time since the intermediate certificate was due for renewal, or 0 if it isn't overdue.
   mesh.leaf.expiry: Seconds until the next leaf certificate on this agent expires.
-  mesh.leaf.overdue_seconds: Longest time that a leaf certificate's renewal is overdue, or 0.
+  mesh.leaf.overdue_seconds: Time since the most overdue leaf certificate was due for renewal, or 0 if none is overdue.
   xds.server.streams: Open xDS streams from Envoy proxies.
   xds.server.stream_limit: Value of `limits.xds_max_streams`, on a server with gRPC enabled.
 
@@ -226,7 +226,7 @@ SQL and ranges:
   sql.restarts: Unexpected exits of the SQL process.
   ranges.count: Ranges in the KV store. Leader only.
   ranges.size_bytes: Total size of the keys and values in all ranges. Leader only.
-  ranges.max_size_usage: Highest fraction of its size limit that any ranged prefix uses. Leader only.
+  ranges.max_size_usage: Size of the fullest ranged prefix, as a fraction of its limit. Leader only.
   ranges.failure_tolerance: Number of replicas that the least redundant range can lose. Leader only.
   ranges.unhealthy: Ranges that have no leader or have an unhealthy replica. Leader only.
   ranges.without_leader: Ranges that have no leader, so their keys are unavailable. Leader only.
@@ -250,7 +250,7 @@ etcd API (served at `/metrics` on the etcd port):
   etcd_server_health_success: Successful requests to `/health`.
   etcd_server_health_failures: Failed requests to `/health`.
   etcd_server_healthcheck: 1 if a `/livez` or `/readyz` check passed on its last run. Labeled by `name` and `type`.
-  etcd_server_healthchecks_total: Runs of the `/livez` and `/readyz` checks. Labeled by `name`, `status` and `type`.
+  etcd_server_healthchecks_total: Number of times the `/livez` and `/readyz` checks have run. Labeled by `name`, `status` and `type`.
   etcd_disk_wal_fsync_duration_seconds: Time to write log entries durably to disk.
   etcd_disk_backend_commit_duration_seconds: Time to apply log entries to the in-memory state.
   etcd_network_peer_round_trip_time_seconds: Time for a follower to acknowledge a heartbeat. Labeled by `To`.

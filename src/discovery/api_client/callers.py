@@ -73,8 +73,10 @@ def has_only_gaps(answer: Json) -> bool:
 
 def describe_coverage(answer: Json) -> str:
     """Return sentences that state the period of a result, and which data is missing from it."""
-    until = f", until {_format_span(answer['To'], answer['Time'])} ago" if answer.get("Time", "") > answer["To"] else ""
-    sentences = [f"This report covers {_format_span(answer['From'], answer['To'])}, since {answer['From']}{until}."]
+    until = f"{_format_span(answer['To'], answer['Time'])} ago" if answer.get("Time", "") > answer["To"] else "now"
+    sentences = [
+        f"This report covers the period from {answer['From']} until {until} ({_format_span(answer['From'], answer['To'])})."
+    ]
     if has_only_gaps(answer):
         sentences.append(f"It is complete since {max(lack['To'] for lack in answer['Lacking'])}, and has gaps before that.")
     elif lacking := dict.fromkeys(f"{name_lack(lack)} ({explain_lack(lack)})" for lack in answer["Lacking"]):

@@ -20,29 +20,29 @@ AGENT_FLAGS: Final = (
          "Default: CONSUL_HTTP_ADDR, or http://127.0.0.1:8500.", metavar="address", group=HTTP_OPTIONS),
     Flag("token", help="ACL token for the request. Default: CONSUL_HTTP_TOKEN.", metavar="value", group=HTTP_OPTIONS,
          excludes=("token-file",), is_dispensable=True),
-    Flag("token-file", help="File that contains the ACL token. Default: CONSUL_HTTP_TOKEN_FILE.", metavar="value",
+    Flag("token-file", help="File containing the ACL token. Default: CONSUL_HTTP_TOKEN_FILE.", metavar="value",
          group=HTTP_OPTIONS),
-    Flag("ca-file", help="File with the trusted CA certificates for TLS. Default: CONSUL_CACERT.", metavar="value",
+    Flag("ca-file", help="File containing trusted CA certificates for TLS. Default: CONSUL_CACERT.", metavar="value",
          group=HTTP_OPTIONS),
-    Flag("ca-path", help="Directory with the trusted CA certificates for TLS. Default: CONSUL_CAPATH.", metavar="value",
+    Flag("ca-path", help="Directory containing trusted CA certificates for TLS. Default: CONSUL_CAPATH.", metavar="value",
          group=HTTP_OPTIONS),
-    Flag("client-cert", help="File with the client certificate for TLS. Default: CONSUL_CLIENT_CERT.", metavar="value",
+    Flag("client-cert", help="File containing the client certificate for TLS. Default: CONSUL_CLIENT_CERT.", metavar="value",
          group=HTTP_OPTIONS),
-    Flag("client-key", help="File with the key of the client certificate. Default: CONSUL_CLIENT_KEY.", metavar="value",
+    Flag("client-key", help="File containing the client certificate's private key. Default: CONSUL_CLIENT_KEY.", metavar="value",
          group=HTTP_OPTIONS),
-    Flag("tls-server-name", help="Expected name in the agent's certificate. Default: CONSUL_TLS_SERVER_NAME.",
+    Flag("tls-server-name", help="Server name to expect in the agent's certificate. Default: CONSUL_TLS_SERVER_NAME.",
          metavar="value", group=HTTP_OPTIONS),
 )  # fmt: skip
 """Flags of commands that the agent itself executes."""
 
-PARTITION: Final = Flag("partition", help="Admin partition of the request.", metavar="value", group=HTTP_OPTIONS)
-NAMESPACE: Final = Flag("namespace", help="Namespace of the request.", metavar="value", group=HTTP_OPTIONS)
+PARTITION: Final = Flag("partition", help="Admin partition to use for the request.", metavar="value", group=HTTP_OPTIONS)
+NAMESPACE: Final = Flag("namespace", help="Namespace to use for the request.", metavar="value", group=HTTP_OPTIONS)
 
 SERVER_FLAGS: Final = (
     *AGENT_FLAGS,
-    Flag("datacenter", help="Datacenter that handles the request. Default: the datacenter of the agent.", metavar="value",
+    Flag("datacenter", help="Datacenter to send the request to. Default: the agent's datacenter.", metavar="value",
          group=HTTP_OPTIONS),
-    Flag("stale", FlagType.BOOL, "Whether any server may respond to a read, not only the leader. The result may be stale.",
+    Flag("stale", FlagType.BOOL, "Allow any server to respond to a read, not just the leader. Results may be stale.",
          group=HTTP_OPTIONS),
     NAMESPACE,
     PARTITION,

@@ -9,8 +9,8 @@ from .errors import CommandError
 from .flags import Arguments, Flag
 
 NODE_FLAGS: Final = (
-    Flag("node", help="Node whose agent executes the command. Default: the agent that receives the request.", refuses_empty=True),
-    Flag("datacenter", help="Datacenter of -node. Default: the datacenter of the agent."),
+    Flag("node", help="Node to run the command on. Default: the agent that receives the request.", refuses_empty=True),
+    Flag("datacenter", help="Datacenter that -node is in. Default: the agent's datacenter."),
 )
 
 

@@ -44,7 +44,7 @@ from .response.reply import JSON, Reply
 from .routes import Route
 
 
-@documented("Returns this description of the API.", reply=dict[str, Any])
+@documented("Returns the OpenAPI specification for this API.", reply=dict[str, Any])
 async def _read_description(context: RequestContext) -> Reply:
     schema = context.api.schema
     for feature in schema.features:

@@ -29,9 +29,9 @@ def run(server: Agent, *arguments: str) -> str:
 
 def test_status_names_the_writer_of_a_check(server: Agent) -> None:
     register(server, *build_pod("web"), *build_pod("api", is_ready=False))
-    assert "Not examined: Whether consul-k8s runs." in run(server, "status", "web")
+    assert "Not checked: Whether consul-k8s is running." in run(server, "status", "web")
     assert "consul-k8s" not in run(server, "status", "consul")
-    assert '(Pod "shop/api-0" is not ready): consul-k8s copies the readiness' in run(server, "status", "api")
+    assert '(Pod "shop/api-0" is not ready): consul-k8s sets it from pod readiness' in run(server, "status", "api")
 
     network = {"Definition": {"TCP": "192.0.2.9:1", "Interval": "1h"}}
     cases: list[tuple[dict[str, str], dict[str, Any], str]] = [

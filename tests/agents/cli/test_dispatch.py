@@ -122,13 +122,13 @@ def test_group_without_command_prints_usage_and_exits_with_1(arguments: tuple[st
     )
     assert result.err.rstrip().splitlines()[-8:] == [
         "Subcommands:",
-        "    delete      Deletes a key, or all keys with a prefix",
-        "    export      Exports the keys with a prefix as JSON",
-        "    get         Shows the value of a key, or all keys with a prefix",
-        "    history     Shows the earlier values of a key",
+        "    delete      Deletes a key, or all keys under a prefix",
+        "    export      Exports the keys under a prefix as JSON",
+        "    get         Shows the value of a key, or all keys under a prefix",
+        "    history     Shows a key's previous values",
         "    import      Imports the output of kv export",
         "    put         Sets the value of a key",
-        "    rollback    Restores an earlier value of a key",
+        "    rollback    Rolls a key back to a previous value",
     ]
 
 

@@ -52,7 +52,7 @@ def test_partial_restore_leaves_locked_keys_alone(agent: Agent, address: str, tm
         agent.put(key, b"new")
     result = run("snapshot", "restore", "-only=kv/jobs/", "file")
     assert result.out == "Restored keys: 1 written, 0 deleted, 0 unchanged, 2 locked and skipped\n"
-    assert "Skipped, because a session has locked it: jobs/leader\n" in result.err
+    assert "Skipped (locked by a session): jobs/leader\n" in result.err
     assert [agent.get(f"jobs/{name}") for name in ("leader", "later", "plain")] == [b"new", b"new", b"old"]
 
 

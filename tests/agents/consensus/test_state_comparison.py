@@ -105,13 +105,13 @@ def test_leader_reports_a_difference_by_itself_and_one_command_repairs_it(cluste
     ]
     target: Any = SimpleNamespace(is_responding=True, client=Client(Endpoint(host=client.address, port=HTTP_PORT)))
     (error,) = (each for each in check_raft(target) if each.level == "error")
-    assert error.text.startswith(f"The state of {damaged.name} differed")
+    assert error.text.startswith(f"The data on {damaged.name} differed")
     compared = call(client, "operator", "state", "compare")
     assert compared.code == 2
     assert f'"discovery operator state repair {damaged.name}"' in compared.err
 
     repaired = call(client, "operator", "state", "repair", damaged.name)
-    assert (repaired.code, repaired.out) == (0, f"Server {damaged.name} has the state of the majority\n")
+    assert (repaired.code, repaired.out) == (0, f"Server {damaged.name} matches the majority\n")
     assert damaged.get("key", "&stale") == b"right"
     assert read_gauge(leader) == 0
     assert b"wrong" in (damaged.data_dir / "raft/differing-1" / LOG_FILE).read_bytes()

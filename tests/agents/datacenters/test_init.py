@@ -139,7 +139,7 @@ def test_valid_and_deleted_tokens_are_replaced_in_all_datacenters(tmp_path: Path
 def test_failed_replacement_changes_no_file(tmp_path: Path) -> None:
     init(tmp_path, fresh_address())
     files = {path: path.read_bytes() for path in tmp_path.rglob("*") if path.is_file()}
-    for name, text in (("dsn", "expected management, agent, dns, metrics"), ("dns", "no file was changed")):
+    for name, text in (("dsn", "expected management, agent, dns, metrics"), ("dns", "no files were changed")):
         result = run("init", "-replace-token=client", f"-replace-token={name}", folder=tmp_path)
         assert result.code == 1
         assert text in result.err

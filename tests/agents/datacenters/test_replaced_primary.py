@@ -202,7 +202,7 @@ def test_promoted_secondary_that_lacks_copies_is_not_followed(tmp_path: Path, ru
                 agent.kill()
                 agent.flags += ('-hcl=primary_datacenter = "dc3"', f"-retry-join-wan={third.address}")
                 agent.start()
-            wait_for_errors(second, "dc3 is another cluster or an empty one")
+            wait_for_errors(second, "dc3 is a different or empty cluster")
             assert describe_copies(second) == copies
 
 

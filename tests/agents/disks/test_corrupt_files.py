@@ -93,7 +93,7 @@ def test_recovery_combines_the_intact_entries_of_all_servers(cluster: Cluster, t
     first, *others = cluster.servers
     copies = [shutil.copytree(each.data_dir, tmp_path / f"copy-of-{each.name}") for each in others]
     result = run("operator", "recover", "-yes", str(first.data_dir), *map(str, copies))
-    assert "no write is known to be lost" in result.out, result
+    assert "no writes are known to be lost" in result.out, result
     for server in cluster.servers:
         server.start()
     wait_until_healthy(cluster)

@@ -93,7 +93,7 @@ def test_doctor_names_the_hung_disk_and_exits(cluster: Cluster) -> None:
     with ExitStack() as stack, frozen_disk(client):
         process = stack.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE, text=True))
         report, _ = process.communicate(timeout=90)
-    assert report.startswith(f"error    disk           A disk of this machine is hung: writes in {client.data_dir} ")
+    assert report.startswith(f"error    disk           A disk on this machine is hung: writes in {client.data_dir} ")
 
 
 def test_sigterm_does_not_wait_for_a_hung_disk(tmp_path: Path) -> None:

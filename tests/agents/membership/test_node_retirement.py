@@ -92,7 +92,7 @@ def test_retired_client_does_not_return(site: Site, monkeypatch: pytest.MonkeyPa
 
     with monkeypatch.context() as patch:
         patch.setattr("discovery.cli.init.retirement._WAIT_SECONDS", 0.0)
-        assert "still runs" in site.run(f"-retire={name}").err
+        assert "is still running" in site.run(f"-retire={name}").err
     assert site.list_nodes(server) == {"s1"}
     client.kill()
     assert site.init(f"-retire={name}")["SavedFolder"] == (f"retired_1/{host}" if is_named else "")

@@ -16,14 +16,14 @@ from tests.framework.plugins.tiers import split_cases
 from tests.framework.virtual.agents import run_virtual_agents
 from tests.framework.virtual.doctor import on_machine_of
 
-HUNG_DISK = "error disk: A disk of this machine is hung"
-NO_QUORUM = "error raft: The cluster has no leader.* reaches 1 of 3 servers"
+HUNG_DISK = "error disk: A disk on this machine is hung"
+NO_QUORUM = "error raft: The cluster has no leader.* can reach 1 of 3 servers"
 NO_SERVER = "error ports: This machine cannot reach any server"
 FIRST_FINDINGS = {
     "all server disks hung": {"client": "error servers: Server s.*its disk hangs"},
     "no server can apply": {"client": "error servers: Server s1, s2, s3: it cannot apply"},
     "leader gossip blocked": {
-        "client": r"error ports: The gossip port 8301 of {leader.name} \S+ does not answer",
+        "client": r"error ports: The gossip port 8301 of {leader.name} \S+ is unreachable",
         "leader": "error ports: This machine cannot reach the gossip port 8301 of any other server",
     },
     "wrong gossip key": {"client": "error gossip: The gossip keys differ.* to {follower.address}:8301 work"},
@@ -34,7 +34,7 @@ FIRST_FINDINGS = {
     "majority of logs corrupt": {"client": "error raft: .*no vote because the log was lost"},
     "DNS token denied": {"client": "error dns: .*acl.tokens.dns"},
     "DNS token deleted": {"client": "error tokens: The servers do not know acl.tokens.dns"},
-    "state differs": {"client": "error raft: The state of {follower.name} differed"},
+    "state differs": {"client": "error raft: The data on {follower.name} differed"},
     "leader disk full": {"client": "error servers: Server {leader.name}: its disk is almost full"},
     "all servers low on memory": {"client": "error servers: Server s1, s2, s3: its memory is low"},
     "client disk hung": {"client": HUNG_DISK},
@@ -44,7 +44,7 @@ FIRST_FINDINGS = {
     "many clients down": {"client": "warning members: Failed members: c2, c3"},
     "leader isolated": {"client": "warning ports: This machine cannot reach server {leader.name} "},
     "all servers gossip blocked": {"client": "error ports: This machine cannot reach the gossip port 8301 of any server"},
-    "leader RPC blocked": {"client": r"error ports: Port 8300 of {leader.name} \S+ does not answer"},
+    "leader RPC blocked": {"client": r"error ports: Port 8300 of {leader.name} \S+ is unreachable"},
     "follower disk hung": {"client": "error servers: Server {follower.name}: .*its disk hangs"},
     "follower cannot apply": {"client": "error servers: Server {follower.name}: .*cannot apply"},
     "follower down": {"client": "warning ports: This machine cannot reach server {follower.name} "},
@@ -93,7 +93,7 @@ def test_server_names_a_client_that_announces_a_problem(tmp_path: Path) -> None:
     with run_site(tmp_path) as site:
         OUTAGES["client disk full"](site)
         site.run_applications(150)
-        assert read_report(site, site.leader).startswith("warning clients: These clients announce lasting problems (disk): c1.")
+        assert read_report(site, site.leader).startswith("warning clients: These clients report persistent problems (disk): c1.")
         site.clients[0].kill()
         site.run_applications(30)
         assert "ok clients: " in read_report(site, site.leader)
@@ -108,7 +108,7 @@ def test_hung_client_does_not_hide_a_lost_quorum(tmp_path: Path) -> None:
         report = read_report(site, site.clients[0])
         paused.signal(signal.SIGCONT)
         assert re.match(NO_QUORUM, report), report
-        assert f"The agent at {paused.address}:8301 hangs" in report
+        assert f"The agent at {paused.address}:8301 is hung" in report
 
 
 def test_client_names_a_paused_server_and_a_wrong_clock(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -118,9 +118,9 @@ def test_client_names_a_paused_server_and_a_wrong_clock(tmp_path: Path, monkeypa
         assert not re.search("^(error|skipped)", healthy, re.MULTILINE), healthy
         paused = site.followers[0]
         paused.signal(signal.SIGSTOP)
-        assert read_report(site, client).startswith(f"error gossip: The agent at {paused.address}:8301 hangs")
+        assert read_report(site, client).startswith(f"error gossip: The agent at {paused.address}:8301 is hung")
         paused.signal(signal.SIGCONT)
         process: Any = site.leader.process
         read_time = process.loop.runtime.clock.time
         monkeypatch.setattr(process.loop.runtime.clock, "time", lambda: read_time() + 63_000_500)
-        assert re.match(rf"error clocks: The clock of {site.leader.name} is 63000\d+ s ahead", read_report(site, client))
+        assert re.match(rf"error clocks: The clock on {site.leader.name} is 63000\d+ s ahead", read_report(site, client))

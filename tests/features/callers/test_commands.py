@@ -109,8 +109,8 @@ def test_status_has_a_line_about_callers(agents: tuple[Agent, Agent]) -> None:
 def test_mistyped_name_gets_a_warning(agents: tuple[Agent, Agent]) -> None:
     _, client = agents
     assert [run(client, f"callers {question}").err for question in ("onyl", "-node=c2", "idle", "-node=s1")] == [
-        "Warning: the catalog has no service onyl that your token may read.\n",
-        "Warning: the catalog has no node c2 that your token may read.\n",
+        "Warning: the catalog has no service onyl that your token can read.\n",
+        "Warning: the catalog has no node c2 that your token can read.\n",
         "",
         "",
     ]
@@ -122,7 +122,9 @@ def test_commands_are_no_callers(agents: tuple[Agent, Agent]) -> None:
         assert run(client, command).code == 0
     client.dns("typo.service.consul")
     until(lambda: "typo" in run(client, "callers -missing").out, "the next report")
-    assert run(client, "callers -unused").out.startswith("No lookup of these services was seen:\n  idle\n\nThis report covers ")
+    assert run(client, "callers -unused").out.startswith(
+        "No lookups were recorded for these services:\n  idle\n\nThis report covers "
+    )
     assert {count for _, count in list_callers(client)} == {1}
 
 

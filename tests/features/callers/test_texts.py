@@ -19,7 +19,7 @@ from discovery.model.read_purposes import COUNTING_HEADER
 from tests.framework.command_line import FakeAgent
 
 START, END = "2030-01-01T08:00:00Z", "2030-01-31T08:00:00Z"
-COVERAGE = f"This report covers 30 d, since {START}."
+COVERAGE = f"This report covers the period from {START} until now (30 d)."
 REASONS = [value for name, value in vars(schema).items() if name.isupper() and value == name.lower()]
 CHANGE = Response(200, 0, b"", "", [COUNTING_HEADER])
 QUESTIONS = {"db": "service=db", "-node=n1": "node=n1", "-unused": "unused=", "-missing": "missing="}
@@ -72,7 +72,7 @@ def test_empty_answer_states_its_period_and_all_that_it_lacks(agent: FakeAgent, 
 
     assert "All agents have reported." in show(complete=True)
     assert "shorter than requested" in show()
-    assert show(hidden=True).startswith("As far as your token can see, no ")
+    assert show(hidden=True).startswith(("As far as your token can see, no ", "All services that your token can read "))
     texts = [show(hidden=True), show(truncated=True)]
     texts += [show(lacking=[Lack(node="n7", datacenter="dc1", reason=reason, start=START, end=END)]) for reason in REASONS]
     assert len(set(texts)) == 10
@@ -84,7 +84,7 @@ def test_past_gaps_are_summed_up_and_ages_count_from_now(agent: FakeAgent) -> No
     agent.set_response("GET /v1/callers?service=db", encode_answer(create_caller(), lacking=gaps, time="2030-01-31T08:00:40Z"))
     lines = agent.run("callers", "db").out.splitlines()
     assert lines[1].endswith(" 40 s ago")
-    assert lines[3].endswith(", until 40 s ago. It is complete since 2030-01-03T08:00:00Z, and has gaps before that.")
+    assert lines[3].endswith(" until 40 s ago (30 d). It is complete since 2030-01-03T08:00:00Z, and has gaps before that.")
 
 
 def test_text_of_a_caller_cannot_add_a_line_or_reach_the_terminal(agent: FakeAgent) -> None:

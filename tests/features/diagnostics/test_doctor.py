@@ -182,7 +182,7 @@ def test_root_of_the_mesh_is_announced_30_days_before_its_end(tmp_path: Path, st
     agent = start(Agent(tmp_path, "mesh", "-dev", settings))
     until(lambda: agent.status_of("GET", "/v1/agent/connect/ca/leaf/web")[0] == 200, "the root")
     report = doctor(f"-http-addr={agent.address}:{HTTP_PORT}")
-    assert report["warning certificates"].startswith("The root of the mesh expires in 29.2 days. Rotate it")
+    assert report["warning certificates"].startswith("The mesh root certificate expires in 29.2 days. Rotate it")
 
 
 @pytest.mark.parametrize("trusts_server", [False, True])
@@ -225,7 +225,7 @@ def test_refused_token_leaves_the_other_checks(tmp_path: Path, start: Start) -> 
 def test_low_descriptor_limit_of_the_agent_gets_a_warning(tmp_path: Path, start: Start) -> None:
     agent = Agent(tmp_path, "low", "-dev")
     agent.prefix = ["sh", "-c", 'ulimit -n 512 && exec "$@"', "sh"]
-    assert "The agent may open 512 files" in examine(start(agent))["warning descriptors"]
+    assert "The agent can open 512 files" in examine(start(agent))["warning descriptors"]
 
 
 def test_suspended_agent_does_not_block_the_report(tmp_path: Path, start: Start) -> None:
@@ -243,7 +243,7 @@ def test_lost_quorum_names_the_missing_servers(tmp_path: Path) -> None:
             server.kill()
         until(lambda: not survivor.leader(), "the loss of the leader")
         text = examine(survivor)["error raft"]
-    assert "reaches 1 of 3 servers" in text
+    assert "can reach 1 of 3 servers" in text
     assert all(server.address in text for server in lost)
 
 
@@ -255,7 +255,7 @@ def test_closed_server_port_is_the_first_error_without_a_token(tmp_path: Path, s
     addresses = (f"-bind={fresh_address()}", f"-serf-lan-bind={address}", f"-advertise={address}")
     start(Agent(tmp_path, "s2", *flags, *addresses, address=address))
     server = Agent(tmp_path, "s1", *flags, f"-retry-join={address}")
-    assert f"Port 8300 of {address} does not answer" in examine(server)["warning ports"]
+    assert f"Port 8300 of {address} is unreachable" in examine(server)["warning ports"]
     start(server)
     until(lambda: len(server.http("GET", "/v1/agent/members?token=recovery-secret")) == 2, "the join")
     report = examine(server)
@@ -278,7 +278,7 @@ def test_recovery_token_is_not_sent_to_another_agent(tmp_path: Path, fake_agent:
 
 def test_server_without_incoming_connections_is_told_to_open_its_port(server: Agent, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Target, "read_leader_error", lambda _target: f"No cluster leader ({NO_INCOMING_CONNECTIONS})")
-    assert "Open TCP port 8300 in the firewall of this machine" in examine(server)["error ports"]
+    assert "Open TCP port 8300 in this machine's firewall" in examine(server)["error ports"]
 
 
 def test_service_that_acls_keep_out_of_the_catalog_is_an_error(tmp_path: Path, start: Start) -> None:
@@ -288,7 +288,7 @@ def test_service_that_acls_keep_out_of_the_catalog_is_an_error(tmp_path: Path, s
     until(lambda: agent.http("GET", "/v1/catalog/service/db?token=root"), "the service with a token")
     report = examine(agent, "-token=root")
     assert list_errors(report) == ["tokens", "services"]
-    assert "not in the catalog: web. Give each service a token" in report["error services"]
+    assert "missing from the catalog: web. Give each service a token" in report["error services"]
     rules = 'agent_prefix "" { policy = "read" } service_prefix "" { policy = "read" }'
     agent.http("PUT", "/v1/acl/policy?token=root", {"Name": "no-nodes", "Rules": rules})
     token = agent.http("PUT", "/v1/acl/token?token=root", {"Policies": [{"Name": "no-nodes"}]})["SecretID"]
@@ -329,7 +329,7 @@ def test_different_releases_get_a_warning(server: Agent, monkeypatch: pytest.Mon
         target.members.append(target.members[0]._replace(name="old", tags={"role": "node", "build": "1.16.4:abc"}))
 
     monkeypatch.setattr(Target, "_read_agent", add_member)
-    assert "different releases: 1.16.4 on old; discovery-" in examine(server)["warning members"]
+    assert "different versions: 1.16.4 on old; discovery-" in examine(server)["warning members"]
 
 
 def test_files_that_the_agent_has_not_loaded_are_named(tmp_path: Path, start: Start) -> None:
@@ -357,7 +357,7 @@ def test_server_with_many_streams_gets_a_warning(tmp_path: Path, start: Start, m
         return [{"Value": 100_000}] if name == "xds.server.streams" else read_gauges(target, name)
 
     monkeypatch.setattr(Target, "read_gauges", add_streams)
-    assert "This server has 100000 streams of proxies" in examine(server)["warning services"]
+    assert "This server has 100000 proxy streams" in examine(server)["warning services"]
 
 
 @pytest.mark.parametrize(("multiplier", "safe", "risky"), [(1, 160, 170), (5, 700, 900)])

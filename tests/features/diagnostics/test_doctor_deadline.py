@@ -42,7 +42,7 @@ def list_flags(agent: Agent) -> list[str]:
 def test_hung_configuration_file_is_the_first_finding(tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "agent.hcl")
     report = read_report("target.DISK_SECONDS = 1", f"-config-file={tmp_path}/agent.hcl", f"-http-addr={fresh_address()}:8500")
-    assert report[0].startswith("error configuration: Reading the configuration files hangs")
+    assert report[0].startswith("error configuration: Timed out reading the configuration files")
 
 
 def test_silent_resolver_is_named_for_all_join_addresses(tmp_path: Path) -> None:
@@ -51,7 +51,7 @@ def test_silent_resolver_is_named_for_all_join_addresses(tmp_path: Path) -> None
         "socket.getaddrinfo = lambda host, *rest: hang() if host.endswith('.test') else resolve(host, *rest)"
     )
     report = read_report(setup, *list_flags(Agent(tmp_path, "new", *(f"-retry-join=s{number}.test" for number in range(50)))))
-    assert any("and 40 more: the DNS resolver of this machine does not respond" in each for each in report)
+    assert any("and 40 more: the system DNS resolver is not responding" in each for each in report)
 
 
 def test_endless_response_of_the_agent_is_abandoned() -> None:

@@ -75,7 +75,7 @@ def test_agent_token_that_was_never_created_is_named(client: Agent) -> None:
 def test_missing_dns_token_is_named(client: Agent) -> None:
     report = diagnose(client, {"dns": ""})
     assert list_errors(report) == ["dns"]
-    assert "fails to look up consul.service.consul: acl.tokens.dns is not set" in report["error dns"]
+    assert "failed to resolve consul.service.consul: acl.tokens.dns is not set" in report["error dns"]
     assert "acl.tokens.dns" in doctor(f"-http-addr={client.address}:{HTTP_PORT}", f"-token={ROOT}")["error dns"]
 
 
@@ -104,9 +104,9 @@ def test_each_token_is_tried_for_its_purpose(client: Agent) -> None:
         "do not know acl.tokens.dns",
         "do not know acl.tokens.default",
         "do not know the token of the service db",
-        'acl.tokens.config_file_service_registration lacks service:write for "api"',
+        'acl.tokens.config_file_service_registration does not have service:write for "api"',
         'the token of the check disk does not have node:write for "c1"',
-        "acl.tokens.history lacks operator:read.",
+        "acl.tokens.history does not have operator:read.",
     ):
         assert expected in report["error tokens"]
 
@@ -116,7 +116,7 @@ def test_token_from_the_api_causes_no_false_alarm(client: Agent) -> None:
     report = diagnose(client, {"agent": ""})
     client.http("PUT", f"/v1/agent/token/agent?token={ROOT}", {"Token": ""})
     assert list_errors(report) == []
-    assert "not tried: acl.tokens.agent" in report["skipped tokens"]
+    assert "set through the API: acl.tokens.agent" in report["skipped tokens"]
 
 
 def test_recovery_that_the_servers_refuse_is_an_error(server: Agent, client: Agent) -> None:
@@ -130,7 +130,7 @@ def test_recovery_that_the_servers_refuse_is_an_error(server: Agent, client: Age
         client.http("PUT", f"/v1/agent/check/pass/beat?token={ROOT}")
         report = examine(client, f"-token={ROOT}")
         assert list_errors(report) == ["services"]
-        assert "pass at this agent, but not in the catalog: pay. Give each service a token" in report["error services"]
+        assert "pass on this agent, but not in the catalog: pay. Give each service a token" in report["error services"]
 
         client.http("PUT", f"/v1/agent/service/register?token={ROOT}", service)
         client.http("PUT", f"/v1/agent/check/pass/beat?token={ROOT}")

@@ -48,7 +48,7 @@ def test_closed_gossip_port_is_named_also_while_the_node_counts_as_alive(tmp_pat
         assert examine_node(client).level is Level.OK
         current_links().cut([server], [client], both_ways=False)
         back_end.sleep(10)
-        for status, text in (("critical", "The servers list c1 as failed"), ("passing", "No member's reply over UDP")):
+        for status, text in (("critical", "The servers list c1 as failed"), ("passing", "No UDP replies")):
             wait_for(status)
             finding = examine_node(client)
             assert finding.level is Level.ERROR

@@ -58,7 +58,7 @@ def test_only_an_acceptor_needs_its_grpc_ports() -> None:
     assert examine(DIALER, ({},)) == examine(ACCEPTOR) == []
     assert examine(ACCEPTOR, ({},))[0].startswith("error")
     closed, unreachable = examine(ACCEPTOR, (OPEN, {}, {"grpc_tls_port": "1"}))
-    assert "no gRPC port with TLS: s2." in closed
+    assert "no gRPC TLS port: s2." in closed
     assert "cannot reach the gRPC port of s3 at 192.0.2.1:1" in unreachable
 
 

@@ -47,7 +47,7 @@ def test_status_orders_by_impact_and_names_each_cause_once(cluster: Cluster) -> 
     register(client, "n1", "mail", "warning", "queue is long")
     result = status(client)
     assert (result.code, result.out.splitlines()[0]) == (0, "No service is down or degraded (5 registered).")
-    assert "Healthy servers: 3 of 3. Servers that may fail: 1." in result.out
+    assert "Healthy servers: 3 of 3. Failure tolerance: 1." in result.out
 
     register(client, "n2", "", "critical", "98% used\nsecond line")
     register(client, "n3", "cart", "critical")
@@ -101,11 +101,11 @@ def test_status_is_unknown_if_acls_could_hide_a_failure(tmp_path: Path) -> None:
         denied = f'{services} {nodes} service "payments" {{ policy = "deny" }}'
         for result in (status(server), run_with("services", services), run_with("denied", denied)):
             assert result.code == 1
-            assert result.out.startswith("The state is unknown.\nThe token may not read all services and nodes.")
+            assert result.out.startswith("The status is unknown.\nThe token cannot read all services and nodes.")
         assert status(server, "-token=wrong").code == 1
         result = run_with("reader", f"{services} {nodes}")
         assert result.code == 2
-        assert "needs operator:read" in result.out
+        assert "requires operator:read" in result.out
 
 
 def test_status_watch_prints_each_change_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

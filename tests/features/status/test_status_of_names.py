@@ -155,7 +155,7 @@ def test_status_agrees_with_dns(site: Site, seed: int) -> None:
         result = site.status(name)
         assert result.out.startswith(f"{name} is in DNS" if resolves else f"{name} is not in DNS"), result
         assert result.code == (0 if resolves else 2)
-        assert "had other data" not in result.out
+        assert "did not match the catalog" not in result.out
 
         limited = site.status("-format=json", name, token=site.tokens["public"])
         assert limited.code in (1, result.code), limited
@@ -178,8 +178,8 @@ def test_status_lists_the_tags_and_explains_prepared_queries(site: Site) -> None
         "green.web.service.alt": "is not in DNS. No instance has the tag green. The tags are: blue.",
         "here.query.alt": "is not in DNS, because the prepared query finds no instance of web with the tag green: run",
         "anywhere.query.alt": "is in DNS, with 1 of 1 instance of web in dc2.",
-        "n1.node.alt": "is in DNS, and leads to 10.0.0.1.",
-        "n1.node.dc9.alt": "is not in DNS, because the servers know no datacenter dc9",
+        "n1.node.alt": "is in DNS, and resolves to 10.0.0.1.",
+        "n1.node.dc9.alt": "is not in DNS, because the servers do not know the datacenter dc9",
         "web.service.consul": 'is not in DNS, because it is not a valid name in the domain "corp.test"',
     }.items():
         assert site.status(name).out.startswith(f"{name} {rest}")
@@ -213,5 +213,5 @@ def test_status_follows_dns_into_an_outage(tmp_path: Path) -> None:
             assert client.dns("web.service.consul").rr
             web, other = (command_line.run("status", name, address=f"{client.address}:{HTTP_PORT}") for name in ("web", "other"))
     assert web.out.startswith("web is in DNS")
-    assert "DNS answers from earlier data" in web.out
-    assert other.out.startswith("It is unknown whether other is in DNS.")
+    assert "DNS serves cached data" in web.out
+    assert other.out.startswith("Cannot tell whether other is in DNS.")

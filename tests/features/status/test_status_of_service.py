@@ -146,7 +146,7 @@ _FAULTS: dict[str, tuple[Callable[[Site], object], str, str]] = {
     "no heartbeat": (
         lambda site: site.register(Check={"CheckID": "beat", "TTL": "2s", "Status": "passing"}),
         "service-check",
-        "is critical (TTL expired): let the application send its heartbeats",
+        "is critical (TTL expired): make sure the application is sending heartbeats",
     ),
     "warning": (lambda site: site.put("agent/check/warn/beat?note=slow"), "only-passing", "(slow) and dns_config.only_passing"),
     "node maintenance": (
@@ -161,10 +161,10 @@ _FAULTS: dict[str, tuple[Callable[[Site], object], str, str]] = {
     ),
     "dot in the name": (lambda site: rename(site, "payments-api.v2"), "name", "it has a dot"),
     "port in the address": (lambda site: site.register(Address="10.0.0.5:80"), "address", '"10.0.0.5:80" of one on c1'),
-    "no token for DNS": (lambda site: site.set_dns_token(""), "dns-token", "has no token for DNS: set acl.tokens.dns"),
+    "no token for DNS": (lambda site: site.set_dns_token(""), "dns-token", "has no DNS token: set acl.tokens.dns"),
     "token for DNS deleted": (delete_dns_token, "dns-token", "(acl.tokens.dns) is unknown, deleted or expired"),
-    "DNS may not read nodes": (lambda site: limit_dns_token(site, _ALL_SERVICES), "dns-token", "may not read one on c1"),
-    "DNS may not read services": (lambda site: limit_dns_token(site, _ALL_NODES), "dns-token", "may not read one on c1"),
+    "DNS may not read nodes": (lambda site: limit_dns_token(site, _ALL_SERVICES), "dns-token", "cannot read one on c1"),
+    "DNS may not read services": (lambda site: limit_dns_token(site, _ALL_NODES), "dns-token", "cannot read one on c1"),
 }
 
 
@@ -177,7 +177,7 @@ def test_status_names_the_cause(site: Site, fault: str) -> None:
     result = site.status()
     assert result.code == 2
     assert result.out.startswith(f"{site.name} is not in DNS, because ")
-    assert "\nNot examined: " in result.out
+    assert "\nNot checked: " in result.out
     assert json.loads(site.run("status", "-format=json", site.name).out)["Obstacles"][0]["Cause"] == cause
 
 
@@ -199,14 +199,14 @@ def test_status_suggests_the_name_for_an_id_a_dns_name_or_a_typing_error(site: S
     for name in ("one", f"v1.{site.name}x.service.consul", f"{site.name}x"):
         out = site.run("status", name).out
         assert f'try "discovery status {site.name}".' in out
-        assert "repeat this command on the machine of the service" in out
+        assert "rerun this command on the host that runs the service" in out
 
 
 def test_status_lists_instances_that_are_left_out_and_follows_the_panic_threshold(site: Site) -> None:
     site.register_external("n1", "critical")
     result = site.status()
     assert result.code == 0
-    assert f'with 1 of 2 instances.\nLeft out: the check "{site.name}" of {site.name} on n1 is critical' in result.out
+    assert f'with 1 of 2 instances.\nExcluded: the check "{site.name}" of {site.name} on n1 is critical' in result.out
     site.register_external("n1", "critical", Meta={"panic_threshold": "1"})
     assert "with 2 of 2 instances." in site.status().out
     until(lambda: len(site.client.dns(f"{site.name}.service.consul").rr) == 2, "both instances to be in DNS")
@@ -236,7 +236,7 @@ def test_token_of_a_team_gets_an_answer_and_no_other_names(site: Site) -> None:
     team = site.create_token(f'service "{site.name}" {{ policy = "read" }}', _ALL_NODES)["SecretID"]
     result = site.status(team)
     assert result.code == 0
-    assert result.out.splitlines()[1:] == ["Not examined: The DNS of other agents, and the resolver of your machine."]
+    assert result.out.splitlines()[1:] == ["Not checked: DNS on other agents, and your system resolver."]
     others = site.create_token(_ALL_SERVICES, _ALL_NODES, f'service "{site.name}" {{ policy = "deny" }}')["SecretID"]
     for name in ("one", site.name.upper()):
         assert site.name not in site.run("status", name, token=others).out

@@ -88,7 +88,7 @@ def test_leadership_is_transferred_and_its_loss_explained(own_servers: Cluster, 
     tab.expected_failures = ["500"]
     old, (survivor, new) = own_servers.leader(), own_servers.followers()
     tab.open(survivor, "dc1/overview/server-status")
-    expect(tab.sentence).to_have_text(f"{old.name} leads. One more server may fail without harm.")
+    expect(tab.sentence).to_have_text(f"{old.name} leads. One more server can fail without losing quorum.")
     tab.activate("Make leader")
     tab.confirm("Transfer leadership")
     expect(tab.sentence).to_contain_text(f"{new.name} leads.")

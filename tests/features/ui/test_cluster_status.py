@@ -52,7 +52,7 @@ def test_client_shows_zones_ranges_backups_and_certificates(tab: Tab, cluster: C
     tab.expected_failures = ["500"]
     client = cluster.clients[0]
     tab.open(client, "dc1/overview/server-status")
-    tab.expect_text(f"discovery {__version__}", "Any one zone may fail without harm.", "All keys are in the main group.")
+    tab.expect_text(f"discovery {__version__}", "Any one zone can fail without losing quorum.", "All keys are in the main group.")
     expect(tab.page.get_by_role("link", name="Ranges", exact=True)).to_have_count(0)
     backups, certificates = find_section(tab, "Last backup"), find_section(tab, "Certificates")
     expect(backups.locator("p:not(.critical)")).to_have_text(re.compile(r"s1 saved [\d.]+ (Ki)?B"))
@@ -66,7 +66,7 @@ def test_client_shows_zones_ranges_backups_and_certificates(tab: Tab, cluster: C
         return [each["State"] for each in status["Ranges"]] == ["healthy"] and status
 
     status = until(create_range, "the range", timeout=120)
-    tab.expect_text("1 range with 0 keys", "Any one zone may fail without harm.")
+    tab.expect_text("1 range with 0 keys", "Any one zone can fail without losing quorum.")
     # The last of 500 ranges has lost its replica in the zone a.
     (real,) = status["Ranges"]
     ranges = [real | {"ID": number, "Start": f"big/{number}/", "End": f"big/{number + 1}/"} for number in range(100, 600)]

@@ -20,7 +20,7 @@ _PAGES = {
     "nodes": "Node db-03 stopped answering",
     "nodes/web-01/lock-sessions": "jobs/export/lock",
     "kv/jobs/export/lock/edit": "Locked by nightly export on web-01",
-    "overview/server-status": "server-1 leads. No server may fail without harm.",
+    "overview/server-status": "server-1 leads. No server can fail without losing quorum.",
     "intentions": "checkoutAllowpayments",
     "settings": "Theme",
 }

@@ -19,7 +19,7 @@ SLOW_WAN = '-hcl=gossip_wan { probe_interval = "10m" }'
 FIRST_KEY, SECOND_KEY = (base64.b64encode(bytes([number]) * 32).decode() for number in (1, 2))
 _numbers = itertools.count()
 REMOTE_TOKENS = '-hcl=acl { enable_token_replication = false token_ttl = "1s" }'
-REPLACED = "dc1 is another cluster or an empty one"
+REPLACED = "dc1 is a different or empty cluster"
 SLOTS = " ".join(f'{name} = "{MANAGEMENT}"' for name in ("master", "agent", "replication"))
 ACL = f'-hcl=acl {{ enabled = true default_policy = "deny" enable_token_replication = true tokens {{ {SLOTS} }} }}'
 WRITE = 'key_prefix "" { policy = "write" }'

@@ -151,7 +151,7 @@ def test_recovery_is_refused_without_data_directory(tmp_path: Path, capsys: pyte
     assert f"{tmp_path}: there is no raft/raft.db" in capsys.readouterr().err
     assert list(tmp_path.iterdir()) == []
     assert run([]) == 1
-    assert "At least one data directory" in capsys.readouterr().err
+    assert "At least one surviving server" in capsys.readouterr().err
 
 
 async def test_recovery_saves_copy_of_previous_log(tmp_path: Path) -> None:
@@ -195,7 +195,7 @@ async def test_recovery_shows_plan_and_asks_for_confirmation(
         assert await asyncio.to_thread(run, [str(nodes[0].directory)]) == status
         output = capsys.readouterr()
         assert f"{before.last_term}/{before.last_index}" in output.out
-        assert f"What they acknowledged after entry {before.last_index} of term {before.last_term} is lost" in output.out
+        assert f"Any writes they acknowledged after index {before.last_index} (term {before.last_term}) are lost" in output.out
         assert all(node.id in output.out for node in nodes)
         changed = read_survivor(nodes[0].directory) != before
         assert changed == (status == 0)

@@ -92,22 +92,22 @@ WHY: Final = Action(
     "acl why [options] RESOURCE:ACCESS [NAME]",
     "Explains whether a token has a permission",
     _explain,
-    (*SERVER_FLAGS, FORMAT, Flag("accessor", help="Accessor ID of the token. Default: the token of this request.")),
-    "The exit code is 0 if it has the permission, 1 if not, and 2 after an error.",
+    (*SERVER_FLAGS, FORMAT, Flag("accessor", help="Accessor ID of the token. Default: the token used to make the request.")),
+    "The exit code is 0 if it has the permission, 1 if not, and 2 on error.",
     examples=("service:write web",),
 )
 DENIALS: Final = Action(
     "acl denials [options]",
-    "Lists the latest denied requests by missing permission",
+    "Lists recently denied requests, grouped by missing permission",
     _list_denials,
     (*SERVER_FLAGS, FORMAT),
     "In report mode, these are the requests that would be denied.",
 )
 SUGGEST: Final = Action(
     "acl suggest [options]",
-    "Suggests a policy based on the requests that a token has sent",
+    "Suggests a policy based on the requests made with a token",
     _suggest,
-    (*SERVER_FLAGS, FORMAT, Flag("accessor", help="Accessor ID of the token. Default: requests without a token.")),
-    "Run the agents in report mode first, until all applications have done their usual work.",
+    (*SERVER_FLAGS, FORMAT, Flag("accessor", help="Accessor ID of the token. Default: anonymous requests.")),
+    "First run the agents in report mode for long enough to capture each application's normal traffic.",
     examples=('-accessor="$ACCESSOR_ID"',),
 )

@@ -351,7 +351,7 @@ class Resource:
                 ),
                 "update": Action(
                     f"{usage} update [options]",
-                    f"Updates the given fields of {one}",
+                    f"Updates the specified fields of {one}",
                     self.update,
                     update_flags,
                     examples=(f"{by_key} -description='For the shop'",),
@@ -377,9 +377,9 @@ def _contains(items: Sequence[Mapping[str, Any]], item: Mapping[str, Any]) -> bo
     return any(all(present.get(name) == value for name, value in item.items()) for present in items)
 
 
-_ID_HELP: Final = "ID, or a unique prefix of it."
-_METADATA: Final = Flag("meta", FlagType.BOOL, "Whether to show the hash and the indexes.")
-_NO_MERGE: Final = Flag("no-merge", FlagType.BOOL, "Whether to replace all fields, instead of only those that are given.")
+_ID_HELP: Final = "ID or unique ID prefix."
+_METADATA: Final = Flag("meta", FlagType.BOOL, "Show metadata, such as the content hash and Raft indexes.")
+_NO_MERGE: Final = Flag("no-merge", FlagType.BOOL, "Replace all fields instead of merging with the existing values.")
 _MERGE_FLAGS: Final = {
     "Policies": "merge-policies",
     "Roles": "merge-roles",
@@ -387,23 +387,23 @@ _MERGE_FLAGS: Final = {
     "NodeIdentities": "merge-node-identities",
 }
 _MERGING: Final = tuple(
-    Flag(flag, FlagType.BOOL, f"Whether to add the given {flag.removeprefix('merge-').replace('-', ' ')} to the existing ones.")
+    Flag(flag, FlagType.BOOL, f"Add the given {flag.removeprefix('merge-').replace('-', ' ')} to the existing ones.")
     for flag in _MERGE_FLAGS.values()
 )
 DESCRIPTION: Final = Flag("description", help="Human-readable description.")
 _LINKS: Final = (
-    Flag("policy-id", FlagType.LIST, "ID of a policy. May be repeated."),
-    Flag("policy-name", FlagType.LIST, "Name of a policy. May be repeated."),
+    Flag("policy-id", FlagType.LIST, "ID of a policy to attach. May be repeated."),
+    Flag("policy-name", FlagType.LIST, "Name of a policy to attach. May be repeated."),
     Flag("service-identity", FlagType.LIST, "Service identity, as name or name:datacenter,... May be repeated."),
     Flag("node-identity", FlagType.LIST, "Node identity, as name:datacenter. May be repeated."),
     Flag("templated-policy", help="Name of a policy template, such as builtin/service."),
-    Flag("templated-policy-file", help="File in HCL or JSON with policy templates and their variables."),
+    Flag("templated-policy-file", help="HCL or JSON file containing policy templates and their variables."),
 )
 _ROLE_LINKS: Final = (
-    Flag("role-id", FlagType.LIST, "ID of a role. May be repeated."),
-    Flag("role-name", FlagType.LIST, "Name of a role. May be repeated."),
+    Flag("role-id", FlagType.LIST, "ID of a role to attach. May be repeated."),
+    Flag("role-name", FlagType.LIST, "Name of a role to attach. May be repeated."),
 )
-_VARIABLE: Final = Flag("var", FlagType.LIST, "Variable of the policy template, as name:value. May be repeated.")
+_VARIABLE: Final = Flag("var", FlagType.LIST, "Policy template variable, as name:value. May be repeated.")
 _ACCESSOR_ID: Final = Flag("accessor-id", help="Same as -id.", same_as="id")
 
 
@@ -432,12 +432,12 @@ _TOKEN: Final = Resource(
     create_example="-service-identity=web",
     flags=(DESCRIPTION, *_LINKS, *_ROLE_LINKS, _VARIABLE),
     create_flags=(
-        Flag("accessor", help="Accessor ID of the new token, a UUID."),
-        Flag("secret", help="Secret ID of the new token, a UUID."),
-        Flag("local", FlagType.BOOL, "Whether the token is valid only in this datacenter."),
+        Flag("accessor", help="UUID to use as the token's accessor ID."),
+        Flag("secret", help="UUID to use as the token's secret ID."),
+        Flag("local", FlagType.BOOL, "Create a local token, which is valid only in this datacenter."),
         Flag("expires-ttl", FlagType.DURATION, "Time until the token expires."),
     ),
-    list_flags=(Flag("unused", FlagType.DURATION, "Lists only tokens that no request has used for this time, such as 30d."),),
+    list_flags=(Flag("unused", FlagType.DURATION, "List only tokens that have not been used for this long, such as 30d."),),
     fields={
         "AccessorID": ("accessor", read_flag),
         "SecretID": ("secret", read_flag),
@@ -459,7 +459,7 @@ _POLICY: Final = Resource(
     flags=(
         Flag("name", help="Name of the policy."),
         DESCRIPTION,
-        Flag("rules", help="Rules as text, @FILE, or - for stdin.", refuses_repeat=True),
+        Flag("rules", help="Policy rules as a string, @FILE, or - for stdin.", refuses_repeat=True),
         Flag("valid-datacenter", FlagType.LIST, "Datacenter in which the policy is valid. Default: all. May be repeated."),
     ),
     fields={
@@ -490,15 +490,15 @@ TOKEN: Final = _TOKEN.create_group(
     {
         "clone": Action(
             "acl token clone [options]",
-            "Creates a copy of a token",
+            "Clones a token",
             _TOKEN.clone,
             (*SERVER_FLAGS, FORMAT, _METADATA, DESCRIPTION, Flag("id", help=_ID_HELP), _ACCESSOR_ID),
             examples=('-id="$ID"',),
         )
     },
     read_flags=(
-        Flag("self", FlagType.BOOL, "Whether to show the token that authorizes the request.", excludes=("id",)),
-        Flag("expanded", FlagType.BOOL, "Whether to show the rules of all policies that apply to the token."),
+        Flag("self", FlagType.BOOL, "Show the token used to make the request.", excludes=("id",)),
+        Flag("expanded", FlagType.BOOL, "Show the rules of all policies that apply to the token."),
     ),
 )
 POLICY: Final = _POLICY.create_group()

@@ -241,7 +241,8 @@ BOOTSTRAP: Final = Action(
     "Creates the first management token",
     _bootstrap,
     (*SERVER_FLAGS, FORMAT),
-    "This works once in a cluster. FILE, or - for stdin, contains the secret, a UUID. Default: a random one.",
+    "A cluster can be bootstrapped only once. To choose the secret, pass a FILE containing a UUID, or - for stdin. By default, "
+    "the secret is random.",
     examples=("", "management.token"),
 )
 INIT: Final = Action(
@@ -251,9 +252,9 @@ INIT: Final = Action(
     (
         *SERVER_FLAGS,
         FORMAT,
-        Flag("anonymous-read", FlagType.BOOL, "Whether requests without a token may read nodes and services."),
+        Flag("anonymous-read", FlagType.BOOL, "Allow anonymous requests to read nodes and services."),
     ),
-    "With a management token (-token), the command creates only the other tokens.",
+    "If you pass a management token with -token, the command creates only the other tokens.",
     examples=("", "-anonymous-read"),
 )
 RESET: Final = Action(
@@ -263,10 +264,10 @@ RESET: Final = Action(
     (
         *SERVER_FLAGS,
         FORMAT,
-        Flag("data-dir", help="Data directory of the leader (data_dir)."),
-        Flag("revoke", FlagType.BOOL, "Whether to delete all other management tokens."),
+        Flag("data-dir", help="The leader's data directory (data_dir)."),
+        Flag("revoke", FlagType.BOOL, "Delete all other management tokens."),
     ),
-    "Run it on the leader, as a user who may write to its data directory.",
+    "Run it on the leader, as a user with write access to its data directory.",
     examples=("-data-dir=/var/lib/discovery",),
 )
 SET_AGENT_TOKEN: Final = Action(
@@ -279,7 +280,7 @@ SET_AGENT_TOKEN: Final = Action(
 )
 TRANSLATE_RULES: Final = Action(
     "acl translate-rules [options] TRANSLATE",
-    "Converts rules from the format before Consul 1.4",
+    "Converts legacy (pre-1.4) Consul ACL rules to the current syntax",
     _translate_rules,
     (
         *SERVER_FLAGS,
@@ -287,11 +288,11 @@ TRANSLATE_RULES: Final = Action(
         Flag(
             "token-accessor",
             FlagType.BOOL,
-            "Whether TRANSLATE is the accessor ID of a token with such rules.",
+            "Treat TRANSLATE as the accessor ID of a legacy token.",
             excludes=("token-secret",),
         ),
-        Flag("token-secret", FlagType.BOOL, "Whether TRANSLATE is the secret ID of a token with such rules."),
+        Flag("token-secret", FlagType.BOOL, "Treat TRANSLATE as the secret ID of a legacy token."),
     ),
-    "TRANSLATE contains the rules as text, @FILE, or - for stdin.",
+    "TRANSLATE is the rules as a string, @FILE, or - for stdin.",
     examples=("@legacy.hcl",),
 )

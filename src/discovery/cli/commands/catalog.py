@@ -101,38 +101,36 @@ def _read_tags_by_service(args: Arguments, client: Client) -> dict[str, set[str]
 
 CATALOG: Final = Group(
     "catalog",
-    "Lists the datacenters, nodes and services of the catalog. For the services of one agent, see `services`",
+    "Lists datacenters, nodes and services in the catalog. For one agent's services, see `services`",
     {
         "datacenters": Action(
-            "catalog datacenters [options]", "Lists the datacenters by distance", _list_datacenters, (*SERVER_FLAGS, FORMAT)
+            "catalog datacenters [options]", "Lists datacenters, nearest first", _list_datacenters, (*SERVER_FLAGS, FORMAT)
         ),
         "nodes": Action(
             "catalog nodes [options]",
-            "Lists the nodes of a datacenter",
+            "Lists the nodes in a datacenter",
             _list_nodes,
             (
                 *SERVER_FLAGS,
                 FORMAT,
                 _NODE_META,
-                Flag("detailed", FlagType.BOOL, "Whether to show full IDs, tagged addresses and metadata."),
+                Flag("detailed", FlagType.BOOL, "Show full IDs, tagged addresses and metadata."),
                 Flag("filter", help="Filter expression that the nodes must match."),
-                Flag(
-                    "near", help="Node from which the results are sorted by round-trip time; `_agent` is the node of the agent."
-                ),
-                Flag("service", help="Service of the nodes. The output has a row for each instance.", metavar="name"),
+                Flag("near", help="Sort the results by round-trip time from this node. Use `_agent` for the agent's own node."),
+                Flag("service", help="List only nodes that provide this service, with one row per instance.", metavar="name"),
             ),
             examples=("", "-service=web"),
         ),
         "services": Action(
             "catalog services [options]",
-            "Lists the services of a datacenter",
+            "Lists the services in a datacenter",
             _list_services,
             (
                 *SERVER_FLAGS,
                 FORMAT,
                 _NODE_META._replace(excludes=("node",), is_dispensable=True),
-                Flag("node", help="Node whose services are listed.", metavar="id or name"),
-                Flag("tags", FlagType.BOOL, "Whether to show the tags of each service."),
+                Flag("node", help="List only the services on this node.", metavar="id or name"),
+                Flag("tags", FlagType.BOOL, "Show each service's tags."),
             ),
             examples=("-tags", "-node=host1"),
         ),

@@ -29,7 +29,7 @@ def _run(args: Arguments) -> int:
 
 CHECK: Final = Group(
     "check",
-    "Runs health checks of the agent",
+    "Runs the agent's health checks",
     {
         "run": Action(
             "check run [options] CHECK_ID",

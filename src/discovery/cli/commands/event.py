@@ -36,9 +36,9 @@ EVENT: Final = Action(
         *SERVER_FLAGS,
         FORMAT,
         Flag("name", help="Name of the event."),
-        Flag("node", help="Regular expression for the node names of the receiving agents."),
-        Flag("service", help="Regular expression for a service that the receiving agents must have."),
-        Flag("tag", help="Regular expression for a tag of that service. Requires -service."),
+        Flag("node", help="Regular expression to filter recipients by node name."),
+        Flag("service", help="Regular expression to filter recipients by service."),
+        Flag("tag", help="Regular expression to filter recipients by service tag. Requires -service."),
     ),
     examples=("-name=deploy -service=web v2",),
 )

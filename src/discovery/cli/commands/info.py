@@ -26,4 +26,4 @@ def _reload(args: Arguments) -> None:
 
 INFO: Final = Action("info [options]", "Shows runtime information about the agent", _show_info, (*AGENT_FLAGS, FORMAT))
 
-RELOAD: Final = Action("reload [options]", "Reloads the configuration of the agent", _reload, (*AGENT_FLAGS, FORMAT))
+RELOAD: Final = Action("reload [options]", "Reloads the agent's configuration", _reload, (*AGENT_FLAGS, FORMAT))

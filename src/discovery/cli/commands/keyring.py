@@ -200,8 +200,8 @@ KEYGEN: Final = Action("keygen [options]", "Generates a gossip encryption key", 
 
 _RELAY_FACTOR: Final = Flag("relay-factor", FlagType.INT, "Number of additional nodes that relay each response, 0 to 5.")
 _ROTATE_HELP: Final = (
-    '"keyring rotate" generates a key, installs it, makes it the primary key, and removes all other keys. '
-    "It stops if a member has failed or does not confirm a step, and can be repeated."
+    '"keyring rotate" generates a key, installs it, makes it the primary key, and removes all other keys. It stops if a member '
+    "has failed or does not acknowledge a step. You can safely run it again."
 )
 _ROTATE: Final = Action(
     "keyring rotate [options]", "Replaces the gossip encryption key", _rotate, (*AGENT_FLAGS, FORMAT, _RELAY_FACTOR), _ROTATE_HELP
@@ -209,18 +209,18 @@ _ROTATE: Final = Action(
 
 KEYRING: Final = Action(
     "keyring [options] [rotate]",
-    "Manages the gossip encryption keys of all agents in the LAN and WAN pools",
+    "Manages gossip encryption keys across the LAN and WAN pools",
     _run,
     (
         *AGENT_FLAGS,
         FORMAT,
-        Flag("list", FlagType.BOOL, "Whether to list the installed keys, with the number of nodes for each."),
-        Flag("list-primary", FlagType.BOOL, "Whether to list the primary keys, with the number of nodes for each."),
-        Flag("install", help="New key to install. It encrypts messages only after -use."),
-        Flag("use", help="Installed key that becomes the primary key, which encrypts messages."),
+        Flag("list", FlagType.BOOL, "List the installed keys and how many nodes have each one."),
+        Flag("list-primary", FlagType.BOOL, "List the primary keys and how many nodes use each one."),
+        Flag("install", help="New key to install. It is not used to encrypt messages until you activate it with -use."),
+        Flag("use", help="Installed key to make the primary key, which is used to encrypt messages."),
         Flag("remove", help="Key to remove. It must not be the primary key."),
         _RELAY_FACTOR,
-        Flag("local-only", FlagType.BOOL, "Whether -list shows only the keyring of this agent."),
+        Flag("local-only", FlagType.BOOL, "With -list, show only this agent's keyring."),
     ),
     _ROTATE_HELP,
     own_arguments=0,

@@ -226,23 +226,24 @@ def _report_end(args: Arguments, reports: dict[Report, int | str], stop_reason: 
 
 LOCK: Final = Action(
     "lock [options] prefix child...",
-    "Runs a command while holding a lock, and stops it when the lock is lost",
+    "Runs a command while holding a lock, and stops it if the lock is lost",
     _run_lock,
     (
         *SERVER_FLAGS,
-        Flag("n", FlagType.INT, "Maximum number of lock holders. More than one makes it a semaphore.", default=1),
-        Flag("name", help="Name of the session. Default: a name with the prefix and the child command."),
-        Flag("child-exit-code", FlagType.BOOL, "Whether to exit with code 2 if the child command fails."),
+        Flag("n", FlagType.INT, "Maximum number of lock holders. A value above 1 creates a semaphore.", default=1),
+        Flag("name", help="Name of the session. Default: a name based on the prefix and the child command."),
+        Flag("child-exit-code", FlagType.BOOL, "Exit with code 2 if the child command fails."),
         Flag("monitor-retry", FlagType.INT, "Number of retries if checking the lock fails.", default=3),
-        Flag("pass-stdin", FlagType.BOOL, "Whether the child command inherits stdin."),
+        Flag("pass-stdin", FlagType.BOOL, "Pass stdin to the child command."),
         Flag("shell", FlagType.BOOL, "Whether to run the command in a shell.", default=True),
-        Flag("timeout", FlagType.DURATION, "Time to wait for the lock. 0: no limit."),
-        Flag("try", FlagType.DURATION, "Time to wait for the lock. Deprecated, use -timeout.", same_as="timeout"),
-        Flag("verbose", FlagType.BOOL, "Whether to print each step."),
+        Flag("timeout", FlagType.DURATION, "Time to wait for the lock. 0 means no limit."),
+        Flag("try", FlagType.DURATION, "Deprecated alias for -timeout.", same_as="timeout"),
+        Flag("verbose", FlagType.BOOL, "Print each step."),
     ),
-    "The lock is the key <prefix>/.lock. It is compatible with all clients of Consul. If the servers do not confirm the lock "
-    "for 10s, the command and its child processes get SIGTERM, and 3s later SIGKILL. The same happens if `lock` is killed. "
-    "While it waits for the lock, the command survives outages and restarts of the agent, with a new session if necessary.",
+    "The lock is the key <prefix>/.lock. It is compatible with all Consul clients. If the servers do not confirm the lock for "
+    "10s, the command and its child processes receive SIGTERM, followed by SIGKILL 3s later. The same happens if `lock` is "
+    "killed. While waiting for the lock, the command tolerates agent outages and restarts, and creates a new session if "
+    "necessary.",
     own_arguments=1,
     examples=("locks/report ./report.sh",),
 )

@@ -80,18 +80,18 @@ def _show_status(args: Arguments, client: Client) -> None:
 
 MAINT: Final = Action(
     "maint [options]",
-    "Enables and disables maintenance mode of the agent's node or one of its services",
+    "Enables or disables maintenance mode for a node or service",
     _run_maint,
     (
         *AGENT_FLAGS,
         *NODE_FLAGS,
         FORMAT,
-        Flag("enable", FlagType.BOOL, "Whether to enable maintenance mode."),
-        Flag("disable", FlagType.BOOL, "Whether to disable maintenance mode."),
+        Flag("enable", FlagType.BOOL, "Enable maintenance mode."),
+        Flag("disable", FlagType.BOOL, "Disable maintenance mode."),
         Flag("reason", help="Reason for the maintenance, shown to other users."),
-        Flag("service", help="ID of the service. Default: the node with all services.", refuses_empty=True),
+        Flag("service", help="ID of the service. Default: the node and all of its services.", refuses_empty=True),
     ),
-    "Without options, it shows the node and the services in maintenance mode. If callers are recorded, -enable warns "
-    "when it takes the last healthy instance of a service that is in use.",
+    "Without options, it shows the node and the services in maintenance mode. If caller tracking is enabled, -enable warns "
+    "when it removes the last healthy instance of a service that is in use.",
     examples=("-enable -reason='New disk'", "-disable"),
 )

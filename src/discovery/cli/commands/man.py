@@ -82,7 +82,7 @@ def _print_page(args: Arguments) -> None:
 
 MAN: Final = Action(
     "man",
-    "Prints the manual page in roff format",
+    "Prints the man page in roff format",
     _print_page,
     description="Read it with `discovery man | man -l -`.",
     examples=("| man -l -",),

@@ -16,7 +16,7 @@ from discovery.cli.values import compile_pattern
 
 _NO_MEMBERS_EXIT_CODE: Final = 2
 
-_WAN: Final = Flag("wan", FlagType.BOOL, "Whether to use the WAN pool, which contains the servers of all datacenters.")
+_WAN: Final = Flag("wan", FlagType.BOOL, "Use the WAN pool, which contains the servers in all datacenters.")
 
 
 def _list_members(args: Arguments) -> int:
@@ -99,23 +99,23 @@ MEMBERS: Final = Action(
         PARTITION,
         FORMAT,
         _WAN,
-        Flag("detailed", FlagType.BOOL, "Whether to show all tags of each member."),
+        Flag("detailed", FlagType.BOOL, "Show all tags for each member."),
         Flag("filter", help="Expression in Consul's filter language that the members must match."),
-        Flag("status", help="Regular expression for the status of the members.", default=".*"),
-        Flag("segment", help="Network segment of the members.", default="_all", excludes=("wan",), is_dispensable=True),
+        Flag("status", help="Regular expression to filter members by status.", default=".*"),
+        Flag("segment", help="Network segment to list members from.", default="_all", excludes=("wan",), is_dispensable=True),
     ),
     examples=("", "-status=failed"),
 )
 
 JOIN: Final = Action(
     "join [options] address ...",
-    "Joins the agent to the cluster of the given addresses",
+    "Joins a cluster by contacting the given addresses",
     _join,
     (*AGENT_FLAGS, PARTITION, FORMAT, _WAN),
     examples=("10.0.0.1",),
 )
 
-LEAVE: Final = Action("leave [options]", "Makes the agent leave the cluster and stop", _leave, (*AGENT_FLAGS, FORMAT))
+LEAVE: Final = Action("leave [options]", "Gracefully leaves the cluster and shuts down", _leave, (*AGENT_FLAGS, FORMAT))
 
 FORCE_LEAVE: Final = Action(
     "force-leave [options] name",
@@ -126,7 +126,7 @@ FORCE_LEAVE: Final = Action(
         PARTITION,
         FORMAT,
         _WAN,
-        Flag("prune", FlagType.BOOL, "Whether to remove the member from the list of members immediately."),
+        Flag("prune", FlagType.BOOL, "Remove the member from the member list immediately."),
     ),
     "If the member is still running, it rejoins automatically.",
     examples=("host3",),

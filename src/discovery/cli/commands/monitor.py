@@ -42,13 +42,13 @@ def _read_line(lines: IO[bytes]) -> bytes:
 
 MONITOR: Final = Action(
     "monitor [options]",
-    "Streams the log of the agent until interrupted",
+    "Streams the agent's logs",
     _monitor,
     (
         *AGENT_FLAGS,
         FORMAT,
         Flag("log-level", help="Minimum log level: trace, debug, info, warn or err.", default="INFO"),
-        Flag("log-json", FlagType.BOOL, "Whether to show each line as a JSON object."),
+        Flag("log-json", FlagType.BOOL, "Show each line as a JSON object."),
     ),
     examples=("-log-level=debug",),
 )

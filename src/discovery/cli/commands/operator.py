@@ -194,14 +194,12 @@ _RAFT: Final = Group(
             (
                 *SERVER_FLAGS,
                 FORMAT,
-                *unavailable_flags(
-                    "`operator autopilot state` shows the last index of each server", "detailed", type=FlagType.BOOL
-                ),
+                *unavailable_flags("`operator autopilot state` shows each server's last index", "detailed", type=FlagType.BOOL),
             ),
         ),
         "remove-peer": Action(
             "operator raft remove-peer [options]",
-            "Removes a failed server from the Raft peers",
+            "Removes a failed server from the Raft peer set",
             _remove_peer,
             (
                 *SERVER_FLAGS,
@@ -213,7 +211,7 @@ _RAFT: Final = Group(
         ),
         "transfer-leader": Action(
             "operator raft transfer-leader [options]",
-            "Transfers the leadership to another server",
+            "Transfers leadership to another server",
             _transfer_leader,
             (*SERVER_FLAGS, FORMAT, Flag("id", help="ID of the new leader. Default: the current leader selects a server.")),
         ),
@@ -238,25 +236,27 @@ _AUTOPILOT: Final = Group(
                 Flag(
                     "last-contact-threshold",
                     FlagType.DURATION,
-                    "Time without contact to the leader after which a server is unhealthy.",
+                    "Maximum time a server can go without contact with the leader before it is considered unhealthy.",
                 ),
-                Flag("max-trailing-logs", FlagType.UINT, "Number of missing log entries from which a server is unhealthy."),
-                Flag("min-quorum", FlagType.UINT, "Minimum number of servers that autopilot retains."),
                 Flag(
-                    "server-stabilization-time", FlagType.DURATION, "Time that a new server must be healthy before it can vote."
+                    "max-trailing-logs",
+                    FlagType.UINT,
+                    "Number of log entries a server can trail the leader by before it is considered unhealthy.",
                 ),
-                Flag("redundancy-zone-tag", help="Metadata key that contains the zone of a server."),
+                Flag("min-quorum", FlagType.UINT, "Minimum number of servers that autopilot keeps."),
+                Flag("server-stabilization-time", FlagType.DURATION, "How long a new server must be healthy before it can vote."),
+                Flag("redundancy-zone-tag", help="Node metadata key that holds a server's redundancy zone."),
                 Flag(
                     "disable-upgrade-migration",
                     FlagType.BOOL,
-                    "Whether to disable the automatic migration to servers with a newer version.",
+                    "Whether to disable automatic migration to servers running a newer version.",
                 ),
-                Flag("upgrade-version-tag", help="Metadata key that contains the version of a server."),
+                Flag("upgrade-version-tag", help="Node metadata key that holds a server's version."),
             ),
             examples=("-min-quorum=3",),
         ),
         "state": Action(
-            "operator autopilot state [options]", "Shows the state of the servers", _show_state, (*SERVER_FLAGS, FORMAT)
+            "operator autopilot state [options]", "Shows autopilot's view of the servers", _show_state, (*SERVER_FLAGS, FORMAT)
         ),
         "health": Action(
             "operator autopilot health [options]",
@@ -270,13 +270,13 @@ _AUTOPILOT: Final = Group(
 
 OPERATOR: Final = Group(
     "operator",
-    "Manages the servers: Raft peers and autopilot",
+    "Provides cluster-level tools, such as Raft and autopilot management",
     {
         "raft": _RAFT,
         "autopilot": _AUTOPILOT,
-        "state": LazyCommand("operator_state:STATE", "Compares the states of the servers, and repairs one that differs"),
+        "state": LazyCommand("operator_state:STATE", "Compares state across servers and repairs a server that has diverged"),
         "replication": LazyCommand(
-            "operator_replication:REPLICATION", "Shows and resumes the replication from the primary datacenter"
+            "operator_replication:REPLICATION", "Shows and resumes replication from the primary datacenter"
         ),
         "usage": LazyCommand("operator_usage:USAGE", "Shows catalog usage statistics"),
         "recover": LazyCommand(

@@ -44,7 +44,7 @@ class _Salvage(NamedTuple):
 
 def _recover(args: Arguments) -> None:
     if not args.positional:
-        raise UsageError("At least one data directory of a surviving server is required")
+        raise UsageError("At least one surviving server's data directory is required")
     try:
         with Progress("Reading the logs and probing the other servers"):
             plan, salvages, notes = _create_plans(args)
@@ -96,7 +96,7 @@ def _create_plans(args: Arguments) -> tuple[RecoveryPlan | None, list[_Salvage],
     except QuorumSurvives as refusal:
         if not salvages:
             raise RecoveryRefused("\n".join([str(refusal), *notes])) from None
-        return None, salvages, ["The main group has a quorum, and is not changed.", *notes]
+        return None, salvages, ["The main group has a quorum and was not changed.", *notes]
 
 
 def _plan_group(name: str, replicas: Mapping[Path, ServerId], notes: list[str]) -> _Salvage | None:
@@ -112,10 +112,10 @@ def _plan_group(name: str, replicas: Mapping[Path, ServerId], notes: list[str]) 
             try:
                 others.append(read_survivor(*copy))
             except RecoveryRefused as refusal:
-                notes.append(f"A replica of {name} is left out: {refusal}")
+                notes.append(f"A replica of {name} was skipped: {refusal}")
         planned = plan_salvage([first, *others])
     except RecoveryRefused as refusal:
-        notes.append(f"The replica of {name} is not changed: {refusal}")
+        notes.append(f"The replica of {name} was not changed: {refusal}")
         return None
     return _Salvage(name, *planned) if planned else None
 
@@ -144,7 +144,7 @@ def _confirm(args: Arguments) -> None:
         return
     if is_json(args):
         raise CommandError("Error recovering: -format=json cannot prompt for confirmation, so -yes is required")
-    print(f'Type "{_CONFIRMATION}" to write these changes into {args.positional[0]}: ', end="", flush=True)
+    print(f'Type "{_CONFIRMATION}" to write these changes to {args.positional[0]}: ', end="", flush=True)
     if sys.stdin.readline().strip() != _CONFIRMATION:
         raise CommandError("Nothing was changed")
 
@@ -153,7 +153,7 @@ def _confirm(args: Arguments) -> None:
 
 
 def _format_plan(plan: RecoveryPlan) -> str:
-    newest = f"The log of {plan.best.id} is the newest and will be used."
+    newest = f"{plan.best.id} has the most recent log, which will be used."
     if plan.damage is not None:
         damaged = ", ".join(survivor.id for survivor in plan.survivors if survivor.damaged)
         newest = (
@@ -164,7 +164,7 @@ def _format_plan(plan: RecoveryPlan) -> str:
             format_table(_build_survivor_rows(plan)),
             newest,
             _format_losses(plan),
-            f"The cluster will be:\n{format_table(_build_server_rows(plan))}",
+            f"The new cluster configuration will be:\n{format_table(_build_server_rows(plan))}",
         )
     )
 
@@ -183,26 +183,26 @@ def _format_losses(plan: RecoveryPlan) -> str:
     lost = "\n".join(f"  {server.id}  {server.address}" for server in plan.lost)
     text = f"These voters are lost and must never be started with their old data:\n{lost}\n" if plan.lost else ""
     if plan.damage is None:
-        text += f"What they acknowledged after entry {best.last_index} of term {best.last_term} is lost with them."
+        text += f"Any writes they acknowledged after index {best.last_index} (term {best.last_term}) are lost."
     else:
         text += _format_damage(plan.damage, best, "Keys, services, locks and tokens")
     for server_id, count in plan.dropped:
-        text += f"\n{count} entries at the end of the log of {server_id} are missing in the newest log and will be deleted."
+        text += f"\n{count} entries at the end of {server_id}'s log are missing from the newest log and will be deleted."
     return text
 
 
 def _format_damage(damage: Damage, best: Survivor, content: str) -> str:
     last = best.last_index
-    text = f"The data is intact up to entry {last} of term {best.last_term}."
+    text = f"The data is intact up to index {last} (term {best.last_term})."
     if damage.lost_entries:
         text += f"\nEntries {last + 1} to {last + damage.lost_entries} are LOST, because entry {last + 1} has no intact copy."
     if not damage.is_end_known:
-        text += "\nLater writes may be LOST: too few servers have a log whose end can be read."
+        text += "\nLater writes may be LOST: too few servers have a log that is readable to the end."
     elif not damage.lost_entries:
-        return f"{text} That is the last one in these logs: no write is known to be lost."
+        return f"{text} That is the last entry in these logs, so no writes are known to be lost."
     return (
-        f"{text}\n{content} return to their state at entry {last}, also those that were deleted since.\n"
-        "To lose less, also pass copies of the data directories of all other servers, or restore a newer backup afterwards."
+        f"{text}\n{content} will be rolled back to index {last}, including any that were deleted since.\n"
+        "To lose fewer writes, also pass copies of all other servers' data directories, or restore a newer backup afterwards."
     )
 
 
@@ -221,11 +221,11 @@ def _format_salvage(salvage: _Salvage) -> str:
 def _format_result(plan: RecoveryPlan | None, copies: Sequence[Path]) -> str:
     start = "Now start all servers."
     if plan:
-        start = f"Now start {plan.best.id} and the other survivors. The other survivors learn the new configuration from it."
+        start = f"Now start {plan.best.id} and the other survivors. They will get the new configuration from it."
     return (
-        f"Done. The log as it was is in {', '.join(map(str, copies))}.\n{start}\n"
-        'If the cluster has ranges, run "discovery range recover -all" when all survivors run and have a leader.\n'
-        "Ranges that have lost quorum stay unavailable until then. It may lose writes too, and shows its plan first."
+        f"Done. The original log was saved to {', '.join(map(str, copies))}.\n{start}\n"
+        'If the cluster has ranges, run "discovery range recover -all" once all survivors are up and have a leader.\n'
+        "Ranges that have lost quorum stay unavailable until then. That command may also lose writes, and shows its plan first."
     )
 
 
@@ -266,22 +266,22 @@ RECOVER: Final = Action(
     _recover,
     (
         FORMAT,
-        Flag("dry-run", FlagType.BOOL, "Whether to show the plan without changing anything."),
-        Flag(_CONFIRMATION, FlagType.BOOL, "Whether to skip the confirmation."),
+        Flag("dry-run", FlagType.BOOL, "Show the plan without changing anything."),
+        Flag(_CONFIRMATION, FlagType.BOOL, "Skip the confirmation prompt."),
         Flag(
             "survivor",
             FlagType.LIST,
-            "ID of a stopped server on another machine that still has its log. Run this command on the machine with the newest "
-            "log; -dry-run shows the log of each machine. May be repeated.",
+            "ID of a stopped server on another machine that still has its log. Run this command on the machine with the "
+            "newest log; -dry-run shows each machine's log. May be repeated.",
             metavar="id",
         ),
         Flag("address", FlagType.PAIRS, "New address of a surviving server. May be repeated.", metavar="id=host:port"),
     ),
-    "DATA_DIR are the data directories of the surviving servers, which must be stopped. The command refuses to run while a "
-    "quorum may still exist. It creates a copy of the log before it changes it. Acknowledged writes may be lost; the plan "
-    "says which. If logs are corrupt, pass the directories of all servers, as copies from other machines if necessary. Their "
-    "intact parts then become the log of the first DATA_DIR. The same holds for each range with a replica there. If "
-    "ranges.data_dir is set, repeat the command with those directories.",
+    "Each DATA_DIR is a surviving server's data directory. Stop those servers first. The command will not run while a quorum "
+    "may still exist. It backs up the log before changing it. Acknowledged writes may be lost; the plan shows which ones. If "
+    "logs are corrupt, pass every server's directory, copying them from other machines if necessary. The intact parts are then "
+    "merged into the log in the first DATA_DIR. This also applies to range replicas in those directories. If ranges.data_dir "
+    "is set, run the command again with the range data directories.",
     examples=("-dry-run /var/lib/discovery",),
 )
 

@@ -49,23 +49,23 @@ def _accept_primary(args: Arguments) -> None:
 
 REPLICATION: Final = Group(
     "operator replication",
-    "Shows and resumes the replication from the primary datacenter",
+    "Shows and resumes replication from the primary datacenter",
     {
         "status": Action(
             "operator replication status [options]",
-            "Shows the lag and the error of each replication",
+            "Shows the lag and any error for each type of replication",
             _show_status,
             (*SERVER_FLAGS, FORMAT),
-            "The exit code is 2 if a replication fails, or is more than five minutes behind.",
+            "The exit code is 2 if any replication is failing or is more than five minutes behind.",
         ),
         "accept-primary": Action(
             "operator replication accept-primary [options]",
             "Lets a secondary datacenter replicate from a rebuilt primary datacenter",
             _accept_primary,
             SERVER_FLAGS,
-            "This deletes the policies, roles, global tokens, intentions and config entries that the primary datacenter "
-            'does not have, including deny rules. Run "discovery snapshot save" first. It needs operator:write and acl:write, or '
-            "a management token of the new primary datacenter.",
+            "This deletes the policies, roles, global tokens, intentions and config entries that the primary datacenter does "
+            'not have, including deny rules. Run "discovery snapshot save" first. Requires operator:write and acl:write, or '
+            "a management token from the new primary datacenter.",
         ),
     },
 )

@@ -21,7 +21,7 @@ _MAX_POLL_SECONDS: Final = 30.0
 
 
 def _compare(args: Arguments) -> int:
-    with error_context("Error comparing the states"):
+    with error_context("Error comparing the servers"):
         comparison = create_client(args).put(_COMPARISON_PATH).json()
     servers = comparison["Servers"]
     rows = [[each["Node"], str(each["Voter"]).lower(), each["Status"], each["Digest"], _describe(each)] for each in servers]
@@ -35,10 +35,10 @@ def _compare(args: Arguments) -> int:
 def advise_repair(names: list[str], *, has_majority: bool) -> str:
     """Return what an operator should do about the servers that differ."""
     if not has_majority:
-        return "No majority of voters has the same state. Start all servers and retry, or see docs/operations/troubleshooting.md."
+        return "No majority of voters has matching data. Start all servers and retry, or see docs/operations/troubleshooting.md."
     return (
-        f'Run "discovery operator state repair {names[0]}". The cluster then loses what only that server has, '
-        'so first save that with "discovery snapshot save -stale" at its agent.'
+        f'Run "discovery operator state repair {names[0]}". Data that exists only on that server will be lost, '
+        'so first run "discovery snapshot save -stale" against it.'
     )
 
 
@@ -52,7 +52,8 @@ def _repair(args: Arguments) -> None:
     with error_context("Error repairing the server"):
         server = client.put("/v1/operator/state/repair", params={"node": args.positional[0]}).json()
     print(
-        f"Server {server['Node']} keeps its files in a directory differing-NUMBER, and gets the leader's state", file=sys.stderr
+        f"Server {server['Node']} is moving its files to a differing-NUMBER directory and will resync from the leader",
+        file=sys.stderr,
     )
     remaining = args.duration("timeout") / 1e9
     backoff = Backoff(first_seconds=2.0, max_seconds=_MAX_POLL_SECONDS)
@@ -60,12 +61,12 @@ def _repair(args: Arguments) -> None:
         time.sleep(min(backoff.seconds, max(remaining, 0)))
         remaining -= backoff.advance()
         if not (problem := _find_problem(client, server["ID"])):
-            print_result(args, f"Server {server['Node']} has the state of the majority", server)
+            print_result(args, f"Server {server['Node']} matches the majority", server)
             return
         if remaining <= 0:
             raise CommandError(
                 f"Server {server['Node']} is not repaired yet: {problem}. "
-                'Read its log, and run "discovery operator state compare" later'
+                'Check its log, and run "discovery operator state compare" later'
             )
 
 
@@ -86,27 +87,27 @@ def _find_problem(client: Client, server_id: str) -> str:
 
 STATE: Final = Group(
     "operator state",
-    "Compares the states of the servers, and repairs one that differs",
+    "Compares state across servers and repairs a server that has diverged",
     {
         "compare": Action(
             "operator state compare [options]",
-            "Compares the states of all servers at the same index",
+            "Compares the state of all servers at the same index",
             _compare,
             (*SERVER_FLAGS, FORMAT),
-            "The result of a server includes its range replicas. The exit code is 2 if a server differs or was not compared.",
+            "Each server's result includes its range replicas. The exit code is 2 if a server differs or was not compared.",
         ),
         "repair": Action(
             "operator state repair [options] SERVER",
-            "Replaces the state of a server that differs from the majority",
+            "Replaces the state of a server that has diverged from the majority",
             _repair,
             (
                 *SERVER_FLAGS,
                 FORMAT,
-                Flag("timeout", FlagType.DURATION, "Time to wait until the server agrees.", Duration.from_seconds(600)),
+                Flag("timeout", FlagType.DURATION, "Time to wait for the server's state to match.", Duration.from_seconds(600)),
             ),
-            "The agent of the server restarts, keeps its log and snapshots in another directory, and receives the state of the "
-            "leader. The cluster loses what only this server has. It does not vote until it has the new state. If only its "
-            "replica of a range differs, only that replica restarts.",
+            "The server restarts, moves its log and snapshots to another directory, and receives the leader's state. Any "
+            "data that exists only on this server is lost. The server does not vote until it has the new state. If only a "
+            "range replica has diverged, only that replica restarts.",
             examples=("host3",),
         ),
     },

@@ -62,14 +62,14 @@ USAGE: Final = Group(
     {
         "instances": Action(
             "operator usage instances [options]",
-            "Counts the nodes, services and service instances",
+            "Counts nodes, services and service instances",
             _show_instances,
             (
                 *SERVER_FLAGS,
                 FORMAT,
-                Flag("all-datacenters", FlagType.BOOL, "Whether to count in all datacenters."),
-                Flag("billable", FlagType.BOOL, "Whether to omit the instances of the service mesh."),
-                Flag("connect", FlagType.BOOL, "Whether to show only the instances of the service mesh."),
+                Flag("all-datacenters", FlagType.BOOL, "Count across all datacenters."),
+                Flag("billable", FlagType.BOOL, "Omit service mesh instances."),
+                Flag("connect", FlagType.BOOL, "Show only service mesh instances."),
             ),
             "Billable is Consul's term for all instances except proxies, gateways and servers.",
         )

@@ -64,8 +64,8 @@ RTT: Final = Action(
     (
         *AGENT_FLAGS,
         FORMAT,
-        Flag("wan", FlagType.BOOL, "Whether to use the WAN pool. Its nodes are servers, named <node name>.<datacenter>."),
+        Flag("wan", FlagType.BOOL, "Use the WAN pool. Its nodes are servers, named <node name>.<datacenter>."),
     ),
-    "The default for node2 is the node of the agent.",
+    "node2 defaults to the agent's node.",
     examples=("host1 host2",),
 )

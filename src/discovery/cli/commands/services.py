@@ -99,7 +99,7 @@ def _parse_tagged_address(text: str) -> dict[str, str | int]:
 
 SERVICES: Final = Group(
     "services",
-    "Registers, drains and deregisters services of the agent. For the services of the cluster, see `catalog`",
+    "Registers, drains and deregisters the agent's services. For services across the cluster, see `catalog`",
     {
         "register": Action(
             "services register [options] [FILE...]",
@@ -109,29 +109,35 @@ SERVICES: Final = Group(
                 *SERVER_FLAGS,
                 FORMAT,
                 Flag("name", help="Name of the service."),
-                Flag("id", help="ID of the instance. Default: the name.", excludes=(ARGUMENTS,), is_dispensable=True),
+                Flag("id", help="Service instance ID. Default: the service name.", excludes=(ARGUMENTS,), is_dispensable=True),
                 Flag(
                     "address",
-                    help="Address of the instance. Default: the address of the node.",
+                    help="Service address. Default: the node's address.",
                     excludes=(ARGUMENTS,),
                     is_dispensable=True,
                 ),
-                Flag("port", FlagType.INT, "Port of the instance.", excludes=(ARGUMENTS,), is_dispensable=True),
+                Flag("port", FlagType.INT, "Service port.", excludes=(ARGUMENTS,), is_dispensable=True),
                 Flag(
                     "socket",
-                    help="Path of the Unix socket of the instance, instead of a port.",
+                    help="Path to the service's Unix socket, used instead of a port.",
                     excludes=(ARGUMENTS,),
                     is_dispensable=True,
                 ),
-                Flag("tag", FlagType.LIST, "Tag of the service. May be repeated.", excludes=(ARGUMENTS,), is_dispensable=True),
+                Flag(
+                    "tag",
+                    FlagType.LIST,
+                    "Tag to add to the service. May be repeated.",
+                    excludes=(ARGUMENTS,),
+                    is_dispensable=True,
+                ),
                 Flag(
                     "meta",
                     FlagType.PAIRS,
-                    "Metadata of the service. May be repeated.",
+                    "Metadata to set on the service. May be repeated.",
                     excludes=(ARGUMENTS,),
                     is_dispensable=True,
                 ),
-                Flag("kind", help="Kind of the service, for proxies and gateways.", excludes=(ARGUMENTS,), is_dispensable=True),
+                Flag("kind", help="Service kind, for proxies and gateways.", excludes=(ARGUMENTS,), is_dispensable=True),
                 Flag(
                     "tagged-address",
                     FlagType.PAIRS,
@@ -141,7 +147,7 @@ SERVICES: Final = Group(
                     is_dispensable=True,
                 ),
             ),
-            "The services are defined in configuration files (HCL or JSON), or by the options.",
+            "Define the services in HCL or JSON configuration files, or with flags.",
             examples=("-name=web -port=8080", "web.hcl"),
         ),
         "deregister": Action(
@@ -151,11 +157,11 @@ SERVICES: Final = Group(
             (
                 *SERVER_FLAGS,
                 FORMAT,
-                Flag("id", help="ID of the instance."),
+                Flag("id", help="Service instance ID."),
                 Flag(
                     "node",
-                    help="Node of the instance, if it is not the node of this agent. The agent on that node also removes the "
-                    "instance, or does so when it is reachable again.",
+                    help="Node the instance is registered on, if not this agent's node. That node's agent also removes the "
+                    "instance as soon as it is reachable.",
                     refuses_empty=True,
                 ),
             ),

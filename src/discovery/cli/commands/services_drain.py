@@ -72,7 +72,7 @@ def _wait_until_deregistered(client: Client, node: str, ids: Sequence[str]) -> N
 
 DRAIN: Final = ArgumentFirstAction(
     "services drain [options] SERVICE",
-    "Removes a service of the agent from health results and DNS, and deregisters it after a delay",
+    "Removes a local service from health results and DNS, then deregisters it after a delay",
     _drain,
     (
         *AGENT_FLAGS,
@@ -81,13 +81,13 @@ DRAIN: Final = ArgumentFirstAction(
         Flag(
             "wait",
             FlagType.DURATION,
-            "Time left for existing clients before the service is deregistered.",
+            "Time to let existing clients finish before the service is deregistered.",
             Duration.from_seconds(30),
         ),
-        Flag("reason", help="Reason for the draining, shown to other users."),
-        Flag("detach", FlagType.BOOL, "Whether to return immediately. The agent completes the draining in either case."),
+        Flag("reason", help="Reason for the drain, shown to other users."),
+        Flag("detach", FlagType.BOOL, "Return immediately. The agent finishes the drain either way."),
     ),
-    "To cancel the draining, disable the maintenance mode of the service with `maint -disable`. If callers are recorded, "
-    "the command warns when it takes the last healthy instance of a service that is in use.",
+    "To cancel the drain, take the service out of maintenance mode with `maint -disable`. If caller tracking is enabled, the "
+    "command warns when it removes the last healthy instance of a service that is in use.",
     examples=("web",),
 )

@@ -217,15 +217,15 @@ ZOMBIES: Final = Action(
     (
         *SERVER_FLAGS,
         FORMAT,
-        Flag("critical-for", FlagType.DURATION, "Time after which an instance with a critical check is listed."),
+        Flag("critical-for", FlagType.DURATION, "Also list instances with a check that has been critical for this long."),
         Flag(
             "memory",
-            help="File that stores the time at which checks became critical, for repeated calls. Only needed with servers that "
-            "do not store this time. Without the file, the command then watches the checks for the time in -critical-for.",
+            help="File that records when checks became critical, for use across runs. Needed only if the servers do not track "
+            "this. In that case, without the file, the command watches the checks for the -critical-for duration.",
             metavar="file",
             needs=("critical-for",),
         ),
     ),
-    "These are instances on failed nodes, instances with the same address and port, and with -critical-for also instances that "
-    "have been critical for too long. Healthy services of one node may share a port under different names.",
+    "These are instances on failed nodes, instances that share an address and port, and, with -critical-for, instances that "
+    "have been critical for too long. Healthy services on the same node may share a port under different names.",
 )

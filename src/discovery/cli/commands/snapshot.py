@@ -203,7 +203,7 @@ def _describe_conversion(schema: Schema, file: BinaryIO, conversion: Any) -> tup
     """
     if not (foreign := _find_format(schema, file)):
         return {}, ""
-    text = f"{foreign.program} wrote this snapshot. Our servers convert it in a restore.\n{conversion.describe()}\n\n"
+    text = f"{foreign.program} wrote this snapshot. It will be converted when you restore it.\n{conversion.describe()}\n\n"
     return {"TakenOver": conversion.count_rows(), "NotTakenOver": conversion.describe_losses()}, text
 
 
@@ -326,7 +326,7 @@ def _restore_keys(args: Arguments, path: str) -> None:
         deleted = sorted(different - locked - saved.keys())
         unchanged = len(saved.keys() - different)
         is_done = not args.flag("dry-run")
-        print(_list_keys("Skipped, because a session has locked it", sorted(locked), None), end="", file=sys.stderr)
+        print(_list_keys("Skipped (locked by a session)", sorted(locked), None), end="", file=sys.stderr)
         if is_done and (written or deleted):
             print(_list_keys("Will write", written), _list_keys("Will delete", deleted), sep="", end="", file=sys.stderr)
             _check_prefixes(args, [each for each in prefixes if each in saved or each in current], written + deleted)
@@ -344,7 +344,7 @@ def _restore_keys(args: Arguments, path: str) -> None:
 def _list_keys(label: str, keys: Sequence[str], limit: int | None = _MAX_LISTED_KEYS) -> str:
     lines = [f"{label}: {escape_unprintable(key)}\n" for key in keys[:limit]]
     if len(keys) > len(lines):
-        lines.append(f"  and {len(keys) - len(lines)} more, which -dry-run lists\n")
+        lines.append(f"  and {len(keys) - len(lines)} more, use -dry-run to list them\n")
     return "".join(lines)
 
 
@@ -360,7 +360,7 @@ def _check_prefixes(args: Arguments, prefixes: Iterable[str], changed: Sequence[
         option = escape_unprintable(shlex.quote(f"-key={prefix}"))
         advice = f'-only also changes the other keys that begin with "{escape_unprintable(prefix)}". For one key, use {option}'
         if not _asks(args):
-            raise CommandError(f"Error! {advice} instead. For all of them, add -yes. Nothing was changed.")
+            raise CommandError(f"Error! {advice} instead. To restore all of them, add -yes. Nothing was changed.")
         print(f"Warning: {advice} instead.", file=sys.stderr)
 
 
@@ -467,26 +467,30 @@ def _write(
     if remaining:
         print(_list_keys("Not restored", sorted(remaining)), end="", file=sys.stderr)
         raise CommandError(
-            f"Error! These keys have changed since the comparison, and keep their new state. {total - len(remaining)} of {total} "
+            f"Error! These keys changed after the comparison and were not restored. {total - len(remaining)} of {total} "
             "changes were made. To restore these keys too, run the command again."
         )
 
 
 SNAPSHOT: Final = Group(
     "snapshot",
-    "Saves, restores and inspects snapshots of the server state",
+    "Saves, restores and inspects snapshots of server state",
     {
         "save": Action(
             "snapshot save [options] FILE",
-            "Saves the state of the servers to a file",
+            "Saves a snapshot of server state to a file",
             _save,
-            (*SERVER_FLAGS, FORMAT, Flag("append-filename", help="Additions to the file name: some of version,dc,node,status.")),
-            "The file is written only if its checksums are correct and its state can be decoded.",
+            (
+                *SERVER_FLAGS,
+                FORMAT,
+                Flag("append-filename", help="Comma-separated fields to append to the filename: version, dc, node or status."),
+            ),
+            "The file is written only if its checksums are correct and its contents can be decoded.",
             examples=("backup.snap",),
         ),
         "restore": Action(
             "snapshot restore [options] FILE",
-            "Restores one key, some keys or the whole state from a snapshot",
+            "Restores selected keys or the entire cluster state from a snapshot",
             _restore,
             (
                 *SERVER_FLAGS,
@@ -494,26 +498,26 @@ SNAPSHOT: Final = Group(
                 Flag(
                     "key",
                     FlagType.LIST,
-                    "Exact name of a key to restore. All other data remains. May be repeated.",
+                    "Exact name of a key to restore. All other data is left unchanged. May be repeated.",
                     metavar="key",
                 ),
                 Flag(
                     "only",
                     FlagType.LIST,
                     "Prefix of the keys to restore. Keys with this prefix that are not in the snapshot are deleted. "
-                    "All other data remains. May be repeated.",
+                    "All other data is left unchanged. May be repeated.",
                     metavar="kv/prefix",
                 ),
-                Flag("dry-run", FlagType.BOOL, "Whether to list the changes of -key and -only without making them."),
+                Flag("dry-run", FlagType.BOOL, "List the changes that -key or -only would make, without applying them."),
                 Flag(
                     "yes",
                     FlagType.BOOL,
-                    "Whether to restore without a confirmation. There is no prompt if stdin is not a terminal.",
+                    "Skip the confirmation prompt. There is no prompt if stdin is not a terminal.",
                 ),
             ),
-            "To restore one deleted key, use -key. With -key and -only, the command first lists the keys that it will change. "
-            "Without them, it replaces the whole state of the servers: tokens, users and permissions that were revoked after the "
-            "snapshot was saved become valid again.",
+            "To restore one deleted key, use -key. With -key or -only, the command first lists the keys it will change. "
+            "Otherwise, it replaces all server state, so any tokens, users and permissions revoked after the snapshot was "
+            "saved become valid again.",
             examples=("backup.snap", "-key=app/port backup.snap", "-only=kv/app/ -dry-run backup.snap"),
         ),
         "inspect": Action(
@@ -522,16 +526,16 @@ SNAPSHOT: Final = Group(
             _inspect,
             (
                 FORMAT,
-                Flag("kvdetails", FlagType.BOOL, "Whether to show the number and size of the keys by prefix."),
+                Flag("kvdetails", FlagType.BOOL, "Show key counts and sizes by prefix."),
                 Flag(
                     "kvdepth",
                     FlagType.UINT,
-                    "Segments of a prefix, or 0 for whole keys.",
+                    "Number of path segments to group keys by. 0 means whole keys.",
                     default=2,
                     needs=("kvdetails",),
                     is_dispensable=True,
                 ),
-                Flag("kvfilter", help="Prefix of the keys to count.", needs=("kvdetails",), is_dispensable=True),
+                Flag("kvfilter", help="Count only keys under this prefix.", needs=("kvdetails",), is_dispensable=True),
             ),
             'To read its keys and values, use "kv get -snapshot=FILE" or "kv export -snapshot=FILE".',
             examples=("backup.snap",),

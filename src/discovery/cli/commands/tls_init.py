@@ -88,7 +88,7 @@ def _check_arguments(args: Arguments, servers: Sequence[str], clients: Sequence[
         raise CommandError(f"-domain={args.text('domain')} is not a DNS name")
     if missing := [host for host in list_hosts("server") if host not in servers]:
         # A new server that does not know the others would form a cluster of its own.
-        raise CommandError(f"The cluster in this directory has more servers. Name them too: {' '.join(missing)}")
+        raise CommandError(f"The cluster in this directory has more servers. List them too: {' '.join(missing)}")
 
 
 def _format_configuration(args: Arguments, host: str, role: str, gossip_key: str) -> str:
@@ -128,15 +128,19 @@ def _describe(args: Arguments, created: Sequence[str]) -> str:
 
 INIT: Final = Action(
     "tls init [options] HOST...",
-    "Creates the certificates and configuration files of a cluster",
+    "Generates certificates and configuration files for a cluster",
     _init,
     (
         FORMAT,
-        Flag("client", FlagType.LIST, "Host with a client agent. May be repeated. Default: all of them share one certificate."),
-        Flag("dc", help="Datacenter of the agents.", default="dc1"),
-        Flag("domain", help="Domain of the agents.", default="consul"),
-        Flag("days", FlagType.INT, "Validity of the certificates of agents in days.", default=365),
-        Flag("config-dir", help="Directory on the hosts to which you copy the files.", default="/etc/discovery"),
+        Flag(
+            "client",
+            FlagType.LIST,
+            "Host that runs a client agent. May be repeated. Default: all client agents share one certificate.",
+        ),
+        Flag("dc", help="Datacenter the agents run in.", default="dc1"),
+        Flag("domain", help="DNS domain that the agents use.", default="consul"),
+        Flag("days", FlagType.INT, "Number of days that agent certificates are valid.", default=365),
+        Flag("config-dir", help="Directory where you will install the files on each host.", default="/etc/discovery"),
     ),
     "Each HOST is the IP address or DNS name of a server. The command writes a CA and a gossip key to the "
     "current directory, and one directory for each host. Run it again with more hosts to add them to the cluster. " + _ADVICE,

@@ -144,12 +144,11 @@ RENEW: Final = Action(
     _renew,
     (
         FORMAT,
-        Flag("days", FlagType.INT, "Validity in days.", default=365),
-        Flag("expires-within", FlagType.UINT, "Renew only certificates that expire within this number of days. 0: all."),
+        Flag("days", FlagType.INT, "Number of days that the certificate is valid.", default=365),
+        Flag("expires-within", FlagType.UINT, "Renew only certificates that expire within this many days. 0 renews all of them."),
         Flag("ca", help="CA certificate file.", default="consul-agent-ca.pem"),
         Flag("key", help="CA private key file.", default="consul-agent-ca-key.pem"),
     ),
-    "Without FILE, it renews all certificates of the cluster in this directory and its subdirectories, "
-    "and names the others. An agent "
-    "uses a renewed certificate without a restart.",
+    "Without FILE, it renews all of the cluster's certificates in this directory and its subdirectories, and lists any it "
+    "skips. Agents pick up renewed certificates without a restart.",
 )

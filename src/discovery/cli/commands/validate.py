@@ -16,11 +16,11 @@ from discovery.daemon.preflight import check_data_dir, check_definitions, find_u
 
 _FLAGS: Final = (
     Flag("config-format", FlagType.TEXT, "Format of all files, `hcl` or `json`, regardless of their extensions."),
-    Flag("data-dir", FlagType.TEXT, "Data directory, if the agent gets it from its own -data-dir."),
-    Flag("etcd-config", FlagType.TEXT, "etcd YAML configuration file, which is validated together with the other files."),
-    Flag("partial", FlagType.BOOL, "Whether the files are only a part of a configuration, such as one file with services."),
-    Flag("quiet", FlagType.BOOL, "Whether to print only errors."),
-    Flag("require-certificates", FlagType.BOOL, "Whether a certificate or key that is missing or unreadable is an error."),
+    Flag("data-dir", FlagType.TEXT, "Data directory, if you pass it to the agent with -data-dir."),
+    Flag("etcd-config", FlagType.TEXT, "etcd YAML configuration file to validate along with the other files."),
+    Flag("partial", FlagType.BOOL, "Treat the files as a partial configuration, such as a single service definition file."),
+    Flag("quiet", FlagType.BOOL, "Print only errors."),
+    Flag("require-certificates", FlagType.BOOL, "Treat a missing or unreadable certificate or key as an error."),
 )
 _ASSUMED: Final = {
     "bind_addr": ("127.0.0.1",),
@@ -62,10 +62,10 @@ def _run(parsed: Arguments) -> int:
 
 VALIDATE: Final = Action(
     "validate [options] FILE_OR_DIRECTORY...",
-    "Validates configuration files and directories as the agent does, and reports all errors",
+    "Validates agent configuration files and directories, and reports all errors",
     _run,
     _FLAGS,
-    "Pass the complete configuration of an agent. For a single file with services, checks or watches, add -partial. The exit "
-    "code is 0 if the configuration is valid, otherwise 1.",
+    "Pass an agent's complete configuration. For a single file containing services, checks or watches, add -partial. The exit "
+    "code is 0 if the configuration is valid and 1 otherwise.",
     examples=("/etc/discovery", "-partial web.hcl"),
 )

@@ -29,7 +29,7 @@ def _show_version(args: Arguments) -> None:
 
 VERSION: Final = Action(
     "version [options]",
-    "Shows the version of this binary and of the compatible Consul release",
+    "Shows this binary's version and the Consul version it is compatible with",
     _show_version,
     (FORMAT,),
 )

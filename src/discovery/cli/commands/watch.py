@@ -111,21 +111,21 @@ def _run_program(args: Arguments, index: int, result: str) -> None:
 
 WATCH: Final = Action(
     "watch [options] -type=TYPE [child...]",
-    "Shows selected data, or runs a command with the data on its stdin whenever it changes",
+    "Watches for changes and runs a handler",
     _watch,
     (
         *SERVER_FLAGS,
         JSON_FORMAT,
-        Flag("type", help=f"Type of the watched data: {', '.join(WATCH_TYPES)}."),
-        Flag("key", help="Key, for -type=key."),
-        Flag("prefix", help="Prefix of the keys, for -type=keyprefix."),
-        Flag("service", help="Name of the service, for -type=service and connect_leaf, and optionally for -type=checks."),
-        Flag("service-id", help="ID of a service of the agent, for -type=agent_service."),
+        Flag("type", help=f"Watch type: {', '.join(WATCH_TYPES)}."),
+        Flag("key", help="Key to watch, for -type=key."),
+        Flag("prefix", help="Key prefix to watch, for -type=keyprefix."),
+        Flag("service", help="Service to watch, for -type=service and connect_leaf, and optionally for -type=checks."),
+        Flag("service-id", help="ID of the local service to watch, for -type=agent_service."),
         Flag("filter", help="Filter expression, for -type=services, nodes, service and checks."),
         Flag("tag", FlagType.LIST, "Tag that the instances must have, for -type=service. May be repeated."),
-        Flag("passingonly", help="Restriction to instances whose checks all pass, for -type=service.", metavar="true|false"),
-        Flag("state", help="State of the checks, for -type=checks."),
-        Flag("name", help="Name of the events, for -type=event."),
+        Flag("passingonly", help="Include only instances whose checks are all passing, for -type=service.", metavar="true|false"),
+        Flag("state", help="Check status to watch, for -type=checks."),
+        Flag("name", help="Event name to watch, for -type=event."),
         Flag(
             "shell",
             FlagType.BOOL,
@@ -135,7 +135,8 @@ WATCH: Final = Action(
             is_dispensable=True,
         ),
     ),
-    "The data is encoded as JSON. The variable CONSUL_INDEX contains its index.",
+    "The handler receives the data as JSON on stdin, and its index in the CONSUL_INDEX environment variable. Without a "
+    "handler, the command prints the current data and exits.",
     own_arguments=0,
     examples=("-type=service -service=web", "-type=key -key=app/port ./reload.sh"),
 )

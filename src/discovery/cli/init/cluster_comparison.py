@@ -87,18 +87,18 @@ class Comparison:
         problem = f"The cluster does not know the token {name} of {RECORD_FILE}."
         if secret:
             self.tokens[name] = secret
-            self.differences.append(f"{problem} The valid one from another file of this directory replaces it.")
+            self.differences.append(f"{problem} It was replaced with the valid one from another file in this directory.")
         elif name in INITIAL_POLICIES:
             self.differences.append(f"{problem} To create a new one, run: {program_name()} init -replace-token={name}")
         else:
-            self.differences.append(f"{problem} Enter a valid one there, and run the command again with -overwrite.")
+            self.differences.append(f"{problem} Put a valid one there, and run the command again with -overwrite.")
 
     def compare_host_tokens(self, client: Client, tokens: Sequence[HostToken]) -> None:
         """Check that the cluster knows the tokens that belong to a single host or datacenter."""
         for token in tokens:
             if client.with_token(token.secret).get("/v1/acl/token/self", accept=(200, 403)).status == 403:
                 self.differences.append(
-                    f'The cluster does not know the token "{token.description}". If you have revoked it, delete its secrets.hcl.'
+                    f'The cluster does not know the token "{token.description}". If you revoked it, delete its secrets.hcl.'
                     f" Otherwise run: {program_name()} init -create-tokens"
                 )
 
@@ -112,7 +112,7 @@ class Comparison:
             )
         elif self.gossip_key not in keys:
             (self.gossip_key,) = keys
-            self.differences.append(f"The cluster has another gossip key than {RECORD_FILE}. The key of the cluster replaces it.")
+            self.differences.append(f"The gossip key in {RECORD_FILE} differs from the cluster's. The cluster's key replaces it.")
 
     def compare_servers(self, client: Client, hosts: Sequence[str]) -> None:
         """Report the servers of the cluster that are not in `hosts`, and the `hosts` that are not servers of the cluster."""
@@ -125,7 +125,7 @@ class Comparison:
             found |= matching
             if not matching:
                 self.differences.append(
-                    f"The server {server['Node']} ({address}) has no directory here. Name it too, unless you are replacing it."
+                    f"The server {server['Node']} ({address}) has no directory here. List it too, unless you are replacing it."
                 )
         self.differences += [f"{host} is not a server of the cluster yet. Start it." for host in hosts if host not in found]
 
@@ -145,7 +145,7 @@ def _find_missing_rights(client: Client, name: str, secret: str) -> list[str] | 
 
 def _advise_on_rights(name: str) -> str:
     if name not in INITIAL_POLICIES:
-        return f"Enter a token with the policy global-management in {RECORD_FILE}."
+        return f"Put a token with the global-management policy in {RECORD_FILE}."
     policy, _, rules = INITIAL_POLICIES[name]
     line = " ".join(line for line in rules.splitlines() if not line.startswith("#"))
     return f"It needs this policy:\n{program_name()} acl policy update -name={policy} -rules='{line}'"

@@ -49,13 +49,13 @@ def check_names(servers: Sequence[str], clients: Sequence[str], datacenter: str)
     Raises `UsageError` if `servers` is empty, and `CommandError` for a repeated host or an invalid datacenter.
     """
     if not servers:
-        raise UsageError("Missing HOST: name the IP addresses or DNS names of all servers")
+        raise UsageError("Missing HOST: list the IP addresses or DNS names of all servers")
     hosts = [*servers, *clients]
     for host in hosts:
         if hosts.count(host) > 1:
-            raise CommandError(f"{host} is named twice, expected each host once")
+            raise CommandError(f"{host} is listed twice, expected each host once")
     if not _DATACENTER.fullmatch(datacenter):
-        raise CommandError(f"-dc={datacenter} is not a datacenter name, use only [a-z0-9-_]")
+        raise CommandError(f"-dc={datacenter} is not a valid datacenter name, use only [a-z0-9-_]")
 
 
 def is_ip(host: str) -> bool:
@@ -135,7 +135,7 @@ def write_new_files(files: Files) -> None:
     """Write files in their order. Other users may read only certificates. Raises `CommandError`, including when a file exists."""
     directories = sorted({directory for path in files for directory in path.parents[:-1]})
     if obstacles := [path for path in directories if os.path.lexists(path) and not path.is_dir()]:
-        raise CommandError(f"{obstacles[0]} exists and is not a directory. Move it away.")
+        raise CommandError(f"{obstacles[0]} exists and is not a directory. Move or delete it.")
     for path, data in files.items():
         for directory in reversed(path.parents[:-1]):
             try:

@@ -53,7 +53,7 @@ def create_missing(tokens: Sequence[HostToken], servers: Sequence[str], operator
     `operator` is the directory with the operator's certificate. Raises `StatusError` if a server rejects, and `RequestError` if
     none responds.
     """
-    failure = RequestError("the primary datacenter has no directory of a server")
+    failure = RequestError("the primary datacenter has no server directory")
     created = []
     for host in servers:
         client = create_operator_client(operator, [host], management)

@@ -104,7 +104,8 @@ export CONSUL_HTTP_TOKEN="$(cat "$discovery_files/management.token")"
 if [ -f "$discovery_files/site.sh" ]; then . "$discovery_files/site.sh"; fi
 """
 _NEXT_STEPS: Final = """\
-==> Start each agent, as a user who may read its files:
+==> Start the agent on each host with "systemctl enable --now discovery". Without systemd, run this as a user who can read
+    its files:
 
       {program} agent -config-dir {config_dir}
 
@@ -113,12 +114,12 @@ _NEXT_STEPS: Final = """\
       . {operator}/env.sh
       {program} members
 
-==> Open the web UI through SSH, and log in with the token in {operator}/management.token:
+==> Open the web UI through an SSH tunnel, and log in with the token in {operator}/management.token:
 
       ssh -N -L 8500:127.0.0.1:8500 {server}
       http://localhost:8500/ui/
 
-    Without SSH, import {operator}/{browser_file} (password: {password}) and the CA {operator}/tls/ca.pem in your browser:
+    Without SSH, import {operator}/{browser_file} (password: {password}) and the CA {domain}-agent-ca.pem into your browser:
 
       https://{address}/ui/
 
@@ -133,12 +134,12 @@ _NEXT_STEPS: Final = """\
 ==> Each server saves a backup every hour in {backup_dir}.{backup_access}
 ==> Protect this directory, and keep a copy: it gives access to the whole cluster."""
 _REPLACED_SECRETS: Final = """\
-==> Where secrets.hcl has changed, reload the agent after you have copied it.
-    An agent that has missed a rotation of the gossip key keeps its stored keys, and cannot join. Stop it, delete
+==> If secrets.hcl changed, reload the agent after you copy it.
+    An agent that missed a gossip key rotation keeps its stored keys and cannot join. Stop it, delete
     serf/*.keyring in its data directory, and start it.
 """
 _BACKUP_ACCESS: Final = """
-    Create this directory for the user of the agent. With systemd, also enter these lines in "systemctl edit discovery":
+    Create this directory for the agent's user. With systemd, also add these lines using "systemctl edit discovery":
 
       [Service]
       ReadWritePaths={backup_dir}
@@ -227,11 +228,11 @@ def _write_datacenter(args: Arguments, former: _Record | None) -> None:
     print_result(args, _describe(cluster, changes, report), result)
     recorded = former.history_prefixes.get(cluster.datacenter, ()) if former else ()
     if dropped := [prefix or "/" for prefix in recorded if prefix not in cluster.history_prefixes]:
-        changes.steps.append(f"-history-prefix replaces the earlier list. To go on recording {' '.join(dropped)}, name it too.")
+        changes.steps.append(f"-history-prefix replaces the earlier list. To keep recording {' '.join(dropped)}, list it too.")
     if args.flag("promote"):
         changes.steps.append(
-            f"{cluster.datacenter} keeps the tokens, policies and intentions that it has last copied. After the promotion,"
-            " repeat the revocations and denials that may not have reached it."
+            f"{cluster.datacenter} keeps the tokens, policies and intentions that it last replicated. After the promotion,"
+            " reapply any revocations and denials that may not have reached it."
         )
     for step in changes.steps:
         print(f"Note: {step}", file=sys.stderr)
@@ -254,12 +255,12 @@ def _compare(cluster: Cluster, record: _Record, datacenters: Mapping[str, str]) 
     try:
         comparison.compare_authority(client, f"{record.domain}-agent-ca.pem")
     except (RequestError, EndpointError, CommandError) as error:
-        comparison.not_compared.append(f"No server of {datacenter} can be used: {error}")
+        comparison.not_compared.append(f"No usable server in {datacenter}: {error}")
         return comparison
     own_tokens = [token for token in _list_tokens(record) if token.datacenter == datacenter]
     steps: dict[str, Callable[[], None]] = {
         "Shared tokens": lambda: comparison.compare_tokens(client, _read_copies(record, datacenters)),
-        "Tokens of single hosts": lambda: comparison.compare_host_tokens(client, own_tokens),
+        "Per-host tokens": lambda: comparison.compare_host_tokens(client, own_tokens),
         "Gossip key": lambda: comparison.compare_gossip_key(client),
         "Servers": lambda: comparison.compare_servers(client, cluster.servers if is_known else servers),
     }
@@ -306,7 +307,7 @@ def _find_stale_datacenters(record: _Record, own: str) -> list[str]:
         if any(read_setting(Path(host, "secrets.hcl"), key) != value for key, value in expected.items())
     }
     return [
-        f"The directories of {name} have other secrets. "
+        f"The directories of {name} have different secrets. "
         f"Run:\n{program_name()} init -overwrite -dc={name} -domain={record.domain} "
         + " ".join(host for host in servers if datacenters[host] == name)
         for name in sorted(stale - {own})
@@ -323,7 +324,7 @@ def _describe_comparison(comparison: Comparison) -> list[str]:
         if texts:
             lines += [title, "", *(f"      {text}".replace("\n", "\n        ") for text in texts), ""]
     return lines or [
-        f"==> The running cluster has the gossip key and the tokens of {RECORD_FILE}, this CA and these servers.",
+        f"==> The running cluster matches the CA and servers in this directory, and the gossip key and tokens in {RECORD_FILE}.",
         "",
     ]
 
@@ -356,16 +357,18 @@ def _create_new_tokens(tokens: Sequence[HostToken], record: _Record | None) -> t
         return True, []
     names = [f"      {token.description}" for token in tokens]
     command = f"{program_name()} init -create-tokens"
-    reason = "the servers do not run yet"
+    reason = "the servers are not running yet"
     if record is not None:
         try:
             _send_tokens(tokens, record)
             return True, ["==> These tokens were created:", "", *names, ""]
         except StatusError as error:
-            raise CommandError(f"The files are written, but not all tokens: {error}. Correct that, and run: {command}") from None
+            raise CommandError(
+                f"The files were written, but some tokens were not created: {error}. Fix that, and run: {command}"
+            ) from None
         except RequestError as error:
-            reason = f"no server of {record.get_primary()} responds ({error})"
-    steps = ["    The agents need them. When the servers run, create them:", "", f"      {command}", ""]
+            reason = f"no server in {record.get_primary()} responded ({error})"
+    steps = ["    The agents need them. Once the servers are running, create them:", "", f"      {command}", ""]
     return False, [f"==> These tokens do NOT exist yet, because {reason}:", "", *names, "", *steps]
 
 
@@ -378,7 +381,7 @@ def _require_record(args: Arguments, record: _Record | None, flag: str, *allowed
         scope = "takes one machine" if flag == "retire" else "applies to all generated directories"
         raise UsageError(f"-{flag} {scope}. Leave out the hosts and the other options")
     if record is None:
-        raise CommandError(f"{RECORD_FILE} is missing. Run the command in the directory of `{program_name()} init`.")
+        raise CommandError(f"{RECORD_FILE} is missing. Run the command in the directory where you ran `{program_name()} init`.")
     return record
 
 
@@ -390,7 +393,7 @@ def _replace_tokens(args: Arguments, record: _Record) -> None:
         raise CommandError(f"There is no server directory for {primary}. Run `{program_name()} init` with the servers.")
     client = create_operator_client(_OPERATOR + record.get_suffix(primary), servers, record.tokens["management"])
     own = {folder: read_token(folder, datacenter) for folder, datacenter in datacenters.items()}
-    with error_context("Error replacing the tokens, no file was changed"):
+    with error_context("Error replacing the tokens, no files were changed"):
         files, accessors = replace_tokens(client, args.texts("replace-token"), record.tokens, own)
     lines = ["==> These files have new tokens. Copy them to their machines, and reload the agents:", ""]
     lines += [f"      {path}" for path in files if path.parent.name]
@@ -419,7 +422,7 @@ def _retire(args: Arguments, record: _Record) -> None:
     servers = [host for host in list_hosts("server") if datacenters[host] == datacenter]
     target = Datacenter(datacenter, _OPERATOR + record.get_suffix(datacenter), servers, record.tokens["management"])
     retirement = Retirement(name, target, has_folder=name in folders)
-    with error_context("The retirement is not complete. Repeat the command when this is corrected"):
+    with error_context("The retirement is incomplete. Fix this error and run the command again"):
         retirement.run()
     result = {"Removed": retirement.removed, "SavedFolder": retirement.saved_folder, "Policy": retirement.policy}
     print_result(args, retirement.describe(), result)
@@ -451,14 +454,14 @@ def _parse_arguments(args: Arguments, former: _Record | None, datacenters: Mappi
     if len({":" in host for host in (*servers, *clients, *wan_servers) if is_ip(host)}) > 1:
         raise CommandError("The hosts have IPv4 and IPv6 addresses, which cannot reach each other. Use one kind for all hosts.")
     if not _DNS_NAME.fullmatch(args.text("domain")):
-        raise CommandError(f"-domain={args.text('domain')} is not a DNS name in lower case")
+        raise CommandError(f"-domain={args.text('domain')} is not a lowercase DNS name")
     directories = {flag: args.text(flag).rstrip("/") for flag in ("config-dir", "backup-dir")}
     if former:
         recorded = dict(zip(directories, former.get_directories(datacenter), strict=True))
         directories |= {flag: directory for flag, directory in recorded.items() if flag not in args.explicit}
     for flag, directory in directories.items():
         if not _DIRECTORY.fullmatch(directory):
-            raise CommandError(f"-{flag}={directory} is not an absolute path of letters, digits and the signs ._-@:+")
+            raise CommandError(f"-{flag}={directory} is not an absolute path of letters, digits and the characters ._-@:+")
     primary = _choose_primary(args, former, datacenters)
     suffix = former.get_suffix(datacenter) if former else ""
     for host in (*servers, *clients):
@@ -535,13 +538,13 @@ def _parse_host(text: str) -> str:
         address = ipaddress.ip_address(text)
         address = getattr(address, "ipv4_mapped", None) or address
         if address.is_unspecified or address.is_multicast or "%" in text:
-            raise CommandError(f"{text!r} is not an address at which other machines can reach one host")
+            raise CommandError(f"{text!r} is not a host address that other machines can reach")
         return str(address)
     name = text.lower()
     if not text.isascii() or not _DNS_NAME.fullmatch(name):
-        raise CommandError(f"{text!r} is neither an IP address nor a DNS name. Name the host without a port or brackets.")
+        raise CommandError(f"{text!r} is neither an IP address nor a DNS name. Specify the host without a port or brackets.")
     if name in (SHARED_CLIENT, _OPERATOR, _PROMETHEUS, RECORD_FILE, CHECKSUM_FILE) or name.endswith(".pem"):
-        raise CommandError(f"{name} is the name of other files of this command. Use the address or the full name of the host.")
+        raise CommandError(f"{name} is reserved for other generated files. Use the host's address or full name.")
     return name
 
 
@@ -563,11 +566,11 @@ def _check_directory(cluster: Cluster, clients: Sequence[str]) -> None:
         ]:
             raise CommandError(f"{others[0]} exists, but {RECORD_FILE} does not. Restore that file, or use an empty directory.")
     if count % 2 == 0 and not known:
-        raise CommandError(f"{count} servers tolerate no more failures than {count - 1}. Name an odd number, usually 3 or 5.")
+        raise CommandError(f"{count} servers tolerate no more failures than {count - 1}. Use an odd number, usually 3 or 5.")
     if missing := [host for host in known if host not in cluster.servers]:
         # A new server that does not know the others would form a cluster of its own.
         raise CommandError(
-            f"The cluster in this directory has more servers: {' '.join(missing)}. Name them too, or delete their directories."
+            f"The cluster in this directory has more servers: {' '.join(missing)}. List them too, or delete their directories."
         )
     if former := [host for host in list_hosts("client") if host in cluster.servers]:
         raise CommandError(f"{former[0]} has the files of a client agent. To make it a server, delete its directory.")
@@ -750,7 +753,7 @@ def _describe_lacking_settings(roles: Mapping[str, str], new: Files) -> list[str
     files = {Path(host, SITE_FILE): role for host, role in roles.items()}
     models = {files[path]: path for path, data in _read_existing(files).items() if list_settings(data)}
     return [
-        f"{path} has no settings yet. Copy those of {models[role]} that this machine needs too."
+        f"{path} has no settings yet. Copy any that this machine needs from {models[role]}."
         for path, role in files.items()
         if path in new and role in models
     ]
@@ -764,8 +767,8 @@ def _reject_old_files(cluster: Cluster) -> None:
     for path, data in _read_existing([Path(_OPERATOR + cluster.suffix, "env.sh")]).items():
         if b"site.sh" not in data and str(path) not in read_checksums():
             raise CommandError(
-                f"{path} was written before release 0.5.0. No file was changed. "
-                "Run this command with release 0.5.0 and -overwrite first, then repeat it with this release."
+                f"{path} was written before release 0.5.0. No files were changed. "
+                "Run this command with release 0.5.0 and -overwrite first, then rerun it with this release."
             )
 
 
@@ -839,14 +842,14 @@ def _describe(cluster: Cluster, changes: _Changes, report: Sequence[str]) -> str
     targets = {
         SHARED_CLIENT + cluster.suffix: f"every other machine with a client agent, {cluster.config_dir}",
         _OPERATOR + cluster.suffix: "your workstation only",
-        _PROMETHEUS + cluster.suffix: "the machine of Prometheus, /etc/prometheus (or add the jobs and the rules to yours)",
+        _PROMETHEUS + cluster.suffix: "your Prometheus host, /etc/prometheus (or add the jobs and rules to your config)",
     }
-    lines = ["==> Copy the content of each directory:" if changed else "==> No file was written.", ""]
+    lines = ["==> Copy the contents of each directory:" if changed else "==> No files were written.", ""]
     if changed:
         width = max(map(len, changed)) + 1
         lines += [f"      {f'{one}/':<{width}}  ->  {targets.get(one, f'{one}, {cluster.config_dir}')}" for one in changed] + [""]
         script = f"sh {_OPERATOR}{cluster.suffix}/copy.sh SOURCE root@HOST DESTINATION"
-        lines += [f"    This command keeps the edits that were made on a machine:  {script}", ""]
+        lines += [f"    To preserve edits made on the host, copy with:  {script}", ""]
     if changes.kept:
         lines += ["==> These files differ from what the command would write. To replace them, add -overwrite:", ""]
         lines += [f"      {path}" for path in changes.kept] + [""]
@@ -872,37 +875,37 @@ def _describe(cluster: Cluster, changes: _Changes, report: Sequence[str]) -> str
 
 INIT: Final = Action(
     "init [options] HOST...",
-    "Creates the certificates, tokens and configuration of a cluster",
+    "Generates certificates, tokens and configuration for a cluster",
     _init,
     (
         FORMAT,
         Flag("client", FlagType.LIST, "Client agent with its own certificate and tokens, as HOST or NODE=HOST. May be repeated."),
-        Flag("dc", help="Datacenter of the agents. A new one becomes a secondary datacenter.", default=_DEFAULTS.datacenter),
-        Flag("domain", help="Domain of the agents.", default=_DEFAULTS.domain),
-        Flag("days", FlagType.INT, "Validity of new certificates in days.", default=365),
-        Flag("config-dir", help="Directory on the hosts to which you copy the files.", default=_DEFAULTS.config_dir),
+        Flag("dc", help="Datacenter the agents run in. A new one becomes a secondary datacenter.", default=_DEFAULTS.datacenter),
+        Flag("domain", help="DNS domain that the agents use.", default=_DEFAULTS.domain),
+        Flag("days", FlagType.INT, "Number of days that new certificates are valid.", default=365),
+        Flag("config-dir", help="Directory where you will install the files on each host.", default=_DEFAULTS.config_dir),
         Flag("backup-dir", help="Directory on the servers for scheduled backups.", default=_DEFAULTS.backup_dir),
-        Flag("history-prefix", FlagType.LIST, 'Prefix of keys whose values are recorded, for "kv rollback". May be repeated.'),
-        Flag("overwrite", FlagType.BOOL, "Whether to update the command's own files. It stops if you have edited one."),
-        Flag("discard-edits", FlagType.BOOL, "Whether -overwrite also replaces edited files, after it has saved a copy."),
-        Flag("promote", FlagType.BOOL, "Whether the datacenter replaces a primary one that is lost. Needs -overwrite."),
-        Flag("create-tokens", FlagType.BOOL, "Whether to only create the generated tokens that are missing from the cluster."),
+        Flag("history-prefix", FlagType.LIST, 'Key prefix to record values under, for use with "kv rollback". May be repeated.'),
+        Flag("overwrite", FlagType.BOOL, "Update previously generated files. Fails if you have edited any of them."),
+        Flag("discard-edits", FlagType.BOOL, "With -overwrite, also replace files that you have edited, after backing them up."),
+        Flag("promote", FlagType.BOOL, "Promote this datacenter to replace a lost primary. Requires -overwrite."),
+        Flag("create-tokens", FlagType.BOOL, "Only create the generated tokens that are missing from the cluster."),
         Flag(
             "replace-token",
             FlagType.LIST,
-            "Token to replace in the running cluster and in all files: management, agent, dns, metrics, or the directory of an "
-            "agent for its own tokens. May be repeated.",
+            "Token to replace in the running cluster and in all files: management, agent, dns, metrics, or an agent's "
+            "directory to replace that agent's tokens. May be repeated.",
         ),
         Flag(
             "retire",
             FlagType.LIST,
-            "Machine whose tokens, member, node and directory are removed: its directory or its node name.",
+            "Machine to decommission, given as its directory or node name. Removes its tokens, membership, node and directory.",
         ),
     ),
-    "Each HOST is the IP address or DNS name of a server. The command creates subdirectories here: one for each "
-    "server, and one each for client agents, for you and for Prometheus. Run it again with more hosts to add them, or "
-    "with another -dc to add a datacenter. It then creates the tokens of new directories at a server of the primary datacenter. "
-    "Each later run compares the directory with the running cluster, adopts its gossip key, and names other differences. "
-    "Your own settings belong in site.hcl and prometheus.yml, where later runs keep them.",
+    "Each HOST is the IP address or DNS name of a server. The command creates one subdirectory per server, plus one each for "
+    "client agents, the operator and Prometheus. Run it again with more hosts to add them, or with a different -dc to add a "
+    "datacenter. Tokens for the new directories are then created on a server in the primary datacenter. Each later run "
+    "compares the directory with the running cluster, adopts its gossip key, and reports any other differences. Put your own "
+    "settings in site.hcl and prometheus.yml, where later runs preserve them.",
     examples=("10.0.0.1 10.0.0.2 10.0.0.3",),
 )

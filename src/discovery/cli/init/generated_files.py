@@ -30,12 +30,12 @@ _SECRET: Final = re.compile(r"[0-9a-fA-F-]{36}|[\w+/]{22,}=+")
 _HCL_TOKEN: Final = re.compile(r'"(\\.|[^"\\])*"|(#|//).*|((?P<name>\w+)[\s=]*)?(?P<opening>\{)|(?P<closing>\})')
 """String, comment or brace. An edited file may be invalid, so the HCL parser cannot be used."""
 _ADVICE: Final = {
-    ".hcl": f"Put these settings into {{folder}}/{SITE_FILE}, inside the same blocks.",
-    ".sh": "Put these lines into {folder}/site.sh.",
-    ".yml": "Put your own rules into {folder}/site-alerts.yml.",
+    ".hcl": f"Put these settings in {{folder}}/{SITE_FILE}, inside the same blocks.",
+    ".sh": "Put these lines in {folder}/site.sh.",
+    ".yml": "Put your own rules in {folder}/site-alerts.yml.",
     ".json": "Save your dashboard under another name.",
-    ".conf": "Make this change in the configuration of the resolver.",
-    ".token": "If this token is the valid one, enter it in cluster.json.",
+    ".conf": "Make this change in your resolver's configuration.",
+    ".token": "If this token is the valid one, put it in cluster.json.",
 }
 
 
@@ -142,7 +142,7 @@ def _list_with_blocks(data: bytes) -> list[str]:
 
 def describe_edits(edits: Mapping[Path, Sequence[str]]) -> str:
     """Return the message with which a run stops, with the place for each edit."""
-    lines = ["These files belong to this command, but have edits that it would undo. No file was changed.", ""]
+    lines = ["These generated files have edits that would be overwritten. No files were changed.", ""]
     for path, changes in edits.items():
         lines += [f"  {path}", *(f"      {line}" for line in changes[:_MAX_SHOWN_LINES])]
         if len(changes) > _MAX_SHOWN_LINES:
@@ -151,7 +151,7 @@ def describe_edits(edits: Mapping[Path, Sequence[str]]) -> str:
         if path.name == "secrets.hcl":
             lines.append("    A new gossip key or shared token belongs in cluster.json.")
         lines.append("")
-    return "\n".join([*lines, "Then repeat the command with -discard-edits. It keeps a copy of each of these files."])
+    return "\n".join([*lines, "Then rerun the command with -discard-edits. It keeps a copy of each of these files."])
 
 
 def save_copies(paths: Iterable[Path]) -> list[Path]:

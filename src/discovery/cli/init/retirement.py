@@ -61,7 +61,7 @@ class Retirement:
         self._is_server = name in datacenter.servers
         self._others = [host for host in datacenter.servers if host != name]
         if not self._others:
-            raise CommandError(f"{datacenter.name} has no directory of another server. Add a server first. Nothing was changed.")
+            raise CommandError(f"{datacenter.name} has no other server directory. Add a server first. Nothing was changed.")
         self._client = create_operator_client(datacenter.operator, self._others, datacenter.management_token)
         self.removed: list[str] = []
         """Descriptions of what this run has removed."""
@@ -109,9 +109,7 @@ class Retirement:
             nodes = nodes & {peer["Node"] for peer in self._list_peers()} or nodes
         if len(nodes := nodes & {name} or nodes) > 1:
             found = ", ".join(sorted(nodes))
-            raise CommandError(
-                f"{self._name} fits several nodes: {found}. Retire them by their names first. Nothing was changed."
-            )
+            raise CommandError(f"{self._name} matches several nodes: {found}. Retire them by name first. Nothing was changed.")
         node = next(iter(nodes), name)
         return node, *known.get(node, ("", ""))
 
@@ -129,7 +127,7 @@ class Retirement:
             return any(policy["Name"] == name for policy in self._get("/v1/acl/policies"))
 
         if not node_id:
-            self._notes.append("The cluster has no ID of this node, so only a new gossip key keeps it out of the catalog.")
+            self._notes.append("The cluster has no ID for this node, so only a new gossip key keeps it out of the catalog.")
         elif owner := self._find_other_owner(node, node_id):
             self._notes.append(f"The ID {node_id} was not blocked, because {owner} has it too. Rotate the gossip key now.")
         else:
@@ -213,7 +211,9 @@ class Retirement:
                     response = self._client.post("/v1/internal/acl/authorize", [query], {"accessor": accessor})
                 except StatusError as error:
                     if error.kind is not ErrorKind.TOKEN_UNKNOWN:
-                        self._notes.append(f"Check whether the token {accessor} can write this node. The servers said: {error}")
+                        self._notes.append(
+                            f"Check whether the token {accessor} can write this node. The servers returned: {error}"
+                        )
                     continue
                 decisions[key] = response.json()[0]["Allow"]
             if decisions[key] and accessor != own_accessor:
@@ -223,10 +223,10 @@ class Retirement:
     def _wait_until_stopped(self, node: str) -> None:
         """Wait for gossip to report the end of the agent. A running agent would join again after `force-leave`."""
         if self._is_running(node):
-            print(f"Waiting up to {_WAIT_SECONDS:.0f} s until the agent of {node} has stopped", file=sys.stderr)
+            print(f"Waiting up to {_WAIT_SECONDS:.0f} s for the agent on {node} to stop", file=sys.stderr)
         _wait(
             lambda: not self._is_running(node),
-            f"The agent of {node} still runs{'' if self._is_server else ', but its node and its own token are removed'}."
+            f"The agent on {node} is still running{'' if self._is_server else ', but its node and its own token were removed'}."
             ' Stop it with "systemctl disable --now discovery", or disconnect its machine.',
         )
 
@@ -236,7 +236,7 @@ class Retirement:
         if 2 * (healthy := sum(server["Healthy"] for server in voters)) <= len(voters):
             raise CommandError(
                 f"Without {node}, only {healthy} of {len(voters)} voters would be healthy, which is not a quorum. "
-                "Repair or retire"
+                "Fix or retire"
                 " the failed servers first, or add a server. Nothing was changed."
             )
 
@@ -247,7 +247,7 @@ class Retirement:
             client._replace(timeout_seconds=_WAIT_SECONDS).put("/v1/agent/leave")
         except RequestError as error:
             # Gossip lists a server as alive for some seconds after its failure.
-            print(f"Warning: {self._name} has not confirmed that it leaves: {error}", file=sys.stderr)
+            print(f"Warning: {self._name} did not confirm that it left: {error}", file=sys.stderr)
 
     def _remove_member(self, node: str) -> None:
         for peer in self._list_peers():
@@ -274,8 +274,8 @@ class Retirement:
             parent.mkdir(mode=0o700)
             self.saved_folder = str(Path(self._name).rename(parent / self._name))
         except OSError as error:
-            raise CommandError(f"{self._name} cannot be moved to {parent}: {error.strerror}. Correct that, and repeat.") from None
-        self.removed.append(f"directory {self._name}. It is now {self.saved_folder}: take out your own files, and delete it.")
+            raise CommandError(f"{self._name} cannot be moved to {parent}: {error.strerror}. Fix that, and retry.") from None
+        self.removed.append(f"directory {self._name}. It is now {self.saved_folder}: save any files you need, then delete it.")
 
     def _is_running(self, node: str) -> bool:
         return any(each.name == node and each.status in _RUNNING for each in self._list_members())
@@ -311,7 +311,7 @@ class Retirement:
             if not self._own_node:
                 steps.append(f'If it also has the shared agent token, run "{program} init -replace-token=agent".')
         lines = ["==> Removed:", "", *(f"      {text}" for text in self.removed), ""]
-        lines += ['==> What remains to do (see "Decommission a node" in docs/operations/agents.md):', ""]
+        lines += ['==> Remaining steps (see "Decommission a node" in docs/operations/agents.md):', ""]
         return "\n".join([*lines, *(f"      {text}" for text in (*steps, *self._notes))])
 
 
@@ -325,5 +325,5 @@ def _wait(is_done: Callable[[], bool], problem: str) -> None:
     deadline = time.monotonic() + _WAIT_SECONDS
     while not is_done():
         if time.monotonic() >= deadline:
-            raise CommandError(f"{problem} Then repeat this command.")
+            raise CommandError(f"{problem} Then rerun this command.")
         time.sleep(_POLL_SECONDS)

@@ -41,7 +41,7 @@ def replace_tokens(
     each agent's directory. The old tokens are not deleted. Raises `CommandError` and `RequestError`.
     """
     if unknown := [name for name in names if name not in shared and name not in own]:
-        raise CommandError(f"-replace-token={unknown[0]} is unknown, expected {', '.join(shared)} or the directory of an agent")
+        raise CommandError(f"-replace-token={unknown[0]} is unknown, expected {', '.join(shared)} or an agent's directory")
     tokens: dict[str, str | HostToken] = {shared[name]: name for name in names if name in shared}
     folders = [name for name in names if name not in shared]
     tokens |= {found.secret: found for folder in folders if (found := own[folder])}

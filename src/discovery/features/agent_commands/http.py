@@ -23,7 +23,7 @@ _command_body: Final = Decoder(AgentCommand)
 
 
 @documented(
-    "Lets the agent of any node run a check, change the maintenance mode or drain a service.",
+    "Tells the agent on any node to run a check, toggle maintenance mode or drain a service.",
     subpath="{node}",
     params=COMMON,
     body=AgentCommand,

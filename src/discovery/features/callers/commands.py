@@ -23,7 +23,7 @@ def _show_callers(args: Arguments) -> None:
     if len(args.positional) > 1:
         raise CommandError(f"Too many arguments (expected 0 or 1, got {len(args.positional)})")
     if "" in args.positional:
-        raise CommandError("The name of the service is empty")
+        raise CommandError("The service name is empty")
     question: dict[str, str | bool] = {
         "service": "".join(args.positional),
         "node": args.text("node"),
@@ -50,7 +50,7 @@ def _warn_if_unregistered(client: Client, kind: str, name: str) -> None:
     with suppress(RequestError):
         found = client._replace(timeout_seconds=_CATALOG_SECONDS).get(f"/v1/{path}/{name}", {"stale": True}).json()
         if not (found["Instances"] if is_dns_name else found):
-            print(f"Warning: the catalog has no {kind} {escape_unprintable(name)} that your token may read.", file=sys.stderr)
+            print(f"Warning: the catalog has no {kind} {escape_unprintable(name)} that your token can read.", file=sys.stderr)
 
 
 def _format_findings(args: Arguments, answer: Json) -> str:
@@ -58,14 +58,16 @@ def _format_findings(args: Arguments, answer: Json) -> str:
         rows = sorted(callers.sort_by_last_use(answer["Callers"]), key=lambda caller: caller["Service"])
         return _format_columns([_describe_row(caller, answer) for caller in rows])
     if answer["Unused"]:
-        return "\n".join(["No lookup of these services was seen:", *(f"  {escape_unprintable(one)}" for one in answer["Unused"])])
+        return "\n".join(
+            ["No lookups were recorded for these services:", *(f"  {escape_unprintable(one)}" for one in answer["Unused"])]
+        )
     start = "As far as your token can see, no" if answer["Hidden"] else "No"
     if args.flag("unused"):
         return "All services that your token can read are in use." if answer["Hidden"] else "All services are in use."
     if args.flag("missing"):
-        return f"{start} lookup of a name without an instance was seen."
-    subject = f" at {args.text('node')}" if args.text("node") else "".join(f" of {name}" for name in args.positional)
-    return escape_unprintable(f"{start} lookup{subject} was seen.")
+        return f"{start} lookups were recorded for names with no instances."
+    subject = f" from {args.text('node')}" if args.text("node") else "".join(f" of {name}" for name in args.positional)
+    return escape_unprintable(f"{start} lookups{subject} were recorded.")
 
 
 def _describe_row(caller: Json, answer: Json) -> dict[str, str]:
@@ -116,19 +118,19 @@ CALLERS: Final = ArgumentFirstAction(
         *AGENT_FLAGS,
         *(flag for flag in SERVER_FLAGS if flag.name == "datacenter"),
         FORMAT,
-        Flag("node", help="Node whose lookups are shown.", refuses_empty=True),
-        Flag("unused", FlagType.BOOL, "Whether to list the registered services that were not looked up."),
-        Flag("missing", FlagType.BOOL, "Whether to show the lookups of names that have no instance."),
+        Flag("node", help="Show only lookups from this node.", refuses_empty=True),
+        Flag("unused", FlagType.BOOL, "List registered services that have not been looked up."),
+        Flag("missing", FlagType.BOOL, "Show lookups for names that have no instances."),
         Flag(
             "since",
-            help="Length of the period, such as 90m or 30d. A shorter period than 5m counts as 5m. "
-            "Default: 7d with -unused, and otherwise all that is recorded.",
+            help="How far back to look, such as 90m or 30d. Values below 5m are rounded up to 5m. Default: 7d with -unused, "
+            "otherwise all recorded data.",
             metavar="age",
             refuses_empty=True,
         ),
     ),
-    "Without arguments, it shows all lookups. The output ends with the period that it covers, and any agents whose data is "
-    "missing. Behind a forwarding resolver, the caller is the resolver's machine. A client that caches an address makes no "
-    "further lookups. Requires callers { enabled = true } on the agents.",
+    "Without arguments, it shows all lookups. The output ends with the period covered and any agents whose data is missing. "
+    "Behind a forwarding resolver, the resolver's host appears as the caller. A client that caches an address makes no further "
+    "lookups. Requires callers { enabled = true } on the agents.",
     examples=("db", "api.service.west.peer.consul", "-node=web1", "-unused", "-missing -since=1h"),
 )

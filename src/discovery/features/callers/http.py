@@ -26,7 +26,7 @@ _QUESTIONS: Final = ("service", "node", "unused", "missing")
 
 
 @documented(
-    "Lists the callers of a service, the lookups of a node, the unused services, or the lookups of names without an instance.",
+    "Lists a service's callers, a node's lookups, unused services, or lookups for names with no instances.",
     params=(*COMMON, *_QUESTIONS, "since-age"),
     reply=Answer,
 )
@@ -55,7 +55,7 @@ async def read_callers(context: RequestContext) -> Reply:
 def _parse_request(context: RequestContext) -> ReadRequest:
     params = context.params
     if len(questions := [name for name in _QUESTIONS if name in params]) > 1:
-        raise InvalidRequest(f"Invalid parameters: {questions[0]} and {questions[1]} exclude each other")
+        raise InvalidRequest(f"Invalid parameters: {questions[0]} and {questions[1]} are mutually exclusive")
     if empty := [name for name in ("service", "node") if name in params and not params.get(name)]:
         raise InvalidRequest(f"Invalid parameter {empty[0]}: it is empty. Omit it to get all callers.")
     default_seconds = UNUSED_SECONDS if "unused" in params else 0

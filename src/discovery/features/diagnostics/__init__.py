@@ -8,7 +8,7 @@ FEATURE: Final = Feature(
     package=__name__,
     paths=("/debug/pprof/",),
     cli={
-        "debug": "Collects a bundle for a bug report, without secrets",
+        "debug": "Collects a debug bundle for a bug report, with secrets removed",
         "doctor": "Diagnoses problems with an agent and its cluster",
         "troubleshoot": "Diagnoses network problems",
     },

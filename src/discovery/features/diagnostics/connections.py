@@ -20,7 +20,7 @@ def try_connection(address: tuple[str, int]) -> str:
         # The timeout of a connection does not cover the name lookup.
         lookup = start_call(lambda: socket.getaddrinfo(*address))
         if not has_finished(lookup, _TIMEOUT_SECONDS):
-            return "the DNS resolver of this machine does not respond"
+            return "the system DNS resolver is not responding"
         lookup.result()
         socket.create_connection(address, _TIMEOUT_SECONDS).close()
     except OSError as error:

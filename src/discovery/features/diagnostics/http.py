@@ -18,7 +18,7 @@ _BINARY: Final = "application/octet-stream"
 _DISABLED: Final = "Profiles are disabled. Set enable_debug = true and reload the agent."
 
 
-@documented("Records a profile of the agent's process.", subpath="{profile}", params=("seconds", "debug"), reply=_BINARY)
+@documented("Captures a profile of the agent process.", subpath="{profile}", params=("seconds", "debug"), reply=_BINARY)
 async def read_profile(context: RequestContext) -> Reply:
     if not context.api.options.enable_debug:
         return text_reply(404, _DISABLED)

@@ -52,10 +52,13 @@ _SETTING_FLAGS: Final = (
     *(_create_flag(name, setting) for name, setting in SETTINGS.items()),
     *(_create_flag(EXPERIMENTAL_PREFIX + name, SETTINGS[name]) for name in EXPERIMENTAL),
     Flag(
-        _CONFIG_FILE, FlagType.TEXT, "YAML file with all settings. Other flags and variables have no effect.", can_override=True
+        _CONFIG_FILE,
+        FlagType.TEXT,
+        "YAML configuration file. If set, other flags and environment variables are ignored.",
+        can_override=True,
     ),
 )
-FLAGS: Final = (*_SETTING_FLAGS, Flag(_VERSION, FlagType.BOOL, "Whether to print the version and exit."))
+FLAGS: Final = (*_SETTING_FLAGS, Flag(_VERSION, FlagType.BOOL, "Print the version and exit."))
 _FLAGS_BY_VARIABLE: Final = {_PREFIX + flag.name.upper().replace("-", "_"): flag for flag in _SETTING_FLAGS}
 
 
@@ -134,12 +137,12 @@ def _run(parsed: Arguments) -> int:
 
 ETCD: Final = Action(
     "etcd [options]",
-    "Runs a server with the flags and variables of etcd",
+    "Runs a server using etcd's flags and environment variables",
     _run,
     FLAGS,
-    "Each flag also has a variable, such as ETCD_DATA_DIR. For settings that etcd does not have, "
-    f"{_OWN_PATH} names a configuration "
-    f"file or directory, and {_OWN_HCL} contains HCL. A link named etcd runs this command.",
+    "Each flag can also be set with an environment variable, such as ETCD_DATA_DIR. For settings that etcd does not have, "
+    f"{_OWN_PATH} names a configuration file or directory, and {_OWN_HCL} contains HCL. Invoking the binary through a link "
+    "named etcd also runs this command.",
     flag_error_code=2,
     examples=("--name=m1 --data-dir=/var/lib/etcd",),
 )

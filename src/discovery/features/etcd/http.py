@@ -17,7 +17,7 @@ _ORIGINALS: Final = ("/v1/snapshot",)
 
 
 @documented(
-    "Lists a page of etcd's keys.", params=(*COMMON, *CONSISTENCY, "prefix", "q", "lease", "cursor"), reply=schema.KeyList
+    "Lists etcd keys, one page at a time.", params=(*COMMON, *CONSISTENCY, "prefix", "q", "lease", "cursor"), reply=schema.KeyList
 )
 async def list_keys(context: RequestContext) -> Reply:
     get = context.params.get
@@ -28,7 +28,7 @@ async def list_keys(context: RequestContext) -> Reply:
 
 
 @documented(
-    "Returns a value of an etcd key, and its versions.",
+    "Returns an etcd key's value and version history.",
     params=(*COMMON, *CONSISTENCY, "key", "revision"),
     reply=schema.KeyVersions,
 )
@@ -38,7 +38,7 @@ async def read_key(context: RequestContext) -> Reply:
     return context.json_reply(await context.call(schema.ETCD_READ_KEY, request))
 
 
-@documented("Lists a page of etcd's leases.", params=(*COMMON, "cursor"), reply=schema.LeaseList)
+@documented("Lists etcd leases, one page at a time.", params=(*COMMON, "cursor"), reply=schema.LeaseList)
 async def list_leases(context: RequestContext) -> Reply:
     first_id = _parse_lease(context.params.get("cursor"), schema.LOWEST_LEASE_ID)
     request = schema.LeaseListRequest(first_id=first_id, **context.request_fields())

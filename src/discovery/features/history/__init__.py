@@ -37,8 +37,8 @@ FEATURE: Final = Feature(
     paths=("/v1/history/",),
     cli={
         "history": "Shows past changes to services, nodes and checks",
-        "kv history": "Shows the earlier values of a key",
-        "kv rollback": "Restores an earlier value of a key",
+        "kv history": "Shows a key's previous values",
+        "kv rollback": "Rolls a key back to a previous value",
     },
     commands=_COMMANDS,
     sections={140: (_SECTIONS[0], schema.Erasure), 141: (_SECTIONS[1], schema.KeyRecorder)},

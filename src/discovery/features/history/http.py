@@ -100,7 +100,7 @@ async def list_catalog(context: RequestContext) -> Reply:
     return await _list_rows(context, CATALOG)
 
 
-@documented("Lists earlier values of keys.", params=(*_PAGING, *_FILTERS[KV]), reply=HistoryPage[list[schema.KeyVersion]])
+@documented("Lists previous values of KV keys.", params=(*_PAGING, *_FILTERS[KV]), reply=HistoryPage[list[schema.KeyVersion]])
 async def list_keys(context: RequestContext) -> Reply:
     return await _list_rows(context, KV)
 
@@ -114,13 +114,13 @@ async def list_objects(context: RequestContext) -> Reply:
     return await _list_rows(context, OBJECTS)
 
 
-@documented("Lists the periods in which the history is incomplete.", params=_PAGING, reply=HistoryPage[list[schema.HistoryGap]])
+@documented("Lists gaps in the recorded history.", params=_PAGING, reply=HistoryPage[list[schema.HistoryGap]])
 async def list_gaps(context: RequestContext) -> Reply:
     return await _list_rows(context, schema.GAPS)
 
 
 @documented(
-    "Lists the periods in which the instances of a service had problems.",
+    "Lists the periods when a service's instances had problems.",
     params=(*_PERIOD, *_FILTERS[schema.HEALTH]),
     reply=HistoryPage[list[schema.HealthPeriod]],
 )
@@ -133,7 +133,7 @@ async def list_health(context: RequestContext) -> Reply:
 
 
 @documented(
-    "Erases the recorded values of a key or a prefix on all agents.",
+    "Erases the recorded values for a key or prefix from all agents.",
     params=(*COMMON, "key", "recurse", "forget"),
     reply=schema.ErasureStatus,
 )
@@ -142,7 +142,7 @@ async def erase(context: RequestContext) -> Reply:
 
 
 @documented(
-    "Shows which agents have not completed an erasure yet.", params=(*COMMON, "key", "recurse"), reply=schema.ErasureStatus
+    "Shows which agents have not yet completed an erasure.", params=(*COMMON, "key", "recurse"), reply=schema.ErasureStatus
 )
 async def read_erasure(context: RequestContext) -> Reply:
     return await _call_erase(context, is_check=True)

@@ -13,7 +13,7 @@ FEATURE: Final = Feature(
         "acl auth-method": "Manages ACL auth methods",
         "acl binding-rule": "Manages ACL binding rules",
         "login": "Exchanges credentials from an auth method for a token",
-        "logout": "Deletes a token that `login` created",
+        "logout": "Deletes a token created by `login`",
     },
     methods=(
         schema.ACL_AUTH_METHOD_READ,

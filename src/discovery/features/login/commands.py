@@ -64,7 +64,7 @@ def _logout(args: Arguments) -> None:
     print_result(args, "", {})
 
 
-_NO_AWS: Final = "there is no auth method of the type aws-iam"
+_NO_AWS: Final = "the aws-iam auth method is not supported"
 LOGIN: Final = Action(
     "login [options]",
     "Exchanges credentials from an auth method for a token",
@@ -73,11 +73,13 @@ LOGIN: Final = Action(
         *SERVER_FLAGS,
         FORMAT,
         Flag("method", help="Name of the auth method."),
-        Flag("bearer-token-file", help="File with the credentials, for example a JWT."),
-        Flag("token-sink-file", help="File to which the secret ID of the new token is written."),
-        Flag("meta", FlagType.PAIRS, "Metadata for the description of the token. May be repeated."),
-        Flag("type", help="Type of the auth method. Only oidc needs it, which logs in with a browser."),
-        Flag("oidc-callback-listen-addr", help=f"Address to which the browser returns. Default: {_CALLBACK_ADDRESS}."),
+        Flag("bearer-token-file", help="File containing the credentials, such as a JWT."),
+        Flag("token-sink-file", help="File to write the new token's secret ID to."),
+        Flag("meta", FlagType.PAIRS, "Metadata to add to the token's description. May be repeated."),
+        Flag("type", help="Auth method type. Required only for oidc, which logs in through a browser."),
+        Flag(
+            "oidc-callback-listen-addr", help=f"Address to listen on for the OIDC browser callback. Default: {_CALLBACK_ADDRESS}."
+        ),
         *unavailable_flags(_NO_AWS, "aws-auto-bearer-token", "aws-include-entity", type=FlagType.BOOL),
         *unavailable_flags(_NO_AWS, "aws-sts-endpoint", "aws-region", "aws-server-id-header-value"),
         *unavailable_flags(_NO_AWS, "aws-access-key-id", "aws-secret-access-key", "aws-session-token"),
@@ -90,10 +92,10 @@ LOGIN: Final = Action(
 )
 LOGOUT: Final = Action(
     "logout [options]",
-    "Deletes a token that `login` created",
+    "Deletes a token created by `login`",
     _logout,
     (*SERVER_FLAGS, FORMAT),
-    "Select it with -token-file.",
+    "Specify the token with -token-file.",
     examples=("-token-file=app.token",),
 )
 
@@ -150,15 +152,15 @@ AUTH_METHOD: Final = Resource(
     flags=(
         Flag("name", help="Name of the auth method."),
         DESCRIPTION,
-        Flag("display-name", help="Name for user interfaces."),
-        Flag("max-token-ttl", FlagType.DURATION, "Lifetime of the tokens that the auth method creates."),
-        Flag("token-locality", help="Where the created tokens are valid: local for this datacenter, or global."),
-        Flag("config", help="Settings in JSON as text, @FILE, or - for stdin."),
+        Flag("display-name", help="Name to display in user interfaces."),
+        Flag("max-token-ttl", FlagType.DURATION, "Lifetime of tokens created by the auth method."),
+        Flag("token-locality", help="Scope of the created tokens: local (this datacenter only) or global."),
+        Flag("config", help="Auth method configuration in JSON, as a string, @FILE, or - for stdin."),
         Flag("kubernetes-host", help="Address of the Kubernetes API server."),
-        Flag("kubernetes-ca-cert", help="CA certificate of the Kubernetes API in PEM, as text, @FILE, or - for stdin."),
+        Flag("kubernetes-ca-cert", help="PEM-encoded CA certificate for the Kubernetes API, as a string, @FILE, or - for stdin."),
         Flag("kubernetes-service-account-jwt", help="Token for requests to the Kubernetes API."),
     ),
-    create_flags=(Flag("type", help="Type of the auth method: jwt, kubernetes or oidc."),),
+    create_flags=(Flag("type", help="Auth method type: jwt, kubernetes or oidc."),),
     fields={
         "Name": ("name", read_flag),
         "Type": ("type", read_flag),
@@ -180,13 +182,13 @@ BINDING_RULE: Final = Resource(
     create_example="-method=ci -bind-type=service -bind-name=web",
     flags=(
         DESCRIPTION,
-        Flag("selector", help="Expression that selects logins by their attributes. Default: all.", refuses_repeat=True),
-        Flag("bind-type", help="Type of the permission: service, node, role, policy or templated-policy."),
-        Flag("bind-name", help="Name of the permission. It may contain attributes, such as ${serviceaccount.name}."),
-        Flag("bind-vars", FlagType.PAIRS, "Variable of a policy template, such as name=${value.team}. May be repeated."),
+        Flag("selector", help="Expression to match against a login's identity attributes. Default: all.", refuses_repeat=True),
+        Flag("bind-type", help="Type of binding: service, node, role, policy or templated-policy."),
+        Flag("bind-name", help="Name to bind to. It can interpolate attributes, such as ${serviceaccount.name}."),
+        Flag("bind-vars", FlagType.PAIRS, "Policy template variable, such as name=${value.team}. May be repeated."),
     ),
     create_flags=(Flag("method", help="Name of the auth method."),),
-    list_flags=(Flag("method", help="Lists only the rules of this auth method."),),
+    list_flags=(Flag("method", help="List only the rules for this auth method."),),
     fields={
         "AuthMethod": ("method", read_flag),
         "Description": ("description", read_flag),

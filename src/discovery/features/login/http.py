@@ -46,7 +46,7 @@ _callback_body: Final = Decoder(CallbackParams)
 # --- Auth methods --------------------------------------------------------------------------------------------------
 
 
-@documented("Lists the auth methods, without their configuration.", params=READ, reply=list[AuthMethodStub])
+@documented("Lists auth methods, without their configuration.", params=READ, reply=list[AuthMethodStub])
 @requires_acl
 async def list_methods(context: RequestContext) -> Reply:
     reply = await context.call(ACL_AUTH_METHOD_LIST, AuthMethodListRequest(**context.query_options()))
@@ -55,14 +55,14 @@ async def list_methods(context: RequestContext) -> Reply:
 
 _methods: Final = AclObjects(a.AuthMethod, "auth_method", "{name}", key="name")
 read_method = _methods.reader("Reads an auth method.", ACL_AUTH_METHOD_READ)
-create_method = _methods.creator("Creates or replaces an auth method.", ACL_AUTH_METHOD_SET)
-update_method = _methods.updater("Replaces an auth method.", ACL_AUTH_METHOD_SET)
-delete_method = _methods.deleter("Deletes an auth method with its binding rules and tokens.", ACL_AUTH_METHOD_DELETE)
+create_method = _methods.creator("Creates or updates an auth method.", ACL_AUTH_METHOD_SET)
+update_method = _methods.updater("Updates an auth method.", ACL_AUTH_METHOD_SET)
+delete_method = _methods.deleter("Deletes an auth method and its binding rules and tokens.", ACL_AUTH_METHOD_DELETE)
 
 # --- Binding rules -------------------------------------------------------------------------------------------------
 
 
-@documented("Lists the binding rules.", params=(*READ, "authmethod"), reply=list[a.BindingRule])
+@documented("Lists binding rules.", params=(*READ, "authmethod"), reply=list[a.BindingRule])
 @requires_acl
 async def list_rules(context: RequestContext) -> Reply:
     request = BindingRuleListRequest(auth_method=context.params.get("authmethod"), **context.query_options())
@@ -73,13 +73,13 @@ async def list_rules(context: RequestContext) -> Reply:
 _rules: Final = AclObjects(a.BindingRule, "binding_rule", "{rule}")
 read_rule = _rules.reader("Reads a binding rule.", ACL_BINDING_RULE_READ)
 create_rule = _rules.creator("Creates a binding rule.", ACL_BINDING_RULE_SET)
-update_rule = _rules.updater("Replaces a binding rule.", ACL_BINDING_RULE_SET)
+update_rule = _rules.updater("Updates a binding rule.", ACL_BINDING_RULE_SET)
 delete_rule = _rules.deleter("Deletes a binding rule.", ACL_BINDING_RULE_DELETE)
 
 # --- Login and logout ----------------------------------------------------------------------------------------------
 
 
-@documented("Creates a token for credentials of an external system.", params=COMMON, body=LoginParams, reply=a.AclToken)
+@documented("Logs in by exchanging external credentials for a token.", params=COMMON, body=LoginParams, reply=a.AclToken)
 @requires_acl
 async def log_in(context: RequestContext) -> Reply:
     """Log in. The token of the request, if there is one, has no effect."""
@@ -88,7 +88,7 @@ async def log_in(context: RequestContext) -> Reply:
     return context.json_reply(await context.call(ACL_LOGIN, request))
 
 
-@documented("Deletes the token of the request, which a login has created.", params=COMMON, reply=bool)
+@documented("Logs out by deleting the request's token, which must come from a login.", params=COMMON, reply=bool)
 @requires_acl
 async def log_out(context: RequestContext) -> Reply:
     await context.call(ACL_LOGOUT, LogoutRequest(**context.request_fields()))
@@ -98,14 +98,14 @@ async def log_out(context: RequestContext) -> Reply:
 # --- OpenID Connect ------------------------------------------------------------------------------------------------
 
 
-@documented("Lists the names of the auth methods of the type oidc. It needs no token.", params=READ, reply=list[OidcMethod])
+@documented("Lists OIDC auth methods. No token is required.", params=READ, reply=list[OidcMethod])
 @requires_acl
 async def list_oidc_methods(context: RequestContext) -> Reply:
     reply = await context.call(OIDC_LIST, AuthMethodListRequest(**context.query_options()))
     return await context.query_reply(reply.methods, reply)
 
 
-@documented("Begins a login, and returns its URL at the identity provider.", params=COMMON, body=AuthUrlParams, reply=AuthUrl)
+@documented("Starts an OIDC login and returns the authorization URL.", params=COMMON, body=AuthUrlParams, reply=AuthUrl)
 @requires_acl
 async def begin_oidc_login(context: RequestContext) -> Reply:
     params = await context.decode_body(_auth_url_body, "Failed to decode request body: ")
@@ -116,7 +116,7 @@ async def begin_oidc_login(context: RequestContext) -> Reply:
     return context.json_reply(await context.call(OIDC_AUTH_URL, request))
 
 
-@documented("Creates a token for the code of an identity provider.", params=COMMON, body=CallbackParams, reply=a.AclToken)
+@documented("Exchanges an OIDC authorization code for a token.", params=COMMON, body=CallbackParams, reply=a.AclToken)
 @requires_acl
 async def finish_oidc_login(context: RequestContext) -> Reply:
     params = await context.decode_body(_callback_body, "Failed to decode request body: ")

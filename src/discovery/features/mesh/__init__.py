@@ -52,7 +52,7 @@ FEATURE: Final = Feature(
     extra="mesh",
     cli={
         "config": "Manages central config entries",
-        "connect": "Runs proxies of the service mesh and manages its CA",
+        "connect": "Runs service mesh proxies and manages the mesh CA",
         "intention": "Manages intentions, which allow or deny connections between services",
     },
     commands=(

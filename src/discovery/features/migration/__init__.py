@@ -9,7 +9,7 @@ CONSUL_FORMAT: Final = SnapshotFormat("Consul", f"{__name__}.snapshot.conversion
 FEATURE: Final = Feature(
     package=__name__,
     cli={
-        "migrate": "Moves a running cluster to discovery",
+        "migrate": "Migrates a running cluster to discovery",
         "snapshot export": "Converts a snapshot so that Consul can restore it",
     },
     snapshot_format=CONSUL_FORMAT,

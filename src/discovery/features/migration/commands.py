@@ -77,18 +77,19 @@ def _count(chunks: Iterable[bytes], progress: Progress) -> Iterator[bytes]:
 def _list_shared_flags(program: str) -> tuple[Flag, ...]:
     stop_example = f"ssh {{host}} systemctl stop {program.lower()}"
     return (
-        Flag("dry-run", FlagType.BOOL, "Whether to only check the configuration and show what would be migrated."),
-        Flag("yes", FlagType.BOOL, f"Whether to skip the confirmation before {program} is stopped."),
+        Flag("dry-run", FlagType.BOOL, "Only check the configuration and show what would be migrated."),
+        Flag("yes", FlagType.BOOL, f"Skip the confirmation prompt before {program} is stopped."),
         Flag(
             "stop-command",
             help=f"Shell command that stops the {program} server {{name}}, such as `{stop_example}`. "
-            "Default: you stop each server when this command tells you to.",
+            "Default: you are prompted to stop each server manually.",
         ),
-        Flag("start-command", help=f"Shell command that starts a stopped {program} server if the migration is undone."),
+        Flag("start-command", help=f"Shell command that starts a stopped {program} server if the migration is rolled back."),
         Flag(
             "temporary-port",
             FlagType.UINT,
-            f"First of the ports between the new servers while {program} occupies theirs. Default: 8310.",
+            f"First of the temporary ports that the new servers use to communicate while {program} still holds the usual "
+            "ports. Default: 8310.",
             default=8310,
         ),
         *SERVER_FLAGS.values(),
@@ -97,43 +98,47 @@ def _list_shared_flags(program: str) -> tuple[Flag, ...]:
 
 _CONSUL: Final = Action(
     "migrate consul [options]",
-    "Replaces the servers of a running Consul cluster",
+    "Replaces the servers in a running Consul cluster",
     partial(_migrate, "consul"),
     (
         *AGENT_FLAGS,
-        Flag("accept-losses", FlagType.BOOL, "Whether to continue even though the listed data cannot be migrated."),
-        Flag("accept-broken-agents", FlagType.BOOL, "Whether to continue even though the listed agents may stop working."),
-        Flag("writers-stopped", FlagType.BOOL, "Whether all writers to Consul are stopped. Required for a single server."),
+        Flag("accept-losses", FlagType.BOOL, "Continue even though the listed data cannot be migrated."),
+        Flag("accept-broken-agents", FlagType.BOOL, "Continue even though the listed agents may stop working."),
+        Flag(
+            "writers-stopped",
+            FlagType.BOOL,
+            "Confirm that all clients have stopped writing to Consul. Required for a single server.",
+        ),
         *_list_shared_flags("Consul"),
     ),
-    "Run it once for each new server, with the flags of `agent` and an empty data directory. -http-addr and -token are "
-    "those of Consul. The command starts the server, copies all data and tells you each step. Ctrl-C undoes it until the "
-    "last Consul server has stopped. Client agents continue to run.",
+    "Run it once for each new server, with the `agent` flags and an empty data directory. -http-addr and -token refer to the "
+    "Consul cluster. The command starts the server, copies all data and guides you through each step. Until the last Consul "
+    "server has stopped, Ctrl-C rolls back the migration. Client agents keep running.",
     examples=("-dry-run -config-dir=/etc/consul.d -data-dir=/var/lib/discovery",),
 )
 _ETCD: Final = Action(
     "migrate etcd [options] [-- ETCD_FLAGS]",
-    "Replaces the members of a running etcd cluster",
+    "Replaces the members in a running etcd cluster",
     partial(_migrate, "etcd"),
     (
-        Flag("manifest", help="File with etcd's pod, such as /etc/kubernetes/manifests/etcd.yaml, from which to take its flags."),
-        Flag("endpoints", help="Client URLs of etcd, separated by commas. Default: those of the new server."),
+        Flag("manifest", help="Pod manifest to read etcd's flags from, such as /etc/kubernetes/manifests/etcd.yaml."),
+        Flag("endpoints", help="Comma-separated etcd client URLs. Default: the new server's client URLs."),
         Flag("cacert", help="CA file for etcd's certificates. Default: trusted-ca-file."),
-        Flag("cert", help="File with a client certificate for etcd. Default: cert-file."),
-        Flag("key", help="File with the key of -cert."),
+        Flag("cert", help="File containing a client certificate for etcd. Default: cert-file."),
+        Flag("key", help="File containing the private key for -cert."),
         Flag("user", help="etcd user with the root role, as `NAME` or `NAME:PASSWORD`."),
         *_list_shared_flags("etcd"),
     ),
-    "Run it once for each member, with that member's flags and ETCD_* variables, with -manifest, or with the flags of `agent`. "
-    "The variables of etcdctl apply too. The command starts the server, copies all data and tells you each step. If "
-    "-stop-command has neither {name} nor {host}, each run stops and starts only its own member. Ctrl-C undoes the migration "
-    "until the last member has stopped.",
+    "Run it once for each member, with that member's flags and ETCD_* variables, with -manifest, or with the `agent` flags. "
+    "etcdctl's environment variables also apply. The command starts the server, copies all data and guides you through each "
+    "step. If -stop-command contains neither {name} nor {host}, each run stops and starts only its own member. Until the last "
+    "member has stopped, Ctrl-C rolls back the migration.",
     own_arguments=0,
     examples=("-dry-run -manifest=/etc/kubernetes/manifests/etcd.yaml",),
 )
 MIGRATE: Final = Group(
     "migrate",
-    "Moves a running cluster to discovery",
+    "Migrates a running cluster to discovery",
     {"consul": _CONSUL, "etcd": _ETCD},
     examples=(
         "migrate consul -config-dir=/etc/consul.d -data-dir=/var/lib/discovery",
@@ -147,10 +152,10 @@ EXPORT: Final = Action(
     _export,
     (
         Flag("format", help="Product that will restore FILE.", default="consul", metavar="consul"),
-        Flag("release", help="Release of the Consul servers, such as 1.16.4. Required.", metavar="version"),
-        Flag("accept-losses", FlagType.BOOL, "Whether to write FILE even though Consul cannot hold the listed data."),
+        Flag("release", help="Consul version that the servers run, such as 1.16.4. Required.", metavar="version"),
+        Flag("accept-losses", FlagType.BOOL, "Write FILE even though Consul does not support the listed data."),
     ),
-    "SNAPSHOT is a file of `snapshot save`, or a scheduled backup. No agent is needed. FILE contains all tokens and the key of "
-    "the CA.",
+    "SNAPSHOT is a file created by `snapshot save` or a scheduled backup. No agent is needed. FILE contains all tokens and the "
+    "CA's private key.",
     examples=("-format=consul -release=1.16.4 backup.snap for-consul.snap",),
 )

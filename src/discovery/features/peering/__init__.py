@@ -30,7 +30,7 @@ FEATURE: Final = Feature(
     paths=("/v1/peering", "/v1/internal/ui/exported-services"),
     metrics=(HEALTHY, EXPORTED_SERVICES, SILENCE),
     cli={
-        "peering": "Connects this cluster with others, so that they can share services",
+        "peering": "Manages peerings, which let clusters share services",
         "services export": "Shares a service with peered clusters",
     },
     commands=schema.COMMANDS,

@@ -121,16 +121,16 @@ def _export(args: Arguments) -> None:
 
 
 _COMMON: Final = (*SERVER_FLAGS, FORMAT)
-_NAME: Final = Flag("name", help="Name that this cluster uses for the other one.")
-_META: Final = Flag("meta", FlagType.PAIRS, "Metadata of the peering. May be repeated.")
+_NAME: Final = Flag("name", help="Local name for the peer cluster.")
+_META: Final = Flag("meta", FlagType.PAIRS, "Metadata to set on the peering. May be repeated.")
 
 PEERING: Final = Group(
     "peering",
-    "Connects this cluster with others, so that they can share services",
+    "Manages peerings, which let clusters share services",
     {
         "generate-token": Action(
             "peering generate-token [options] -name=NAME",
-            "Creates a token with which another cluster peers with this one",
+            "Generates a token that another cluster can use to peer with this one",
             _generate_token,
             (
                 *_COMMON,
@@ -138,29 +138,34 @@ PEERING: Final = Group(
                 _META,
                 Flag(
                     "server-external-addresses",
-                    help="Addresses (host:port), separated by commas, that the other cluster dials instead of the servers' own.",
+                    help="Comma-separated host:port addresses for the other cluster to dial instead of the server addresses.",
                 ),
             ),
-            "The token is a secret, and works once. A new token for the same name replaces it.",
+            "The token is a secret and can be used only once. Generating a new token for the same name replaces it.",
             examples=("-name=west",),
         ),
         "establish": Action(
             "peering establish [options] -name=NAME -peering-token=TOKEN",
-            "Peers with the cluster that has created a token",
+            "Establishes a peering using another cluster's peering token",
             _establish,
-            (*_COMMON, _NAME, _META, Flag("peering-token", help="Output of `peering generate-token` in the other cluster.")),
+            (
+                *_COMMON,
+                _NAME,
+                _META,
+                Flag("peering-token", help="Token from running `peering generate-token` on the other cluster."),
+            ),
             examples=("-name=east -peering-token=eyJDQSI6",),
         ),
         "read": Action(
             "peering read [options] -name=NAME", "Shows a peering", _read, (*_COMMON, _NAME), examples=("-name=west",)
         ),
-        "list": Action("peering list [options]", "Lists the peerings", _list, _COMMON, examples=("-format=json",)),
+        "list": Action("peering list [options]", "Lists all peerings", _list, _COMMON, examples=("-format=json",)),
         "delete": Action(
             "peering delete [options] -name=NAME",
             "Deletes a peering",
             _delete,
             (*_COMMON, _NAME),
-            "Both clusters remove the services that they have imported from each other.",
+            "Both clusters remove the services they imported from each other.",
             examples=("-name=west",),
         ),
     },
@@ -173,8 +178,8 @@ EXPORT: Final = Action(
     (
         *_COMMON,
         Flag("name", help="Name of the service, or * for all services."),
-        Flag("consumer-peers", help="Names of the peers, separated by commas."),
+        Flag("consumer-peers", help="Comma-separated peer names."),
     ),
-    "It adds the peers to the config entry exported-services. Edit that entry to end an export.",
+    "It adds the peers to the exported-services config entry. To stop exporting the service, edit that entry.",
     examples=("-name=api -consumer-peers=west",),
 )

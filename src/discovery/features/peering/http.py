@@ -46,7 +46,10 @@ _NO_NAME: Final = "Must specify a name to fetch."
 
 
 @documented(
-    "Creates a token with which another cluster peers with this one.", params=COMMON, body=TokenParams, reply=s.TokenReply
+    "Generates a peering token that another cluster can use to peer with this one.",
+    params=COMMON,
+    body=TokenParams,
+    reply=s.TokenReply,
 )
 async def generate_token(context: RequestContext) -> Reply:
     body = await context.decode_body(_token_body, _DECODING_FAILED)
@@ -65,7 +68,12 @@ async def generate_token(context: RequestContext) -> Reply:
     return context.json_reply(await context.call(s.PEERING_GENERATE_TOKEN, request))
 
 
-@documented("Peers with the cluster that has created a token.", params=COMMON, body=EstablishParams, reply=dict[str, str])
+@documented(
+    "Establishes a peering with the cluster that generated the peering token.",
+    params=COMMON,
+    body=EstablishParams,
+    reply=dict[str, str],
+)
 async def establish(context: RequestContext) -> Reply:
     body = await context.decode_body(_establish_body, _DECODING_FAILED)
     for name, value in (("PeerName", body.peer_name), ("PeeringToken", body.peering_token)):
@@ -88,19 +96,19 @@ async def read_peering(context: RequestContext) -> Reply:
     return await context.query_reply(reply.peerings[0], reply)
 
 
-@documented("Deletes a peering and the services that it has imported.", subpath="{name}", params=COMMON)
+@documented("Deletes a peering and its imported services.", subpath="{name}", params=COMMON)
 async def delete_peering(context: RequestContext) -> Reply:
     await context.call(s.PEERING_DELETE, s.DeletionRequest(name=context.require_subpath(_NO_NAME), **context.request_fields()))
     return Reply(200)
 
 
-@documented("Lists the peerings.", params=READ, reply=list[s.Peering])
+@documented("Lists peerings.", params=READ, reply=list[s.Peering])
 async def list_peerings(context: RequestContext) -> Reply:
     reply = await context.call(s.PEERING_LIST, s.PeeringQuery(**context.query_options()))
     return await context.query_reply(reply.peerings, reply)
 
 
-@documented("Lists the services that are exported to a peer.", params=(*READ, "peer"), reply=list[ExportedName])
+@documented("Lists the services exported to a peer.", params=(*READ, "peer"), reply=list[ExportedName])
 async def list_exports(context: RequestContext) -> Reply:
     if not (peer := context.params.get("peer")):
         raise InvalidRequest("must provide PeerName: add the parameter ?peer")

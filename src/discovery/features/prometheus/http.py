@@ -37,7 +37,7 @@ class TargetGroup(msgspec.Struct, frozen=True, gc=False):
 
 
 @documented(
-    "Lists the instances of all services as targets for Prometheus.",
+    "Lists all service instances as Prometheus scrape targets.",
     params=(*CATALOG, "services", "tag", "passing", "filter", "node-meta"),
     reply=list[TargetGroup],
 )

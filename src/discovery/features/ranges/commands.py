@@ -260,7 +260,7 @@ def _recover(args: Arguments) -> None:
 
 def _select_ranges(args: Arguments, client: Client) -> list[RangeStatus]:
     """Return the range selected by `-id`, or all ranges without quorum. First wait for replicas that are still starting."""
-    with Progress("Waiting for replicas that are starting") as progress:
+    with Progress("Checking the ranges") as progress:
         while True:
             ranges = _read_list(client).ranges
             rows = [row for row in ranges if (row.recovery if args.flag("all") else row.id == args.number("id"))]
@@ -299,18 +299,20 @@ def _confirm(args: Arguments) -> None:
 
 
 _FLAGS: Final = (*(flag for flag in SERVER_FLAGS if flag.name != "stale"), FORMAT)
-_DETACH: Final = Flag("detach", FlagType.BOOL, "Whether to return immediately, while the servers continue in the background.")
+_DETACH: Final = Flag("detach", FlagType.BOOL, "Return immediately while the servers continue in the background.")
 _REPLICAS: Final = Flag(
     "replicas", FlagType.UINT, "Number of servers that store the keys. Three tolerate one failure, and five tolerate two."
 )
 _MAX_SIZE: Final = Flag(
     "max-size",
-    help="Size of keys and values, such as 8GiB, above which writes that add data fail. 0 means no limit.",
+    help="Maximum total size of keys and values, such as 8GiB. Above this size, writes that add data fail. 0 means no limit.",
     metavar="size",
 )
 _SPLIT_SIZE: Final = Flag("split-size", help="Size above which a range is split. The default is 64MiB.", metavar="size")
 _DEPTH: Final = Flag(
-    "depth", FlagType.UINT, "Number of path segments after the prefix that name a key group. With 0, the range is never split."
+    "depth",
+    FlagType.UINT,
+    "Number of path segments after the prefix that identify a key group. With 0, the range is never split.",
 )
 
 RANGE: Final = Group(
@@ -326,35 +328,40 @@ RANGE: Final = Group(
             "groups. Once you have created a range, you cannot roll back to a release without ranges.",
             examples=("-max-size=8GiB vault/",),
         ),
-        "list": Action("range list [options]", "Lists the ranges with their replicas and state", _list, _FLAGS),
+        "list": Action("range list [options]", "Lists the ranges with their replicas and status", _list, _FLAGS),
         "update": Action(
             "range update [options] PREFIX",
-            "Updates the settings of a ranged prefix",
+            "Updates a ranged prefix's settings",
             _update,
             (*_FLAGS, _REPLICAS, _MAX_SIZE, _SPLIT_SIZE),
             examples=("-replicas=5 vault/",),
         ),
         "delete": Action(
             "range delete [options] PREFIX",
-            "Moves the keys of a ranged prefix back into the main group",
+            "Moves the keys under a ranged prefix back into the main group",
             _delete,
             (*_FLAGS, _DETACH),
-            "No key is deleted. Every server needs enough memory for them.",
+            "No keys are deleted. Every server needs enough memory to hold them.",
             examples=("vault/",),
         ),
         "split": Action(
             "range split [options] KEY",
             "Splits a range at a key group, for example to spread its writes",
             _split,
-            (*_FLAGS, _DETACH, Flag("cancel", FlagType.BOOL, "Whether to allow a merge there again.", excludes=("detach",))),
-            "KEY is the name of a key group, such as tenants/big/ under a prefix with -depth=1. The ranges are not merged again.",
+            (
+                *_FLAGS,
+                _DETACH,
+                Flag("cancel", FlagType.BOOL, "Allow the ranges to be merged at this key again.", excludes=("detach",)),
+            ),
+            "KEY is the name of a key group, such as tenants/big/ under a prefix with -depth=1. The resulting ranges are not "
+            "merged automatically.",
             examples=("app/m",),
         ),
         "drain": Action(
             "range drain [options] SERVER",
-            "Moves all replicas away from a server",
+            "Moves all replicas off a server",
             _drain,
-            (*_FLAGS, _DETACH, Flag("cancel", FlagType.BOOL, "Whether to allow replicas there again.", excludes=("detach",))),
+            (*_FLAGS, _DETACH, Flag("cancel", FlagType.BOOL, "Allow replicas on the server again.", excludes=("detach",))),
             "SERVER is a name or a node ID.",
             examples=("host3",),
         ),
@@ -364,14 +371,14 @@ RANGE: Final = Group(
             _recover,
             (
                 *_FLAGS,
-                Flag("id", FlagType.UINT, "ID of one range."),
-                Flag("all", FlagType.BOOL, "Whether to recover all ranges that have no quorum.", excludes=("id",)),
-                Flag("dry-run", FlagType.BOOL, "Whether to show the plan without changing anything."),
-                Flag(_CONFIRMATION, FlagType.BOOL, "Whether to skip the confirmation."),
+                Flag("id", FlagType.UINT, "ID of the range to recover."),
+                Flag("all", FlagType.BOOL, "Recover all ranges that have lost quorum.", excludes=("id",)),
+                Flag("dry-run", FlagType.BOOL, "Show the plan without changing anything."),
+                Flag(_CONFIRMATION, FlagType.BOOL, "Skip the confirmation prompt."),
                 _DETACH,
             ),
-            "Acknowledged writes may be lost. If the failed servers can return, start them instead. The main group must have a "
-            'leader: if it has lost quorum too, run "operator recover" first.',
+            "Acknowledged writes may be lost. If you can bring the failed servers back, do that instead. The main group must "
+            'have a leader: if it has lost quorum too, run "operator recover" first.',
             examples=("-all -dry-run",),
         ),
     },

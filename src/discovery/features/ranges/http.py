@@ -34,7 +34,9 @@ class PrefixSettings(Record, frozen=True, kw_only=True):
 _settings_body: Final = Decoder(PrefixSettings)
 
 
-@documented("Lists the ranged prefixes, and the ranges with their replicas and health.", params=COMMON, reply=control.RangeList)
+@documented(
+    "Lists ranged prefixes and ranges, including each range's replicas and health.", params=COMMON, reply=control.RangeList
+)
 async def list_ranges(context: RequestContext) -> Reply:
     return context.json_reply(await context.call(control.RANGE_LIST, DCSpecificRequest(**context.request_fields())))
 
@@ -55,7 +57,7 @@ async def create_ranged_prefix(context: RequestContext) -> Reply:
     return DONE
 
 
-@documented("Updates the settings of a ranged prefix.", subpath="{prefix}", params=COMMON, body=PrefixSettings)
+@documented("Updates a ranged prefix's settings.", subpath="{prefix}", params=COMMON, body=PrefixSettings)
 async def update_ranged_prefix(context: RequestContext) -> Reply:
     prefix = context.require_subpath(_MISSING_PREFIX)
     settings = await context.decode_body(_settings_body)
@@ -79,7 +81,7 @@ async def delete_ranged_prefix(context: RequestContext) -> Reply:
     return DONE
 
 
-@documented("Starts splitting a range at a key group, and keeps that boundary.", subpath="{key}", params=COMMON)
+@documented("Starts splitting a range at a key group and pins that boundary.", subpath="{key}", params=COMMON)
 async def split_range(context: RequestContext) -> Reply:
     return await _set_boundary(context, cancel=False)
 
@@ -96,7 +98,7 @@ async def _set_boundary(context: RequestContext, *, cancel: bool) -> Reply:
 
 
 @documented(
-    "Starts moving all replicas away from a server, and lists those that remain.",
+    "Starts moving all replicas off a server and lists the ones still on it.",
     subpath="{node}",
     params=COMMON,
     reply=control.DrainReply,
@@ -105,7 +107,7 @@ async def drain_server(context: RequestContext) -> Reply:
     return await _set_draining(context, cancel=False)
 
 
-@documented("Allows replicas on a drained server again.", subpath="{node}", params=COMMON, reply=control.DrainReply)
+@documented("Allows a drained server to host replicas again.", subpath="{node}", params=COMMON, reply=control.DrainReply)
 async def cancel_server_drain(context: RequestContext) -> Reply:
     return await _set_draining(context, cancel=True)
 
@@ -116,7 +118,7 @@ async def _set_draining(context: RequestContext, *, cancel: bool) -> Reply:
 
 
 @documented(
-    "Recovers ranges from a surviving replica after quorum loss. Separate several IDs with commas. Writes may be lost.",
+    "Recovers ranges from a surviving replica after quorum loss. Separate multiple IDs with commas. Writes may be lost.",
     subpath="{id}",
     params=COMMON,
     reply=control.RecoverReply,

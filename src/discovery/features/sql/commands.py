@@ -33,7 +33,7 @@ SQL: Final = Action(
     (
         *SERVER_FLAGS,
         Flag("format", help='Output format. "pretty" is the same as "table".', default="table", metavar="table|pretty|json|csv"),
-        Flag("kv-prefix", help="Prefix of the keys in the table kv. Default: all keys."),
+        Flag("kv-prefix", help="Limit the kv table to keys under this prefix. Default: all keys."),
     ),
     "STATEMENT is a SELECT statement in PostgreSQL's dialect, @FILE, or - for stdin. To list the tables and columns, run"
     ' "SELECT table_name, column_name, data_type FROM information_schema.columns".',

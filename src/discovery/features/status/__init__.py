@@ -39,5 +39,5 @@ FEATURE: Final = Feature(
         ),
     ),
     capabilities=(schema.UI,),
-    cli={"status": "Shows what is down, since when, and why"},
+    cli={"status": "Shows what is down, for how long, and why"},
 )

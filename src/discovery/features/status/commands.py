@@ -47,7 +47,7 @@ def _show_status(args: Arguments) -> int:
     if len(args.positional) > 1:
         raise CommandError(f"Too many arguments (expected 0 or 1, got {len(args.positional)})")
     if "" in args.positional:
-        raise CommandError("The name of the service is empty")
+        raise CommandError("The service name is empty")
     read = partial(_read_dns_report, client, args.positional[0]) if args.positional else partial(_read_report, client)
     format_report = _format_dns_report if args.positional else _format_report
     if args.flag("watch"):
@@ -80,18 +80,18 @@ def _read_dns_report(client: Client, name: str) -> _Json:
         reply: _Json = client.get(f"/v1/internal/ui/dns-status/{name}").json()
     except RequestError as error:
         is_old = isinstance(error, StatusError) and error.status == 404
-        reason = "The agent must be a release of discovery after 0.3." if is_old else _describe_failure(error)
-        return {"Status": _UNKNOWN, "Summary": f"It is unknown whether {name} is in DNS. {reason}"}
+        reason = "The agent must run a discovery version newer than 0.3." if is_old else _describe_failure(error)
+        return {"Status": _UNKNOWN, "Summary": f"Cannot tell whether {name} is in DNS. {reason}"}
     if reply["Returned"]:
         return {"Status": _WELL, "Summary": _describe_presence(name, reply), **reply}
     first = reply["Obstacles"][0]
     reason = first["Reason"]
     step = first["NextStep"]
     if "Answers" not in reply and "." in name:
-        reason = "Before release 0.5, an agent examines only the name of a service, without tag and domain."
-        return {"Status": _UNKNOWN, "Summary": f"It is unknown whether {name} is in DNS. {reason}"}
+        reason = "Before release 0.5, agents can only check a plain service name, without a tag or domain."
+        return {"Status": _UNKNOWN, "Summary": f"Cannot tell whether {name} is in DNS. {reason}"}
     if first["Cause"] == "forwarded":
-        return {"Status": _UNKNOWN, "Summary": f"It is unknown whether {name} is in DNS, because {reason}: {step}.", **reply}
+        return {"Status": _UNKNOWN, "Summary": f"Cannot tell whether {name} is in DNS, because {reason}: {step}.", **reply}
     summary = f"{name} is not in DNS, because {reason}: {step}."
     if first["Cause"] in ("tag", "port"):
         summary = f"{name} is not in DNS. {reason[0].upper()}{reason[1:]}. {step[0].upper()}{step[1:]}."
@@ -116,7 +116,7 @@ def _read_callers(client: Client, report: _Json) -> _Json:
 def _describe_presence(name: str, reply: _Json) -> str:
     start = f"{name} is in DNS" if name == reply["DNSName"] else f"{name} is in DNS as {reply['DNSName']}"
     if answers := reply.get("Answers"):
-        return f"{start}, and leads to {format_names(answers)}."
+        return f"{start}, and resolves to {format_names(answers)}."
     source = f" of {reply['Source']}" if reply.get("Source") else ""
     return f"{start}, with {reply['Returned']} of {_count(reply['Instances'], 'instance', 'instances')}{source}."
 
@@ -124,10 +124,10 @@ def _describe_presence(name: str, reply: _Json) -> str:
 def _format_dns_report(report: _Json) -> str:
     obstacles = report.get("Obstacles", [])
     further = obstacles if report["Status"] == _WELL else [each for each in obstacles if each != obstacles[0]]
-    lines = [f"Left out: {each['Reason']}: {each['NextStep']}." for each in further]
+    lines = [f"Excluded: {each['Reason']}: {each['NextStep']}." for each in further]
     if (unlisted := report.get("Instances", 0) - report.get("Returned", 0) - len(obstacles)) > 0:
-        lines.append(f"Left out: {_count(unlisted, 'further instance', 'further instances')}.")
-    lines += [f"Not examined: {each}" for each in report.get("NotExamined", [])]
+        lines.append(f"Excluded: {_count(unlisted, 'more instance', 'more instances')}.")
+    lines += [f"Not checked: {each}" for each in report.get("NotExamined", [])]
     if "Callers" in report:
         lines.append(f"Callers: {report['Callers']['Summary']}")
     headline = colourize(escape_unprintable(report["Summary"]), _COLOURS[report["Status"]], sys.stdout)
@@ -158,7 +158,7 @@ def _read_report(client: Client) -> _Json:
         unknown.append(_describe_failure(error))
     if health.get("IsPartial"):
         unknown.append(
-            'The token may not read all services and nodes. Use one with "read" for service_prefix "" and node_prefix "".'
+            'The token cannot read all services and nodes. Use one with "read" for service_prefix "" and node_prefix "".'
         )
     rows = health.get("Services", [])
     services = sorted((_describe_service(row) for row in rows if "Problem" in row), key=_rank_service)
@@ -213,10 +213,10 @@ def _read_failing_peers(client: Client) -> list[_Json]:
 
 def _describe_failure(error: RequestError) -> str:
     if isinstance(error, StatusError) and error.status == 404:
-        return "The agent does not have the summary of services. It must be a release of discovery after 0.2."
+        return "The agent does not support service summaries. It must run a discovery version newer than 0.2."
     if isinstance(error, StatusError) and error.kind in (ErrorKind.NO_SERVERS, ErrorKind.SERVER_UNREACHABLE):
-        return f'The agent cannot reach a server: {error.text}. Run "discovery doctor" on its machine, and on a server.'
-    return f"The state cannot be read: {error}"
+        return f'The agent cannot reach a server: {error.text}. Run "discovery doctor" on its host and on a server.'
+    return f"Cannot read the status: {error}"
 
 
 def _read_cluster(client: Client, leader: str) -> _Json:
@@ -296,7 +296,7 @@ def _format_report(report: _Json) -> str:
 def _list_sentences(report: _Json) -> Iterator[str]:
     down, degraded = ([each["Name"] for each in report["Services"] if each["Status"] == impact] for impact in (DOWN, DEGRADED))
     if report["Unknown"]:
-        yield "The state is unknown."
+        yield "The status is unknown."
     if down:
         yield f"{format_names(down)} {'is' if len(down) == 1 else 'are'} down."
     if closed := sorted({each["Name"] for each in report["ClosedProxies"]}):
@@ -309,20 +309,18 @@ def _list_sentences(report: _Json) -> Iterator[str]:
     if others := len(report["FailedNodes"]) - failed:
         yield f"{_count(others, 'node has', 'nodes have')} a critical check."
     if peers := [each["Name"] for each in report["FailingPeers"]]:
-        yield f"Services that are shared with {format_names(peers)} may be out of date."
+        yield f"Services shared with {format_names(peers)} may be out of date."
     if not (report["Unknown"] or down or degraded or closed):
         yield f"No service is down or degraded ({report['TotalServices']} registered)."
 
 
 def _format_cluster(cluster: _Json) -> str:
     if cluster["Servers"] is None:
-        return f"Cluster: {cluster['Leader']} leads. The health of the servers needs operator:read."
+        return f"Leader: {cluster['Leader']}. Server health requires operator:read."
     unhealthy = cluster["UnhealthyServers"]
     total = cluster["Servers"]
     servers = f"{total - len(unhealthy)} of {total}" + (f" (not {format_names(unhealthy)})" if unhealthy else "")
-    return (
-        f"Cluster: {cluster['Leader']} leads. Healthy servers: {servers}. Servers that may fail: {cluster['FailureTolerance']}."
-    )
+    return f"Leader: {cluster['Leader']}. Healthy servers: {servers}. Failure tolerance: {cluster['FailureTolerance']}."
 
 
 def _format_cause(service: _Json) -> str:
@@ -335,7 +333,7 @@ def _format_cause(service: _Json) -> str:
 
 def _format_reason(check: _Json) -> str:
     if check["CheckID"] == SERF_CHECK_ID:
-        return "does not answer"
+        return "unreachable"
     line: str = check.get("Output", "").strip().partition("\n")[0].rstrip()
     if len(line) > _MAX_REASON_CHARACTERS:
         return f"{line[:_MAX_REASON_CHARACTERS]}..."
@@ -355,7 +353,7 @@ def _count(number: int, one: str, many: str) -> str:
 
 STATUS: Final = Action(
     "status [options] [NAME]",
-    "Shows what is down, since when, and why",
+    "Shows what is down, for how long, and why",
     _show_status,
     (
         *AGENT_FLAGS,
@@ -364,13 +362,14 @@ STATUS: Final = Action(
         Flag(
             "watch",
             FlagType.BOOL,
-            "Whether to keep running, and print the state whenever it changes. JSON output has one line per change.",
+            "Keep running and print the status whenever it changes. JSON output has one line per change.",
         ),
     ),
-    "A service is down if it has no healthy instance, and degraded if some are critical. The exit code is 2 if a service is "
-    "down or a proxy rejects all traffic, 3 if a service is degraded or a node, server or peering is unhealthy, and otherwise 0. "
-    "It is 1 if the state is unknown: after an error, without a leader, or if the token may not read all services and nodes. "
-    "NAME is a service or any DNS name. The command then says why it is not in the DNS of the agent, and what to do. The exit "
-    "code is then 0 if it is in DNS, 2 if it is not, and 1 if that is unknown. A further line names the recorded callers.",
+    "A service is down if it has no healthy instances, and degraded if some are critical. The exit code is 2 if a service is "
+    "down or a proxy rejects all traffic, 3 if a service is degraded or a node, server or peering is unhealthy, and 0 "
+    "otherwise. It is 1 if the status is unknown because of an error, because there is no leader, or because the token cannot "
+    "read all services and nodes. NAME is a service or any DNS name. With NAME, the command explains why the agent does not "
+    "resolve it and how to fix that. The exit code is then 0 if the name resolves, 2 if it does not, and 1 if that is unknown. "
+    "The output also lists any recorded callers.",
     examples=("", "web", "green.web.service.consul"),
 )

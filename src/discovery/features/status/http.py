@@ -75,7 +75,7 @@ class KeyMatchList(Record, frozen=True):
     truncated: bool
 
 
-@documented("Lists the services with the states of their instances.", params=(*READ, "since", "limit"), reply=ServiceHealthList)
+@documented("Lists services with a health summary of their instances.", params=(*READ, "since", "limit"), reply=ServiceHealthList)
 async def list_service_health(context: RequestContext) -> Reply:
     limit = _parse_limit(context) if context.params.get("limit") else None
     reply = await context.call(INTERNAL_SERVICE_HEALTH, _build_rows_request(context))
@@ -91,7 +91,7 @@ def _limit_rows(rows: list[schema.HealthRow], limit: int) -> tuple[list[schema.H
     return kept, OmittedRows(len(sizes), sum(sizes)) if sizes else None
 
 
-@documented("Lists the nodes with the states of their instances.", params=(*READ, "since"), reply=NodeHealthList)
+@documented("Lists nodes with a health summary of their service instances.", params=(*READ, "since"), reply=NodeHealthList)
 async def list_node_health(context: RequestContext) -> Reply:
     reply = await context.call(INTERNAL_NODE_HEALTH, _build_rows_request(context))
     return await context.query_reply(NodeHealthList(reply.index, reply.complete, reply.rows, reply.removed), reply)
@@ -102,7 +102,7 @@ def _build_rows_request(context: RequestContext) -> schema.HealthRowsRequest:
 
 
 @documented(
-    "Lists the latest changes with their times and former states.",
+    "Lists recent changes with their timestamps and previous statuses.",
     params=(*READ, "since", "limit", "kind", "prefix", "node", "service", "fold"),
     reply=RecentChangeList,
 )
@@ -118,7 +118,7 @@ async def list_changes(context: RequestContext) -> Reply:
     )
 
 
-@documented("Searches the names and values of keys.", params=(*COMMON, *CONSISTENCY, "q", "prefix", "limit"), reply=KeyMatchList)
+@documented("Searches key names and values.", params=(*COMMON, *CONSISTENCY, "q", "prefix", "limit"), reply=KeyMatchList)
 async def search_keys(context: RequestContext) -> Reply:
     text = context.params.get("q")
     prefix = context.params.get("prefix")
@@ -129,14 +129,18 @@ async def search_keys(context: RequestContext) -> Reply:
     return await context.query_reply(KeyMatchList(reply.matches, reply.truncated), reply)
 
 
-@documented("Lists the locked keys with their sessions.", params=(*COMMON, *CONSISTENCY), reply=dict[str, list[schema.HeldLock]])
+@documented(
+    "Lists locked keys and the sessions that hold them.", params=(*COMMON, *CONSISTENCY), reply=dict[str, list[schema.HeldLock]]
+)
 async def list_locks(context: RequestContext) -> Reply:
     reply = await context.call(KVS_LOCKS, QueryOptions(**context.query_options()))
     return await context.query_reply({"Locks": reply.locks}, reply)
 
 
 @documented(
-    "Returns whether the token may write anything, and the default of intentions.", params=COMMON, reply=schema.WriteAccess
+    "Returns the default intention policy and whether the token has any write permission.",
+    params=COMMON,
+    reply=schema.WriteAccess,
 )
 async def read_permissions(context: RequestContext) -> Reply:
     request = QueryOptions(allow_stale=True, **context.request_fields())
@@ -144,7 +148,7 @@ async def read_permissions(context: RequestContext) -> Reply:
 
 
 @documented(
-    "Lists the servers with their load, zones, certificates, backups and metrics of the last hour.",
+    "Lists servers with their load, zone, certificates, backup status and metrics for the last hour.",
     params=(*COMMON, "samples"),
     reply=schema.ServerReports,
 )
@@ -153,7 +157,7 @@ async def list_servers(context: RequestContext) -> Reply:
     return context.json_reply(await context.call(schema.INTERNAL_SERVER_REPORTS, request))
 
 
-@documented("Explains why a name is or is not in the DNS of the agent.", subpath="{name}", params=COMMON, reply=DnsStatus)
+@documented("Explains why a DNS name does or does not resolve on this agent.", subpath="{name}", params=COMMON, reply=DnsStatus)
 async def read_dns_status(context: RequestContext) -> Reply:
     return context.json_reply(await examine(context, context.require_subpath("Missing service name")))
 

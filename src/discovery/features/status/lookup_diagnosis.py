@@ -68,17 +68,17 @@ from .reads.checks import find_state, shorten_output
 _MAX_LISTED: Final = 20
 _MAX_OUTPUT_CHARACTERS: Final = 120
 _MAX_COMPARED_CHARACTERS: Final = 64
-_RUN_DOCTOR: Final = 'run "discovery doctor" on its machine'
+_RUN_DOCTOR: Final = 'run "discovery doctor" on its host'
 _REPAIR_CHECK: Final = {
-    HealthWriter.AGENT: "repair what it tests, or correct its definition",
+    HealthWriter.AGENT: "fix the service or the check",
     HealthWriter.EXTERNAL_CHECKS: (
-        "repair what it tests, or correct its definition. Its node has no agent, so it needs an agent with enable_external_checks"
+        "fix the service or the check. Its node has no agent, so it needs an agent with enable_external_checks"
     ),
     HealthWriter.KUBERNETES: (
-        'consul-k8s copies the readiness of the pod into it, so run "kubectl describe pod". '
-        "If the pod is ready or gone, read the log of consul-k8s"
+        'consul-k8s sets it from pod readiness, so run "kubectl describe pod". '
+        "If the pod is ready or gone, check the consul-k8s logs"
     ),
-    HealthWriter.CATALOG_CLIENT: "no agent runs it, so let the application that registered it write a new status to the catalog",
+    HealthWriter.CATALOG_CLIENT: "no agent runs it, so the application that registered it must update its status in the catalog",
 }
 
 
@@ -117,10 +117,8 @@ class Obstacle(Record, frozen=True):
     next_step: str
 
 
-_DNS_OFF: Final = Obstacle(Cause.DNS_OFF, "this agent does not serve DNS", "set ports.dns and restart it, or ask another agent")
-_OUTDATED: Final = Obstacle(
-    Cause.OUTDATED, "the lookup has failed or had other data than the catalog", "repeat this command, and read the agent's log"
-)
+_DNS_OFF: Final = Obstacle(Cause.DNS_OFF, "this agent does not serve DNS", "set ports.dns and restart it, or query another agent")
+_OUTDATED: Final = Obstacle(Cause.OUTDATED, "the lookup failed or did not match the catalog", "retry, and check the agent's log")
 
 
 class DnsStatus(Record, frozen=True):
@@ -233,7 +231,7 @@ class _Examination:
         except DiscoveryError as error:
             if not lacks_path(error):
                 raise
-            reason = f"the servers know no datacenter {self._datacenter}"
+            reason = f"the servers do not know the datacenter {self._datacenter}"
             found = _Findings([Obstacle(Cause.DATACENTER, reason, 'compare it with "discovery catalog datacenters"')])
             self._is_partial = False
         if found.hosts and not self._dns.addresses:
@@ -366,7 +364,7 @@ class _Examination:
             reason = "the token in the prepared query is unknown, deleted or expired"
             return _Findings([Obstacle(Cause.DNS_TOKEN, reason, "update the query with another Token, or with none")])
         if not own.service:
-            return _Findings([Obstacle(Cause.QUERY, "its template gives an empty service name", "correct the template")])
+            return _Findings([Obstacle(Cause.QUERY, "its template gives an empty service name", "fix the template")])
         self._peer = own.peer_name
         service = ServiceLookup(own.service, connect=query is not None and query.service.connect, peer=self._peer)
         # With its own token, DNS may fail over to another datacenter than the caller does.
@@ -385,7 +383,7 @@ class _Examination:
         if found.obstacles:
             return found
         reason = f"the prepared query finds no {'' if query else 'healthy '}instance of {own.service}{_describe_filters(query)}"
-        step = f'run "discovery status {shlex.quote(own.service)}", or correct the query'
+        step = f'run "discovery status {shlex.quote(own.service)}", or fix the query'
         return _Findings([Obstacle(Cause.QUERY, reason, step)])
 
     async def _read_query(self, request: PreparedQueryExecuteRequest) -> PreparedQuery | None:
@@ -469,7 +467,7 @@ class _Examination:
             )
             await self._context.call(methods.HEALTH_SERVICE_NODES, request)
         if isinstance(lookup, ReverseLookup) and self._dns.options.recursors:
-            reason = "this agent finds no name for the address, and asks its recursors"
+            reason = "this agent finds no name for the address, and forwards the query to its recursors"
             return _Findings([Obstacle(Cause.FORWARDED, reason, "look it up with dig")])
         if visible:
             errors = [each.error for each in results if each.error]
@@ -487,7 +485,7 @@ class _Examination:
         """Return the obstacle of a lookup without instances. Often the name is an ID or misspelled."""
         if lookup.connect or lookup.ingress:
             kind = "proxy or native instance" if lookup.connect else "ingress gateway"
-            step = 'compare the name with "discovery catalog services", and check the registrations of the mesh'
+            step = 'compare the name with "discovery catalog services", and check the mesh registrations'
             return Obstacle(Cause.NOT_REGISTERED, f"no {kind} is registered for {lookup.service}", step)
         whole = replace(lookup, tag="", port_name="")
         if whole != lookup and (others := await self._read_instances(whole, self._context.token)):
@@ -502,12 +500,12 @@ class _Examination:
             similar = difflib.get_close_matches(folded, [each for each in names if len(each) <= _MAX_COMPARED_CHARACTERS], n=1)
         cause = Cause.NOT_REGISTERED
         reason = "no instance with this name is registered"
-        step = 'compare the name with "discovery catalog services", and repeat this command on the machine of the service'
+        step = 'compare the name with "discovery catalog services", and rerun this command on the host that runs the service'
         if "." in folded:
             reason = f'it is not a valid name in the domain "{format_name(self._dns.zones.primary)}", and {reason}'
             if self._dns.options.recursors and _parse(folded):
                 cause = Cause.FORWARDED
-                reason = f"{reason}, so this agent asks its recursors"
+                reason = f"{reason}, so this agent forwards it to its recursors"
         elif lookup.tag or lookup.port_name:
             reason = f"no instance of {lookup.service} is registered"
         if similar:
@@ -541,7 +539,7 @@ class _Examination:
         return min(obstacles, key=lambda each: _STEPS[each.cause], default=None)
 
     def _create_unsynced(self, service_id: str, missing: str) -> Obstacle:
-        reason = f"{service_id} is registered at the agent {self._api.agent.node_name}, but the servers do not have {missing}"
+        reason = f"{service_id} is registered with the agent {self._api.agent.node_name}, but the servers do not have {missing}"
         step = "register it with a valid token that has service:write, or " if self._api.identities.enabled else ""
         return Obstacle(Cause.NOT_SYNCED, reason, step + _RUN_DOCTOR)
 
@@ -552,8 +550,8 @@ class _Examination:
             step = f"start its agent, or {_RUN_DOCTOR}"
             return Obstacle(Cause.NODE_FAILED, f"the node {node} of {service_id} has failed", step)
         if check.check_id == PING_CHECK_ID:
-            step = "check its machine and the network to it"
-            return Obstacle(Cause.NODE_FAILED, f"the external node {node} of {service_id} does not answer", step)
+            step = "check that the host is up and reachable"
+            return Obstacle(Cause.NODE_FAILED, f"the external node {node} of {service_id} is unreachable", step)
         if self._is_local and fold(node) == fold(self._api.agent.node_name):
             local = self._api.services.checks().get(check.check_id)
             if local and local.service_id == check.service_id == service_id and local.status == PASSING:
@@ -567,16 +565,16 @@ class _Examination:
             words += [f"-service={service_id}"] if check.service_id else []
             words += [] if self._is_local else [f"-datacenter={self._datacenter}"]
             cause = Cause.SERVICE_MAINTENANCE if check.service_id else Cause.NODE_MAINTENANCE
-            step = f'end it with "{shlex.join(words)}"'
+            step = f'turn it off with "{shlex.join(words)}"'
             if writer is not HealthWriter.AGENT:
                 step = f'its node has no agent, so remove the check "{check.check_id}" with /v1/catalog/deregister'
             return Obstacle(cause, f"{subject} is in maintenance{detail}", step)
         named = f'the check "{check.check_id}" of {subject}'
         if check.status != CRITICAL:
             reason = f"{named} has a warning{detail} and {option} is set"
-            return Obstacle(Cause.ONLY_PASSING, reason, "remove the cause of the warning, or disable that option")
+            return Obstacle(Cause.ONLY_PASSING, reason, "fix the cause of the warning, or disable that option")
         needs_heartbeats = writer is HealthWriter.AGENT and check.type == "ttl"
-        step = "let the application send its heartbeats" if needs_heartbeats else _REPAIR_CHECK[writer]
+        step = "make sure the application is sending heartbeats" if needs_heartbeats else _REPAIR_CHECK[writer]
         return Obstacle(Cause.SERVICE_CHECK if check.service_id else Cause.NODE_CHECK, f"{named} is critical{detail}", step)
 
     def _examine_lookup(
@@ -589,7 +587,7 @@ class _Examination:
         if not self._name:
             reason = explain_service_name(lookup.service) or "it is too long with the domain"
             step = "register it under a name of up to 63 letters, digits and hyphens"
-            return Obstacle(Cause.NAME, f"DNS cannot express its name ({reason})", step)
+            return Obstacle(Cause.NAME, f"its name is not valid in DNS ({reason})", step)
         where = DatacenterView((), self._datacenter, self._dns.options.translate_wan_addrs and not self._is_local)
         hosts = [each.host for kind in (A, AAAA) for each in find_endpoints(Query(0, RD, self._name, kind), [instance], where)]
         if not any(map(_is_usable, hosts)):
@@ -602,37 +600,37 @@ class _Examination:
             return _explain_host(hosts[0], subject)
         if has_own_token:
             step = "give that token the permission, or update the query with another Token"
-            return Obstacle(Cause.DNS_TOKEN, f"the token in the prepared query may not read {subject}", step)
+            return Obstacle(Cause.DNS_TOKEN, f"the token in the prepared query cannot read {subject}", step)
         return _OUTDATED
 
     def _explain_token(self, subject: str, needed: str, *, is_refused: bool) -> Obstacle:
         tokens = self._api.access.tokens
         step = "set acl.tokens.dns to a token that may read all services and nodes, and reload the agent"
-        token = f"this agent's token for DNS (acl.tokens.{'dns' if tokens.dns else 'default'})"
+        token = f"this agent's DNS token (acl.tokens.{'dns' if tokens.dns else 'default'})"
         if not tokens.dns_token:
-            return Obstacle(Cause.DNS_TOKEN, "this agent has no token for DNS", step)
+            return Obstacle(Cause.DNS_TOKEN, "this agent has no DNS token", step)
         if is_refused:
             return Obstacle(Cause.DNS_TOKEN, f"{token} is unknown, deleted or expired", step)
         step = f'give that token "read" for {needed}' if tokens.dns else step
-        return Obstacle(Cause.DNS_TOKEN, f"{token} may not read {subject}", step)
+        return Obstacle(Cause.DNS_TOKEN, f"{token} cannot read {subject}", step)
 
     def _list_limits(self, hosts: Sequence[Name]) -> Iterator[str]:
         if self._is_stale:
-            yield 'Recent changes, because DNS answers from earlier data while no server replies. Run "discovery doctor".'
+            yield 'Recent changes, because DNS serves cached data while no server responds. Run "discovery doctor".'
         elif not self._has_leader:
             yield 'Recent changes, because the cluster has no leader. Run "discovery doctor" on a server.'
         if self._is_partial and not self._authorizer.allows_all(NODE, Access.READ):
-            yield 'Instances on nodes that your token may not read. Use one with "read" for node_prefix "".'
+            yield 'Instances on nodes that your token cannot read. Use one with "read" for node_prefix "".'
         elif self._is_partial:
-            yield 'Services that your token may not read. Use one with "read" for service_prefix "".'
+            yield 'Services that your token cannot read. Use one with "read" for service_prefix "".'
         if hosts and all(hosts) and not (self._dns.options.recursors or self._dns.zones.find(hosts[0])):
             yield f'Whether "{format_name(hosts[0])}" resolves. DNS returns this address as an alias.'
         if hosts and (reason := explain_dotted_name(format_name(self._name))):
             yield f"Whether your applications accept this name: {reason}."
         if hosts and self._serves_pods:
-            yield "Whether consul-k8s runs. No agent checks its pods, so they keep their last status while it is stopped."
+            yield "Whether consul-k8s is running. No agent checks its pods, so they keep their last status while it is stopped."
         if hosts:
-            yield "The DNS of other agents, and the resolver of your machine."
+            yield "DNS on other agents, and your system resolver."
         else:
             yield "Registrations that other agents have not sent to the servers."
 
@@ -677,7 +675,7 @@ def _find_alias(results: Iterable[LookupResult]) -> Name:
 
 
 def _explain_address(address: str, subject: str) -> Obstacle:
-    reason = f'the address "{address}" of {subject} is neither an IP address nor a host name'
+    reason = f'the address "{address}" of {subject} is neither an IP address nor a hostname'
     return Obstacle(Cause.ADDRESS, reason, "register it with an address that has no scheme and no port")
 
 
@@ -685,7 +683,7 @@ def _explain_host(host: Name, subject: str) -> Obstacle:
     if not _is_usable(host):
         return _explain_address(format_name(host), subject)
     reason = f'the address "{format_name(host)}" of {subject} does not resolve'
-    return Obstacle(Cause.ALIAS, reason, "correct the address, or examine that name")
+    return Obstacle(Cause.ALIAS, reason, "fix the address, or check that name")
 
 
 def _explain_missing_record(lookup: Lookup, zone: Name) -> Obstacle:
@@ -695,7 +693,7 @@ def _explain_missing_record(lookup: Lookup, zone: Name) -> Obstacle:
             step = 'compare it with "discovery catalog nodes"'
         case VirtualLookup():
             reason = f"{lookup.service} has no virtual IP"
-            step = "use the name of a service of the mesh, in the datacenter of this agent"
+            step = "use the name of a mesh service in this agent's datacenter"
         case ReverseLookup():
             reason = "no node or service has this address"
             step = 'compare it with "discovery catalog nodes"'

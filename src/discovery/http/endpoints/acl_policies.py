@@ -23,7 +23,7 @@ _NAME_SCHEMA: Final = '{"type": "object", "properties": {"name": {"type": "strin
 # --- Policies ------------------------------------------------------------------------------------------------------
 
 
-@documented("Lists the policies, without their rules.", params=READ, reply=list[a.AclPolicyStub])
+@documented("Lists policies, without their rules.", params=READ, reply=list[a.AclPolicyStub])
 @requires_acl
 async def list_policies(context: RequestContext) -> Reply:
     reply = await context.call(methods.ACL_POLICY_LIST, a.PolicyListRequest(**context.query_options()))
@@ -32,15 +32,15 @@ async def list_policies(context: RequestContext) -> Reply:
 
 _policies: Final = AclObjects(a.AclPolicy, "policy", "{policy}")
 read_policy = _policies.reader("Reads a policy.", methods.ACL_POLICY_READ)
-read_policy_by_name = _policies.reader("Reads a policy by its name.", methods.ACL_POLICY_READ, by_name=True)
+read_policy_by_name = _policies.reader("Reads a policy by name.", methods.ACL_POLICY_READ, by_name=True)
 create_policy = _policies.creator("Creates a policy.", methods.ACL_POLICY_SET, "Cannot specify the ID when creating a new policy")
-update_policy = _policies.updater("Replaces a policy.", methods.ACL_POLICY_SET)
+update_policy = _policies.updater("Updates a policy.", methods.ACL_POLICY_SET)
 delete_policy = _policies.deleter("Deletes a policy.", methods.ACL_POLICY_DELETE)
 
 # --- Roles ---------------------------------------------------------------------------------------------------------
 
 
-@documented("Lists the roles.", params=(*READ, "policy"), reply=list[a.AclRole])
+@documented("Lists roles.", params=(*READ, "policy"), reply=list[a.AclRole])
 @requires_acl
 async def list_roles(context: RequestContext) -> Reply:
     request = a.RoleListRequest(policy=context.params.get("policy"), **context.query_options())
@@ -51,9 +51,9 @@ async def list_roles(context: RequestContext) -> Reply:
 
 _roles: Final = AclObjects(a.AclRole, "role", "{role}")
 read_role = _roles.reader("Reads a role.", methods.ACL_ROLE_READ)
-read_role_by_name = _roles.reader("Reads a role by its name.", methods.ACL_ROLE_READ, by_name=True)
+read_role_by_name = _roles.reader("Reads a role by name.", methods.ACL_ROLE_READ, by_name=True)
 create_role = _roles.creator("Creates a role.", methods.ACL_ROLE_SET)
-update_role = _roles.updater("Replaces a role.", methods.ACL_ROLE_SET)
+update_role = _roles.updater("Updates a role.", methods.ACL_ROLE_SET)
 delete_role = _roles.deleter("Deletes a role.", methods.ACL_ROLE_DELETE)
 
 # --- Templated policies --------------------------------------------------------------------------------------------
@@ -81,20 +81,20 @@ def _require_template(context: RequestContext) -> str:
     return name
 
 
-@documented("Lists the templates of policies.", params=COMMON, reply=dict[str, PolicyTemplate])
+@documented("Lists templated policies.", params=COMMON, reply=dict[str, PolicyTemplate])
 @requires_acl
 async def list_templates(context: RequestContext) -> Reply:
     return context.json_reply({name: _describe(name) for name in TEMPLATES})
 
 
-@documented("Reads a template of policies.", subpath="{name}", params=COMMON, reply=PolicyTemplate)
+@documented("Reads a templated policy.", subpath="{name}", params=COMMON, reply=PolicyTemplate)
 @requires_acl
 async def read_template(context: RequestContext) -> Reply:
     return context.json_reply(_describe(_require_template(context)))
 
 
 @documented(
-    "Shows the policy that a template creates for a name.",
+    "Previews the policy that a templated policy generates for a given name.",
     subpath="{name}",
     params=COMMON,
     body=a.TemplateVariables,

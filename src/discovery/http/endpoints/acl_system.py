@@ -60,7 +60,9 @@ async def _decode_optional(context: RequestContext, decoder: Decoder[T], prefix:
         raise InvalidRequest(f"{prefix}{error}") from None
 
 
-@documented("Creates the first management token.", params=COMMON, body=BootstrapBody, reply=BootstrapToken)
+@documented(
+    "Bootstraps the ACL system by creating the initial management token.", params=COMMON, body=BootstrapBody, reply=BootstrapToken
+)
 @requires_acl
 async def bootstrap(context: RequestContext) -> Reply:
     body = await _decode_optional(context, _bootstrap_body, "Failed to decode request body: ")
@@ -74,7 +76,7 @@ async def bootstrap(context: RequestContext) -> Reply:
     return context.json_reply(BootstrapToken(id=token.secret_id, **msgspec.structs.asdict(token)))
 
 
-@documented("Reads the state of the replication from the primary datacenter.", params=COMMON, reply=a.ReplicationStatus)
+@documented("Returns the status of ACL replication from the primary datacenter.", params=COMMON, reply=a.ReplicationStatus)
 @requires_acl
 async def read_replication(context: RequestContext) -> Reply:
     request = a.ReplicationStatusRequest(**context.request_fields())
@@ -82,7 +84,7 @@ async def read_replication(context: RequestContext) -> Reply:
 
 
 @documented(
-    "Checks permissions of the token of the request. The parameter `explain` adds the rules that decided.",
+    "Checks whether the request's token has the given permissions. Add `?explain` to include the deciding rules.",
     params=(*COMMON, "explain", "accessor"),
     body=list[a.AuthorizationQuery],
     reply=list[a.AuthorizationResult],
@@ -108,7 +110,7 @@ async def authorize(context: RequestContext) -> Reply:
 
 
 @documented(
-    "Lists the latest denied requests, and the permissions that requests with a token have needed in report mode.",
+    "Lists recently denied requests, and the permissions that a token's requests needed in report mode.",
     params=(*COMMON, "accessor"),
     reply=AccessDecisions,
 )
@@ -121,7 +123,7 @@ async def list_decisions(context: RequestContext) -> Reply:
     return context.json_reply(decisions if own is None else merge([report(own, accessor), decisions]))
 
 
-@documented("Tells when each token was last used, by accessor.", params=COMMON, reply=TokenUse)
+@documented("Returns the time each token was last used, by accessor ID.", params=COMMON, reply=TokenUse)
 @requires_acl
 async def list_uses(context: RequestContext) -> Reply:
     return context.json_reply(await context.call(methods.INTERNAL_TOKEN_USE, TokenUseRequest(**context.request_fields())))
@@ -130,7 +132,7 @@ async def list_uses(context: RequestContext) -> Reply:
 # --- Translation of old rules --------------------------------------------------------------------------------------
 
 
-@documented("Translates old rules to the current language.", params=COMMON, body=bytes, reply=bytes)
+@documented("Converts legacy rules to the current syntax.", params=COMMON, body=bytes, reply=bytes)
 @requires_acl
 async def translate_rules(context: RequestContext) -> Reply:
     rules = (await context.read_body()).decode("utf-8", "replace")
@@ -143,7 +145,7 @@ async def translate_rules(context: RequestContext) -> Reply:
         raise InvalidRequest(error.text) from None
 
 
-@documented("Translates the old rules of a token.", subpath="{accessor}", params=READ, reply=bytes)
+@documented("Converts a legacy token's rules to the current syntax.", subpath="{accessor}", params=READ, reply=bytes)
 @requires_acl
 async def translate_token(context: RequestContext) -> Reply:
     accessor = require_name(context, "token ID")
@@ -170,14 +172,14 @@ def _require_legacy_id(context: RequestContext) -> str:
     return context.subpath
 
 
-@documented("Creates a token with rules of its own (old).", params=COMMON, body=a.LegacyToken, reply=LegacyId)
+@documented("Creates a legacy token with embedded rules.", params=COMMON, body=a.LegacyToken, reply=LegacyId)
 @requires_acl
 async def create_legacy(context: RequestContext) -> Reply:
     token = await _decode_optional(context, _legacy_body, "Request decode failed: ")
     return context.json_reply(LegacyId(await _apply_legacy(context, "set", replace(token, type=token.type or "client"))))
 
 
-@documented("Changes a token with rules of its own (old).", params=COMMON, body=a.LegacyToken, reply=LegacyId)
+@documented("Updates a legacy token with embedded rules.", params=COMMON, body=a.LegacyToken, reply=LegacyId)
 @requires_acl
 async def update_legacy(context: RequestContext) -> Reply:
     token = await _decode_optional(context, _legacy_body, "Request decode failed: ")
@@ -186,7 +188,7 @@ async def update_legacy(context: RequestContext) -> Reply:
     return context.json_reply(LegacyId(await _apply_legacy(context, "set", replace(token, type=token.type or "client"))))
 
 
-@documented("Deletes a token by its secret (old).", subpath="{secret}", params=COMMON, reply=bool)
+@documented("Deletes a token by its secret ID (legacy API).", subpath="{secret}", params=COMMON, reply=bool)
 @requires_acl
 async def delete_legacy(context: RequestContext) -> Reply:
     await _apply_legacy(context, "delete", a.LegacyToken(id=_require_legacy_id(context)))
@@ -198,14 +200,14 @@ async def _find_legacy(context: RequestContext) -> a.LegacyResponse:
     return await context.call(methods.ACL_LEGACY_GET, request)
 
 
-@documented("Reads a token by its secret (old).", subpath="{secret}", params=READ, reply=list[a.LegacyToken])
+@documented("Reads a token by its secret ID (legacy API).", subpath="{secret}", params=READ, reply=list[a.LegacyToken])
 @requires_acl
 async def read_legacy(context: RequestContext) -> Reply:
     reply = await _find_legacy(context)
     return await context.query_reply(reply.acls or [], reply)
 
 
-@documented("Copies a token by its secret (old).", subpath="{secret}", params=COMMON, reply=LegacyId)
+@documented("Clones a token by its secret ID (legacy API).", subpath="{secret}", params=COMMON, reply=LegacyId)
 @requires_acl
 async def clone_legacy(context: RequestContext) -> Reply:
     reply = await _find_legacy(context)
@@ -215,7 +217,7 @@ async def clone_legacy(context: RequestContext) -> Reply:
     return await context.query_reply(LegacyId(secret), reply)
 
 
-@documented("Lists the tokens that the old endpoints can show.", params=READ, reply=list[a.LegacyToken])
+@documented("Lists legacy tokens.", params=READ, reply=list[a.LegacyToken])
 @requires_acl
 async def list_legacy(context: RequestContext) -> Reply:
     reply = await context.call(methods.ACL_LEGACY_LIST, a.LegacyReadRequest(**context.query_options()))

@@ -42,7 +42,7 @@ async def _expand(context: RequestContext, token: a.AclToken) -> ExpandedToken:
     )
 
 
-@documented("Reads the token of the request.", params=(*READ, "expanded"), reply=a.AclToken)
+@documented("Reads the token used to make the request.", params=(*READ, "expanded"), reply=a.AclToken)
 @requires_acl
 async def read_own(context: RequestContext) -> Reply:
     return await _read(context, context.token, a.SECRET)
@@ -55,7 +55,7 @@ async def read(context: RequestContext) -> Reply:
 
 
 @documented(
-    "Lists the tokens.",
+    "Lists tokens.",
     params=(*READ, "policy", "role", "authmethod", "servicename"),
     reply=list[a.AclTokenStub],
 )
@@ -87,7 +87,7 @@ async def create(context: RequestContext) -> Reply:
     return await _write(context, token, create=True)
 
 
-@documented("Replaces what can be changed in a token.", subpath="{accessor}", params=COMMON, body=a.AclToken, reply=a.AclToken)
+@documented("Updates a token.", subpath="{accessor}", params=COMMON, body=a.AclToken, reply=a.AclToken)
 @requires_acl
 async def update(context: RequestContext) -> Reply:
     require_name(context, "token ID")
@@ -102,7 +102,7 @@ async def _write(context: RequestContext, token: a.AclToken, *, create: bool) ->
 
 
 @documented(
-    "Creates a token with the permissions of another one.",
+    "Clones a token.",
     subpath="{accessor}/clone",
     params=COMMON,
     body=a.AclToken,

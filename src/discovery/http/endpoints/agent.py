@@ -106,7 +106,7 @@ class AgentSelf(msgspec.Struct, frozen=True, kw_only=True):
 # --- Agent ---------------------------------------------------------------------------------------------------------
 
 
-@documented("Reads the configuration and state of the agent.", params=("pretty",), reply=AgentSelf)
+@documented("Returns the agent's configuration and status.", params=("pretty",), reply=AgentSelf)
 async def read_self(context: RequestContext) -> Reply:
     agent = context.api.agent
     debug_config = dict(agent.debug_config())
@@ -127,12 +127,12 @@ async def read_self(context: RequestContext) -> Reply:
     return context.json_reply(reply)
 
 
-@documented("Reads the version of the agent.", params=("pretty",), reply=dict[str, str])
+@documented("Returns the agent's version.", params=("pretty",), reply=dict[str, str])
 async def read_version(context: RequestContext) -> Reply:
     return context.json_reply({"SHA": "", "BuildDate": "", "HumanVersion": __version__, "FIPS": ""})
 
 
-@documented("Reads information about the host of the agent.", params=("pretty",), reply=dict[str, Any])
+@documented("Returns information about the agent's host.", params=("pretty",), reply=dict[str, Any])
 async def read_host(context: RequestContext) -> Reply:
     """Return the information about the host that Python's standard library provides. Consul returns more."""
     return context.json_reply(
@@ -169,7 +169,7 @@ async def _read_disk_usage() -> dict[str, object]:
     return {"path": "/", "total": total, "free": free, "used": total - free}
 
 
-@documented("Reads the metrics of the agent.", params=("pretty", "format"), reply=dict[str, Any])
+@documented("Returns the agent's metrics.", params=("pretty", "format"), reply=dict[str, Any])
 async def read_metrics(context: RequestContext) -> Reply:
     accept = context.request.headers.get("Accept", "")
     accepts_prometheus = "version=0.0.4" in accept or "application/openmetrics-text" in accept
@@ -200,7 +200,7 @@ async def _create_read_test(context: RequestContext, resource: str) -> Callable[
     return lambda name: authorizer.allows(resource, Access.READ, name)
 
 
-@documented("Streams the metrics of the agent, one JSON object every ten seconds.", reply="application/json")
+@documented("Streams the agent's metrics as one JSON object every ten seconds.", reply="application/json")
 async def stream_metrics(context: RequestContext) -> StreamResponse:
     """Send the metrics of each completed interval, until the client disconnects or its token loses the permission."""
     response = await context.start_stream("application/json", {})
@@ -212,7 +212,7 @@ async def stream_metrics(context: RequestContext) -> StreamResponse:
         await response.write(to_json(context.api.metrics.as_json(sees_service)) + b"\n")
 
 
-@documented("Streams the log of the agent.", params=("loglevel", "logjson"), reply="text/plain")
+@documented("Streams the agent's logs.", params=("loglevel", "logjson"), reply="text/plain")
 async def stream_logs(context: RequestContext) -> StreamResponse:
     """Send new log lines until the client disconnects, or its token loses the permission."""
     level = context.params.get("loglevel") or "info"
@@ -235,7 +235,7 @@ def _selects_wan(context: RequestContext) -> bool:
     return bool(context.params.get("wan"))
 
 
-@documented("Lists the members of the gossip pool.", params=("pretty", "wan", "segment", "filter"), reply=list[MemberInfo] | None)
+@documented("Lists gossip pool members.", params=("pretty", "wan", "segment", "filter"), reply=list[MemberInfo] | None)
 async def list_members(context: RequestContext) -> Reply:
     segment = context.params.get("segment")
     wan = _selects_wan(context)
@@ -252,19 +252,19 @@ async def list_members(context: RequestContext) -> Reply:
     return context.json_reply(list(matching.values()), headers=filtered_header(context, present, members))
 
 
-@documented("Joins the gossip pool of another agent.", subpath="{address}", params=("wan",))
+@documented("Joins another agent's gossip pool.", subpath="{address}", params=("wan",))
 async def join(context: RequestContext) -> Reply:
     await context.api.agent.join(context.subpath, wan=_selects_wan(context))
     return DONE
 
 
-@documented("Leaves the cluster and stops the agent.")
+@documented("Gracefully leaves the cluster and shuts down the agent.")
 async def leave(context: RequestContext) -> Reply:
     await context.api.agent.leave()
     return DONE
 
 
-@documented("Forces a failed member into the left state.", subpath="{node}", params=("prune", "wan"))
+@documented("Forces a failed member into the `left` state.", subpath="{node}", params=("prune", "wan"))
 async def force_leave(context: RequestContext) -> Reply:
     await context.api.agent.force_leave(
         context.subpath, prune="prune" in context.params, wan="wan" in context.params, token=context.token
@@ -272,14 +272,14 @@ async def force_leave(context: RequestContext) -> Reply:
     return DONE
 
 
-@documented("Reloads the configuration of the agent.")
+@documented("Reloads the agent's configuration.")
 async def reload(context: RequestContext) -> Reply:
     if keys := await context.api.agent.reload():
         context.warn([f"Restart the agent to apply these changed options: {', '.join(keys)}"])
     return DONE
 
 
-@documented("Starts or ends the maintenance mode of the agent's node.", params=("enable", "reason"))
+@documented("Enables or disables maintenance mode for the agent's node.", params=("enable", "reason"))
 async def set_node_maintenance(context: RequestContext) -> Reply:
     context.api.services.set_node_maintenance(_parse_enable(context), context.params.get("reason"), _name_token(context))
     await _reply_when_stored(context, check_id=NODE_MAINTENANCE)
@@ -326,7 +326,7 @@ def _parse_enable(context: RequestContext) -> bool:
 # --- Services ------------------------------------------------------------------------------------------------------
 
 
-@documented("Lists the services of the agent.", params=("pretty", "filter"), reply=dict[str, AgentService])
+@documented("Lists the services registered with the agent.", params=("pretty", "filter"), reply=dict[str, AgentService])
 async def list_services(context: RequestContext) -> Reply:
     present = context.api.services.services()
     services = dict(await readable(context, SERVICE, present.items(), lambda item: item[1].service))
@@ -344,7 +344,7 @@ async def _apply_filter_parameter(context: RequestContext, record_type: type, it
 
 
 @documented(
-    "Reads a service of the agent, and can wait until its definition changes.",
+    "Reads a local service's definition. Supports hash-based blocking queries.",
     subpath="{service}",
     params=("pretty", "hash", "wait"),
     reply=AgentService,
@@ -404,7 +404,7 @@ async def deregister_service(context: RequestContext) -> Reply:
     return await _reply_when_stored(context, service_id=context.subpath)
 
 
-@documented("Starts or ends the maintenance mode of a service.", subpath="{service}", params=("enable", "reason"))
+@documented("Enables or disables maintenance mode for a service.", subpath="{service}", params=("enable", "reason"))
 async def set_service_maintenance(context: RequestContext) -> Reply:
     service_id = context.require_subpath("Missing service ID")
     enable = _parse_enable(context)
@@ -416,7 +416,7 @@ async def set_service_maintenance(context: RequestContext) -> Reply:
 # --- Checks --------------------------------------------------------------------------------------------------------
 
 
-@documented("Lists the checks of the agent.", params=("pretty", "filter"), reply=dict[str, HealthCheck])
+@documented("Lists the checks registered with the agent.", params=("pretty", "filter"), reply=dict[str, HealthCheck])
 async def list_checks(context: RequestContext) -> Reply:
     present = context.api.services.checks()
     checks = dict(await readable_checks(context, present))
@@ -487,7 +487,7 @@ class AgentToken(Record, frozen=True, kw_only=True):
 _token_body: Final = Decoder(AgentToken)
 
 
-@documented("Sets a token that the agent uses.", subpath="{slot}", params=("token",), body=AgentToken)
+@documented("Updates one of the agent's ACL tokens.", subpath="{slot}", params=("token",), body=AgentToken)
 async def set_token(context: RequestContext) -> Reply:
     if not context.api.identities.enabled:
         raise DiscoveryError("ACL support disabled", status=401)
@@ -502,7 +502,7 @@ async def run_check(context: RequestContext) -> Reply:
 
 
 @documented(
-    "Removes a service from health results and DNS, and deregisters it after a wait time.",
+    "Drains a service by removing it from health results and DNS, then deregistering it after a delay.",
     subpath="{service}",
     params=("wait", "reason"),
 )

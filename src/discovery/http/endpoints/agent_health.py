@@ -85,7 +85,7 @@ class ServiceHealth(Record, frozen=True, kw_only=True):
 
 
 @documented(
-    "Reads the health of a service and sets the HTTP status accordingly.",
+    "Returns a local service's health. The HTTP status code reflects the result.",
     subpath="{service}",
     params=("pretty", "format"),
     reply=ServiceHealth,
@@ -105,7 +105,7 @@ async def read_by_id(context: RequestContext) -> Reply:
 
 
 @documented(
-    "Reads the health of all services with the given name and sets the HTTP status accordingly.",
+    "Returns the health of all local services with the given name. The HTTP status code reflects the result.",
     subpath="{name}",
     params=("pretty", "format"),
     reply=list[ServiceHealth],

@@ -109,7 +109,7 @@ async def deregister(context: RequestContext) -> Reply:
     return context.boolean_reply(True)
 
 
-@documented("Lists the datacenters, sorted by network distance.", params=(*COMMON, *CONSISTENCY, "cached"), reply=list[str])
+@documented("Lists datacenters, sorted by estimated round-trip time.", params=(*COMMON, *CONSISTENCY, "cached"), reply=list[str])
 async def list_datacenters(context: RequestContext) -> Reply:
     """Return the datacenters that the agent's own datacenter knows. `?dc` has no effect."""
     request = QueryOptions(**context.consistency_options())
@@ -119,7 +119,7 @@ async def list_datacenters(context: RequestContext) -> Reply:
     return context.json_reply(await context.call(methods.CATALOG_LIST_DATACENTERS, request))
 
 
-@documented("Lists the nodes.", params=(*CATALOG, "filter", "near", "node-meta"), reply=list[Node])
+@documented("Lists nodes.", params=(*CATALOG, "filter", "near", "node-meta"), reply=list[Node])
 async def list_nodes(context: RequestContext) -> Reply:
     reply: IndexedNodes
     reply, cache_policy = await context.read(methods.CATALOG_LIST_NODES, _build_datacenter_request(context))
@@ -129,7 +129,7 @@ async def list_nodes(context: RequestContext) -> Reply:
 
 
 @documented(
-    "Lists the names of the services with the tags of their instances.",
+    "Lists service names and their tags.",
     params=(*CATALOG, "cached", "node-meta", "filter"),
     reply=dict[str, list[str]],
 )
@@ -147,13 +147,13 @@ async def _list_filtered_services(context: RequestContext) -> Reply:
     return await result.to_reply(await list_matching_services(context.params.get("filter"), meta, result.reply.nodes))
 
 
-@documented("Lists the instances of a service.", subpath="{service}", params=(*INSTANCES, MERGE), reply=list[ServiceNode])
+@documented("Lists a service's instances.", subpath="{service}", params=(*INSTANCES, MERGE), reply=list[ServiceNode])
 async def list_instances(context: RequestContext) -> Reply:
     return await _query_instances(context, connect=False)
 
 
 @documented(
-    "Lists the instances of a service that support the service mesh.",
+    "Lists a service's mesh-capable instances.",
     subpath="{service}",
     params=(*INSTANCES, MERGE),
     reply=list[ServiceNode],
@@ -171,7 +171,7 @@ async def _query_instances(context: RequestContext, *, connect: bool) -> Reply:
 
 
 @documented(
-    "Reads a node with its services, keyed by service ID.",
+    "Returns a node and a map of its services, keyed by service ID.",
     subpath="{node}",
     params=(*CATALOG, "filter"),
     reply=NodeServices | None,
@@ -185,7 +185,7 @@ async def read_node(context: RequestContext) -> Reply:
 
 
 @documented(
-    "Reads a node with its services as a list.", subpath="{node}", params=(*CATALOG, "filter", MERGE), reply=NodeServiceList
+    "Returns a node and a list of its services.", subpath="{node}", params=(*CATALOG, "filter", MERGE), reply=NodeServiceList
 )
 async def read_node_services(context: RequestContext) -> Reply:
     request = msgspec.structs.replace(await _prepare_node_request(context), merge_central_config=MERGE in context.params)
@@ -252,7 +252,7 @@ _everywhere_body: Final = Decoder(DeregisterEverywhereBody)
 
 
 @documented(
-    "Deregisters a service from the catalog and from its agent.", params=COMMON, body=DeregisterEverywhereBody, reply=bool
+    "Deregisters a service from both the catalog and its agent.", params=COMMON, body=DeregisterEverywhereBody, reply=bool
 )
 async def deregister_everywhere(context: RequestContext) -> Reply:
     """Write a marker to the KV store (`model.deregister_everywhere`), and then deregister the service.

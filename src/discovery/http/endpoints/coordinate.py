@@ -32,13 +32,13 @@ def _check_enabled(context: RequestContext) -> None:
         raise DiscoveryError("Coordinate support disabled", status=401)
 
 
-@documented("Lists the network coordinates of the servers in all datacenters.", params=COMMON, reply=list[DatacenterMap])
+@documented("Lists WAN coordinates for the servers in all datacenters.", params=COMMON, reply=list[DatacenterMap])
 async def list_datacenters(context: RequestContext) -> Reply:
     _check_enabled(context)
     return context.json_reply(await context.call(methods.COORDINATE_LIST_DATACENTERS, Empty()))
 
 
-@documented("Lists the network coordinates of all nodes.", params=(*READ, "segment"), reply=list[NodeCoordinate])
+@documented("Lists LAN coordinates for all nodes.", params=(*READ, "segment"), reply=list[NodeCoordinate])
 async def list_nodes(context: RequestContext) -> Reply:
     _check_enabled(context)
     reply: IndexedCoordinates
@@ -46,7 +46,7 @@ async def list_nodes(context: RequestContext) -> Reply:
     return await context.query_reply(_filter_by_segment(context, reply), reply, cache_policy=cache_policy)
 
 
-@documented("Reads the network coordinates of a node.", subpath="{node}", params=(*READ, "segment"), reply=list[NodeCoordinate])
+@documented("Reads a node's LAN coordinates.", subpath="{node}", params=(*READ, "segment"), reply=list[NodeCoordinate])
 async def read_node(context: RequestContext) -> Reply:
     _check_enabled(context)
     reply: IndexedCoordinates
@@ -64,7 +64,7 @@ def _filter_by_segment(context: RequestContext, reply: IndexedCoordinates) -> li
     return [entry for entry in reply.coordinates if "segment" not in context.params or entry.segment == segment]
 
 
-@documented("Sets the network coordinate of a node.", params=COMMON, body=CoordinateUpdateRequest)
+@documented("Updates a node's LAN coordinate.", params=COMMON, body=CoordinateUpdateRequest)
 async def update_node(context: RequestContext) -> Reply:
     _check_enabled(context)
     body = await context.decode_body(_update_body)

@@ -22,7 +22,11 @@ _MAX_PAYLOAD: Final = 65536
 
 
 @documented(
-    "Sends a user event to all agents.", subpath="{name}", params=(*COMMON, "node", "service", "tag"), body=bytes, reply=UserEvent
+    "Fires a user event, which is broadcast to all agents.",
+    subpath="{name}",
+    params=(*COMMON, "node", "service", "tag"),
+    body=bytes,
+    reply=UserEvent,
 )
 async def fire(context: RequestContext) -> Reply:
     name = context.require_subpath("Missing name")
@@ -45,7 +49,9 @@ async def fire(context: RequestContext) -> Reply:
     return context.json_reply(await context.api.agent.fire_event(event, datacenter=context.datacenter, token=context.token))
 
 
-@documented("Lists the latest events that the agent received.", params=("pretty", *BLOCKING, "name"), reply=list[UserEvent])
+@documented(
+    "Lists the most recent user events that the agent received.", params=("pretty", *BLOCKING, "name"), reply=list[UserEvent]
+)
 async def list_all(context: RequestContext) -> Reply:
     known_index = _parse_known_index(context)
     events, index = await _find_events(context)

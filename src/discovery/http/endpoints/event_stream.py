@@ -43,7 +43,7 @@ _RETRY_PAUSE_SECONDS: Final = 1.0
 
 
 @documented(
-    "Streams the changes of keys, nodes, services and checks.",
+    "Streams changes to keys, nodes, services and checks.",
     params=(*COMMON, *CONSISTENCY, "index", "kind", "prefix", "node", "service"),
     reply="text/event-stream",
 )

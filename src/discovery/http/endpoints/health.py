@@ -34,14 +34,16 @@ from .catalog import MERGE, build_service_request
 from .results import sort_by_distance
 
 
-@documented("Lists the checks of a node.", subpath="{node}", params=(*CATALOG, "filter", "status-times"), reply=list[HealthCheck])
+@documented(
+    "Lists a node's health checks.", subpath="{node}", params=(*CATALOG, "filter", "status-times"), reply=list[HealthCheck]
+)
 async def list_node_checks(context: RequestContext) -> Reply:
     node = context.require_subpath("Missing node name")
     request = NodeSpecificRequest(node=node, with_times="status-times" in context.params, **context.catalog_options())
     return await _query_checks(context, methods.HEALTH_NODE_CHECKS, request)
 
 
-@documented("Lists the checks of a service.", subpath="{service}", params=CHECKS, reply=list[HealthCheck])
+@documented("Lists a service's health checks.", subpath="{service}", params=CHECKS, reply=list[HealthCheck])
 async def list_service_checks(context: RequestContext) -> Reply:
     # This endpoint has no parameter `tag`, and Consul's servers reject a request with tags.
     request = replace(build_service_request(context), service_tags=None, tag_filter=False, merge_central_config=False)
@@ -49,7 +51,7 @@ async def list_service_checks(context: RequestContext) -> Reply:
 
 
 @documented(
-    "Lists the checks with the given status.", subpath="{state}", params=(*CHECKS, "status-times"), reply=list[HealthCheck]
+    "Lists health checks with the given status.", subpath="{state}", params=(*CHECKS, "status-times"), reply=list[HealthCheck]
 )
 async def list_checks_in_state(context: RequestContext) -> Reply:
     request = ChecksInStateRequest(
@@ -71,7 +73,7 @@ async def _query_checks(context: RequestContext, method: methods.Method[QueryT, 
 
 
 @documented(
-    "Lists the instances of a service with their checks.",
+    "Lists a service's instances and their health checks.",
     subpath="{service}",
     params=(*INSTANCES, "passing", "status-times", MERGE),
     reply=list[CheckServiceNode],
@@ -81,7 +83,7 @@ async def list_instances(context: RequestContext) -> Reply:
 
 
 @documented(
-    "Lists the instances of a service that support the service mesh, with their checks.",
+    "Lists a service's mesh-capable instances and their health checks.",
     subpath="{service}",
     params=(*INSTANCES, "passing", "status-times", MERGE),
     reply=list[CheckServiceNode],
@@ -91,7 +93,7 @@ async def list_connect_instances(context: RequestContext) -> Reply:
 
 
 @documented(
-    "Lists the ingress gateways that expose a service, with their checks.",
+    "Lists the ingress gateways for a service and their health checks.",
     subpath="{service}",
     params=(*INSTANCES, "passing", MERGE),
     reply=list[CheckServiceNode],

@@ -33,7 +33,7 @@ from .catalog import read_gateway_services
 from .results import nullify_check_lists, nullify_service_lists
 
 
-@documented("Lists the nodes with their services and checks.", params=(*CATALOG, "filter"), reply=list[NodeInfo])
+@documented("Lists nodes with their services and checks.", params=(*CATALOG, "filter"), reply=list[NodeInfo])
 async def list_nodes(context: RequestContext) -> Reply:
     reply: IndexedNodeDump
     reply, cache_policy = await context.read(methods.INTERNAL_NODE_DUMP, DCSpecificRequest(**context.catalog_options()))
@@ -57,7 +57,7 @@ def _nullify_node_lists(node: NodeInfo) -> NodeInfo:
     return replace(node, services=services, checks=[nullify_check_lists(check) for check in node.checks or ()])
 
 
-@documented("Lists summaries of the services.", params=(*CATALOG, "filter"), reply=list[ServiceSummary])
+@documented("Lists service summaries.", params=(*CATALOG, "filter"), reply=list[ServiceSummary])
 async def list_services(context: RequestContext) -> Reply:
     expression = context.params.get("filter")
     if not expression and not context.params.get("peer"):
@@ -88,7 +88,7 @@ async def _read_summaries(
 
 
 @documented(
-    "Lists summaries of the services that a gateway exposes.", subpath="{gateway}", params=READ, reply=list[ServiceSummary]
+    "Lists a summary of each service that a gateway exposes.", subpath="{gateway}", params=READ, reply=list[ServiceSummary]
 )
 async def list_gateway_services(context: RequestContext) -> Reply:
     reply = await read_gateway_services(context)

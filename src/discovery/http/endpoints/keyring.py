@@ -35,7 +35,9 @@ class KeyBody(Record, frozen=True, kw_only=True):
 _body: Final = Decoder(KeyBody)
 
 
-@documented("Lists the gossip encryption keys.", params=(*COMMON, "relay-factor", "local-only"), reply=list[KeyringResponse])
+@documented(
+    "Lists the installed gossip encryption keys.", params=(*COMMON, "relay-factor", "local-only"), reply=list[KeyringResponse]
+)
 async def list_all(context: RequestContext) -> Reply:
     return context.json_reply(await _operate(context, "list", local_only="local-only" in context.params))
 
@@ -45,7 +47,11 @@ async def install(context: RequestContext) -> Reply:
     return await _change(context, "install")
 
 
-@documented("Makes an installed key the primary key, which encrypts messages.", params=(*COMMON, "relay-factor"), body=KeyBody)
+@documented(
+    "Changes the primary gossip encryption key. The new key must already be installed.",
+    params=(*COMMON, "relay-factor"),
+    body=KeyBody,
+)
 async def use(context: RequestContext) -> Reply:
     return await _change(context, "use")
 

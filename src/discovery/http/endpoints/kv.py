@@ -45,7 +45,7 @@ _CONDITIONAL_OPERATIONS: Final = {"cas": "cas", "acquire": "lock", "release": "u
 
 
 @documented(
-    "Reads a key, or all keys with a prefix.",
+    "Reads a key, or all keys under a prefix.",
     subpath="{key}",
     params=(*READ, "recurse", "keys", "separator", "raw"),
     reply=list[DirEntry],
@@ -98,7 +98,7 @@ def _empty_list_reply(meta: QueryMeta) -> Reply:
 
 
 @documented(
-    "Writes a key, optionally only under a condition.",
+    "Creates or updates a key, optionally with check-and-set or a lock.",
     subpath="{key}",
     params=(*COMMON, "flags", "cas", "acquire", "release"),
     body=bytes,
@@ -146,7 +146,7 @@ def _parse_operation(context: RequestContext) -> tuple[str, dict[str, Any]]:
     return _CONDITIONAL_OPERATIONS[condition], fields
 
 
-@documented("Deletes a key, or all keys with a prefix.", subpath="{key}", params=(*COMMON, "recurse", "cas"), reply=bool)
+@documented("Deletes a key, or all keys under a prefix.", subpath="{key}", params=(*COMMON, "recurse", "cas"), reply=bool)
 async def delete(context: RequestContext) -> Reply:
     params = context.params
     recurse = "recurse" in params

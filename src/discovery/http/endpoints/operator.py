@@ -66,18 +66,20 @@ async def transfer_leader(context: RequestContext) -> Reply:
     return context.json_reply(await context.call(methods.OPERATOR_TRANSFER_LEADER, request))
 
 
-@documented("Reads the leader's last comparison of the states of the servers.", params=COMMON, reply=StateComparison)
+@documented("Returns the result of the leader's latest consistency check.", params=COMMON, reply=StateComparison)
 async def read_comparison(context: RequestContext) -> Reply:
     return context.json_reply(await context.call(methods.OPERATOR_STATE_COMPARISON, _build_request(context)))
 
 
-@documented("Compares the states of the servers at the same index.", params=COMMON, reply=StateComparison)
+@documented(
+    "Runs a consistency check that compares the servers' data at the same Raft index.", params=COMMON, reply=StateComparison
+)
 async def compare_states(context: RequestContext) -> Reply:
     return context.json_reply(await context.call(methods.OPERATOR_STATE_COMPARE, Request(**context.request_fields())))
 
 
 @documented(
-    "Starts the repair of a server whose state differs from the majority.", params=(*COMMON, "node"), reply=ComparedServer
+    "Starts repairing a server whose data has diverged from the majority.", params=(*COMMON, "node"), reply=ComparedServer
 )
 async def repair_state(context: RequestContext) -> Reply:
     if not (node := context.params.get("node")):
@@ -86,23 +88,27 @@ async def repair_state(context: RequestContext) -> Reply:
     return context.json_reply(await context.call(methods.OPERATOR_STATE_REPAIR, request))
 
 
-@documented("Reads lag and errors of the replication from the primary datacenter.", params=COMMON, reply=ReplicationReport)
+@documented(
+    "Returns the status of replication from the primary datacenter, including lag and errors.",
+    params=COMMON,
+    reply=ReplicationReport,
+)
 async def read_replication_report(context: RequestContext) -> Reply:
     return context.json_reply(await context.call(methods.OPERATOR_REPLICATION, _build_request(context)))
 
 
-@documented("Lets a secondary datacenter replicate from a rebuilt primary datacenter.", params=COMMON)
+@documented("Allows a secondary datacenter to replicate from a rebuilt primary datacenter.", params=COMMON)
 async def accept_primary(context: RequestContext) -> Reply:
     await context.call(methods.OPERATOR_ACCEPT_PRIMARY, Request(**context.request_fields()))
     return DONE
 
 
-@documented("Reads the autopilot settings.", params=(*COMMON, *CONSISTENCY), reply=AutopilotConfig)
+@documented("Reads the autopilot configuration.", params=(*COMMON, *CONSISTENCY), reply=AutopilotConfig)
 async def read_autopilot_configuration(context: RequestContext) -> Reply:
     return context.json_reply(await context.call(methods.OPERATOR_AUTOPILOT_GET_CONFIGURATION, _build_request(context)))
 
 
-@documented("Updates the autopilot settings.", params=(*COMMON, "cas"), body=AutopilotConfig, reply=bool)
+@documented("Updates the autopilot configuration.", params=(*COMMON, "cas"), body=AutopilotConfig, reply=bool)
 async def update_autopilot_configuration(context: RequestContext) -> Reply:
     config = await context.decode_body(_autopilot_body, "Error parsing autopilot config: ")
     cas = "cas" in context.params
@@ -116,7 +122,7 @@ async def update_autopilot_configuration(context: RequestContext) -> Reply:
     return context.boolean_reply(await context.call(methods.OPERATOR_AUTOPILOT_SET_CONFIGURATION, request))
 
 
-@documented("Reads the autopilot state of the servers.", params=(*COMMON, *CONSISTENCY), reply=AutopilotState)
+@documented("Returns the cluster's autopilot state.", params=(*COMMON, *CONSISTENCY), reply=AutopilotState)
 async def read_autopilot_state(context: RequestContext) -> Reply:
     return context.json_reply(await context.call(methods.OPERATOR_AUTOPILOT_STATE, _build_request(context)))
 
@@ -155,18 +161,18 @@ async def read_usage(context: RequestContext) -> Reply:
     return await context.query_reply(reply, counted)
 
 
-@documented("Reads the health of the servers.", params=(*COMMON, *CONSISTENCY), reply=OperatorHealthReply)
+@documented("Returns the health of each server.", params=(*COMMON, *CONSISTENCY), reply=OperatorHealthReply)
 async def read_autopilot_health(context: RequestContext) -> Reply:
     reply = await context.call(methods.OPERATOR_SERVER_HEALTH, _build_request(context))
     return context.json_reply(reply, status=200 if reply.healthy else 429)
 
 
-@documented("Reads the address of the leader.", params=(*COMMON, *CONSISTENCY), reply=str)
+@documented("Returns the Raft leader's address.", params=(*COMMON, *CONSISTENCY), reply=str)
 async def read_leader(context: RequestContext) -> Reply:
     return context.json_reply(await context.call(methods.STATUS_LEADER, DCSpecificRequest(**context.query_options())))
 
 
-@documented("Lists the addresses of the servers.", params=(*COMMON, *CONSISTENCY), reply=list[str])
+@documented("Lists the Raft peers' addresses.", params=(*COMMON, *CONSISTENCY), reply=list[str])
 async def list_peers(context: RequestContext) -> Reply:
     return context.json_reply(await context.call(methods.STATUS_PEERS, DCSpecificRequest(**context.query_options())))
 

@@ -48,7 +48,7 @@ class QueryExplainReply(MetaInBody, frozen=True):
 _body: Final = Decoder(PreparedQuery)
 
 
-@documented("Lists the prepared queries.", params=READ, reply=list[PreparedQuery])
+@documented("Lists prepared queries.", params=READ, reply=list[PreparedQuery])
 async def list_all(context: RequestContext) -> Reply:
     reply: IndexedPreparedQueries
     reply, cache_policy = await context.read(methods.PREPARED_QUERY_LIST, DCSpecificRequest(**context.query_options()))
@@ -130,7 +130,7 @@ def _parse_limit(context: RequestContext) -> int:
 
 
 @documented(
-    "Executes a prepared query, selected by ID or name.",
+    "Executes a prepared query by ID or name.",
     subpath="{query}/execute",
     params=(*COMMON, *CONSISTENCY, "limit", "near", "connect", "cached"),
     reply=QueryExecuteReply,
@@ -164,7 +164,7 @@ async def execute(context: RequestContext) -> Reply:
 
 
 @documented(
-    "Reads the prepared query for a name, with its template filled in.",
+    "Shows which prepared query a name resolves to, after template interpolation.",
     subpath="{query}/explain",
     params=(*COMMON, *CONSISTENCY),
     reply=QueryExplainReply,

@@ -44,7 +44,7 @@ class BulkRegisterReply(Record, frozen=True, kw_only=True):
 
 
 @documented(
-    "Registers many nodes, services and checks in one atomic request.",
+    "Registers multiple nodes, services and checks atomically.",
     params=COMMON,
     body=list[RegisterRequest],
     reply=BulkRegisterReply,

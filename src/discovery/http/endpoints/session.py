@@ -112,7 +112,7 @@ async def delete(context: RequestContext) -> Reply:
     return context.boolean_reply(True)
 
 
-@documented("Renews a session, so that it does not expire.", subpath="{session}", params=COMMON, reply=list[Session])
+@documented("Renews a session, which resets its TTL.", subpath="{session}", params=COMMON, reply=list[Session])
 async def renew(context: RequestContext) -> Reply:
     session_id = context.require_subpath("Missing session")
     request = SessionSpecificRequest(session_id=session_id, session=session_id, **context.request_fields())
@@ -130,7 +130,7 @@ async def read(context: RequestContext) -> Reply:
     )
 
 
-@documented("Lists the sessions of a node.", subpath="{node}", params=READ, reply=list[Session])
+@documented("Lists a node's sessions.", subpath="{node}", params=READ, reply=list[Session])
 async def list_by_node(context: RequestContext) -> Reply:
     return await _query_sessions(
         context,

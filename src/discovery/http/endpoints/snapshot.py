@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 _log = logging.getLogger(__name__)
 
 
-@documented("Saves the whole state to a snapshot archive.", params=("dc", "token", "stale"), reply="application/x-gzip")
+@documented("Returns a snapshot archive of the cluster state.", params=("dc", "token", "stale"), reply="application/x-gzip")
 async def save(context: RequestContext) -> StreamResponse:
     download = _Download(context)
     try:
@@ -78,7 +78,7 @@ class _Download:
             connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", enabled, 0))
 
 
-@documented("Replaces the whole state with the state in a snapshot archive.", params=("dc", "token"), body=bytes)
+@documented("Restores a snapshot archive, replacing the entire cluster state.", params=("dc", "token"), body=bytes)
 async def restore(context: RequestContext) -> Reply:
     # The leader limits the size by its free disk space.
     archive = _compress_foreign(context.api.schema, context.iterate_body())

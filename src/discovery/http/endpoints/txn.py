@@ -94,7 +94,10 @@ _operation: Final = Decoder(Operation, CATALOG_RULES)
 
 
 @documented(
-    "Executes several operations in one transaction.", params=(*COMMON, *CONSISTENCY), body=list[Operation], reply=TxnReadReply
+    "Executes multiple operations in a single transaction.",
+    params=(*COMMON, *CONSISTENCY),
+    body=list[Operation],
+    reply=TxnReadReply,
 )
 async def apply(context: RequestContext) -> Reply:
     options = context.api.options

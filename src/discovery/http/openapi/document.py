@@ -44,7 +44,7 @@ def build_document(routes: Iterable[Route]) -> dict[str, Any]:
         "info": {
             "title": "discovery",
             "version": __version__,
-            "description": "Consul's HTTP API and the extensions of discovery. Errors are plain text.",
+            "description": "Consul's HTTP API, plus discovery's extensions. Errors are returned as plain text.",
             "license": {"name": "Apache-2.0", "identifier": "Apache-2.0"},
         },
         "paths": dict(sorted(paths.items())),
@@ -78,7 +78,7 @@ def _schema_of_other_type(kind: type) -> dict[str, Any]:
     if kind is Timestamp:
         return {"type": "string", "format": "date-time"}
     if kind is object:
-        return {"description": "Anything."}
+        return {"description": "Any JSON value."}
     raise TypeError(f"{kind} has no JSON schema: add one to _schema_of_other_type")
 
 
@@ -97,7 +97,7 @@ def _operation_object(path: str, method: str, operation: Operation, schema_of: d
         ],
         "responses": {
             "200": _content("Success.", operation.reply, schema_of),
-            "default": _content("Error, with its reason.", "text/plain", schema_of),
+            "default": _content("Error message.", "text/plain", schema_of),
         },
     }
     if operation.body is not None:

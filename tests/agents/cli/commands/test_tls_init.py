@@ -94,10 +94,10 @@ def test_second_run_creates_only_new_hosts(tls_folder: Path, capsys: pytest.Capt
 @pytest.mark.parametrize(
     ("arguments", "text"),
     [
-        (("10.0.1.13",), "The cluster in this directory has more servers. Name them too: 10.0.1.10 db.example.com fd00::11"),
+        (("10.0.1.13",), "The cluster in this directory has more servers. List them too: 10.0.1.10 db.example.com fd00::11"),
         ((*TLS_SERVERS, "../etc"), "'../etc' is neither an IP address nor a DNS name"),
-        ((*TLS_SERVERS, "10.0.1.10"), "10.0.1.10 is named twice, expected each host once"),
-        (("-dc=a b", *TLS_SERVERS), "-dc=a b is not a datacenter name, use only [a-z0-9-_]"),
+        ((*TLS_SERVERS, "10.0.1.10"), "10.0.1.10 is listed twice, expected each host once"),
+        (("-dc=a b", *TLS_SERVERS), "-dc=a b is not a valid datacenter name, use only [a-z0-9-_]"),
     ],
 )
 def test_init_refuses_invalid_arguments(

@@ -236,7 +236,7 @@ def test_promotion_applies_to_all_later_runs(capsys: pytest.CaptureFixture[str])
     assert "would remain primary too" in capsys.readouterr().err
     shutil.rmtree("a")
     assert [INIT(each) for each in (["-promote", "-dc=dc2", "b"], promote, promote)] == [1, 0, 0]
-    assert "repeat the revocations and denials" in capsys.readouterr().err
+    assert "reapply any revocations and denials" in capsys.readouterr().err
     assert [INIT(each) for each in (["-overwrite", "-dc=dc3", "c"], ["d"], ["-dc=dc1", "d"])] == [0, 1, 0]
     loaded = [load_fragments(paths=[Path(host)]).options for host in "bcd"]
     assert [(one.primary_datacenter, bool(one.retry_join_wan)) for one in loaded] == [("dc2", True)] * 3
@@ -280,7 +280,7 @@ def test_datacenter_that_is_added_again_needs_an_odd_number_of_servers(capsys: p
     assert INIT(["a"]) == INIT(["-dc=dc2", "b"]) == 0
     shutil.rmtree("b")
     assert INIT(["-dc=dc2", "c", "d"]) == 1
-    assert "Name an odd number" in capsys.readouterr().err
+    assert "Use an odd number" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(
@@ -304,18 +304,21 @@ def test_datacenter_that_is_added_again_needs_an_odd_number_of_servers(capsys: p
                 "a-",
             )
         ),
-        *(((host,), "not an address at which") for host in ("0.0.0.0", "::", "::ffff:0.0.0.0", "224.0.0.1", "fe80::1%eth0")),
-        *(((host,), "the name of other files") for host in ("client", "Operator", "cluster.json", "consul-agent-ca.pem")),
-        (("a", "A", "b"), "a is named twice"),
-        (("fd00::1", "fd00:0::1", "b"), "fd00::1 is named twice"),
-        (("-client=::ffff:10.0.0.1", "10.0.0.1"), "10.0.0.1 is named twice"),
+        *(((host,), "not a host address") for host in ("0.0.0.0", "::", "::ffff:0.0.0.0", "224.0.0.1", "fe80::1%eth0")),
+        *(
+            ((host,), "reserved for other generated files")
+            for host in ("client", "Operator", "cluster.json", "consul-agent-ca.pem")
+        ),
+        (("a", "A", "b"), "a is listed twice"),
+        (("fd00::1", "fd00:0::1", "b"), "fd00::1 is listed twice"),
+        (("-client=::ffff:10.0.0.1", "10.0.0.1"), "10.0.0.1 is listed twice"),
         (("10.0.0.1", "fd00::1", "b"), "IPv4 and IPv6"),
-        (("a", "b"), "Name an odd number"),
+        (("a", "b"), "Use an odd number"),
         (("a", "-dc=x"), "Put flags first"),
         (("-client=server.dc1.consul", "a"), "act as a server"),
-        (("-dc=a b", "a"), "not a datacenter name"),
+        (("-dc=a b", "a"), "not a valid datacenter name"),
         ((f"-dc={'a' * 60}", "a"), "not a valid certificate name"),
-        (("-domain=../x", "a"), "not a DNS name"),
+        (("-domain=../x", "a"), "not a lowercase DNS name"),
         (('-config-dir=/a"b', "a"), "not an absolute path"),
         (("-backup-dir=backups", "a"), "not an absolute path"),
         (("-client=a.example.com", "a"), "would both be the node a"),
@@ -340,7 +343,7 @@ def test_invalid_arguments_write_nothing(arguments: tuple[str, ...], text: str, 
         ("true", ("-dc=dc2", *SERVERS, "new"), "needs the options -dc=dc1 -domain=consul"),
         ("true", ("-dc=dc2", "-client=web1", "new"), "needs the options -dc=dc1"),
         ("true", ("-dc=dc2", "-domain=other", "new"), "-domain=consul"),
-        ("true", ("-dc=dc2", "a", "b"), "Name an odd number"),
+        ("true", ("-dc=dc2", "a", "b"), "Use an odd number"),
         ("true", ("-dc=dc2", "-promote", "a"), "an existing secondary datacenter"),
         ("true", ("-client=other=web1", *SERVERS), "is not for the node other"),
         ("true", (*SERVERS, "web1"), "web1 has the files of a client agent"),

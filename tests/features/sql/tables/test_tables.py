@@ -66,7 +66,7 @@ def test_empty_result_of_callers_comes_with_what_the_table_covers(own_agent: Sql
         assert connection.execute("SELECT 1 FROM callers WHERE service = 'web'").fetchall() == []
         assert connection.execute("SELECT 1 FROM nodes").fetchall() == []
         [warning] = warnings
-        assert re.search("covers .*, since 2.* that your token may not read", str(warning))
+        assert re.search("covers the period from 2.* that your token cannot read", str(warning))
 
 
 def test_documented_query_finds_the_service_without_callers(own_agent: SqlAgent) -> None:

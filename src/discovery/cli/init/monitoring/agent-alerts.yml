@@ -18,16 +18,16 @@ groups:
     labels:
       severity: critical
     annotations:
-      summary: Prometheus cannot read the metrics of the agent
-      description: Start the agent. If it runs, check the address and the token of Prometheus.
+      summary: Prometheus cannot scrape the agent
+      description: Start the agent. If it is running, check the address and token that Prometheus uses.
   - alert: DiscoveryJobMissing
     expr: absent(up{job="discovery"})
     for: 30m
     labels:
       severity: warning
     annotations:
-      summary: No target has the job "discovery", so no other alert of the agents can fire
-      description: Give the job of the agents this name, or replace the name in the alert rules.
+      summary: No target has the job "discovery", so no other agent alert can fire
+      description: Use this name for the agents' scrape job, or change the name in the alert rules.
   - alert: DiscoveryAgentRestarting
     expr: changes(process_start_time_seconds{job="discovery"}[15m]) > 2
     for: 1m
@@ -42,7 +42,7 @@ groups:
     labels:
       severity: critical
     annotations:
-      summary: The leader commits no writes although its followers reply
+      summary: The leader is not committing writes, although its followers respond
       description: Check the disks and logs of the followers that "discovery doctor" names.
   - alert: DiscoveryStateDiffers
     expr: '{job="discovery",__name__=~"consul_(.+_)?state_differing_servers"} > 0'
@@ -56,14 +56,14 @@ groups:
     labels:
       severity: critical
     annotations:
-      summary: The primary datacenter is another cluster or an empty one, so this datacenter copies nothing
-      description: Run "discovery operator replication status" there, which names the ways to continue.
+      summary: The primary datacenter is a different or empty cluster, so replication has stopped
+      description: Run "discovery operator replication status" there to see your options.
   - alert: DiscoveryReplicationBehind
     expr: '{job="discovery",__name__=~"consul_(.+_)?replication_lag_seconds"} > 300'
     labels:
       severity: warning
     annotations:
-      summary: A secondary datacenter has not copied {{ $labels.kind }} for five minutes
+      summary: A secondary datacenter has not replicated {{ $labels.kind }} for five minutes
       description: Run "discovery operator replication status" there, which shows the error.
   - alert: DiscoveryServerUnhealthy
     expr: '{job="discovery",__name__=~"consul_(.+_)?autopilot_healthy"} == 0 and on (job, instance) {job="discovery",__name__=~"consul_(.+_)?server_isLeader"}
@@ -81,7 +81,7 @@ groups:
     labels:
       severity: critical
     annotations:
-      summary: The failure of one more server would stop the cluster
+      summary: One more server failure would cause quorum loss
       description: Restart or add servers until at least three voters are healthy.
   - alert: DiscoveryMemoryLow
     expr: '{job="discovery",__name__=~"consul_(.+_)?runtime_memory_used_bytes"} / on (job, instance) {job="discovery",__name__=~"consul_(.+_)?runtime_memory_limit_bytes"} >= 0.7'
@@ -108,7 +108,7 @@ groups:
     labels:
       severity: warning
     annotations:
-      summary: Less than 1 GiB is free on the disk of a server
+      summary: Less than 1 GiB is free on a server's disk
       description: Free space on the disk with data_dir, or enlarge it.
   - alert: DiscoveryDiskFull
     expr: '{job="discovery",__name__=~"consul_(.+_)?raft_disk_low"} == 1'
@@ -117,14 +117,14 @@ groups:
       severity: critical
     annotations:
       summary: A server rejects writes because its disk is almost full
-      description: Free space, but delete nothing in data_dir. The server recovers by itself.
+      description: Free space, but delete nothing in data_dir. The server recovers automatically.
   - alert: DiscoveryDiskSlow
     expr: rate(consul_raft_leader_dispatchLog_sum{job="discovery"}[5m]) / rate(consul_raft_leader_dispatchLog_count{job="discovery"}[5m]) > 50
     for: 5m
     labels:
       severity: warning
     annotations:
-      summary: Disk writes of the leader take more than 50 ms on average
+      summary: The leader's disk writes take more than 50 ms on average
       description: Move data_dir to an SSD that no other application keeps busy.
   - alert: DiscoveryAgentOverloaded
     expr: rate(consul_runtime_loop_lag_sum{job="discovery"}[5m]) / rate(consul_runtime_loop_lag_count{job="discovery"}[5m]) > 50
@@ -132,7 +132,7 @@ groups:
     labels:
       severity: warning
     annotations:
-      summary: The event loop is more than 50 ms late on average
+      summary: Event loop lag averages more than 50 ms
       description: Check CPU usage and swapping. Find busy clients with "discovery monitor -log-level=debug".
   - alert: DiscoveryAgentSaturated
     expr: '{job="discovery",__name__=~"consul_(.+_)?runtime_saturation"} > 0.8'
@@ -141,7 +141,7 @@ groups:
       severity: warning
     annotations:
       summary: Requests wait for the agent most of the time
-      description: The metric runtime_busy_client and the page Cluster name the client and the endpoint.
+      description: The runtime_busy_client metric and the Cluster page show the client and the endpoint.
   - alert: DiscoveryRequestsFailing
     expr: |-
       rate(consul_client_rpc_failed{job="discovery"}[5m]) / rate(consul_client_rpc{job="discovery"}[5m]) > 0.05
@@ -151,7 +151,7 @@ groups:
       severity: warning
     annotations:
       summary: A client agent's calls to the servers keep failing
-      description: Read its log, and check its tokens and its connection to port 8300. Affected clients have "rpc" in the tag "problems" of "discovery members -detailed".
+      description: Read its log, and check its tokens and its connection to port 8300. Affected clients have "rpc" in the "problems" tag in "discovery members -detailed".
   - alert: DiscoveryRequestsLimited
     expr: rate(consul_rpc_rate_limit_exceeded{job="discovery"}[5m]) + rate(consul_client_rpc_exceeded{job="discovery"}[5m]) + rate(consul_client_http_exceeded{job="discovery"}[5m])
       > 0
@@ -160,7 +160,7 @@ groups:
       severity: warning
     annotations:
       summary: Clients exceed a limit for requests or connections
-      description: Find the client in the log. Correct it, or raise the value in "limits" and reload.
+      description: Find the client in the log. Fix it, or raise the value in "limits" and reload.
   - alert: DiscoveryGossipDegraded
     expr: '{job="discovery",__name__=~"consul_(.+_)?memberlist_health_score"} > 2'
     for: 5m
@@ -168,7 +168,7 @@ groups:
       severity: warning
     annotations:
       summary: The agent often gets no reply to its gossip probes
-      description: Check the load of the machine, and that port 8301 is open for UDP and TCP.
+      description: Check the machine's load, and that port 8301 is open for UDP and TCP.
   # Certificates from auto_encrypt are always short-lived, and the agent renews them.
   - alert: DiscoveryCertificateExpiring
     expr: '{job="discovery",__name__=~"consul_(.+_)?tls_certificate_days_left",file!="auto_encrypt"} < 30'
@@ -177,7 +177,7 @@ groups:
       severity: warning
     annotations:
       summary: A certificate expires within 30 days
-      description: Renew the certificate in the label "file" with "discovery tls cert renew". If it is the CA, rotate the CA.
+      description: Renew the certificate named in the "file" label with "discovery tls cert renew". If it is the CA, rotate the CA.
   - alert: DiscoveryTokenExpiring
     expr: '{job="discovery",__name__=~"consul_(.+_)?acl_token_days_left"} != 0 < 30'
     for: 10m
@@ -192,7 +192,7 @@ groups:
     labels:
       severity: warning
     annotations:
-      summary: The root certificate of the mesh expires within 30 days
+      summary: The mesh root certificate expires within 30 days
       description: Rotate the root in the primary datacenter.
   - alert: DiscoveryMeshIntermediateOverdue
     expr: '{job="discovery",__name__=~"consul_(.+_)?mesh_intermediate_overdue_seconds"} > 0'
@@ -201,15 +201,15 @@ groups:
       severity: warning
     annotations:
       summary: A secondary datacenter cannot renew its intermediate certificate
-      description: Check the connection to the primary datacenter and the replication token. The log of the leader has the reason.
+      description: Check the connection to the primary datacenter and the replication token. The leader's log has the reason.
   - alert: DiscoveryMeshLeafOverdue
     expr: '{job="discovery",__name__=~"consul_(.+_)?mesh_leaf_overdue_seconds"} > 120'
     for: 1m
     labels:
       severity: warning
     annotations:
-      summary: An agent cannot renew the certificate of a service
-      description: Check the servers, the token of the service and CSRMaxPerSecond. The log of the agent has the reason.
+      summary: An agent cannot renew a service's certificate
+      description: Check the servers, the service's token and CSRMaxPerSecond. The agent's log has the reason.
   - alert: DiscoveryProxyStreamsHigh
     expr: |-
       max by (job, instance) ({job="discovery",__name__=~"consul_(.+_)?xds_server_streams"})
@@ -235,7 +235,7 @@ groups:
       severity: warning
     annotations:
       summary: The agent cannot record its history
-      description: Read the log of the agent. Check the free disk space, the file and the token.
+      description: Read the agent's log. Check the free disk space, the file and the token.
   - alert: DiscoveryBackupFailing
     expr: '{job="discovery",__name__=~"consul_(.+_)?backup_consecutive_failures"} > 0'
     for: 5m
@@ -243,7 +243,7 @@ groups:
       severity: warning
     annotations:
       summary: The last backup or its command has failed
-      description: Read the log of the server, and check the backup directory and the command.
+      description: Read the server's log, and check the backup directory and the command.
   - alert: DiscoveryBackupOverdue
     expr: '{job="discovery",__name__=~"consul_(.+_)?backup_overdue_seconds"} > 900'
     for: 5m
@@ -266,7 +266,7 @@ groups:
     labels:
       severity: warning
     annotations:
-      summary: A replica of a range has failed or is behind its leader
+      summary: A range replica has failed or is lagging
       description: Find it with "discovery range list". Start its server, or add one for the replacement.
   - alert: DiscoveryRangeFilling
     expr: '{job="discovery",__name__=~"consul_(.+_)?ranges_max_size_usage"} > 0.9'
@@ -284,7 +284,7 @@ groups:
     labels:
       severity: critical
     annotations:
-      summary: DNS lookups fail because the DNS token may read no service or no node
+      summary: DNS lookups fail because the DNS token cannot read any service or any node
       description: Give acl.tokens.dns read access to services and nodes. Verify it with "discovery doctor".
   - alert: DiscoveryDnsFailing
     expr: |-
@@ -295,7 +295,7 @@ groups:
       severity: warning
     annotations:
       summary: DNS lookups keep getting SERVFAIL
-      description: Search the agent's log for "DNS lookup failed". Affected clients have "dns" in the tag "problems" of "discovery members -detailed".
+      description: Search the agent's log for "DNS lookup failed". Affected clients have "dns" in the "problems" tag in "discovery members -detailed".
   - alert: DiscoveryDnsStale
     expr: |-
       increase(consul_dns_stale_queries{job="discovery"}[2m]) > 0
@@ -305,7 +305,7 @@ groups:
       severity: critical
     annotations:
       summary: DNS serves stale answers, which can include dead instances
-      description: Run "discovery doctor" on the agent's machine. Affected clients have "stale" in the tag "problems" of "discovery members -detailed".
+      description: Run "discovery doctor" on the agent's machine. Affected clients have "stale" in the "problems" tag in "discovery members -detailed".
   - alert: DiscoveryLogsDropped
     expr: |-
       increase(consul_log_dropped_lines{job="discovery"}[2m]) > 0
@@ -316,7 +316,7 @@ groups:
       severity: warning
     annotations:
       summary: An agent drops log lines or audit records
-      description: Check its log collector and the disk of its log files. Affected clients have "logs" in the tag "problems" of "discovery members -detailed".
+      description: Check its log collector and the disk that holds its log files. Affected clients have "logs" in the "problems" tag in "discovery members -detailed".
   - alert: DiscoveryClientDiskFailing
     expr: max by (job, datacenter) ({job="discovery",__name__=~"consul_(.+_)?members_problems",problem="disk"}) > 0
     for: 3m
@@ -324,7 +324,7 @@ groups:
       severity: warning
     annotations:
       summary: A client cannot write to its data directory
-      description: Check whether the disk is full or hangs. Affected clients have "disk" in the tag "problems" of "discovery members -detailed".
+      description: Check whether the disk is full or hung. Affected clients have "disk" in the "problems" tag in "discovery members -detailed".
   # Failed members stay listed for days, so only recent failures count. The leader's view decides, because an isolated
   # server sees all clients as failed. A quarter of the remaining clients is a fifth of all.
   - alert: DiscoveryManyNodesFailed
@@ -364,7 +364,7 @@ groups:
       severity: critical
     annotations:
       summary: The service {{ $labels.service }} has no healthy instance in {{ $labels.datacenter }}
-      description: Run "discovery status" with the name of the service, which says why.
+      description: Run "discovery status" with the service's name to see why.
   # Above the limit, a service without gauges may still be registered.
   - alert: DiscoveryServiceGone
     expr: |-
@@ -375,7 +375,7 @@ groups:
       severity: warning
     annotations:
       summary: The last instance of the service {{ $labels.service }} was deregistered in {{ $labels.datacenter }}
-      description: Start the service, unless it was removed on purpose. The alert ends after an hour.
+      description: Start the service, unless it was removed on purpose. The alert resolves after an hour.
   - alert: DiscoveryServicesOmitted
     expr: max by (job, datacenter) (last_over_time(consul_health_services_omitted{job="discovery"}[2m])) > 0
     for: 5m
@@ -383,7 +383,7 @@ groups:
       severity: warning
     annotations:
       summary: Some services in {{ $labels.datacenter }} have no gauges, because there are too many or their names are too long
-      description: Look for unwanted registrations with "discovery catalog services". DiscoveryServiceGone cannot fire meanwhile.
+      description: Look for unwanted registrations with "discovery catalog services". DiscoveryServiceGone cannot fire until this is fixed.
   - alert: DiscoveryServicesHidden
     expr: |-
       group by (job, datacenter) (last_over_time(consul_health_services_omitted{job="discovery"}[2m]))
@@ -393,4 +393,4 @@ groups:
       severity: warning
     annotations:
       summary: Prometheus sees no service in {{ $labels.datacenter }}, so it cannot report one that is down
-      description: Give the token of Prometheus service:read and node:read.
+      description: Give the Prometheus token service:read and node:read.

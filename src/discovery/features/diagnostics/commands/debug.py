@@ -33,7 +33,7 @@ def _create_bundle(args: Arguments) -> None:
         with subprocesses.raise_on_interrupt(), Progress("Recording"):
             with subprocesses.defer_interrupts():
                 recording.start()
-            print(f"Recording for {args.duration('duration')}. Press Ctrl-C to end it early.", file=sys.stderr)
+            print(f"Recording for {args.duration('duration')}. Press Ctrl-C to stop early.", file=sys.stderr)
             recording.wait()
     except KeyboardInterrupt:
         print("Recording interrupted.", file=sys.stderr)
@@ -98,22 +98,22 @@ def _write_directory(path: Path, files: Mapping[str, bytes]) -> None:
 
 DEBUG: Final = Action(
     "debug [options] [options of the agent]",
-    "Collects a bundle for a bug report, without secrets",
+    "Collects a debug bundle for a bug report, with secrets removed",
     _create_bundle,
     (
         *TARGET_FLAGS,
         FORMAT,
         Flag("archive", FlagType.BOOL, "Whether to write a compressed archive instead of a directory. Default: true.", True),
-        Flag("capture", FlagType.LIST, f"Part to collect: {', '.join(CAPTURES)}. Default: all. May be repeated."),
+        Flag("capture", FlagType.LIST, f"Data to capture: {', '.join(CAPTURES)}. Default: all. May be repeated."),
         Flag(
             "duration",
             FlagType.DURATION,
-            "Time for which logs and metrics are recorded. Default: 30s.",
+            "How long to record logs and metrics. Default: 30s.",
             Duration.from_seconds(30),
         ),
-        Flag("interval", FlagType.DURATION, "Time between two readings of the metrics. Default: 10s.", Duration.from_seconds(10)),
-        Flag("output", help="Path of the bundle, without .tar.gz. Default: a name with the current time."),
+        Flag("interval", FlagType.DURATION, "Interval between metrics samples. Default: 10s.", Duration.from_seconds(10)),
+        Flag("output", help="Output path, without the .tar.gz extension. Default: a timestamped name."),
     ),
-    "The bundle contains addresses and names. Parts that cannot be read are listed in its file index.json.",
+    "The bundle contains addresses and names. Anything that could not be collected is listed in the bundle's index.json.",
     examples=("-config-dir=/etc/discovery",),
 )

@@ -19,7 +19,7 @@ _COLOURS: Final = {Level.OK: Colour.GREEN, Level.SKIPPED: Colour.FAINT, Level.WA
 
 
 def _diagnose(args: Arguments) -> int:
-    with Progress("Examining the agent"):
+    with Progress("Checking the agent"):
         findings = examine(Target(args))
     counts = Counter(finding["Level"] for finding in findings)
     summary = f"Errors: {counts[Level.ERROR]}. Warnings: {counts[Level.WARNING]}. Skipped: {counts[Level.SKIPPED]}."
@@ -40,8 +40,8 @@ DOCTOR: Final = Action(
     "Diagnoses problems with an agent and its cluster",
     _diagnose,
     (*TARGET_FLAGS, FORMAT),
-    "Run it on the machine of the agent, with the options of the agent, such as -config-dir. It also works without a leader "
-    "or a running agent. It lists the root cause first, and finishes within -timeout plus 20 seconds. "
-    "The exit code is 2 if it finds an error.",
+    "Run it on the agent's host with the agent's options, such as -config-dir. It also works without a leader or a running "
+    "agent. It lists the root cause first, and finishes within -timeout plus 20 seconds. The exit code is 2 if it finds an "
+    "error.",
     examples=("-config-dir=/etc/discovery",),
 )

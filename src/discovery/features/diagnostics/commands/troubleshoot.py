@@ -29,7 +29,7 @@ def _check_ports(args: Arguments) -> None:
 
 def _parse_port(text: str) -> int:
     if not text.isdecimal() or not 1 <= int(text) <= MAX_PORT:
-        raise CommandError(f'Invalid port "{text}", expected numbers from 1 to {MAX_PORT} with commas between them')
+        raise CommandError(f'Invalid port "{text}", expected comma-separated numbers from 1 to {MAX_PORT}')
     return int(text)
 
 
@@ -53,11 +53,11 @@ TROUBLESHOOT: Final = Group(
     {
         "ports": Action(
             "troubleshoot ports [options]",
-            "Shows which TCP ports of a host accept connections",
+            "Shows which TCP ports on a host accept connections",
             _check_ports,
             (
-                Flag("host", help="Name or IP address of the host. The default is the host in CONSUL_HTTP_ADDR."),
-                Flag("ports", help=f"Ports, separated by commas. The default is {_DEFAULT_PORTS}."),
+                Flag("host", help="Hostname or IP address to check. The default is the host in CONSUL_HTTP_ADDR."),
+                Flag("ports", help=f"Comma-separated ports to check. The default is {_DEFAULT_PORTS}."),
                 FORMAT,
             ),
             "The exit code is 0 even if ports are closed.",

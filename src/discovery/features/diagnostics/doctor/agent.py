@@ -25,16 +25,16 @@ _ACTION: Final = (
 
 def check_configuration(target: Target) -> Findings:
     if target.is_config_hung:
-        yield Finding(Level.ERROR, "Reading the configuration files hangs, so their disk is probably hung.", REPAIR_DISK)
+        yield Finding(Level.ERROR, "Timed out reading the configuration files, so their disk is probably hung.", REPAIR_DISK)
     elif target.config_error:
-        yield Finding(Level.ERROR, str(target.config_error), "Correct the configuration. The agent cannot start with it.")
+        yield Finding(Level.ERROR, str(target.config_error), "Fix the configuration. The agent cannot start with it.")
     elif target.config:
         yield Finding(Level.OK, "The configuration is valid.")
         for warning in target.config.warnings:
             if not warning.startswith(EXPECTED_SERVERS_NOTICE):
                 yield Finding(Level.WARNING, warning, "Change the setting unless this is intended.")
     else:
-        yield Finding(Level.SKIPPED, "No configuration was given.", "Pass the options of the agent, such as -config-dir.")
+        yield Finding(Level.SKIPPED, "No configuration was given.", "Pass the agent's options, such as -config-dir.")
     yield from _check_loaded(target)
 
 
@@ -44,7 +44,7 @@ def _check_loaded(target: Target) -> Findings:
         return
     if target.config and (differences := [*_compare_files(target.config.checksums, loaded["Checksums"])]):
         text = f"The files differ from what the agent has loaded: {format_names(differences)}."
-        yield Finding(Level.WARNING, text, 'Run "discovery reload". If a new file remains, give its path to the agent.')
+        yield Finding(Level.WARNING, text, 'Run "discovery reload". If a new file is still listed, pass its path to the agent.')
     if keys := loaded["NeedsRestart"]:
         yield Finding(Level.WARNING, f"A reload could not apply these changes: {format_names(keys)}.", "Restart the agent.")
 
@@ -72,24 +72,24 @@ def check_agent(target: Target) -> Findings:
         yield Finding(Level.OK, f"{kind} {config['NodeName']} in {config['Datacenter']} responds.{program}")
         if target.has_new_cluster:
             action = (
-                'Restore a backup with "discovery snapshot restore"; that loses all writes since the backup. '
+                'Restore a backup with "discovery snapshot restore"; all writes since the backup will be lost. '
                 "If you rebuilt the cluster on purpose, stop this agent, "
                 "delete the file dns-answers in its data directory, and start it."
             )
             yield Finding(Level.ERROR, "The servers are a new cluster without the previous data and tokens.", action)
         if refusal := target.token_error:
-            text = f"Only the recovery token of the configuration works, so some checks are skipped: {refusal.text}"
-            action = refusal.advice or "Correct the other problems first. Then pass a token with agent:read in -token-file."
+            text = f"Only the configured recovery token works, so some checks are skipped: {refusal.text}"
+            action = refusal.advice or "Fix the other problems first. Then pass a token with agent:read in -token-file."
             yield Finding(Level.ERROR if target.client.endpoint.token else Level.SKIPPED, text, action, is_symptom=True)
     elif isinstance(error, OtherNodeError):
-        yield Finding(Level.ERROR, str(error), "Pass all options of the agent, including -node, or correct -http-addr.")
+        yield Finding(Level.ERROR, str(error), "Pass all of the agent's options, including -node, or fix -http-addr.")
     elif isinstance(error, StatusError) and error.status == 403 and target.is_responding:
         if target.client.endpoint.token:
             action = f"{error.advice} The token needs agent:read, and a server must confirm it.".lstrip()
             action += " Only acl.tokens.agent_recovery works without one."
         else:
             action = "Pass a token with agent:read in -token-file. Without a leader, use acl.tokens.agent_recovery."
-        yield Finding(Level.ERROR, f"The agent rejects the request: {error.text}", action, is_symptom=True)
+        yield Finding(Level.ERROR, f"The agent rejected the request: {error.text}", action, is_symptom=True)
     else:
         action = error.advice or _suggest_action(error.problem)
         yield Finding(Level.ERROR, f"Cannot query the agent: {error.problem}", action, is_symptom=target.is_config_hung)
@@ -97,14 +97,14 @@ def check_agent(target: Target) -> Findings:
 
 def _suggest_action(error: str) -> str:
     if "connection refused" in error or "connect: no such file" in error:
-        return "Start the agent, and read its log if it stops again. If it listens elsewhere, set -http-addr."
+        return "Start the agent, and check its log if it exits again. If it listens elsewhere, set -http-addr."
     if "certificate has expired" in error:
-        return 'Renew the certificate of the agent with "discovery tls cert renew".'
+        return 'Renew the agent certificate with "discovery tls cert renew".'
     if "tls: " in error:
         return "Check -ca-file, -client-cert, -client-key and -tls-server-name, and that the port uses HTTPS."
     if "i/o timeout" in error:
         return "Check whether the process is suspended or overloaded, or a firewall drops the connection."
-    return "Check that -http-addr names the agent's HTTP port, with https:// for TLS. Then read the log of the agent."
+    return "Check that -http-addr points to the agent's HTTP port, with https:// for TLS. Then check the agent's log."
 
 
 def check_certificates(target: Target) -> Findings:
@@ -118,7 +118,7 @@ def check_certificates(target: Target) -> Findings:
         try:
             files += read_certificates(target.config).files
         except ConfigError as error:
-            yield Finding(Level.ERROR, str(error), "Correct the file or its permissions; see docs/operations/tls.md.")
+            yield Finding(Level.ERROR, str(error), "Fix the file or its permissions; see docs/operations/tls.md.")
             return
     yield from (_rate_certificate(expiry) for file in files for expiry in read_expiry(Path(file)))
     yield from check_handshakes(target)
@@ -137,7 +137,7 @@ def check_certificates(target: Target) -> Findings:
 
 def _rate_certificate(expiry: Expiry) -> Finding:
     if expiry.not_before > time.time():
-        action = "Correct the clock of this machine, or of the machine that issued the certificate."
+        action = "Fix the clock on this machine, or on the machine that issued the certificate."
         return Finding(Level.ERROR, f"{expiry.file} ({expiry.subject}) is not valid yet.", action)
     text = describe_validity(f"{expiry.file} ({expiry.subject})", expiry.days_left())
     if not expiry.is_due():
@@ -152,13 +152,13 @@ def _rate_days_left(file: str, subject: str, days_left: float) -> Finding:
     if days_left > (0 if file == "auto_encrypt" else WARNING_DAYS):
         return Finding(Level.OK, text)
     return Finding(
-        Level.WARNING if days_left > 0 else Level.ERROR, text, "Renew it as docs/operations/rotate-credentials.md describes."
+        Level.WARNING if days_left > 0 else Level.ERROR, text, "Renew it as described in docs/operations/rotate-credentials.md."
     )
 
 
 def _rate_mesh_root(seconds_left: float) -> Finding:
     days_left = seconds_left / 86400
-    text = describe_validity("The root of the mesh", days_left)
+    text = describe_validity("The mesh root certificate", days_left)
     if days_left > WARNING_DAYS:
         return Finding(Level.OK, text)
     action = 'Rotate it in the primary datacenter. See "Rotate the root certificate" in docs/mesh/ca.md.'

@@ -25,14 +25,14 @@ _TIME_ERROR: Final = 5
 """Result of adjtimex(2) for a clock that is not synchronized."""
 _TIMEX_BYTES: Final = 512
 """More than the size of `struct timex`. With all fields zero, the call changes nothing."""
-_SYNCHRONIZE: Final = "Run a time service such as chrony on all machines. The expiry of certificates and tokens depends on it."
+_SYNCHRONIZE: Final = "Run a time service such as chrony on all machines. Certificate and token expiry depend on accurate clocks."
 
 
 def check_clocks(target: Target) -> Findings:
     if sys.platform == "linux" and ctypes.CDLL(None).adjtimex(ctypes.create_string_buffer(_TIMEX_BYTES)) == _TIME_ERROR:
-        yield Finding(Level.WARNING, "The clock of this machine is not synchronized.", _SYNCHRONIZE)
+        yield Finding(Level.WARNING, "This machine's clock is not synchronized.", _SYNCHRONIZE)
     if not target.is_responding:
-        yield Finding(Level.SKIPPED, "The clocks cannot be compared without the running agent.")
+        yield Finding(Level.SKIPPED, "The clocks cannot be compared unless the agent is running.")
         return
     own_name = target.description["Config"]["NodeName"] if target.description else "the agent"
     readers = {server.name: partial(_read_server_time, target, server) for server in target.list_servers()}
@@ -48,15 +48,15 @@ def check_clocks(target: Target) -> Findings:
     else:
         yield from (_describe_offset(name, offset, "this machine") for name, offset in wrong.items())
     if close := offsets.keys() - wrong.keys():
-        yield Finding(Level.OK, f"This machine has the same time as {format_names(close)}.")
+        yield Finding(Level.OK, f"This machine's clock is in sync with {format_names(close)}.")
     if unknown := readers.keys() - offsets.keys():
-        action = "" if target.options else "Pass the options of the agent, such as -config-dir."
-        yield Finding(Level.SKIPPED, f"Cannot read the time of {format_names(unknown)}.", action)
+        action = "" if target.options else "Pass the agent's options, such as -config-dir."
+        yield Finding(Level.SKIPPED, f"Cannot read the time on {format_names(unknown)}.", action)
 
 
 def _describe_offset(name: str, seconds: float, reference: str) -> Finding:
     level = Level.ERROR if abs(seconds) >= _HARMFUL_OFFSET_SECONDS else Level.WARNING
-    text = f"The clock of {name} is {abs(seconds):.0f} s {'ahead of' if seconds > 0 else 'behind'} {reference}."
+    text = f"The clock on {name} is {abs(seconds):.0f} s {'ahead of' if seconds > 0 else 'behind'} {reference}."
     return Finding(level, text, _SYNCHRONIZE, is_failure=True)
 
 

@@ -19,7 +19,7 @@ _STREAM_GAUGES: Final = ("xds.server.streams", "xds.server.stream_limit")
 _HIGH_SHARE: Final = 0.8
 _PAUSE_SECONDS_PER_STREAM: Final = 0.003
 """Time that each stream adds to a full garbage collection. Source: docs/operations/capacity-planning.md."""
-_SET_PORT: Final = "Set ports.grpc_tls to the same port on all servers, and restart them one by one."
+_SET_PORT: Final = "Set ports.grpc_tls to the same port on all servers, and restart them one at a time."
 
 
 def check_dataplanes(target: Target) -> Findings:
@@ -31,7 +31,7 @@ def _check_streams(target: Target) -> Findings:
     """Compare the streams of this server with its limit and its Raft timing. Client agents and Consul report no limit."""
     streams, limit = (sum(each["Value"] for each in target.read_gauges(name)) for name in _STREAM_GAUGES)
     if limit and streams > _HIGH_SHARE * limit:
-        text = f"This server has {streams:.0f} streams of proxies, and sends those without an agent away above {limit:.0f}."
+        text = f"This server has {streams:.0f} proxy streams, and turns away agentless proxies above {limit:.0f}."
         action = "Check that the other servers have enough free streams for its proxies. If not, raise limits.xds_max_streams."
         yield Finding(Level.WARNING, text, action)
     if limit and (timeout := target.description["DebugConfig"].get("ConsulRaftElectionTimeout")):
@@ -56,20 +56,20 @@ def _check_ports(target: Target) -> Findings:
     ports = {server.name: _list_ports(server) for server in servers}
     closed = [name for name, each in ports.items() if not each]
     if len(closed) == len(servers):
-        text = f"No server has a gRPC port, so these proxies without an agent get no configuration: {format_names(proxies)}."
+        text = f"No server has a gRPC port, so these agentless proxies get no configuration: {format_names(proxies)}."
         yield Finding(Level.ERROR, text, _SET_PORT)
         return
     if closed:
-        text = f"Proxies without an agent cannot use these servers, which have no gRPC port: {format_names(closed)}."
+        text = f"Agentless proxies cannot use these servers, which have no gRPC port: {format_names(closed)}."
         yield Finding(Level.WARNING, text, _SET_PORT)
     if not (shared := set.intersection(*filter(None, ports.values()))):
         found = format_names(f"{name} has {tag}={port}" for name, each in ports.items() for tag, port in each)
-        yield Finding(Level.WARNING, f"Proxies without an agent use one gRPC port for all servers, but {found}.", _SET_PORT)
+        yield Finding(Level.WARNING, f"Agentless proxies use one gRPC port for all servers, but {found}.", _SET_PORT)
         return
     unreachable = list(_try_ports([each for each in servers if ports[each.name]], sorted(port for _, port in shared)))
     yield from unreachable
     if not closed and not unreachable:
-        yield Finding(Level.OK, "Each server accepts connections on the gRPC port, which proxies without an agent use.")
+        yield Finding(Level.OK, "Each server accepts connections on the gRPC port, which agentless proxies use.")
 
 
 def _list_proxies(target: Target) -> list[str]:
@@ -87,11 +87,11 @@ def _try_ports(servers: list[Member], ports: list[int]) -> Findings:
     """Yield a warning for each server of which no port answers. One is enough: the port without TLS is often for loopback."""
     errors = iter(try_connections((server.addr, port) for server in servers for port in ports))
     action = (
-        "Add the advertised address of that server to addresses.grpc_tls or addresses.grpc, which default to client_addr. "
+        "Add that server's advertised address to addresses.grpc_tls or addresses.grpc, which default to client_addr. "
         "Open the port in its firewall for the pods."
     )
     for server in servers:
         results = [next(errors) for _ in ports]
         if all(results):
-            text = f"This machine cannot reach the gRPC port of {SUBJECTS}, which proxies without an agent need: {results[-1]}."
+            text = f"This machine cannot reach the gRPC port of {SUBJECTS}, which agentless proxies need: {results[-1]}."
             yield Finding(Level.WARNING, text, action, f"{server.name} at {join_host_port(server.addr, ports[-1])}")

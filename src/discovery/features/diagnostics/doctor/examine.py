@@ -43,7 +43,7 @@ _CHECKS: Final[Mapping[str, Callable[[Target], Findings]]] = {
 }
 """Checks by topic, with causes before their effects."""
 _LEVELS: Final = (Level.ERROR, Level.WARNING, Level.SKIPPED, Level.OK)
-_READ_LOG: Final = "Correct the other problems first. If this one remains, read the log of the agent."
+_READ_LOG: Final = "Fix the other problems first. If this one persists, check the agent's log."
 
 
 def examine(target: Target) -> list[dict[str, str]]:
@@ -57,7 +57,7 @@ def examine(target: Target) -> list[dict[str, str]]:
 def order_findings(findings: Sequence[tuple[str, Finding]]) -> list[tuple[str, Finding]]:
     """Apply the module's rule to topics and findings that are in the order of `_CHECKS`."""
     (cause_topic, cause), *others = sorted(findings, key=_rank)
-    action = f'Correct the error in "{cause_topic}" first, which may be the cause.'
+    action = f'Fix the error in "{cause_topic}" first, which may be the cause.'
     for index, (topic, finding) in enumerate(others):
         if cause.level is Level.ERROR and (finding.is_symptom or finding.is_inconclusive):
             others[index] = (topic, finding._replace(level=Level.SKIPPED, action=action))
@@ -100,6 +100,6 @@ def _collect(check: Findings, found: list[Finding]) -> None:
     except (RequestError, OSError, ValueError) as error:
         if isinstance(error, StatusError) and error.status == 403:
             action = "It needs agent:read, node:read, service:read, operator:read and keyring:read."
-            found.append(Finding(Level.SKIPPED, f"The token does not allow the whole check: {error.text}", action))
+            found.append(Finding(Level.SKIPPED, f"The token is missing permissions for part of this check: {error.text}", action))
         else:
             found.append(Finding(Level.ERROR, f"The check failed: {describe_error(error)}", _READ_LOG, is_inconclusive=True))

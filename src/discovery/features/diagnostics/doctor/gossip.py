@@ -32,7 +32,9 @@ _LARGE_PING_BYTES: Final = 10_000
 _MAX_FAILED_PEERS: Final = 5
 """Number of failed members of a pool that get a ping."""
 _REPAIR_KEYS: Final = 'See "The gossip keys differ" in docs/operations/troubleshooting.md.'
-_UPDATE_OR_REPAIR: Final = f"After a key rotation, update encrypt. If encrypt is right, the stored keys are not. {_REPAIR_KEYS}"
+_UPDATE_OR_REPAIR: Final = (
+    f"After a key rotation, update encrypt. If encrypt is correct, the stored keys are wrong. {_REPAIR_KEYS}"
+)
 
 
 def check_gossip(target: Target) -> Findings:
@@ -40,7 +42,7 @@ def check_gossip(target: Target) -> Findings:
         yield from _check_lan_keys(target, target.options)
         yield from _check_wan_keys(target, target.options)
     elif target.description:
-        yield Finding(Level.SKIPPED, "A test of the key against the join addresses needs the options of the agent.")
+        yield Finding(Level.SKIPPED, "Testing the key against the join addresses requires the agent's options.")
     if not target.description:
         return
     yield from _check_times(target.description["Stats"])
@@ -55,7 +57,7 @@ def _check_times(stats: dict[str, Any]) -> Findings:
         if time := stats.get(f"serf_{pool.lower()}", {}).get("refused_time"):
             yield Finding(
                 Level.WARNING,
-                f"A member of the {pool} pool has sent the Lamport time {time}, which only a forged message can cause. "
+                f"A member of the {pool} pool sent Lamport time {time}, which only a forged message can cause. "
                 "Events, leaves and keyring operations may not pass between that member and this agent.",
                 'See "Forged Lamport time" in docs/operations/troubleshooting.md.',
             )
@@ -82,7 +84,9 @@ def _check_lan_keys(target: Target, options: Options) -> Findings:
     if any(key not in keys for key in _list_configured_keys(options)):
         action = _UPDATE_OR_REPAIR
         if is_replaced:
-            action = "Restart the agent. It has met no other agent with the stored key, so encrypt will replace that key."
+            action = (
+                "Restart the agent. It has never reached another agent with the stored key, so encrypt will replace that key."
+            )
         yield Finding(Level.WARNING, f"The agent ignores encrypt, because {file} contains different keys.", action)
     addresses = {(server.addr, server.port) for server in target.list_servers()}
     for host in (*options.retry_join, *options.start_join):
@@ -95,7 +99,7 @@ def _check_lan_keys(target: Target, options: Options) -> Findings:
     problems = map_in_parallel(lambda peer: _find_problem(peer, options, keys), peers)
     yield from filter(None, problems)
     if working := [join_host_port(*peer) for peer, problem in zip(peers, problems, strict=True) if not problem]:
-        yield Finding(Level.OK, f"Gossip of this agent is accepted by {format_names(working)}.")
+        yield Finding(Level.OK, f"This agent's gossip is accepted by {format_names(working)}.")
     untested = [each for each in target.members if (each.addr, each.port) not in peers]
     yield from _check_failed(target, untested, options, keys)
 
@@ -109,12 +113,12 @@ def _check_wan_keys(target: Target, options: Options) -> Findings:
         yield _describe_unreadable(error)
         return
     if any(key not in keys for key in _list_configured_keys(options)):
-        yield Finding(Level.WARNING, "The stored keys of the WAN pool do not include that of encrypt.", _UPDATE_OR_REPAIR)
+        yield Finding(Level.WARNING, "The stored WAN keys do not include the encrypt key.", _UPDATE_OR_REPAIR)
     yield from _check_failed(target, members, options, keys)
 
 
 def _describe_unreadable(error: Exception) -> Finding:
-    return Finding(Level.ERROR, str(error), "Correct the permissions of the file, or copy it from a working agent.")
+    return Finding(Level.ERROR, str(error), "Fix the file's permissions, or copy it from a working agent.")
 
 
 def _check_failed(target: Target, members: Sequence[Member], options: Options, keys: Sequence[bytes]) -> Findings:
@@ -133,7 +137,7 @@ def _check_failed(target: Target, members: Sequence[Member], options: Options, k
 
 def _find_problem(peer: tuple[str, int], options: Options, keys: Sequence[bytes]) -> Finding | None:
     if error := try_connection(peer):
-        action = "Start that agent, allow the port for TCP and UDP in firewalls, or correct retry_join."
+        action = "Start that agent, allow the port for TCP and UDP in firewalls, or fix retry_join."
         return Finding(Level.WARNING, f"Cannot reach {SUBJECTS}: {error}.", action, join_host_port(*peer))
     return _test_keys(peer, options, keys)
 
@@ -147,15 +151,15 @@ def _test_keys(peer: tuple[str, int], options: Options, keys: Sequence[bytes]) -
             if not _is_silent(peer, options, keys, padding_bytes=_LARGE_PING_BYTES) or _is_silent(peer, options, keys):
                 return None
             text = f"Large packets between this machine and {SUBJECTS} are lost, although small ones arrive."
-            return Finding(Level.ERROR, text, "Correct the MTU on that path, and allow ICMP for path MTU discovery.", address)
+            return Finding(Level.ERROR, text, "Fix the MTU on that path, and allow ICMP for path MTU discovery.", address)
         text = f"The gossip keys differ: this agent does not have the primary key of {SUBJECTS}."
         return Finding(Level.ERROR, text, _REPAIR_KEYS, address)
     if _is_silent(peer, options, keys):
-        text = f"The agent at {SUBJECTS} hangs: its machine accepts connections, but the process does not respond."
-        return Finding(Level.ERROR, text, "Check whether it is suspended, is overloaded or waits for a hung disk.", address)
+        text = f"The agent at {SUBJECTS} is hung: its host accepts connections, but the process does not respond."
+        return Finding(Level.ERROR, text, "Check whether it is suspended, overloaded or blocked on a hung disk.", address)
     configured = _list_configured_keys(options)
     if configured and configured[0] not in keys[:1] and _ping(peer, _create_codec(options, configured)):
-        text = f"The gossip keys differ: the key of encrypt works with {SUBJECTS}, but this agent's stored primary key does not."
+        text = f"The gossip keys differ: the encrypt key works with {SUBJECTS}, but this agent's stored primary key does not."
         return Finding(Level.ERROR, text, _REPAIR_KEYS, address)
     return Finding(
         Level.ERROR,
@@ -218,13 +222,15 @@ def _ping(peer: tuple[str, int], codec: PacketCodec) -> bytes:
 def _compare_keys(target: Target) -> Findings:
     for pool in target.client.get("/v1/operator/keyring", {"local-only": "true"}).json():
         if any(count < pool["NumNodes"] for count in (*pool["Keys"].values(), *(pool.get("PrimaryKeys") or {}).values())):
-            action = 'Find the key with "discovery keyring -list", and repeat "keyring -install" and "keyring -use" for it.'
-            yield Finding(Level.WARNING, "The members do not all have and use the same gossip keys.", action)
+            action = 'Find the key with "discovery keyring -list", and rerun "keyring -install" and "keyring -use" for it.'
+            yield Finding(Level.WARNING, "The installed or primary gossip keys differ between members.", action)
         elif len(pool["Keys"]) > 1:
             action = 'Finish the rotation, and remove the old key with "discovery keyring -remove".'
             yield Finding(Level.WARNING, f"{len(pool['Keys'])} gossip keys are installed, expected one.", action)
         elif any(member.status == "failed" for member in target.members):
             text = "The live members have the same gossip key. The keys of failed members cannot be compared."
-            yield Finding(Level.SKIPPED, text, f"If such a member still runs, run doctor there with its options. {_REPAIR_KEYS}")
+            yield Finding(
+                Level.SKIPPED, text, f"If one of them is still running, run doctor there with its options. {_REPAIR_KEYS}"
+            )
         else:
             yield Finding(Level.OK, "All members of the LAN pool have the same gossip key.")

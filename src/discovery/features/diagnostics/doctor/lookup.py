@@ -28,7 +28,7 @@ def check_lookup(target: Target) -> Findings:
         return
     urls = [urlsplit(url) for url in target.description["DebugConfig"].get("DNSAddrs") or () if url.startswith("udp://")]
     if not urls:
-        yield Finding(Level.SKIPPED, "The agent serves no DNS over UDP.")
+        yield Finding(Level.SKIPPED, "The agent does not serve DNS over UDP.")
         return
     host = urls[0].hostname or ""
     port = urls[0].port or 0
@@ -38,12 +38,12 @@ def check_lookup(target: Target) -> Findings:
         loopback = "::1" if ":" in host else "127.0.0.1"
         host = loopback if is_local else agent_host
     elif not is_local and _is_loopback(host) and not _is_loopback(agent_host):
-        yield Finding(Level.SKIPPED, "The agent serves DNS only to its own machine.", "Run this command there.")
+        yield Finding(Level.SKIPPED, "The agent serves DNS only on localhost.", "Run this command on its host.")
         return
     if target.has_leader():
         yield confirm_error(lambda: _look_up_servers(target, (host, port), is_local=is_local))
     else:
-        yield Finding(Level.SKIPPED, "DNS is not tried without a leader.")
+        yield Finding(Level.SKIPPED, "DNS cannot be tested without a leader.")
 
 
 def _is_loopback(host: str) -> bool:
@@ -63,21 +63,21 @@ def _look_up_servers(target: Target, address: tuple[str, int], *, is_local: bool
     except OSError as error:
         text = f"{dns} does not respond: {error.strerror or error}."
         if not is_local:
-            return Finding(Level.SKIPPED, text, "Run this command on the machine of the agent, with its options.")
-        return Finding(Level.ERROR, text, f"Allow UDP port {address[1]} in the firewall, and read the log.", is_symptom=True)
+            return Finding(Level.SKIPPED, text, "Run this command on the agent's host, with its options.")
+        return Finding(Level.ERROR, text, f"Allow UDP port {address[1]} in the firewall, and check the log.", is_symptom=True)
     if code == NOERROR:
         return Finding(Level.OK, f"{dns} resolves {name}.")
     if code != NXDOMAIN and not (target.has_acls and target.is_dns_token_denied()):
-        action = 'The log of the agent has the reason, after "DNS lookup failed".'
-        return Finding(Level.ERROR, f"{dns} fails to look up {name}.", action, is_symptom=True)
+        action = 'For the reason, search the agent log for "DNS lookup failed".'
+        return Finding(Level.ERROR, f"{dns} failed to resolve {name}.", action, is_symptom=True)
     if other:
         return Finding(Level.OK, f"{dns} resolves {other}, but not {name}.")
-    text = f"{dns} says that {name} does not exist" if code == NXDOMAIN else f"{dns} fails to look up {name}"
+    text = f"{dns} says that {name} does not exist" if code == NXDOMAIN else f"{dns} failed to resolve {name}"
     if not target.has_acls or _are_servers_unhealthy(target):
         return Finding(Level.WARNING, f"{text}: no server is healthy in the catalog.", '"discovery status" shows their checks.')
     if target.options and not target.options.acl.tokens.dns and not target.is_set_over_api("dns"):
-        return Finding(Level.ERROR, f"{text}: acl.tokens.dns is not set, and DNS may not read it without that token.", _SET_TOKEN)
-    cause = "the running agent has no acl.tokens.dns, or one that may not read this service and its nodes"
+        return Finding(Level.ERROR, f"{text}: acl.tokens.dns is not set, and DNS cannot read it without that token.", _SET_TOKEN)
+    cause = "the running agent has no acl.tokens.dns, or one that cannot read this service and its nodes"
     return Finding(Level.ERROR, f"{text}: {cause}.", _SET_TOKEN, is_symptom=True)
 
 

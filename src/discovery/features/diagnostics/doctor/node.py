@@ -20,7 +20,7 @@ def check_node(target: Target) -> Findings:
     if not target.has_leader():
         yield Finding(Level.SKIPPED, "Without a leader, the servers' view of this node may be out of date.")
     elif not target.may_read_node():
-        yield Finding(Level.SKIPPED, "The token may not read this node in the catalog.", "It needs node:read.")
+        yield Finding(Level.SKIPPED, "The token cannot read this node in the catalog.", "It needs node:read.")
     else:
         yield confirm_error(lambda: _read_node(target))
 
@@ -31,28 +31,30 @@ def _read_node(target: Target) -> Finding:
     name = config["NodeName"]
     node = decode_reply(target.client.get(f"/v1/catalog/node/{name}"), NodeServices).node
     if not node:
-        action = "Check that the agent has joined the servers. The log of the leader says why it does not register the node."
-        return Finding(Level.ERROR, f"The catalog has no node {name}, so none of its services is found.", action, is_symptom=True)
+        action = "Check that the agent has joined the servers. The leader's log shows why the node is not registered."
+        return Finding(
+            Level.ERROR, f"The catalog has no node {name}, so its services cannot be discovered.", action, is_symptom=True
+        )
     if node.id not in ("", config["NodeID"]):
         text = f"In the catalog, the name {name} belongs to another node, with the ID {node.id} at {node.address}."
-        action = f'Change node_name. If that node will not return, run "discovery force-leave {name}"; that loses its services.'
+        action = (
+            f'Change node_name. If that node is gone for good, run "discovery force-leave {name}", which removes its services.'
+        )
         return Finding(Level.ERROR, text, action)
     checks = decode_reply(target.client.get(f"/v1/health/node/{name}"), list[HealthCheck])
     critical = [check.check_id for check in checks if check.status == CRITICAL and not check.service_id]
     address = join_host_port(member.addr, member.port)
-    action = f"Open port {member.port} for incoming TCP and UDP in the firewall of this machine, and check advertise_addr."
+    action = f"Open port {member.port} for incoming TCP and UDP in this machine's firewall, and check advertise_addr."
     if SERF_CHECK_ID in critical:
-        text = f"The servers list {name} as failed although it runs, so its services are not in DNS."
-        text += f" Probably the other agents cannot reach its gossip port, {address}."
+        text = f"The servers list {name} as failed although it is running, so its services are not in DNS."
+        text += f" The other agents probably cannot reach its gossip port, {address}."
         return Finding(Level.ERROR, text, action, is_symptom=True)
     if _receives_no_udp(target):
-        text = (
-            f"No member's reply over UDP reaches the gossip port {address}, so the servers may repeatedly list {name} as failed."
-        )
+        text = f"No UDP replies reach the gossip port {address}, so the servers may repeatedly list {name} as failed."
         return Finding(Level.ERROR, text, action, is_symptom=True)
     if critical:
-        text = f"The services of {name} are not in DNS, because checks of the node are critical: {format_names(critical)}."
-        action = 'Repair what they check. "discovery maint -disable" ends a maintenance.'
+        text = f"The services of {name} are not in DNS, because node checks are critical: {format_names(critical)}."
+        action = 'Fix the node or the checks. "discovery maint -disable" ends maintenance mode.'
         return Finding(Level.WARNING, text, action, is_failure=True)
     return Finding(Level.OK, f"The servers list {name} as healthy.")
 

@@ -15,15 +15,15 @@ from .target import Target, read_if_supported
 
 _PORT_TAG: Final = "grpc_tls_port"
 _ESTABLISH: Final = (
-    'Run "discovery peering generate-token" at the acceptor, and "discovery peering establish" with that token at the dialer. '
+    'Run "discovery peering generate-token" on the acceptor, and "discovery peering establish" with that token on the dialer. '
     'Keep the names. If the peering is no longer needed, run "discovery peering delete".'
 )
 _REACH_ACCEPTOR: Final = (
-    "Check that the peer has a leader, and that our servers can reach ports.grpc_tls of all its servers. "
+    "Check that the peer has a leader, and that this cluster's servers can reach ports.grpc_tls on all its servers. "
     "If all of them have new addresses, establish the peering with a new token."
 )
 _ASK_DIALER: Final = 'The peer opens the connection. Check that it still has the peering, and run "peering read" there.'
-_CORRECT_EXPORTS: Final = "Correct that registration in the exporting cluster, or export fewer services there."
+_CORRECT_EXPORTS: Final = "Fix that registration in the exporting cluster, or export fewer services there."
 
 
 def check_peerings(target: Target) -> Findings:
@@ -35,8 +35,8 @@ def check_peerings(target: Target) -> Findings:
     entry = _read(target, "/v1/config/exported-services/default") or {}
     consumers = {each.get("Peer") for service in entry.get("Services") or () for each in service.get("Consumers") or ()}
     for name in consumers - {None, "", *(each["Name"] for each in peerings)}:
-        text = f"The entry exported-services names peers that do not exist: {SUBJECTS}."
-        action = "Correct the names, or remove them. A later peering with such a name would get these services immediately."
+        text = f"The exported-services entry lists peers that do not exist: {SUBJECTS}."
+        action = "Fix or remove the names. A later peering with such a name would get these services immediately."
         yield Finding(Level.WARNING, text, action, name)
     if exported := {fold(name) for each in peerings for name in each["StreamStatus"]["ExportedServices"] or ()}:
         yield from _check_gateway(_read(target, "/v1/internal/ui/services") or [], exported)
@@ -82,12 +82,16 @@ def _check_ports(servers: list[Member]) -> Findings:
     """Check that a dialer can reach each server, because any of them may become the leader."""
     addresses = {each.name: (each.addr, int(each.tags[_PORT_TAG])) for each in servers if _PORT_TAG in each.tags}
     if closed := [each.name for each in servers if each.name not in addresses]:
-        text = f"Peers cannot connect while one of these servers leads, which have no gRPC port with TLS: {format_names(closed)}."
-        yield Finding(Level.WARNING if addresses else Level.ERROR, text, "Set ports.grpc_tls there, and restart them one by one.")
+        text = (
+            f"Peers cannot connect while the leader is one of these servers, which have no gRPC TLS port: {format_names(closed)}."
+        )
+        yield Finding(
+            Level.WARNING if addresses else Level.ERROR, text, "Set ports.grpc_tls there, and restart them one at a time."
+        )
     for (name, address), error in zip(addresses.items(), try_connections(addresses.values()), strict=True):
         if error:
             text = f"This machine cannot reach the gRPC port of {SUBJECTS}, which peers need: {error}."
-            action = "Add the advertised address of that server to addresses.grpc_tls, and open the port for the peer's servers."
+            action = "Add that server's advertised address to addresses.grpc_tls, and open the port for the peer's servers."
             yield Finding(Level.WARNING, text, action, f"{name} at {join_host_port(*address)}")
 
 
@@ -96,5 +100,5 @@ def _check_gateway(services: list[dict[str, Any]], exported: set[str]) -> Findin
     if any(each.get("Kind") == "mesh-gateway" for each in services):
         return
     for name in exported & {fold(name) for each in services for name in each.get("ProxyFor") or ()}:
-        text = f"Proxies of peers cannot call these exported services, because no mesh gateway is visible: {SUBJECTS}."
+        text = f"Proxies in peer clusters cannot call these exported services, because no mesh gateway is visible: {SUBJECTS}."
         yield Finding(Level.WARNING, text, "Run a mesh gateway that the peers can reach (docs/operations/peering.md).", name)

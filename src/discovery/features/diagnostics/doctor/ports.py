@@ -67,8 +67,8 @@ def _check_server_ports(target: Target) -> Findings:
         yield from map(_describe_unreachable, unreachable)
     if not any(each.rpc_error for each in unreachable if each.server in servers) and _lacks_incoming_connections(target):
         port = int(parse_member(target.description["Member"]).tags["port"])
-        text = f"This server reaches the other servers, but none of them connects to its port {port}."
-        yield Finding(Level.ERROR, text, f"Open TCP port {port} in the firewall of this machine for all agents.")
+        text = f"This server can reach the other servers, but none of them connects to its port {port}."
+        yield Finding(Level.ERROR, text, f"Open TCP port {port} in this machine's firewall for all agents.")
     elif not servers:
         yield Finding(Level.SKIPPED, "No running server is known.")
     elif not unreachable:
@@ -84,10 +84,12 @@ def _find_common_fault(target: Target, probes: list[_Probe]) -> Finding | None:
     names = format_names(f"{each.server.name} ({each.server.addr})" for each in probes)
     servers = f"any {'other ' if target.is_server else ''}server: {names}: {rpc_error or gossip_error}"
     if rpc_error and gossip_error:
-        action = "Start these servers. If they run, repair the network or the firewall between this machine and them."
+        action = "Start these servers. If they are running, fix the network or the firewall between this machine and them."
         return Finding(Level.ERROR, f"This machine cannot reach {servers}.", action)
     port = f"server port {server.tags['port']}" if rpc_error else f"gossip port {server.port}"
-    action = "The servers run. If other machines reach that port, open it in the firewall of this machine, otherwise in theirs."
+    action = (
+        "The servers are running. If other machines reach that port, open it in this machine's firewall, otherwise in theirs."
+    )
     return Finding(Level.ERROR, f"This machine cannot reach the {port} of {servers}.", action)
 
 
@@ -96,13 +98,13 @@ def _describe_unreachable(probe: _Probe) -> Finding:
     port = int(server.tags["port"])
     subject = f"{server.name} ({server.addr})"
     if not rpc_error:
-        text = f"The gossip port {server.port} of {SUBJECTS} does not answer, although the server port does: {gossip_error}."
-        return Finding(Level.ERROR, text, f"Open port {server.port} for TCP and UDP in the firewall of that server.", subject)
+        text = f"The gossip port {server.port} of {SUBJECTS} is unreachable, but the server port responds: {gossip_error}."
+        return Finding(Level.ERROR, text, f"Open port {server.port} for TCP and UDP in that server's firewall.", subject)
     if not gossip_error:
-        text = f"Port {port} of {SUBJECTS} does not answer, although the gossip port does: {rpc_error}."
-        action = f"Open TCP port {port} in the firewall for all agents. If it is open, check bind_addr of that server."
+        text = f"Port {port} of {SUBJECTS} is unreachable, but the gossip port responds: {rpc_error}."
+        action = f"Open TCP port {port} in the firewall for all agents. If it is open, check bind_addr on that server."
         return Finding(Level.ERROR, text, action, subject)
-    action = "Check that the server runs, and that firewalls allow this TCP port for all agents."
+    action = "Check that the server is running, and that firewalls allow this TCP port for all agents."
     subject = f"server {server.name} at {join_host_port(server.addr, port)}"
     # Agents avoid a server that they know as failed. The check of Raft reports a lost quorum.
     level = Level.WARNING if server.status == "failed" else Level.ERROR
@@ -126,7 +128,7 @@ def _check_join_addresses(options: Options) -> Findings:
                 servers.append(Member(name="", addr=host, port=gossip_port, tags={"port": str(port)}))
     for server, error, gossip_error in _try_servers(servers):
         if error and not gossip_error:
-            text = f"Port {port} of {SUBJECTS} does not answer, although the gossip port does: {error}."
+            text = f"Port {port} of {SUBJECTS} is unreachable, but the gossip port responds: {error}."
             yield Finding(Level.WARNING, text, f"If that is a server, open TCP port {port} in its firewall.", server.addr)
 
 
@@ -172,5 +174,5 @@ def _suggest_action(error: OSError, listener: _Listener) -> str:
     if error.errno == errno.EADDRINUSE:
         return f'Stop the process that "ss -tulpn" shows for this port, or change ports.{listener.name}.'
     if error.errno == errno.EACCES:
-        return f"Give the agent the capability CAP_NET_BIND_SERVICE, or set ports.{listener.name} to 1024 or more."
-    return f"Replace {listener.host} in the configuration by an address of this machine."
+        return f"Give the agent the CAP_NET_BIND_SERVICE capability, or set ports.{listener.name} to 1024 or more."
+    return f"Replace {listener.host} in the configuration with an address of this machine."

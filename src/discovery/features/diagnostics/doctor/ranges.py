@@ -24,7 +24,7 @@ def check_ranges(client: Client) -> Findings:
     yield from problems
     if status["Ranges"] and not problems:
         tolerance = min(row["FailureTolerance"] for row in status["Ranges"])
-        yield Finding(Level.OK, f"Healthy ranges: {len(status['Ranges'])}. Each may lose {tolerance} of its replicas.")
+        yield Finding(Level.OK, f"Healthy ranges: {len(status['Ranges'])}. Failure tolerance: {tolerance}.")
 
 
 def _check_range(row: dict[str, Any]) -> Findings:
@@ -32,21 +32,21 @@ def _check_range(row: dict[str, Any]) -> Findings:
     servers = ", ".join(replica["Server"] for replica in row["Replicas"])
     for replica in row["Replicas"]:
         if problem := replica.get("Problem"):
-            text = f"{name} has a replica on {replica['Server']} that is lagging: {problem}."
-            yield Finding(Level.ERROR, text, "Read the log of that server, and see docs/operations/troubleshooting.md.")
+            text = f"{name} has a lagging replica on {replica['Server']}: {problem}."
+            yield Finding(Level.ERROR, text, "Check that server's log, and see docs/operations/troubleshooting.md.")
     if not row["Leader"]:
         recover = 'run "discovery range recover -all", which may lose writes'
         action = (
-            f"Start its servers: {servers}. If they run, look in their logs for corrupt replicas. "
-            f"Only if a majority is corrupt or will never return, {recover}."
+            f"Start its servers: {servers}. If they are running, check their logs for corrupt replicas. "
+            f"Only if a majority is corrupt or permanently lost, {recover}."
         )
         yield Finding(Level.ERROR, f"{name} has no leader, so its keys are unavailable.", action)
     elif not row["Healthy"]:
-        action = "Read the logs of its servers. Replicas on a failed server are replaced after ranges.repair_after."
+        action = "Check its servers' logs. Replicas on a failed server are replaced after ranges.repair_after."
         yield Finding(Level.WARNING, f"{name} on {servers} is not healthy: {row['State']}.", action)
     elif not row["FailureTolerance"]:
         action = 'Run at least three servers, and keep three replicas ("discovery range update").'
-        yield Finding(Level.WARNING, f"{name} stops if one server fails.", action)
+        yield Finding(Level.WARNING, f"{name} cannot tolerate a server failure.", action)
 
 
 def _check_size(prefix: dict[str, Any]) -> Findings:

@@ -44,20 +44,20 @@ _FREE_SPACE: Final = "Free disk space or enlarge the disk."
 def check_disk(target: Target) -> Findings:
     search = start_call(target.find_data_dir)
     if not has_finished(search, DISK_SECONDS):
-        yield Finding(Level.ERROR, "A disk of this machine is hung: a read in the data directory does not finish.", REPAIR_DISK)
+        yield Finding(Level.ERROR, "A disk on this machine is hung: a read in the data directory does not finish.", REPAIR_DISK)
         return
     directory = search.result()
     if hung := _find_hung_directories(target, directory):
-        yield Finding(Level.ERROR, f"A disk of this machine is hung: writes in {format_names(hung)} do not finish.", REPAIR_DISK)
+        yield Finding(Level.ERROR, f"A disk on this machine is hung: writes in {format_names(hung)} do not finish.", REPAIR_DISK)
     elif problems := list(_check_paths(target)):
         yield from problems
     elif directory is None:
-        yield Finding(Level.SKIPPED, "No data directory of the agent is known on this machine.")
+        yield Finding(Level.SKIPPED, "The agent's data directory on this machine is unknown.")
     else:
         try:
             yield from _check_directory(directory.absolute(), is_server=target.is_server)
         except OSError as error:
-            action = "Run this command as the user of the agent. That user needs a writable data_dir with free space."
+            action = "Run this command as the agent's user. That user needs a writable data_dir with free space."
             yield Finding(
                 Level.ERROR if target.options else Level.SKIPPED, f"Cannot write to {directory}: {error.strerror}.", action
             )
@@ -91,7 +91,7 @@ def _check_paths(target: Target) -> Findings:
         return
     unusable = list(find_unusable_paths(target.config))
     for text in unusable:
-        yield Finding(Level.ERROR, f"{text}.", "Run this command as the user of the agent, and give this path to that user.")
+        yield Finding(Level.ERROR, f"{text}.", "Run this command as the agent's user, and make that user the owner of this path.")
     if not unusable and not target.config_error:
         try:
             check_data_dir(target.features, target.config)
@@ -110,7 +110,7 @@ def _check_directory(directory: Path, *, is_server: bool) -> Findings:
     fsync_ms = _measure_fsync_ms(existing)
     text = f"A write with fsync in {directory} takes {fsync_ms:.1f} ms"
     if is_server and fsync_ms > _SLOW_FSYNC_MS:
-        action = "Move data_dir to an SSD without other load, because every write waits for it."
+        action = "Move data_dir to a dedicated SSD, because every write waits for it."
         yield Finding(Level.WARNING, f"{text}, expected at most {_SLOW_FSYNC_MS:.0f} ms.", action)
     else:
         yield Finding(Level.OK, f"{text}.")
@@ -130,8 +130,8 @@ def _measure_fsync_ms(directory: Path) -> float:
 
 def check_logs(target: Target) -> Findings:
     if dropped := target.description.get("Stats", {}).get("logs", {}).get("dropped_lines"):
-        action = "If the number grows, check the disk of log_file, syslog, and the process that reads the agent's output."
-        yield Finding(Level.WARNING, f"The agent has dropped {dropped} log lines since its start.", action, is_failure=True)
+        action = "If the number grows, check the disk that holds log_file, syslog, and the process that reads the agent's output."
+        yield Finding(Level.WARNING, f"The agent has dropped {dropped} log lines since it started.", action, is_failure=True)
     elif target.description:
         yield Finding(Level.OK, "The agent reports no dropped log lines.")
 
@@ -142,7 +142,7 @@ def check_memory(target: Target) -> Findings:
     used = used or resident
     text = f"The agent uses {used / 2**20:.0f} of {limit / 2**20:.0f} MiB of memory."
     if not limit:
-        yield Finding(Level.SKIPPED, "The agent does not report the limit of its memory.")
+        yield Finding(Level.SKIPPED, "The agent does not report its memory limit.")
     elif pressure:
         consumers = sorted(target.read_gauges("runtime.memory_consumer_bytes"), key=lambda gauge: -gauge["Value"])
         largest = ", ".join(f"{gauge['Labels']['consumer']} ({format_size(int(gauge['Value']))})" for gauge in consumers)
@@ -160,10 +160,10 @@ def check_descriptors(target: Target) -> Findings:
     used = int(runtime.get("open_files", 0))
     if "max_open_files" in runtime:
         limit = int(runtime["max_open_files"])
-        text = f"The agent may open {limit} files" + (f" and has {used} open." if used else ".")
+        text = f"The agent can open {limit} files" + (f" and has {used} open." if used else ".")
     else:
         _, limit = resource.getrlimit(resource.RLIMIT_NOFILE)
-        text = f"An agent that starts from this shell may open {limit} files."
+        text = f"An agent started from this shell can open {limit} files."
     if limit < RECOMMENDED_LIMIT or used > limit * _HIGH_USAGE:
         needed = max(RECOMMENDED_LIMIT, 2 * used)
         yield Finding(

@@ -52,22 +52,22 @@ def _check_registrations(target: Target) -> Findings:
         time.sleep(_SYNC_SECONDS)
         missing = _find_missing(target, node, missing & _list_local(target))
         outdated = _find_outdated(target, node, outdated)
-    action = 'The log of the agent has the reason, after "rejected by the servers" or "failed to sync changes".'
+    action = 'For the reason, search the agent log for "rejected by the servers" or "failed to sync changes".'
     if target.has_acls:
         action = (
             "Give each service a token with service:write: register it again with one, or, for a file, set its token or "
             "acl.tokens.config_file_service_registration, and reload. "
-            'The log of the agent has the reason, after "blocked by ACLs", "rejected by the servers" or "failed to sync changes".'
+            'For the reason, search the agent log for "blocked by ACLs", "rejected by the servers" or "failed to sync changes".'
         )
     if missing:
-        yield Finding(Level.ERROR, f"Services of this agent are not in the catalog: {format_names(missing)}.", action)
+        yield Finding(Level.ERROR, f"Local services are missing from the catalog: {format_names(missing)}.", action)
     if outdated:
-        text = f"Checks of these services pass at this agent, but not in the catalog: {format_names(outdated)}."
+        text = f"Checks of these services pass on this agent, but not in the catalog: {format_names(outdated)}."
         yield Finding(Level.ERROR, text, action)
     if local and not missing and not outdated:
-        yield Finding(Level.OK, f"Services of this agent in the catalog: {len(local)}.")
+        yield Finding(Level.OK, f"Local services in the catalog: {len(local)}.")
     if target.has_acls and total > len(local):
-        text = f"The token may not read {total - len(local)} of the agent's services."
+        text = f"The token cannot read {total - len(local)} of the agent's services."
         yield Finding(Level.SKIPPED, text, "It needs service:read and node:read.")
 
 

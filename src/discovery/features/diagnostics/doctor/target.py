@@ -28,7 +28,7 @@ from discovery.syntax.duration import Duration
 TARGET_FLAGS: Final = (
     *AGENT_FLAGS,
     # The default exceeds `rpc_hold_timeout`, after which a server states why it has no leader.
-    Flag("timeout", FlagType.DURATION, "Time to wait for each response of the agent.", Duration.from_seconds(10)),
+    Flag("timeout", FlagType.DURATION, "Time to wait for each response from the agent.", Duration.from_seconds(10)),
     *(flag._replace(group="Options of the Agent") for flag in agent.FLAGS),
 )
 DISK_SECONDS: Final = 8.0
@@ -57,7 +57,7 @@ class Target:
         self.options = self.config.options if self.config else None
         creation = start_call(lambda: _create_client(args, self.options))
         if not self._is_ready_for_checks(creation):
-            raise CommandError(f"Reading the token file hangs. {REPAIR_DISK}")
+            raise CommandError(f"Timed out reading the token file. {REPAIR_DISK}")
         self.client = creation.result()
         self.redact = Redactor([self.client.endpoint.token, *(self.config.secrets if self.config else ())])
         self.description: AgentDescription = {}
@@ -87,7 +87,7 @@ class Target:
         """Return a response of the agent. The client's own timeout covers neither files, name lookups nor a slow body."""
         request = start_call(lambda: self._agent_client.get(path).json())
         if not self._is_ready_for_checks(request):
-            advice = "Check that the agent is not overloaded, that its host name resolves, and that the TLS files can be read."
+            advice = "Check that the agent is not overloaded, that its hostname resolves, and that the TLS files can be read."
             raise RequestError(f"no complete response from {self.client.endpoint.url} in time", advice)
         return request.result()
 

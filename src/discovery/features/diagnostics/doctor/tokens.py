@@ -25,7 +25,7 @@ _CREATE: Final = (
     'If init wrote these files, run "discovery init -create-tokens" in its directory. Otherwise create a token '
     '("discovery acl token create"), write its SecretID there, and run "discovery reload".'
 )
-_REPLACE: Final = 'Create a new token with "discovery acl token create", give it to the users of the old one, and delete that.'
+_REPLACE: Final = 'Create a new token with "discovery acl token create", switch all clients to it, and delete the old one.'
 
 
 class _Permission(NamedTuple):
@@ -62,11 +62,13 @@ def check_tokens(target: Target) -> Findings:
     has_leader = target.has_leader()
     try:
         if not target.options:
-            yield Finding(Level.SKIPPED, "A test of the agent's tokens needs its options.", "Pass them, such as -config-dir.")
+            yield Finding(Level.SKIPPED, "Testing the agent's tokens requires its options.", "Pass them, such as -config-dir.")
         elif not target.is_configured_address:
-            yield Finding(Level.SKIPPED, "The tokens are sent only to an address of the configuration.", "Correct -http-addr.")
+            yield Finding(
+                Level.SKIPPED, "The tokens are sent only to an address listed in the configuration.", "Correct -http-addr."
+            )
         elif not has_leader:
-            yield Finding(Level.SKIPPED, "The agent's tokens cannot be tried without a leader.")
+            yield Finding(Level.SKIPPED, "The agent's tokens cannot be tested without a leader.")
         else:
             yield from _try_recovery_token(target, target.options)
             for use in _list_uses(target.options):
@@ -75,7 +77,7 @@ def check_tokens(target: Target) -> Findings:
             yield from _check_expiry(target, tried)
     except RequestError as error:
         # The other checks explain why a server does not respond.
-        yield Finding(Level.SKIPPED, f"Not all tokens could be tried: {error}")
+        yield Finding(Level.SKIPPED, f"Some tokens could not be tested: {error}")
 
 
 def _check_expiry(target: Target, secrets: Mapping[str, str]) -> Findings:
@@ -105,14 +107,14 @@ def _list_uses(options: Options) -> Iterator[_Use]:
     if options.ports.dns > 0 and (tokens.dns or tokens.default):
         names = {CONSUL_SERVICE, *(str(each["Name"]) for each in options.services if each.get("Name"))}
         needs = [_Permission("node", "read", node), *(_Permission("service", "read", name) for name in sorted(names))]
-        yield _Use(("dns", "default"), "DNS does not find what its token may not read", needs, level=Level.WARNING)
+        yield _Use(("dns", "default"), "DNS omits services and nodes that its token cannot read", needs, level=Level.WARNING)
     if tokens.config_file_service_registration:
-        yield _Use(_FILE_SLOTS, "Definitions in files do not reach the catalog")
+        yield _Use(_FILE_SLOTS, "Definitions in files cannot be synced to the catalog")
     yield from _list_definition_uses(options)
     if options.history.retention and not options.server:
         needs = [_Permission(resource, "read") for resource in ("operator", "node", "service")]
         needs += (_Permission("key", "read", prefix) for prefix in options.history.kv_prefixes)
-        yield _Use(("history", "agent", "default"), "The agent records no history", needs)
+        yield _Use(("history", "agent", "default"), "The agent cannot record history", needs)
     if options.server and tokens.replication and options.primary_datacenter not in ("", options.datacenter):
         needs = [_Permission("acl", "write" if options.acl.enable_token_replication else "read")]
         yield _Use(("replication",), "This server cannot replicate as the leader", needs, datacenter=options.primary_datacenter)
@@ -120,7 +122,7 @@ def _list_uses(options: Options) -> Iterator[_Use]:
 
 def _list_definition_uses(options: Options) -> Iterator[_Use]:
     def describe(kind: str, name: str, definition: Mapping[str, Any], need: _Permission) -> _Use:
-        effect = f"The {kind} does not reach the catalog"
+        effect = f"The {kind} cannot be synced to the catalog"
         return _Use(_FILE_SLOTS, effect, [need], f"the {kind} {name}", definition.get("Token") or "")
 
     services: Sequence[Mapping[str, Any]] = options.services
@@ -149,7 +151,9 @@ def _try_token(target: Target, options: Options, use: _Use, tried: dict[str, str
         name = f"the token of {use.owner}"
         secret = use.secret
     elif target.is_set_over_api(slot):
-        return Finding(Level.SKIPPED, f"Set over the API, and therefore not tried: {SUBJECTS}.", subject=f"acl.tokens.{slot}")
+        return Finding(
+            Level.SKIPPED, f"Not tested because they were set through the API: {SUBJECTS}.", subject=f"acl.tokens.{slot}"
+        )
     elif slot:
         name = f"acl.tokens.{slot}"
         secret = getattr(options.acl.tokens, slot)
@@ -161,13 +165,13 @@ def _try_token(target: Target, options: Options, use: _Use, tried: dict[str, str
     except StatusError as error:
         if error.kind is not ErrorKind.TOKEN_UNKNOWN:
             raise
-        text = f"The servers do not know {name}: it was never created, is deleted, or has expired."
+        text = f"The servers do not know {name}: it was never created, was deleted, or has expired."
         return Finding(Level.ERROR, text, _CREATE, is_symptom=target.has_new_cluster)
     tried[name] = secret
     if not missing:
         return Finding(Level.OK, f"Usable: {SUBJECTS}.", subject=name)
     problem = f"{name} does not have {SUBJECTS}"
-    action = "Add the permission to a policy of the token, or replace the token."
+    action = "Add the permission to one of the token's policies, or replace the token."
     if not use.secret and slot != use.slots[0]:
         problem = f"acl.tokens.{use.slots[0]} is not set, and {problem}"
         action = f'Set acl.tokens.{use.slots[0]} to a token with this permission, and run "discovery reload".'
@@ -175,7 +179,7 @@ def _try_token(target: Target, options: Options, use: _Use, tried: dict[str, str
     effect = use.effect
     if options.acl.mode == "report":
         level = Level.WARNING
-        effect = "Only the report mode allows some requests of the agent"
+        effect = "Some of the agent's requests succeed only because ACLs are in report mode"
     return Finding(level, f"{effect}: {problem}.", action, format_names(map(str, missing)))
 
 
@@ -197,4 +201,4 @@ def _try_recovery_token(target: Target, options: Options) -> Findings:
     if target.client.with_token(secret).get("/v1/agent/self", accept=(200, 403)).status == 200:
         yield Finding(Level.OK, f"Usable: {SUBJECTS}.", subject="acl.tokens.agent_recovery")
     else:
-        yield Finding(Level.WARNING, "The agent rejects acl.tokens.agent_recovery of these files.", 'Run "discovery reload".')
+        yield Finding(Level.WARNING, "The agent rejects the acl.tokens.agent_recovery in these files.", 'Run "discovery reload".')

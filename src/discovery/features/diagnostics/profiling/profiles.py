@@ -86,7 +86,7 @@ async def record_profile(name: str, seconds: int, *, as_text: bool) -> bytes:
         raise NotFound(f"Unknown profile, expected one of: {', '.join(_TYPES)}")
     record, default_seconds, _ = _TYPES[name]
     if record in _running:
-        raise RequestFailed(f'A different request is recording "{name}". Try again when it has finished.', status=409)
+        raise RequestFailed(f'Another request is recording "{name}". Try again when it has finished.', status=409)
     _running.add(record)
     try:
         profile = await record(seconds or default_seconds)

@@ -95,8 +95,8 @@ HISTORY: Final = Group(
                 Flag(
                     "accessor",
                     FlagType.LIST,
-                    "Accessor ID of a current or deleted token. Shows only changes made by this token and by tokens that it "
-                    "created, and lists the affected items that still exist. May be repeated.",
+                    "Accessor ID of a current or deleted token. Show only changes made by this token or by tokens it created, "
+                    "and list the affected items that still exist. May be repeated.",
                     metavar="id",
                     excludes=("until",),
                 ),
@@ -137,7 +137,7 @@ HISTORY: Final = Group(
             (
                 *LIST_FLAGS,
                 Flag("id", help="ID of the instance to show.", refuses_empty=True),
-                Flag("node", help="Node whose instances to show.", refuses_empty=True),
+                Flag("node", help="Show only instances on this node.", refuses_empty=True),
             ),
             examples=("web",),
         ),

@@ -28,7 +28,7 @@ def _format_version(row: Row) -> tuple[str, ...]:
 
 KV_HISTORY: Final = Action(
     "kv history [options] KEY",
-    "Shows the earlier values of a key",
+    "Shows a key's previous values",
     _show_key,
     LIST_FLAGS,
     "Long values are truncated. Use -format=json to get the full values in base64.",

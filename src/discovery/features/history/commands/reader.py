@@ -25,13 +25,13 @@ _TIME_HELP: Final = "a time such as 2030-01-31T08:00:00Z, or an age such as 90m 
 SOURCE_FLAGS: Final = (
     *SERVER_FLAGS,
     FORMAT,
-    Flag("agent", help="Server whose history to read. Default: this agent, or any server that has one.", metavar="node"),
+    Flag("agent", help="Server to read history from. Default: this agent, or any server that records history.", metavar="node"),
 )
 LIST_FLAGS: Final = (
     *SOURCE_FLAGS,
     Flag("since", help=f"Start of the period: {_TIME_HELP}", metavar="time", refuses_empty=True),
     Flag("until", help=f"End of the period: {_TIME_HELP}", metavar="time", refuses_empty=True),
-    Flag("limit", FlagType.UINT, "Maximum number of changes. 0: no limit.", default=100),
+    Flag("limit", FlagType.UINT, "Maximum number of changes to show. 0 means no limit.", default=100),
 )
 
 

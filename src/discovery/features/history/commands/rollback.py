@@ -165,16 +165,16 @@ def _write(client: Client, key: str, modify_index: int, content: Content) -> Non
 
 ROLLBACK: Final = Action(
     "kv rollback [options] KEY",
-    "Restores an earlier value of a key",
+    "Rolls a key back to a previous value",
     _roll_back,
     (
         *SOURCE_FLAGS,
-        Flag("index", FlagType.UINT, 'Index of the version, from "kv history". Default: the version before the current one.'),
-        Flag("dry-run", FlagType.BOOL, "Whether to show the diff without changing anything."),
-        Flag("force", FlagType.BOOL, "Whether to change a key that a session has locked."),
-        Flag("yes", FlagType.BOOL, "Whether to skip the confirmation."),
+        Flag("index", FlagType.UINT, 'Index of the version to restore, from "kv history". Default: the previous version.'),
+        Flag("dry-run", FlagType.BOOL, "Show the diff without changing anything."),
+        Flag("force", FlagType.BOOL, "Roll back the key even if a session has locked it."),
+        Flag("yes", FlagType.BOOL, "Skip the confirmation prompt."),
     ),
-    "Shows a diff and asks for confirmation. The key is written only if it has not changed since it was shown. "
-    'The history must record the key. If it does not, use a backup: "snapshot restore -key=KEY FILE".',
+    "Shows a diff and asks for confirmation. The key is written only if it has not changed since it was shown. History must be "
+    'enabled for the key. Otherwise, use a backup: "snapshot restore -key=KEY FILE".',
     examples=("app/port",),
 )

@@ -13,12 +13,12 @@ from discovery.cli.values import read_file
 from discovery.config.sources.read import HCL, SourceText, parse
 from discovery.config.sources.tree import ConfigError, to_python
 
-_CAS: Final = Flag("cas", FlagType.BOOL, "Whether to change the entry only if its ModifyIndex equals -modify-index.")
+_CAS: Final = Flag("cas", FlagType.BOOL, "Change the entry only if its ModifyIndex equals -modify-index.")
 _MODIFY_INDEX: Final = Flag(
-    "modify-index", FlagType.UINT, "Expected ModifyIndex for -cas. 0: the entry must not exist.", needs=("cas",)
+    "modify-index", FlagType.UINT, "Expected ModifyIndex for -cas. 0 means the entry must not exist.", needs=("cas",)
 )
-_KIND: Final = Flag("kind", help="Kind of the entry, such as service-defaults.")
-_NAME: Final = Flag("name", help="Name of the entry.")
+_KIND: Final = Flag("kind", help="Config entry kind, such as service-defaults.")
+_NAME: Final = Flag("name", help="Config entry name.")
 
 
 def _write(args: Arguments) -> None:
@@ -94,7 +94,7 @@ CONFIG: Final = Group(
     {
         "write": Action(
             "config write [options] FILE",
-            "Creates or replaces an entry",
+            "Creates or replaces a config entry",
             _write,
             (*SERVER_FLAGS, FORMAT, _CAS, _MODIFY_INDEX),
             "FILE contains HCL or JSON. Use - for stdin.",
@@ -102,21 +102,21 @@ CONFIG: Final = Group(
         ),
         "read": Action(
             "config read [options] -kind=KIND -name=NAME",
-            "Shows an entry as JSON",
+            "Shows a config entry as JSON",
             _read,
             (*SERVER_FLAGS, JSON_FORMAT, _KIND, _NAME),
             examples=("-kind=service-defaults -name=web",),
         ),
         "list": Action(
             "config list [options] -kind=KIND",
-            "Lists the entries of a kind",
+            "Lists config entries of a given kind",
             _list,
-            (*SERVER_FLAGS, FORMAT, _KIND, Flag("filter", help="Expression that selects entries.")),
+            (*SERVER_FLAGS, FORMAT, _KIND, Flag("filter", help="Filter expression that the entries must match.")),
             examples=("-kind=service-defaults",),
         ),
         "delete": Action(
             "config delete [options] -kind=KIND -name=NAME",
-            "Deletes an entry",
+            "Deletes a config entry",
             _delete,
             (*SERVER_FLAGS, FORMAT, _KIND, _NAME, _CAS, _MODIFY_INDEX),
             examples=("-kind=service-defaults -name=web",),

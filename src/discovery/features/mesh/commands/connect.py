@@ -8,12 +8,12 @@ _PACKAGE: Final = __name__.rpartition(".")[0]
 
 CONNECT: Final = Group(
     "connect",
-    "Runs proxies of the service mesh and manages its CA",
+    "Runs service mesh proxies and manages the mesh CA",
     {
         "ca": LazyCommand("connect_ca:CA", "Manages the mesh CA", _PACKAGE),
         "proxy": LazyCommand("connect_proxy:PROXY", "Runs the built-in proxy, which connects services with mTLS", _PACKAGE),
         "redirect-traffic": LazyCommand(
-            "connect_redirect:REDIRECT_TRAFFIC", "Redirects the TCP connections of a network namespace to its sidecar", _PACKAGE
+            "connect_redirect:REDIRECT_TRAFFIC", "Redirects a network namespace's TCP traffic to its sidecar", _PACKAGE
         ),
         "grpc-bootstrap": LazyCommand(
             "connect_grpc:GRPC_BOOTSTRAP", "Prints the bootstrap file that lets gRPC clients resolve xds:///SERVICE", _PACKAGE

@@ -53,14 +53,14 @@ CA: Final = Group(
             (
                 *SERVER_FLAGS,
                 FORMAT,
-                Flag("config-file", help="JSON file with the new settings, in the format of `get-config`."),
+                Flag("config-file", help="JSON file containing the new configuration, in the format that `get-config` prints."),
                 Flag(
                     "force-without-cross-signing",
                     FlagType.BOOL,
-                    "Whether to rotate the root without cross-signing it with the old one. Some connections can then fail.",
+                    "Rotate the root without cross-signing it with the old one. This can cause some connections to fail.",
                 ),
             ),
-            "A new private key rotates the root certificate.",
+            "Changing the private key rotates the root certificate.",
             examples=("-config-file=ca.json",),
         ),
     },

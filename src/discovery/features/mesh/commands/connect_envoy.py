@@ -361,15 +361,15 @@ def _execute(program: str, bootstrap: str, arguments: Sequence[str], environment
 
 
 GRPC_FLAGS: Final = (
-    Flag("grpc-addr", help="Address and port of the agent's gRPC interface, optionally with `http://`, `https://` or "
-         "`unix://`. Default: CONSUL_GRPC_ADDR, or the one that the agent reports."),
-    Flag("grpc-ca-file", help="File with the trusted CA certificates for gRPC. Default: CONSUL_GRPC_CACERT, or -ca-file."),
-    Flag("grpc-ca-path", help="Directory with trusted CA certificates for gRPC. Default: CONSUL_GRPC_CAPATH, or -ca-path."),
+    Flag("grpc-addr", help="Address and port of the agent's gRPC interface, optionally with `http://`, `https://` or `unix://`. "
+         "Default: CONSUL_GRPC_ADDR, or the address reported by the agent."),
+    Flag("grpc-ca-file", help="File containing trusted CA certificates for gRPC. Default: CONSUL_GRPC_CACERT, or -ca-file."),
+    Flag("grpc-ca-path", help="Directory containing trusted CA certificates for gRPC. Default: CONSUL_GRPC_CAPATH, or -ca-path."),
 )  # fmt: skip
 _FLAGS_WITHOUT_EFFECT: Final = (
-    Flag("ignore-envoy-compatibility", FlagType.BOOL, "No effect: only a version that cannot work is rejected."),
-    Flag("omit-deprecated-tags", FlagType.BOOL, "No effect: metrics never have Consul's deprecated tags."),
-    Flag("enable-config-gen-logging", FlagType.BOOL, "No effect: -bootstrap prints the configuration."),
+    Flag("ignore-envoy-compatibility", FlagType.BOOL, "Has no effect: only versions that cannot work are rejected."),
+    Flag("omit-deprecated-tags", FlagType.BOOL, "Has no effect: metrics never have Consul's deprecated tags."),
+    Flag("enable-config-gen-logging", FlagType.BOOL, "Has no effect: -bootstrap prints the configuration."),
 )
 
 ENVOY: Final = Action(
@@ -386,32 +386,33 @@ ENVOY: Final = Action(
         *unavailable_flags("only Envoy's own metrics are served", "prometheus-backend-port"),
         *unavailable_flags("servers federate directly, not through gateways", "expose-servers", type=FlagType.BOOL),
         *unavailable_flags("a proxy must be registered with the local agent", "node-name"),
-        Flag("sidecar-for", help="ID of the local service whose registered sidecar to run. Default: CONNECT_SIDECAR_FOR.",
+        Flag("sidecar-for", help="ID of the local service to run the registered sidecar for. Default: CONNECT_SIDECAR_FOR.",
              excludes=("proxy-id",), is_dispensable=True),
         Flag("proxy-id", help="ID of the registered proxy to run. Default: CONNECT_PROXY_ID."),
-        Flag("bootstrap", FlagType.BOOL, "Whether to print the configuration, including the token, instead of running Envoy.",
+        Flag("bootstrap", FlagType.BOOL, "Print the configuration, including the token, instead of running Envoy.",
              excludes=(ARGUMENTS,), is_dispensable=True),
         Flag("envoy-binary", help="Name or path of the Envoy binary.", default="envoy"),
-        Flag("envoy-version", help=f"Version of the Envoy that will read the output of -bootstrap, at least {_OLDEST_ENVOY}."),
+        Flag("envoy-version", help=f"Envoy version to generate the -bootstrap output for. Must be at least {_OLDEST_ENVOY}."),
         Flag("admin-bind", help="Address and port of Envoy's admin interface, which is read-only and shows no secrets.",
              default="localhost:19000"),
-        Flag("admin-access-log-path", help="File for the access log of the admin interface.", default="/dev/null"),
+        Flag("admin-access-log-path", help="Path to the admin interface's access log.", default="/dev/null"),
         *GRPC_FLAGS,
-        Flag("no-central-config", FlagType.BOOL, "Whether to build the configuration without reading config entries."),
-        Flag("prometheus-scrape-path", help="Path of the metrics at envoy_prometheus_bind_addr.", default="/metrics"),
-        Flag("envoy-ready-bind-address", help="Address for -envoy-ready-bind-port.", default=LOOPBACK,
+        Flag("no-central-config", FlagType.BOOL, "Build the configuration without reading config entries."),
+        Flag("prometheus-scrape-path", help="URL path for metrics on envoy_prometheus_bind_addr.", default="/metrics"),
+        Flag("envoy-ready-bind-address", help="Bind address for -envoy-ready-bind-port.", default=LOOPBACK,
              needs=("envoy-ready-bind-port",), is_dispensable=True),
-        Flag("envoy-ready-bind-port", FlagType.UINT, "Port at which Envoy serves /ready."),
+        Flag("envoy-ready-bind-port", FlagType.UINT, "Port on which Envoy serves /ready."),
         Flag("gateway", help="Kind of gateway to run: `api`, `terminating`, `mesh` or `ingress`."),
-        Flag("mesh-gateway", FlagType.BOOL, "Older form of -gateway=mesh."),
-        Flag("register", FlagType.BOOL, "Whether to register the gateway first."),
-        Flag("service", help="Name of the gateway and of its config entry. Default for -register: its kind, such as api-gateway.",
+        Flag("mesh-gateway", FlagType.BOOL, "Legacy alias for -gateway=mesh."),
+        Flag("register", FlagType.BOOL, "Register the gateway first."),
+        Flag("service", help="Name of the gateway and its config entry. Default with -register: its kind, such as api-gateway.",
              needs=("gateway", "mesh-gateway"), is_dispensable=True),
-        Flag("address", help="IP address and port of the gateway. An API or ingress gateway needs the port only for its check.",
+        Flag("address", help="IP address and port of the gateway. API and ingress gateways use the port only "
+             "for their health check.",
              default=":8443"),
-        Flag("wan-address", help="Address and port of the gateway for other datacenters."),
-        Flag("bind-address", FlagType.PAIRS, "Address of the listeners instead of -address, as `name=ip:port`. May be repeated."),
+        Flag("wan-address", help="Address and port that other datacenters use to reach the gateway."),
+        Flag("bind-address", FlagType.PAIRS, "Listener address to use instead of -address, as `name=ip:port`. May be repeated."),
         Flag("deregister-after-critical", help="Time after which a failed gateway is deregistered.", default="6h"),
     ),
-    "The token needs service:write for the service, and read access to the upstreams, their sidecars and their nodes.",
+    "The token needs service:write on the service, and read access to the upstreams, their sidecars and their nodes.",
  examples=('-sidecar-for=web',),)  # fmt: skip

@@ -48,6 +48,6 @@ GRPC_BOOTSTRAP: Final = Action(
     _run,
     (*AGENT_FLAGS, *GRPC_FLAGS),
     "Save the output, and set GRPC_XDS_BOOTSTRAP to its path. It contains the token, which needs service:read on the called "
-    "services and node:read on their nodes. The calls have no mesh TLS, and no intention applies to them.",
+    "services and node:read on their nodes. These calls do not use mesh TLS, and intentions do not apply to them.",
     examples=("-token-file=shop.token -grpc-addr=127.0.0.1:8502",),
 )

@@ -62,7 +62,7 @@ async def write(context: RequestContext) -> Reply:
 
 
 @documented(
-    "Checks whether the servers would accept a config entry, and changes nothing.",
+    "Validates a config entry on the servers without applying it.",
     params=(*COMMON, "delete"),
     body=dict[str, Any],
     reply=ConfigEntryLocation,
@@ -81,7 +81,7 @@ async def _read_change(context: RequestContext, operation: str) -> ConfigEntryRe
 
 
 @documented(
-    "Lists kind and name of the config entries of all kinds.",
+    "Lists the kind and name of every config entry.",
     params=(*READ, "name"),
     reply=list[dict[str, str]],
 )
@@ -121,7 +121,9 @@ def _define_shown_type(kind: str) -> type:
     subpath="{kind}/{name}",
     params=READ,
     reply=dict[str, Any],
-    variants={"{kind}": Operation("Lists the config entries of a kind.", params=(*READ, "filter"), reply=list[dict[str, Any]])},
+    variants={
+        "{kind}": Operation("Lists config entries of the given kind.", params=(*READ, "filter"), reply=list[dict[str, Any]])
+    },
 )
 async def read(context: RequestContext) -> Reply:
     kind, slash, name = context.subpath.partition("/")

@@ -53,7 +53,7 @@ class Configuration(Record, frozen=True, kw_only=True):
 _configuration_body: Final = Decoder(Configuration)
 
 
-@documented("Lists the root certificates of the CA. `?pem=true` returns text.", params=(*READ, "pem"), reply=Roots)
+@documented("Lists the CA root certificates. Add `?pem=true` for PEM format.", params=(*READ, "pem"), reply=Roots)
 async def list_roots(context: RequestContext) -> Reply:
     reply = await context.call(CONNECT_CA_ROOTS, DCSpecificRequest(**context.query_options()))
     if "pem" in context.params:
@@ -62,7 +62,7 @@ async def list_roots(context: RequestContext) -> Reply:
     return await _reply_with_roots(context, reply)
 
 
-@documented("Lists the root certificates, from the cache of the agent.", params=READ, reply=Roots)
+@documented("Lists the CA root certificates from the agent's cache.", params=READ, reply=Roots)
 async def list_cached_roots(context: RequestContext) -> Reply:
     """Return the roots without checking the token, because they are public. So all requests share one cached reply."""
     cached = await context.wait_for_servers(
@@ -83,7 +83,9 @@ async def read_configuration(context: RequestContext) -> Reply:
     return context.json_reply(msgspec.structs.replace(reply, cluster_id=""))
 
 
-@documented("Replaces the CA configuration. A new private key rotates its root.", params=COMMON, body=Configuration)
+@documented(
+    "Updates the CA configuration. Changing the private key rotates the root certificate.", params=COMMON, body=Configuration
+)
 async def update_configuration(context: RequestContext) -> Reply:
     body = await context.decode_body(_configuration_body, "Request decode failed: ")
     if body.state:
@@ -96,7 +98,7 @@ async def update_configuration(context: RequestContext) -> Reply:
 
 
 @documented(
-    "Returns the certificate of a service with its private key, and creates it if there is none.",
+    "Returns a service's leaf certificate and private key, generating them if needed.",
     subpath="{service}",
     params=READ,
     reply=IssuedCertificate,

@@ -31,7 +31,7 @@ class DiscoveryChainReply(Record, frozen=True):
 
 
 @documented(
-    "Reads the discovery chain of a service.",
+    "Reads a service's compiled discovery chain.",
     subpath="{service}",
     params=(*READ, "cached", "compile-dc"),
     reply=DiscoveryChainReply,
@@ -42,7 +42,7 @@ async def read(context: RequestContext) -> Reply:
 
 
 @documented(
-    "Reads the discovery chain of a service, with some settings replaced.",
+    "Reads a service's compiled discovery chain, with overrides applied.",
     subpath="{service}",
     params=(*READ, "cached", "compile-dc"),
     body=ChainOverrides,

@@ -66,7 +66,7 @@ class AuthorizationReply(Record, frozen=True, kw_only=True):
 _authorization_body: Final = Decoder(Authorization)
 
 
-@documented("Lists the intentions, sorted by precedence.", params=(*READ, "filter"), reply=list[Intention])
+@documented("Lists intentions in order of precedence.", params=(*READ, "filter"), reply=list[Intention])
 async def list_all(context: RequestContext) -> Reply:
     reply: IndexedIntentions
     reply, cache_policy = await context.read(INTENTION_LIST, DCSpecificRequest(**context.query_options()))
@@ -154,7 +154,9 @@ async def list_matches(context: RequestContext) -> Reply:
     return await context.query_reply(found, reply, consistency=True, headers=result.cache_headers)
 
 
-@documented("Checks whether a service may connect to another.", params=(*READ, "source", "destination"), reply=dict[str, bool])
+@documented(
+    "Checks whether one service is allowed to connect to another.", params=(*READ, "source", "destination"), reply=dict[str, bool]
+)
 async def check(context: RequestContext) -> Reply:
     source = _read_service_parameter(context, "source")
     destination = _read_service_parameter(context, "destination")
@@ -240,7 +242,7 @@ def _read_names(context: RequestContext, source_text: str = "") -> dict[str, Any
 
 
 @documented(
-    "Checks whether the owner of a certificate may connect to a local service.",
+    "Checks whether a client certificate is authorized to connect to a local service.",
     params=COMMON,
     body=Authorization,
     reply=AuthorizationReply,

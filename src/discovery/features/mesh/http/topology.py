@@ -12,7 +12,7 @@ from discovery.http.routes import CATALOG_READS, Route, without_namespaces
 from discovery.model.rpc.requests import DCSpecificRequest
 
 
-@documented("Lists the callers and the upstreams of a service.", params=(*COMMON, *CONSISTENCY, "service"), reply=Topology)
+@documented("Lists a service's callers and upstreams.", params=(*COMMON, *CONSISTENCY, "service"), reply=Topology)
 async def read(context: RequestContext) -> Reply:
     name = context.params.get("service")
     if not name:
@@ -21,7 +21,7 @@ async def read(context: RequestContext) -> Reply:
     return await context.query_reply(reply.topology, reply)
 
 
-@documented("Lists the proxies that reject all traffic.", params=(*COMMON, *CONSISTENCY), reply=list[ClosedProxy])
+@documented("Lists proxies that are rejecting all traffic.", params=(*COMMON, *CONSISTENCY), reply=list[ClosedProxy])
 async def list_closed_proxies(context: RequestContext) -> Reply:
     reply = await context.call(INTERNAL_CLOSED_PROXIES, DCSpecificRequest(**context.query_options()))
     return await context.query_reply(reply.proxies, reply)

@@ -23,7 +23,9 @@ class ManualVirtualIps(Record, frozen=True, kw_only=True):
 _body: Final = Decoder(ManualVirtualIps)
 
 
-@documented("Replaces the manual virtual IPs of a service.", params=COMMON, body=ManualVirtualIps, reply=ManualVirtualIpsResponse)
+@documented(
+    "Replaces a service's manually assigned virtual IPs.", params=COMMON, body=ManualVirtualIps, reply=ManualVirtualIpsResponse
+)
 async def set_manual(context: RequestContext) -> Reply:
     body = await context.decode_body(_body, "Request decode failed: ")
     request = ManualVirtualIpsRequest(service=body.service, addresses=body.addresses or [], **context.request_fields())

@@ -10,9 +10,9 @@ const MAIN_GROUP = "all writes";
 function describeSurvival(zones) {
   const named = zones.filter((zone) => zone.name);
   const needed = named.filter((zone) => zone.stopped.length).map((zone) => zone.name);
-  if (!needed.length) return "Any one zone may fail without harm.";
-  if (needed.length === named.length) return "No zone may fail without harm.";
-  return `Any one zone but ${listNames(needed)} may fail without harm.`;
+  if (!needed.length) return "Any one zone can fail without losing quorum.";
+  if (needed.length === named.length) return "No zone can fail without losing quorum.";
+  return `Any one zone except ${listNames(needed)} can fail without losing quorum.`;
 }
 
 function describeFailure({ stopped }) {

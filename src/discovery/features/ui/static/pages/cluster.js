@@ -28,7 +28,7 @@ function ClusterHeadline({ leader, servers: allServers, voters, quorum, toleranc
   }
   const spare = ["No server", "One more server"][tolerance] ?? `${tolerance} more servers`;
   return html`
-    <${Headline} title="Cluster" bold="${leader.id} leads." text=" ${spare} may fail without harm.">
+    <${Headline} title="Cluster" bold="${leader.id} leads." text=" ${spare} can fail without losing quorum.">
       Writes need ${quorum} of ${servers}${allServers.length > voters.length && " with a vote"}.
     <//>`;
 }
