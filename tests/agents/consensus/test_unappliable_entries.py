@@ -181,5 +181,5 @@ def test_stale_reads_leave_the_replica_of_a_range(tmp_path: Path) -> None:
             assert "failed to apply a log entry" in frozen.log()
             assert {server.get("r/key", "&stale") for server in cluster.servers} == {b"new"}
             assert not frozen.http("GET", "/v1/operator/range/list")["Ranges"][0]["Healthy"]
-            text = f'Range 1 ("r/") has a replica on {frozen.name} that is not current: it cannot apply an entry of its log.'
+            text = f'Range 1 ("r/") has a lagging replica on {frozen.name}: it cannot apply an entry of its log.'
             assert list_errors(frozen) == [text]
