@@ -1,13 +1,23 @@
 """Filter expressions on the event loop, for the HTTP API and for RPC. `syntax.filters` parses and evaluates them."""
 
 import asyncio
-from collections.abc import Mapping, Sequence
-from typing import TypeVar
+from collections.abc import Sequence
+from typing import Any, TypeVar
 
 from msgspec.structs import replace
 
-from discovery.model.records import CheckServiceNode, NodeService, ServiceNode, build_service_node
-from discovery.model.rpc.requests import IndexedNodeServiceList, IndexedNodeServices
+from discovery.model.records import NodeService, ServiceNode, build_service_node
+from discovery.model.rpc.methods import INTERNAL_SERVICE_DUMP, Method
+from discovery.model.rpc.requests import (
+    DCSpecificRequest,
+    IndexedCheckServiceNodes,
+    IndexedNodeServiceList,
+    IndexedNodeServices,
+    IndexedServices,
+    QueryMeta,
+    QueryOptions,
+    ServiceDumpRequest,
+)
 from discovery.syntax.filters.evaluation import compile_filter
 from discovery.syntax.filters.syntax import get_parser
 from discovery.tasks import in_batches
@@ -49,19 +59,25 @@ async def filter_node_service_list(expression: str, reply: IndexedNodeServiceLis
     return reply if found.services is None else replace(reply, node_services=replace(found, services=matching))
 
 
-async def list_matching_services(
-    expression: str, node_meta: Mapping[str, str] | None, instances: Sequence[CheckServiceNode]
-) -> dict[str, list[str]]:
-    """Return a dict from service name to tags, for the instances that match both `expression` and `node_meta`.
+def request_all_instances(request: DCSpecificRequest) -> tuple[Method[Any, Any], ServiceDumpRequest]:
+    """Return the method and request whose reply `filter_services` needs to answer a filtered `Catalog.ListServices`."""
+    options = {name: getattr(request, name) for name in QueryOptions.__struct_fields__} | {"filter": ""}
+    return INTERNAL_SERVICE_DUMP, ServiceDumpRequest(peer_name=request.peer_name, **options)
+
+
+async def filter_services(request: DCSpecificRequest, dump: IndexedCheckServiceNodes) -> IndexedServices:
+    """Return the names and tags of the instances that match both the request's expression and its node metadata.
 
     The expression may refer to the fields of `ServiceNode`.
     """
     await load_parser()
-    matches = compile_filter(expression, ServiceNode)
+    matches = compile_filter(request.filter, ServiceNode)
+    wanted_meta = (request.node_meta_filters or {}).items()
     tags_by_service: dict[str, dict[str, None]] = {}
-    async for batch in in_batches(instances):
-        for node, service in ((item.node, item.service) for item in batch):
-            on_wanted_node = all((node.meta or {}).get(key) == value for key, value in (node_meta or {}).items())
-            if on_wanted_node and matches(build_service_node(node, service)):
+    async for batch in in_batches(dump.nodes or ()):
+        for item in batch:
+            node, service = item.node, item.service
+            if (not wanted_meta or wanted_meta <= (node.meta or {}).items()) and matches(build_service_node(node, service)):
                 tags_by_service.setdefault(service.service, {}).update(dict.fromkeys(service.tags))
-    return {name: list(tags) for name, tags in tags_by_service.items()}
+    meta = {name: getattr(dump, name) for name in QueryMeta.__struct_fields__}
+    return IndexedServices(services={name: list(tags) for name, tags in tags_by_service.items()}, **meta)

@@ -117,6 +117,8 @@ def test_our_client_works_with_consul_servers(tmp_path: Path) -> None:
         register_web(client, server)
         until(lambda: resolves_to(server, client), "Consul's DNS to resolve the service of our client")
         until(lambda: resolves_to(client, client), "our DNS to resolve it through Consul's servers")
+        # Consul 1.8 ignores this filter.
+        assert client.http("GET", "/v1/catalog/services?filter=v1+in+ServiceTags") == {"web": ["v1"]}
         assert watch_one_change(client, server) == "blocking-query"
         assert "AgentCommand" not in server.log() + client.log()
         assert b"upgrade the servers" in client.status_of("PUT", "/v1/agent-command/ours", {"Action": "enable-maintenance"})[2]

@@ -31,12 +31,11 @@ from discovery.model.rpc.requests import (
     NodeSpecificRequest,
     QueryOptions,
     RegisterRequest,
-    ServiceDumpRequest,
     ServiceSpecificRequest,
 )
 from discovery.syntax.field_names import always
 from discovery.tasks import runtime
-from discovery.transport.filtering import apply_filter, filter_node_service_list, filter_node_services, list_matching_services
+from discovery.transport.filtering import apply_filter, filter_node_service_list, filter_node_services
 from discovery.validation.check_fields import find_catalog_warnings
 from discovery.validation.unsupported_fields import find_service_gaps
 
@@ -134,17 +133,13 @@ async def list_nodes(context: RequestContext) -> Reply:
     reply=dict[str, list[str]],
 )
 async def list_services(context: RequestContext) -> Reply:
-    if context.params.get("filter"):
-        return await _list_filtered_services(context)
-    result = await read_cached(context, methods.CATALOG_LIST_SERVICES, _build_datacenter_request(context))
+    request = _build_datacenter_request(context)
+    if expression := context.params.get("filter"):
+        # The server applies this filter, because it needs all instances. Reject an invalid one here, as the other endpoints do.
+        await apply_filter(expression, ServiceNode, ())
+        request = msgspec.structs.replace(request, filter=expression)
+    result = await read_cached(context, methods.CATALOG_LIST_SERVICES, request)
     return await result.to_reply(result.reply.services)
-
-
-async def _list_filtered_services(context: RequestContext) -> Reply:
-    """List the services that have instances matching the filter, with the tags of these instances."""
-    result = await read_cached(context, methods.INTERNAL_SERVICE_DUMP, ServiceDumpRequest(**context.catalog_options()))
-    meta = parse_key_value_pairs(context.params.get_all("node-meta"))
-    return await result.to_reply(await list_matching_services(context.params.get("filter"), meta, result.reply.nodes))
 
 
 @documented("Lists a service's instances.", subpath="{service}", params=(*INSTANCES, MERGE), reply=list[ServiceNode])

@@ -56,7 +56,7 @@ from discovery.state.growth import Mark, find_registration_mark
 from discovery.state.lookup import validate_node_id
 from discovery.state.store import StateStore
 from discovery.tasks import Pauses, authors
-from discovery.transport.filtering import filter_node_service_list, filter_node_services, list_matching_services
+from discovery.transport.filtering import filter_node_service_list, filter_node_services, filter_services, request_all_instances
 
 _PeerQuery = TypeVar("_PeerQuery", bound=r.SourcedQuery | r.ServiceDumpRequest)
 
@@ -103,7 +103,7 @@ def install(server: ServerContext) -> None:
         rule=Rule(
             filter=catalog_reads.filter_service_names, may_hide=when_selecting(lambda request: request.node_meta_filters, SERVICE)
         ),
-        selection=Selection(_filter_services, find_source=_request_all_instances),
+        selection=Selection(filter_services, find_source=request_all_instances),
     )
     server.add_read(
         methods.CATALOG_SERVICE_NODES,
@@ -550,16 +550,6 @@ def _services(store: StateStore, q: r.DCSpecificRequest) -> QueryResult[Chunks[d
         return store.reads_of(q.peer_name).services_on_nodes(q.node_meta_filters)
     result = store.reads_of(q.peer_name).services()
     return QueryResult(result.index, iter(([result.value],)), result.topics)
-
-
-def _request_all_instances(q: r.DCSpecificRequest) -> tuple[methods.Method[Any, Any], r.ServiceDumpRequest]:
-    options = {name: getattr(q, name) for name in r.QueryOptions.__struct_fields__}
-    return methods.INTERNAL_SERVICE_DUMP, r.ServiceDumpRequest(peer_name=q.peer_name, **options)
-
-
-async def _filter_services(q: r.DCSpecificRequest, reply: r.IndexedCheckServiceNodes) -> r.IndexedServices:
-    meta = {name: getattr(reply, name) for name in r.QueryMeta.__struct_fields__}
-    return r.IndexedServices(services=await list_matching_services(q.filter, q.node_meta_filters, reply.nodes), **meta)
 
 
 def _prepare_services(store: StateStore, q: r.DCSpecificRequest) -> Steps[None]:

@@ -116,8 +116,8 @@ async def read_selected(
     if reply is watched.reply:
         return watched
     await release_in_steps(watched.reply, keep=reply)
-    # The encodings of the plain result do not fit this reply, and its watch does not cover the coordinates.
-    return WatchedReply(reply)
+    # The shared encodings of the plain result do not fit this reply, and its watch does not cover the coordinates.
+    return WatchedReply(reply, None if origin else watched.watch)
 
 
 def _list_coordinates(store: StateStore, nodes: Iterable[str]) -> list[NodeCoordinate]:

@@ -24,6 +24,7 @@ from discovery.base.error_texts import is_from_consul, read_kind
 from discovery.base.errors import RequestFailed, is_client_status
 from discovery.model.query_results import is_blocking
 from discovery.model.rpc.methods import (
+    CATALOG_LIST_SERVICES,
     INTERNAL_SERVICE_DUMP,
     OPERATOR_TRANSFER_LEADER,
     PEER_READS,
@@ -32,12 +33,13 @@ from discovery.model.rpc.methods import (
     Reply,
     Request,
 )
-from discovery.model.rpc.requests import PreparedQueryRequest, QueryMeta, QueryOptions
+from discovery.model.rpc.requests import DCSpecificRequest, IndexedServices, PreparedQueryRequest, QueryMeta, QueryOptions
 from discovery.tasks import BackgroundTasks, cancel_task, load_module, start_task
 from discovery.tasks.response_memory import LARGE_BYTES, LimitReached, Share, response_share
 from discovery.telemetry import fields
 from discovery.transport.connection_types import RPC_MULTIPLEXED
 from discovery.transport.dialer import Dialer
+from discovery.transport.filtering import filter_services, request_all_instances
 from discovery.transport.network_errors import describe_network_error
 from discovery.transport.tls_handshake import describe_tls_error
 from discovery.wire import consul_forms, go_msgpack, msgpack_rpc, protobuf, yamux
@@ -154,6 +156,9 @@ class RpcPool:
         Raises `RpcError` if the server returns an error, and `NoReply` if there is no reply within `timeout` seconds. If the call
         times out or is cancelled, the server cancels it too.
         """
+        is_filtered = method == CATALOG_LIST_SERVICES and cast(DCSpecificRequest, request).filter
+        if is_filtered and await self._ask_if_consul(address, timeout):
+            return cast(Reply, await self._filter_consul_services(address, cast(DCSpecificRequest, request), timeout))
         asks_consul = method in _NAMING_PEERS and _names_peer(request) and await self._check_peering(address, request, timeout)
         if asks_consul and method == INTERNAL_SERVICE_DUMP and isinstance(request, QueryOptions):
             dump = await self._query(address, consul_servers.IMPORTED_DUMP, request, timeout)
@@ -170,16 +175,28 @@ class RpcPool:
             msgspec.structs.force_setattr(reply, "consistency_level", request.name_consistency())
         return reply
 
+    async def _filter_consul_services(self, address: str, request: DCSpecificRequest, timeout: float | None) -> IndexedServices:
+        """List the services that match the request's filter. Consul 1.8 would ignore it, so fetch all instances."""
+        return await filter_services(request, await self.call(address, *request_all_instances(request), timeout))
+
+    async def _ask_if_consul(self, address: str, timeout: float | None) -> bool:
+        """Return whether the server is Consul. Raises `NoReply` after `timeout` seconds."""
+        try:
+            async with asyncio.timeout(timeout):
+                return await self.is_consul(address)
+        except TimeoutError as error:
+            raise NoReply(address, sent=False, reason=f"no reply within {timeout:g} s") from error
+
     async def _check_peering(self, address: str, request: Any, timeout: float | None) -> bool:
         """Return whether the server is Consul. Raises `NoReply`, and `RpcError` if it would ignore the request's cluster peer.
 
         Our servers need no test, because they all support peering.
         """
+        if not await self._ask_if_consul(address, timeout):
+            return False
         test = QueryOptions(datacenter=request.datacenter, token=request.token, allow_stale=True)
         try:
             async with asyncio.timeout(timeout):
-                if not await self.is_consul(address):
-                    return False
                 await self.call(address, consul_servers.PEERING_TEST, test)
         except TimeoutError as error:
             raise NoReply(address, sent=False, reason=f"no reply within {timeout:g} s") from error
