@@ -473,13 +473,21 @@ def _cut_keys(keys: OrderedMap[DirEntry] | View[DirEntry], prefix: str, separato
 
     For example, `a/1` and `a/2` yield only `a/`. The other keys under `a/` are skipped without being read.
     """
-    key = keys.first_key_from(prefix)
-    while key is not None and key.startswith(prefix):
-        position = key.find(separator, len(prefix))
-        cut = key if position < 0 else key[: position + len(separator)]
-        yield cut
+    start: str | None = prefix
+    skipped = len(prefix)
+    while start is not None and (following := keys.some_keys_from(start)):
+        previous = None
+        for key in following:
+            if not key.startswith(prefix):
+                return
+            position = key.find(separator, skipped)
+            cut = key if position < 0 else key[: position + len(separator)]
+            # A search costs as much as reading several keys, so search only to skip a directory that has more than one.
+            if cut == previous:
+                break
+            yield cut
+            previous = cut
         start = cut + "\0" if position < 0 else prefix_end(cut)
-        key = keys.first_key_from(start) if start is not None else None
 
 
 def _divide(keys: Iterator[str]) -> Chunks[str]:

@@ -10,7 +10,7 @@ from discovery.model import commands as c
 from discovery.model import records as m
 from discovery.model.rpc import requests as r
 from discovery.state import kv
-from discovery.state.containers.ordered_map import OrderedMap
+from discovery.state.containers.ordered_map import OrderedMap, Run
 from discovery.state.store import StateStore
 from tests.framework.schema import SCHEMA, decode_block
 
@@ -90,18 +90,22 @@ def test_listing_folders_does_not_read_their_keys(monkeypatch: pytest.MonkeyPatc
     store.kv.keys("d/", "/")
     lookup_count = 0
 
-    def counting(
-        rows: OrderedMap[m.DirEntry], start: str, find: Callable[..., str | None] = OrderedMap.first_key_from
-    ) -> str | None:
+    def counting(rows: OrderedMap[m.DirEntry], start: str, find: Callable[..., Run] = OrderedMap.some_keys_from) -> Run:
         nonlocal lookup_count
         lookup_count += 1
         return find(rows, start)
 
-    monkeypatch.setattr(OrderedMap, "first_key_from", counting)
+    monkeypatch.setattr(OrderedMap, "some_keys_from", counting)
     monkeypatch.setattr(kv.KVStore, "entries", lambda *_: pytest.fail("the index was computed from all entries"))
     assert store.kv.keys("d/", "/").value == [f"d/{folder}/" for folder in range(10)]
-    # One lookup for each directory, one that finds the end, and one that tells whether the prefix has keys.
-    assert lookup_count == 12
+    # One search for each directory, and one that finds the end.
+    assert lookup_count == 11
+
+    store.apply([c.KV("set", f"e/{folder}/only", b"v") for folder in range(100)])
+    list(store.kv.compute_index("e/"))
+    lookup_count = 0
+    assert len(store.kv.keys("e/", "/").value) == 100
+    assert lookup_count <= 3, "a directory with one key needs no search"
 
 
 def test_lookup_of_a_very_long_key_needs_little_memory() -> None:

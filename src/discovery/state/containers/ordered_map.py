@@ -79,9 +79,9 @@ class View(Generic[R]):
         """Yield the keys in order, in lists that are short enough to process without a pause."""
         return map(list, self._runs)
 
-    def first_key_from(self, start: str) -> str | None:
-        """Return the first key that is `start` or greater."""
-        return _first_key_from(self._runs, self._last_keys, start)
+    def some_keys_from(self, start: str) -> Run:
+        """Return the first few keys that are `start` or greater, in order. The result is empty only if there is no such key."""
+        return _cut_run(self._runs, self._last_keys, start)
 
 
 class OrderedMap(Generic[R]):
@@ -272,14 +272,19 @@ class OrderedMap(Generic[R]):
     def rows_under(self, prefix: str) -> list[R]:
         return cast(list[R], self.rows.get_all(self.keys_under(prefix)))
 
+    def some_keys_from(self, start: str) -> Run:
+        """Return the first few keys that are `start` or greater, in order. The result is empty only if there is no such key."""
+        return _cut_run(self._runs, self._last_keys, start)
+
     def first_key_from(self, start: str) -> str | None:
         """Return the first key that is `start` or greater."""
-        return _first_key_from(self._runs, self._last_keys, start)
+        keys = _cut_run(self._runs, self._last_keys, start)
+        return keys[0] if keys else None
 
 
-def _first_key_from(runs: list[Run], last_keys: list[str], start: str) -> str | None:
+def _cut_run(runs: list[Run], last_keys: list[str], start: str) -> Run:
     position = bisect_left(last_keys, start)
     if position == len(runs):
-        return None
+        return ()
     run = runs[position]
-    return run[bisect_left(run, start)]
+    return run[bisect_left(run, start) :]

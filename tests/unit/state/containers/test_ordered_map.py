@@ -68,7 +68,9 @@ class OrderedMapModel(RuleBasedStateMachine):
     def find_a_key_in_a_view(self, data: st.DataObject, start: str) -> None:
         if self.views:
             view, expected, _, _ = data.draw(st.sampled_from(self.views))
-            assert view.first_key_from(start) == min((key for key, _ in expected if key >= start), default=None)
+            following = sorted(key for key, _ in expected if key >= start)
+            found = view.some_keys_from(start)
+            assert list(found) == following[: len(found) or 1]
 
     @rule(data=st.data())
     def continue_reading_a_view(self, data: st.DataObject) -> None:
