@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import Callable, Iterator
-from typing import Final
+from typing import Any, Final
 
 from msgspec.structs import replace
 
@@ -84,12 +84,17 @@ class _Differences:
         if store.watches.restores != self._restores:
             raise ViewInvalid(_RESTORED)
         reads = store.reads_of(request.peer_name)
-        selection = reads.instance_keys(request.service_name, connect=request.connect)
-        selected = selection.value
-        unread |= selected ^ self._selected
         # Comparing a few instances is faster than searching a long part of the feed.
-        uses_feed = store.index - self._store_index < len(selected) and store.feed.is_complete_after(self._store_index)
+        uses_feed = store.index - self._store_index < len(self._selected) and store.feed.is_complete_after(self._store_index)
         uses_feed = uses_feed and not store.catalog.virtual_ips.has_changed_tags(self._store_index)
+        selection: QueryResult[Any]
+        if uses_feed and not (request.connect or request.peer_name or _has_changed_layout(store, self._store_index)):
+            selection = reads.instance_index(request.service_name)
+            selected = self._selected
+        else:
+            selection = keys = reads.instance_keys(request.service_name, connect=request.connect)
+            selected = keys.value
+            unread |= selected ^ self._selected
         if request.peer_name:
             unread |= selected if selection.index > self._store_index else set()
         else:
@@ -108,6 +113,17 @@ class _Differences:
         changes = self._changes
         self._changes = {}
         return QueryResult(selection.index, changes, selection.topics)
+
+
+def _has_changed_layout(store: StateStore, index: int) -> bool:
+    """Return whether an instance, a node or a node's check has changed after `index`.
+
+    If not, each service still has the same instances, and the same size of repeated node data.
+    """
+    return any(
+        record.item[0] in (SERVICE, NODE) or (record.item[0] == CHECK and "" in record.service_ids)
+        for record in store.feed.iterate_after(index)
+    )
 
 
 def _list_touched(store: StateStore, index: int) -> Iterator[Key]:

@@ -40,6 +40,7 @@ from discovery.validation.sizes import FREE_COPIES, FREE_NODE_BYTES, MAX_COPIED_
 
 from .node_rows import NodeRows, list_instances
 from .tables import Key, with_status_time
+from .virtual_ips import may_have_virtual_ips
 from .writes import (
     CHECKS,
     MIN_ID_PREFIX,
@@ -90,6 +91,8 @@ class CatalogReads:
         return self._topics.read(map(list_items, self.catalog.node_rows.view().rows()), *topics)
 
     def _show_rows(self, rows: NodeRows) -> NodeRows:
+        if not any(map(may_have_virtual_ips, rows.services)):
+            return rows
         return NodeRows(rows.node, tuple(map(self._show, rows.services)), rows.checks, rows.status_times)
 
     def node_services(self, name_or_id: str) -> QueryResult[NodeServices | None]:
@@ -293,6 +296,10 @@ class CatalogReads:
         """Return the keys of the instances that `check_service_nodes` returns, with the same index and topics."""
         keys, topics = self._select_instances(name, connect=connect, ingress=False)
         return self._topics.read(set(self._limit_copies(keys)), *topics)
+
+    def instance_index(self, name: str) -> QueryResult[None]:
+        """Return the index and topics of `instance_keys` without `connect`, in a time that does not depend on their number."""
+        return self._topics.read(None, *self._select_instances(name, connect=False, ingress=False)[1])
 
     def build_instance(self, key: Key) -> CheckServiceNode:
         """Return an existing instance with its node and checks."""
