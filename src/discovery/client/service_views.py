@@ -66,7 +66,7 @@ from discovery.base.identifiers import fold
 from discovery.config.options import Options
 from discovery.model.query_results import Topic, ask_leader_at_once, draw_wait
 from discovery.model.records import CheckServiceNode
-from discovery.model.rpc.delegate import WatchedReply
+from discovery.model.rpc.delegate import LatestContact, WatchedReply
 from discovery.model.rpc.methods import HEALTH_SERVICE_NODES
 from discovery.model.rpc.requests import IndexedCheckServiceNodes, ServiceSpecificRequest, ServiceUpdate
 from discovery.state.lookup import narrow_instances
@@ -166,6 +166,7 @@ class _View:
         self.status: ServiceUpdate | None = None
         """Last update from the server, without its instances. It is None while the view has no working subscription."""
         self.received_at = self.used_at = runtime.monotonic()
+        self.contact = LatestContact(-math.inf)
         self.waiting = 0
         self.is_ended = False
         self.task: asyncio.Task[None] | None = None
@@ -201,6 +202,7 @@ class _View:
         self.index = update.index
         self.cursor = update.cursor
         self.received_at = runtime.monotonic()
+        self.contact.at = self.received_at - update.last_contact / 1e9
         self.status = replace(update, nodes=[], removed=[])
         return self._describe() != before
 
@@ -461,7 +463,7 @@ class Views:
             # Callers empty long lists (`release_in_steps`).
             nodes=found.copy(),
         )
-        return WatchedReply(reply, self._watches.watch([view.topic]))
+        return WatchedReply(reply, self._watches.watch([view.topic]), contact=view.contact)
 
     async def _forward(self, request: ServiceSpecificRequest, forward: Forward) -> WatchedReply[IndexedCheckServiceNodes]:
         returned = self._find_service(request).index

@@ -48,7 +48,7 @@ from discovery.transport.rpc.server_selection import ServerList
 from discovery.transport.rpc.snapshots import restore_snapshot, save_snapshot
 from discovery.transport.tls import Tls
 
-from .dns_lookups import as_timely_reply, limit_silence, track_cluster
+from .dns_lookups import limit_silence, limit_wait, track_cluster
 
 _REBALANCE_SECONDS: Final = (120.0, 180.0)
 """Minimum and maximum time until the agent switches to another server, to spread the load. The time is random."""
@@ -297,13 +297,15 @@ class ClientMode:
 
     async def _read_permissions(self, request: PermissionsRequest) -> Permissions:
         """Fetch a token's permissions from a server. Fail soon if no server can be reached, because a caller is waiting."""
-        async with as_timely_reply(self):
-            try:
-                return (await self.look_up(methods.ACL_PERMISSIONS, request)).reply
-            except DiscoveryError as error:
-                if not is_unknown_method(error):
-                    raise
-                return await consul_permissions.read_permissions(self._forwarder.look_up, request)
+        return await limit_wait(self, self._fetch_permissions(request))
+
+    async def _fetch_permissions(self, request: PermissionsRequest) -> Permissions:
+        try:
+            return (await self.look_up(methods.ACL_PERMISSIONS, request)).reply
+        except DiscoveryError as error:
+            if not is_unknown_method(error):
+                raise
+            return await consul_permissions.read_permissions(self._forwarder.look_up, request)
 
     async def _wait_for_permissions(self, request: PermissionsRequest) -> Permissions:
         try:

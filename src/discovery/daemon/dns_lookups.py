@@ -5,8 +5,7 @@ SERVFAIL, but most wait only 5 s for it.
 """
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from collections.abc import Callable, Coroutine
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -23,10 +22,10 @@ from discovery.dns.stale_cache import LocalAgent
 from discovery.local.services import LocalState
 from discovery.model.records import CONSUL_SERVICE, CheckServiceNode
 from discovery.model.rpc import methods
-from discovery.model.rpc.delegate import NotifyingWatch, WatchedReply
+from discovery.model.rpc.delegate import LatestContact, NotifyingWatch, WatchedReply
 from discovery.model.rpc.methods import Method, Reply
 from discovery.model.rpc.requests import Empty, RaftStatsReply
-from discovery.tasks import runtime
+from discovery.tasks import finish_by, runtime
 from discovery.telemetry.delays import SLOW_SECONDS, ReportSlowRequest, SlowRequest
 
 from .mode import AgentMode
@@ -45,27 +44,25 @@ the follower connects to the leader, and the reply travels back.
 """
 
 
-@asynccontextmanager
-async def as_timely_reply(mode: AgentMode) -> AsyncIterator[None]:
-    """Apply the short timeout of lookups to the server call within this context. Raises `RequestFailed` when it expires."""
+async def limit_wait(mode: AgentMode, call: Coroutine[Any, Any, Reply]) -> Reply:
+    """Await a server call with the short timeout of lookups. Raises `RequestFailed` when it expires."""
     seconds = min(TIMEOUT_SECONDS + _CONNECTIONS_PER_LOOKUP * mode.connect_seconds, _MAX_TIMEOUT_SECONDS)
     try:
-        async with asyncio.timeout(seconds):
-            yield
+        return await finish_by(asyncio.get_running_loop().time() + seconds, call)
     except TimeoutError:
         raise RequestFailed(f"no server responded within {seconds:.1f} s") from None
 
 
 class _ExpiringWatch:
-    """Watch that also counts as fired once `seconds` have passed. The expiry calls no callback, because DNS polls its watches."""
+    """Watch that also counts as fired once `contact` is too old. That calls no callback, because DNS polls its watches."""
 
-    def __init__(self, watch: NotifyingWatch, seconds: float) -> None:
+    def __init__(self, watch: NotifyingWatch, contact: LatestContact) -> None:
         self._watch = watch
-        self._deadline = runtime.monotonic() + seconds
+        self._contact = contact
 
     @property
     def fired(self) -> bool:
-        return self._watch.fired or runtime.monotonic() >= self._deadline
+        return self._watch.fired or runtime.monotonic() - self._contact.at >= MAX_SILENCE_SECONDS
 
     def on_fire(self, callback: Callable[[], object]) -> None:
         self._watch.on_fire(callback)
@@ -80,10 +77,11 @@ def limit_silence(watched: WatchedReply[Any]) -> WatchedReply[Any] | None:
     Return None if that time has already passed. DNS needs this limit, which is stricter than that of a client agent's views,
     because DNS clients cannot see how old a response is.
     """
-    if watched.watch is None:
+    if watched.watch is None or watched.contact is None:
         return watched
-    seconds = MAX_SILENCE_SECONDS - watched.reply.last_contact / 1e9
-    return WatchedReply(watched.reply, _ExpiringWatch(watched.watch, seconds)) if seconds > 0 else None
+    if runtime.monotonic() - watched.contact.at >= MAX_SILENCE_SECONDS:
+        return None
+    return WatchedReply(watched.reply, _ExpiringWatch(watched.watch, watched.contact))
 
 
 class LookupDelegate:
@@ -96,14 +94,12 @@ class LookupDelegate:
     async def call_watched(self, method: Method[QueryT, Reply], request: QueryT) -> WatchedReply[Reply]:
         if request.min_query_index:
             return await self._mode.delegate.call_watched(method, request)
-        # A read of the own store does not wait, so it needs no timer.
         reply = self._mode.delegate.read_now(method, request, watched=True)
         if reply is not None:
             return reply
         started = runtime.monotonic()
         try:
-            async with as_timely_reply(self._mode):
-                return await self._mode.look_up(method, request)
+            return await limit_wait(self._mode, self._mode.look_up(method, request))
         finally:
             if (seconds := runtime.monotonic() - started) > SLOW_SECONDS:
                 self._report_slow(SlowRequest({"method": "DNS", "lookup": str(method)}, "other", seconds, seconds))
@@ -114,8 +110,7 @@ class LookupDelegate:
 
 def track_cluster(mode: AgentMode, count_connections: Callable[[], int]) -> ClusterTracker:
     async def fetch_stats() -> RaftStatsReply:
-        async with as_timely_reply(mode):
-            return (await mode.look_up(methods.STATUS_RAFT_STATS, Empty())).reply
+        return (await limit_wait(mode, mode.look_up(methods.STATUS_RAFT_STATS, Empty()))).reply
 
     return ClusterTracker(fetch_stats, count_connections)
 

@@ -90,7 +90,9 @@ def select_named_port(instances: Iterable[CheckServiceNode], name: str) -> Itera
 
 def _select_address(plain: str, tagged: Mapping[str, str] | None, families: Families, *, use_wan: bool) -> tuple[str, bytes]:
     for text, version in rank_addresses(plain, tagged, use_wan=use_wan) if tagged else ((plain, 0),):
-        # The catalog accepts any text under a tag, including an address of the other family.
-        if (not version or (_V4 if version == 4 else _V6) in families) and len(address := pack_address(text)) in (0, *families):
-            return text, address
+        if not version or (_V4 if version == 4 else _V6) in families:
+            address = pack_address(text)
+            # The catalog accepts any text under a tag, including an address of the other family.
+            if not address or len(address) in families:
+                return text, address
     return "", b""

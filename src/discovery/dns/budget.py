@@ -5,15 +5,17 @@ server creates one `Budget` for a query, and each lookup of a further name uses 
 """
 
 import asyncio
-from collections.abc import AsyncIterator
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
-from typing import Final
+from collections.abc import AsyncIterator, Coroutine
+from contextlib import asynccontextmanager
+from typing import Any, Final, TypeVar
 
 from discovery.base.errors import DiscoveryError
-from discovery.tasks import Pauses
+from discovery.tasks import Pauses, finish_by
 
 from .options import DnsOptions
 from .uses import Uses
+
+T = TypeVar("T")
 
 MAX_LOOKUPS: Final = 128
 """Maximum number of further lookups. It is enough for both address families of 16 SRV targets that have three aliases each."""
@@ -46,12 +48,19 @@ class Budget:
         self._instances = 0
         self._pauses = Pauses()
 
-    def limit_query(self) -> AbstractAsyncContextManager[None]:
-        """Return a context that raises `BudgetExhausted` when the response is due.
+    async def limit_query(self, work: Coroutine[Any, Any, T]) -> T:
+        """Await all work for the query, and raise `BudgetExhausted` when the response is due.
 
         That is slightly after the end of the further lookups, so that a response can have the records that were found in time.
         """
-        return self._end_at(self._deadline + _GRACE_SECONDS)
+        deadline = self._deadline + _GRACE_SECONDS
+        try:
+            if asyncio.get_running_loop().time() >= deadline:
+                work.close()
+                raise TimeoutError
+            return await finish_by(deadline, work)
+        except TimeoutError:
+            raise self._describe_timeout() from None
 
     @asynccontextmanager
     async def spend_lookup(self) -> AsyncIterator[None]:
@@ -62,24 +71,22 @@ class Budget:
                 "check the addresses of services and nodes that are host names"
             )
         self._lookups += 1
-        async with self._end_at(self._deadline):
-            # A server reads its own store without waiting, so nothing else would let other work run.
-            await self._pauses.pause_if_due()
-            yield
+        try:
+            if asyncio.get_running_loop().time() >= self._deadline:
+                raise TimeoutError
+            async with asyncio.timeout_at(self._deadline):
+                # A server reads its own store without waiting, so nothing else would let other work run.
+                await self._pauses.pause_if_due()
+                yield
+        except TimeoutError:
+            raise self._describe_timeout() from None
 
     def count_instances(self, count: int) -> None:
         """Count the instances that a lookup has read. Those of the queried name are free, so a service can have any size."""
         if self._lookups:
             self._instances += count
 
-    @asynccontextmanager
-    async def _end_at(self, deadline: float) -> AsyncIterator[None]:
-        try:
-            if asyncio.get_running_loop().time() >= deadline:
-                raise TimeoutError
-            async with asyncio.timeout_at(deadline):
-                yield
-        except TimeoutError:
-            raise BudgetExhausted(
-                f"the lookups of the query took more than {self._seconds:.1f} s; check that servers and recursors respond"
-            ) from None
+    def _describe_timeout(self) -> BudgetExhausted:
+        return BudgetExhausted(
+            f"the lookups of the query took more than {self._seconds:.1f} s; check that servers and recursors respond"
+        )

@@ -6,9 +6,20 @@ one set of variants may not contain all instances, and the load should reach all
 
 Most variants are assembled from records that are already encoded (`shuffled_response.py`). So a name is served fast even if it is
 queried so seldom that each query needs a new variant.
+
+A miss costs about twenty times as much as a hit, so a cache that stops hitting under load may never recover. Two rules prevent
+that. Both matter if clients ask for many names in turn:
+
+- A response is normally looked up again after 5 s. If one pass over all names takes longer, each response would expire before its
+  next use, and every later pass would be as slow. So while lookups wait for CPU time, an older response is still served, provided
+  that its watch has not fired.
+- If the names do not all fit, each new response would evict the one that is needed next. So a full cache admits only a few new
+  responses, at random. A frequently queried name soon gets in. Source: Qureshi et al., "Adaptive Insertion Policies for High
+  Performance Caching" (ISCA 2007).
 """
 
 import math
+import random
 from collections.abc import Callable
 from typing import Final
 
@@ -25,8 +36,12 @@ Such responses are slow to encode, and each one contains most instances anyway.
 LONG_RESPONSE_BYTES: Final = 4096
 VARIANT_AGE_SECONDS: Final = 1.0
 """Time after which the cached variants of a response are replaced by variants with new random record orders."""
-MAX_AGE_SECONDS: Final = 5.0
-"""Maximum age of a cached response, even if no change is seen. A server without a leader would otherwise cache it forever."""
+REFRESH_SECONDS: Final = 5.0
+"""Age at which a response is looked up again, even if no change is seen. A server without a leader would never see one."""
+MAX_AGE_SECONDS: Final = 30.0
+"""Maximum age of a response while the agent has no CPU time to look it up again."""
+_ADMITTED_SHARE: Final = 1 / 16
+"""Fraction of new responses that may evict one that is still in use."""
 _ENTRY_OVERHEAD_BYTES: Final = 512
 """Approximate size of an entry without its responses."""
 
@@ -34,8 +49,8 @@ _ENTRY_OVERHEAD_BYTES: Final = 512
 class CachedResponse:
     """Cached response to one query, in several variants that differ in the order of their records.
 
-    `build` encodes a new variant. `example` is an encoded response, including its id. The entry is valid until `watch` fires or
-    the time `valid_until` is reached. With `leader_only`, it is valid only while this server holds the leader's lease.
+    `build` encodes a new variant. `example` is an encoded response, including its id. The entry is valid until `watch` fires, and
+    for at most `valid_seconds`. With `leader_only`, it is valid only while this server holds the leader's lease.
     `uses` is `Uses.found` of the lookup, or None if lookups were not counted at that time.
     """
 
@@ -47,6 +62,7 @@ class CachedResponse:
         "_variants",
         "_variants_valid_until",
         "leader_only",
+        "refresh_at",
         "uses",
         "valid_until",
         "watch",
@@ -60,7 +76,8 @@ class CachedResponse:
         watch: Watch,
         has_variants: bool,
         leader_only: bool,
-        valid_until: float,
+        created_at: float,
+        valid_seconds: float,
         uses: dict[Use, bool] | None = None,
     ) -> None:
         self._build = build
@@ -72,7 +89,8 @@ class CachedResponse:
         self._variants_valid_until = 0.0 if has_variants else math.inf
         self.watch = watch
         self.leader_only = leader_only
-        self.valid_until = valid_until
+        self.refresh_at = created_at + min(REFRESH_SECONDS, valid_seconds)
+        self.valid_until = created_at + min(MAX_AGE_SECONDS, valid_seconds)
         self.uses = uses
 
     def next_variant(self, now: float) -> bytes:
@@ -98,25 +116,34 @@ class ResponseCache:
     `holds_lease` returns whether this server holds the leader's lease, without which `leader_only` responses are not served.
     """
 
-    def __init__(self, holds_lease: Callable[[], bool], *, max_entries: int, max_bytes: int) -> None:
+    def __init__(self, holds_lease: Callable[[], bool], rng: random.Random, *, max_entries: int, max_bytes: int) -> None:
         self._holds_lease = holds_lease
+        self._rng = rng
         self._entries: BoundedMap[bytes, CachedResponse] = BoundedMap(max_entries, max_bytes)
 
     def __len__(self) -> int:
         return len(self._entries)
 
-    def get(self, key: bytes, now: float) -> CachedResponse | None:
-        """Return the response, or None if there is no valid one."""
+    def get(self, key: bytes, now: float, *, is_busy: bool = False) -> CachedResponse | None:
+        """Return the response, or None if it must be looked up. `is_busy` means that other lookups are waiting for CPU time."""
         cached = self._entries.get(key)
         if cached is None:
             return None
-        if cached.watch.fired or now >= cached.valid_until or (cached.leader_only and not self._holds_lease()):
+        expires_at = cached.valid_until if is_busy else cached.refresh_at
+        if cached.watch.fired or now >= expires_at or (cached.leader_only and not self._holds_lease()):
             self._entries.pop(key)
             return None
         self._entries.touch(key)
         return cached
 
-    def add(self, key: bytes, cached: CachedResponse) -> None:
+    def add(self, key: bytes, cached: CachedResponse, now: float) -> None:
         size = len(key) + cached.memory_bytes
-        if size <= self._entries.max_bytes // 8 and not cached.watch.fired:
+        if size <= self._entries.max_bytes // 8 and not cached.watch.fired and self._admits(size, now):
             self._entries.put(key, cached, size)
+
+    def _admits(self, size: int, now: float) -> bool:
+        entries = self._entries
+        if len(entries) < entries.max_entries and entries.total_bytes + size <= entries.max_bytes:
+            return True
+        oldest = next(iter(entries.values()), None)
+        return oldest is None or oldest.watch.fired or now >= oldest.valid_until or self._rng.random() < _ADMITTED_SHARE

@@ -38,6 +38,7 @@ import logging
 import random
 from collections.abc import Container, Iterable, Sequence
 from dataclasses import KW_ONLY, dataclass
+from functools import partial
 from itertools import islice
 from typing import Any, Final, TypeVar
 
@@ -64,7 +65,7 @@ from discovery.model.rpc.requests import (
 )
 from discovery.model.selection.panic_threshold import apply_panic_threshold
 from discovery.syntax.duration import InvalidDuration
-from discovery.tasks import in_batches, runtime
+from discovery.tasks import in_batches, map_in_batches, runtime
 from discovery.telemetry import Metrics
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 from discovery.validation.dns_names import Name
@@ -207,21 +208,22 @@ class Resolver:
 
         Failures, including an exhausted budget, are logged, and result in `LOOKUP_FAILED`.
         """
-        search = _Search(budget)
         try:
-            async with budget.limit_query():
-                if isinstance(lookup, AliasLookup):
-                    response = await self._follow_aliases(query, lookup.response, search)
-                    return LookupResult(_with_response(RecordSet(authoritative=False), response))
-                result = await self._look_up(query, lookup, search)
-                groups = result.record_set.groups
-                if groups and groups[0].records[0].type == CNAME and query.type != CNAME:
-                    return await self._resolve_alias(query, result, search)
-                return result
+            return await budget.limit_query(self._resolve_with_aliases(query, lookup, _Search(budget)))
         except DiscoveryError as error:
             advice = {"advice": f"check {self.options.token_source}"} if is_lasting_refusal(error) else {}
             _limited_log.warning("DNS lookup failed", name=format_name(query.name), error=error, **advice)
             return LookupResult(LOOKUP_FAILED, error=error)
+
+    async def _resolve_with_aliases(self, query: Query, lookup: Lookup, search: _Search) -> LookupResult:
+        if isinstance(lookup, AliasLookup):
+            response = await self._follow_aliases(query, lookup.response, search)
+            return LookupResult(_with_response(RecordSet(authoritative=False), response))
+        result = await self._look_up(query, lookup, search)
+        groups = result.record_set.groups
+        if groups and groups[0].records[0].type == CNAME and query.type != CNAME:
+            return await self._resolve_alias(query, result, search)
+        return result
 
     async def _look_up(self, query: Query, lookup: Lookup, search: _Search) -> LookupResult:
         """Return the records of the queried name without following aliases, or a negative response with an SOA record."""
@@ -440,9 +442,7 @@ class Resolver:
 
         If so, the response must not be cached, because no watch reports a change of those names.
         """
-        candidates: list[Endpoint] = []
-        async for batch in in_batches(instances):
-            candidates += find_endpoints(query, batch, view)
+        candidates = await map_in_batches(lambda batch: find_endpoints(query, batch, view), instances)
         endpoints = select_endpoints(query, candidates)
         # Some instances have only addresses of the other family. A resolver that caches an alias would hide them.
         if query.type in (A, AAAA) and len(candidates) < len(instances) and endpoints and endpoints[0].host:
@@ -456,9 +456,8 @@ class Resolver:
         if query.type == SRV and (hosts := self._select_hosts(endpoints)):
             results = await asyncio.gather(*(self._resolve_host(host, search) for host in hosts))
             resolved_hosts = {host: self._limit_own_ttl(found, ttl) for host, found in zip(hosts, results, strict=True)}
-        groups: list[RecordGroup] = []
-        async for selected in in_batches(endpoints):
-            groups += build_service_groups(query, selected, view, self.options, ttl=ttl, resolved_hosts=resolved_hosts)
+        build = partial(build_service_groups, query, view=view, options=self.options, ttl=ttl, resolved_hosts=resolved_hosts)
+        groups = await map_in_batches(build, endpoints)
         record_set = build_service_records(query, endpoints, groups, self.options, shuffled=shuffled)
         return LookupResult(record_set, endpoints=candidates, datacenter=view.datacenter), bool(resolved_hosts)
 

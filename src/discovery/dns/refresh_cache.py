@@ -102,16 +102,15 @@ class RefreshCache:
         is_short_list = isinstance(request, DCSpecificRequest) and request.node_suffix
         if not (method in CACHED_METHODS or is_short_list) or not request.allow_stale or request.min_query_index:
             return await self._delegate.call_watched(method, request)
-        key = lookup_key(method, request)
-        now = self._clock()
-        lookup = self._lookups.get(key)
+        lookup = self._lookups.get(lookup_key(method, request)) if self._lookups else None
         if lookup is not None and not lookup.cached.watch.fired:
-            lookup.last_used = now
+            lookup.last_used = self._clock()
             return lookup.cached
-        is_repeated = self._record_lookup(key, now)
         result = await self._delegate.call_watched(method, request)
-        if result.watch is None and is_repeated and key not in self._lookups and len(self._lookups) < MAX_CACHED_REPLIES:
-            return self._start_refresh(key, method, request, result.reply)
+        if result.watch is None:
+            key = lookup_key(method, request)
+            if self._record_lookup(key) and key not in self._lookups and len(self._lookups) < MAX_CACHED_REPLIES:
+                return self._start_refresh(key, method, request, result.reply)
         return result
 
     def clear(self) -> None:
@@ -125,8 +124,9 @@ class RefreshCache:
         for lookup in self._lookups.values():
             cancel_task(lookup.task)
 
-    def _record_lookup(self, key: bytes, now: float) -> bool:
+    def _record_lookup(self, key: bytes) -> bool:
         """Record a lookup. Return whether it repeats a recent one."""
+        now = self._clock()
         previous = self._recent_lookups.get(key, -REPEAT_SECONDS)
         self._recent_lookups.put(key, now)
         return now - previous < REPEAT_SECONDS

@@ -5,9 +5,9 @@ import functools
 import logging
 import random
 from collections import Counter
-from collections.abc import Awaitable, Callable, Hashable, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Hashable, Sequence
 from contextlib import suppress
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 
@@ -16,13 +16,13 @@ from discovery.acl.resolver import Identities
 from discovery.base.bounded_map import BoundedMap
 from discovery.base.errors import DiscoveryError
 from discovery.model.lookups import LookupCounter, Use
-from discovery.tasks import BackgroundTasks, cancel_task, charge, get_scheduler, runtime, start_task
+from discovery.tasks import BackgroundTasks, cancel_task, charge, get_scheduler, interrupted_by, runtime, start_task
 from discovery.telemetry import Metrics, fields
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 
 from .answers import LOOKUP_FAILED, REJECTED, UNRESOLVED, UNSUPPORTED, RecordGroup, RecordSet
 from .budget import Budget, BudgetExhausted
-from .cache import MAX_AGE_SECONDS, CachedResponse, ResponseCache
+from .cache import CachedResponse, ResponseCache
 from .cache_key import NormalizedQuery, normalize_query, restore_case
 from .cluster_tracker import UnknownToNewCluster
 from .denials import DenialDetector, can_read_instances
@@ -93,6 +93,43 @@ _TOKEN_WATCH_SECONDS: Final = 300.0
 """Time after the last lookup for which a revocation is applied at once. An idle agent must not keep querying the servers."""
 
 
+class _Fallback:
+    """Lookup of stale data that starts in its own task if the lookup of current data takes too long."""
+
+    def __init__(self, resolve: Callable[[], Coroutine[Any, Any, LookupResult | None]]) -> None:
+        self._resolve = resolve
+        self._task: asyncio.Task[LookupResult | None] | None = None
+        self._on_found: Callable[[], None] | None = None
+
+    def start_later(self, on_found: Callable[[], None]) -> Callable[[], None]:
+        """Start after `CLIENT_RESPONSE_SECONDS`, and call `on_found` if there is data. Return a function that prevents both."""
+        timer = asyncio.get_running_loop().call_later(CLIENT_RESPONSE_SECONDS, self._start)
+        self._on_found = on_found
+
+        def unsubscribe() -> None:
+            timer.cancel()
+            self._on_found = None
+
+        return unsubscribe
+
+    def _start(self) -> None:
+        self._task = start_task(self._find())
+
+    async def _find(self) -> LookupResult | None:
+        result = await self._resolve()
+        if result is not None and self._on_found is not None:
+            self._on_found()
+        return result
+
+    async def get(self) -> LookupResult | None:
+        """Return the stale data, or None if there is none. Start the lookup now if it has not started yet."""
+        return await (self._task or self._resolve())
+
+    def cancel(self) -> None:
+        cancel_task(self._task)
+        self._task = None
+
+
 class ServeStaleResolver:
     """Resolver that uses `stale_resolver` if `resolver` fails or takes too long.
 
@@ -117,21 +154,24 @@ class ServeStaleResolver:
             stale_result = await self._resolve_stale(query, lookup, budget)
             if stale_result is not None:
                 return stale_result
-        fresh = start_task(self._resolver.resolve(query, lookup, budget))
+        fallback = _Fallback(functools.partial(self._resolve_stale, query, lookup, budget))
+        fresh = None
         try:
-            done, _ = await asyncio.wait([fresh], timeout=CLIENT_RESPONSE_SECONDS)
-            if done and fresh.result().record_set is not LOOKUP_FAILED:
-                return fresh.result()
-            stale_result = await self._resolve_stale(query, lookup, budget)
-            if stale_result is None:
-                return await fresh
-            # A new cluster that does not know this name may have current data for others.
-            if not (done and isinstance(fresh.result().error, UnknownToNewCluster)):
-                self._recheck_at.put(source, self._clock() + FAILURE_RECHECK_SECONDS)
-            _limited_log.warning("catalog cannot be read, DNS response contains stale data", name=format_name(query.name))
-            return stale_result
+            async with interrupted_by(fallback.start_later):
+                fresh = await self._resolver.resolve(query, lookup, budget)
+            if fresh is not None and fresh.record_set is not LOOKUP_FAILED:
+                return fresh
+            stale_result = await fallback.get()
         finally:
-            cancel_task(fresh)
+            fallback.cancel()
+        if stale_result is None:
+            assert fresh is not None, "only stale data interrupts the lookup"
+            return fresh
+        # A new cluster that does not know this name may have current data for others.
+        if fresh is None or not isinstance(fresh.error, UnknownToNewCluster):
+            self._recheck_at.put(source, self._clock() + FAILURE_RECHECK_SECONDS)
+        _limited_log.warning("catalog cannot be read, DNS response contains stale data", name=format_name(query.name))
+        return stale_result
 
     async def _resolve_stale(self, query: Query, lookup: Lookup, budget: Budget) -> LookupResult | None:
         result = await self._stale_resolver.resolve(query, lookup, budget)
@@ -321,7 +361,7 @@ class DnsServer:
 
     def _create_cache(self, options: DnsOptions) -> ResponseCache:
         return ResponseCache(
-            self._delegate.holds_lease, max_entries=options.max_cached_responses, max_bytes=options.max_cached_bytes
+            self._delegate.holds_lease, self._rng, max_entries=options.max_cached_responses, max_bytes=options.max_cached_bytes
         )
 
     # --- Interface for `status NAME` ---------------------------------------------------------------------------------
@@ -349,10 +389,11 @@ class DnsServer:
             return None
         config = self._config
         cache = config.tcp_cache if tcp else config.udp_cache
-        cached = cache.get(packet[2:], now)
+        is_busy = bool(self._waiting)
+        cached = cache.get(packet[2:], now, is_busy=is_busy)
         if cached is not None:
             response = packet[:2] + cached.next_variant(now)
-        elif (normalized := config.normalize_query(packet)) and (cached := cache.get(normalized.key, now)):
+        elif (normalized := config.normalize_query(packet)) and (cached := cache.get(normalized.key, now, is_busy=is_busy)):
             response = packet[:2] + restore_case(cached.next_variant(now), normalized.name)
         else:
             return None
@@ -621,16 +662,18 @@ class DnsServer:
             shuffled.encode if shuffled else functools.partial(self._encode, config.options, query, result.record_set, tcp=tcp)
         )
         encoded = encode()
+        now = asyncio.get_running_loop().time()
         cached = CachedResponse(
             encode,
             encoded,
             watch=result.watch,
             has_variants=result.record_set.has_variants,
             leader_only=not config.options.allows_stale_reads,
-            valid_until=asyncio.get_running_loop().time() + min(MAX_AGE_SECONDS, result.valid_seconds),
+            created_at=now,
+            valid_seconds=result.valid_seconds,
             uses=uses.found if uses else None,
         )
-        cache.add(key, cached)
+        cache.add(key, cached, now)
         return encoded[2:]
 
     async def _forward(self, config: _Configuration, packet: bytes, query: Query, budget: Budget, *, tcp: bool) -> bytes:

@@ -7,13 +7,14 @@ instead for any record set for which this would not hold.
 
 import random
 from collections.abc import Sequence
-from typing import Final
+from typing import Any, Final
 
 from .answers import RecordGroup, RecordSet
 from .options import DnsOptions
 from .response_builder import is_truncation_reported, response_flags, response_limits, sample
 from .wire import AAAA, HEADER, SRV, TC, TXT, A, Query, encode_fields, encode_head, encode_name, encode_opt, encode_pointer
 
+_ANSWER_TYPES: Final = (A, AAAA, SRV)
 _OWNER: Final = encode_pointer(HEADER.size)
 """Owner name of all answers: a pointer to the question."""
 _TARGET_OFFSET: Final = 18
@@ -96,12 +97,11 @@ def _encode_answers(query: Query, groups: Sequence[RecordGroup]) -> list[bytes] 
     """Return the answer of each group, or None unless each has exactly one address or SRV record for the queried name."""
     answers = []
     for group in groups:
-        record = group.records[0]
-        if len(group.records) != 1 or record.name != query.name or record.type not in (A, AAAA, SRV):
+        record, *others = group.records
+        if others or record.name != query.name or record.type not in _ANSWER_TYPES:
             return None
-        data = b""
-        for part in record.data:
-            data += part if isinstance(part, bytes) else encode_name(part)
+        parts: Any = record.data
+        data = parts[0] + encode_name(parts[1]) if record.type == SRV else parts[0]
         answers.append(_OWNER + encode_fields(record, len(data)) + data)
     return answers
 

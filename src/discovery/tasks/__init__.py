@@ -19,7 +19,16 @@ from .imports import is_loaded, load_module
 from .ordered_set import OrderedSet
 from .request_context import client_address, is_request_counted
 from .scheduler import MAX_WORK_SECONDS, STEP_SECONDS, Account, Pauses, Usage, WorkScheduler, charge, get_scheduler
-from .steps import ReadAhead, find_long_lists, in_batches, join_in_steps, release_in_steps, run_in_steps, sort_in_steps
+from .steps import (
+    ReadAhead,
+    find_long_lists,
+    in_batches,
+    join_in_steps,
+    map_in_batches,
+    release_in_steps,
+    run_in_steps,
+    sort_in_steps,
+)
 from .supervision import (
     RESTART_SECONDS,
     BackgroundTasks,
@@ -33,7 +42,7 @@ from .supervision import (
     supervise,
 )
 from .threads import CONFIG_THREADS, DATA_THREADS, RAFT_THREADS, ThreadPool
-from .timeouts import MinimumRate, interrupted_by
+from .timeouts import MinimumRate, finish_by, interrupted_by
 
 __all__ = [
     "CONFIG_THREADS",
@@ -61,6 +70,7 @@ __all__ = [
     "charge",
     "client_address",
     "find_long_lists",
+    "finish_by",
     "follow",
     "get_scheduler",
     "in_batches",
@@ -70,6 +80,7 @@ __all__ = [
     "join_in_steps",
     "keep_running",
     "load_module",
+    "map_in_batches",
     "release_in_steps",
     "replace_outcomes",
     "report_failure",

@@ -11,6 +11,7 @@ from .scheduler import Pauses
 from .threads import ThreadPool
 
 T = TypeVar("T")
+U = TypeVar("U")
 
 _ITEMS_PER_BATCH: Final = 64
 _LONG_LIST: Final = 1000
@@ -79,6 +80,13 @@ async def in_batches(items: Sequence[T]) -> AsyncIterator[Sequence[T]]:
     for start in range(0, len(items), _ITEMS_PER_BATCH):
         yield items[start : start + _ITEMS_PER_BATCH]
         await pauses.pause_if_due()
+
+
+async def map_in_batches(convert: Callable[[Sequence[T]], list[U]], items: Sequence[T]) -> list[U]:
+    """Call `convert` for each batch of `items`, with pauses between the batches, and concatenate the results."""
+    if len(items) <= _ITEMS_PER_BATCH:
+        return convert(items)
+    return [item async for batch in in_batches(items) for item in convert(batch)]
 
 
 async def sort_in_steps(items: Sequence[T], key: Callable[[T], float]) -> list[T]:

@@ -1,11 +1,14 @@
 """Ways to end a wait early: when a client is too slow, or when an event occurs."""
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable
+import types
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator
 from contextlib import asynccontextmanager
-from typing import Final
+from typing import Any, Final, TypeVar
 
 from . import runtime
+
+T = TypeVar("T")
 
 
 class MinimumRate:
@@ -32,6 +35,36 @@ class MinimumRate:
             return False
         self._allowed_seconds = deadline - runtime.monotonic()
         return True
+
+
+async def finish_by(deadline: float, work: Coroutine[Any, Any, T]) -> T:
+    """Await `work`, and raise `TimeoutError` if it is still waiting at `deadline`, a time of the event loop's clock.
+
+    Unlike `asyncio.timeout_at`, this starts no timer if `work` finishes without waiting, as a read of the local store does.
+    """
+    try:
+        awaited = work.send(None)
+    except StopIteration as end:
+        result: T = end.value
+        return result
+    async with asyncio.timeout_at(deadline):
+        return await _resume(work, awaited)
+
+
+@types.coroutine
+def _resume(work: Coroutine[Any, Any, T], awaited: object) -> Generator[object, None, T]:
+    """Continue a coroutine that is waiting for `awaited`. `await` cannot do that, because it always begins with a step."""
+    try:
+        while True:
+            try:
+                yield awaited
+            except BaseException as error:
+                awaited = work.throw(error)
+            else:
+                awaited = work.send(None)
+    except StopIteration as end:
+        result: T = end.value
+        return result
 
 
 @asynccontextmanager

@@ -9,7 +9,7 @@ import pytest
 from discovery.base.errors import RequestFailed
 from discovery.daemon.dns_lookups import TIMEOUT_SECONDS, LookupDelegate, limit_silence
 from discovery.model.rpc import methods
-from discovery.model.rpc.delegate import WatchedReply
+from discovery.model.rpc.delegate import LatestContact, WatchedReply
 from discovery.model.rpc.requests import QueryMeta, ServiceSpecificRequest
 from tests.framework.virtual.event_loop import ManualClock
 from tests.unit.http.fakes import FakeWatch
@@ -63,11 +63,13 @@ def test_lookup_waits_longer_for_distant_servers_but_not_for_5_seconds() -> None
 
 
 def test_reply_of_a_view_ends_with_a_change_or_with_silence(manual_clock: ManualClock) -> None:
-    changed = FakeWatch()
-    replies = [limit_silence(WatchedReply(QueryMeta(last_contact=2 * 10**9), watch)) for watch in (changed, FakeWatch())]
+    changed, renewed = FakeWatch(), LatestContact(-2.0)
+    sources = ((changed, LatestContact(-2.0)), (FakeWatch(), LatestContact(-2.0)), (FakeWatch(), renewed))
+    replies = [limit_silence(WatchedReply(QueryMeta(), watch, contact=contact)) for watch, contact in sources]
     changed.fired = True
-    for seconds, expected in ((1.0, [True, False]), (1.2, [True, True])):
+    renewed.at = 0.0
+    for seconds, expected in ((1.0, [True, False, False]), (1.2, [True, True, False]), (3.2, [True, True, True])):
         manual_clock.seconds = seconds
         assert [each and each.watch and each.watch.fired for each in replies] == expected
-    assert limit_silence(WatchedReply(QueryMeta(last_contact=4 * 10**9), FakeWatch())) is None
+    assert limit_silence(WatchedReply(QueryMeta(), FakeWatch(), contact=renewed)) is None
     assert limit_silence(WatchedReply(QueryMeta(last_contact=4 * 10**9))) is not None

@@ -1,5 +1,7 @@
 """Tests of the cache of encoded responses: when responses are cached, and for how long."""
 
+import math
+import random
 import struct
 from typing import Final
 
@@ -11,6 +13,7 @@ from discovery.dns.cache import (
     MAX_AGE_SECONDS,
     MAX_LONG_VARIANTS,
     MAX_VARIANTS,
+    REFRESH_SECONDS,
     VARIANT_AGE_SECONDS,
     CachedResponse,
     ResponseCache,
@@ -41,6 +44,7 @@ def cached_response(
     has_variants: bool = True,
     leader_only: bool = False,
     example: bytes = b"abcd",
+    valid_seconds: float = math.inf,
 ) -> CachedResponse:
     return CachedResponse(
         build,
@@ -48,12 +52,13 @@ def cached_response(
         watch=watch or FakeWatch(),
         has_variants=has_variants,
         leader_only=leader_only,
-        valid_until=MAX_AGE_SECONDS,
+        created_at=0.0,
+        valid_seconds=valid_seconds,
     )
 
 
 def make_cache(*, holds_lease: bool = True, max_entries: int = 4, max_bytes: int = 1 << 20) -> ResponseCache:
-    return ResponseCache(lambda: holds_lease, max_entries=max_entries, max_bytes=max_bytes)
+    return ResponseCache(lambda: holds_lease, random.Random(1), max_entries=max_entries, max_bytes=max_bytes)
 
 
 def next_numbers(cache: ResponseCache, count: int, now: float) -> list[int]:
@@ -62,7 +67,7 @@ def next_numbers(cache: ResponseCache, count: int, now: float) -> list[int]:
 
 def test_cache_rotates_variants_and_renews_them() -> None:
     cache, build = make_cache(), NumberedResponses()
-    cache.add(KEY, cached_response(build))
+    cache.add(KEY, cached_response(build), 0.0)
     first = next_numbers(cache, MAX_VARIANTS, 0.5)
     assert first == list(range(1, MAX_VARIANTS + 1))
     assert sorted(next_numbers(cache, MAX_VARIANTS, 1.0)) == first
@@ -71,50 +76,93 @@ def test_cache_rotates_variants_and_renews_them() -> None:
 
 def test_long_responses_have_fewer_variants() -> None:
     cache, build = make_cache(), NumberedResponses()
-    cache.add(KEY, cached_response(build, example=b"x" * (LONG_RESPONSE_BYTES + 1)))
+    cache.add(KEY, cached_response(build, example=b"x" * (LONG_RESPONSE_BYTES + 1)), 0.0)
     assert sorted(set(next_numbers(cache, 100, 0.5))) == list(range(1, MAX_LONG_VARIANTS + 1))
 
 
 def test_response_without_variants_is_encoded_once() -> None:
     cache, build = make_cache(), NumberedResponses()
-    cache.add(KEY, cached_response(build, has_variants=False, example=build()))
+    cache.add(KEY, cached_response(build, has_variants=False, example=build()), 0.0)
     assert next_numbers(cache, 5, 0.5) + next_numbers(cache, 5, 0.5 + VARIANT_AGE_SECONDS) == [1] * 10
 
 
 def test_fired_watch_invalidates_response() -> None:
     cache, watch = make_cache(), FakeWatch()
-    cache.add(KEY, cached_response(NumberedResponses(), watch))
+    cache.add(KEY, cached_response(NumberedResponses(), watch), 0.0)
     assert cache.get(KEY, 0.0) is not None
     watch.fired = True
     assert cache.get(KEY, 0.0) is None
     assert len(cache) == 0
-    cache.add(KEY, cached_response(NumberedResponses(), watch))
+    cache.add(KEY, cached_response(NumberedResponses(), watch), 0.0)
     assert len(cache) == 0
 
 
-def test_response_expires_after_maximum_age() -> None:
+@pytest.mark.parametrize(
+    ("is_busy", "valid_seconds", "expected_seconds"),
+    [
+        (False, math.inf, REFRESH_SECONDS),
+        (True, math.inf, MAX_AGE_SECONDS),
+        (False, 1.0, 1.0),
+        (True, 1.0, 1.0),
+        (True, 9.0, 9.0),
+    ],
+)
+def test_response_expires_after_maximum_age(is_busy: bool, valid_seconds: float, expected_seconds: float) -> None:
     cache = make_cache()
-    cache.add(KEY, cached_response(NumberedResponses()))
-    assert cache.get(KEY, MAX_AGE_SECONDS - 0.1) is not None
-    assert cache.get(KEY, MAX_AGE_SECONDS) is None
+    cache.add(KEY, cached_response(NumberedResponses(), valid_seconds=valid_seconds), 0.0)
+    assert cache.get(KEY, expected_seconds - 0.1, is_busy=is_busy) is not None
+    assert cache.get(KEY, expected_seconds, is_busy=is_busy) is None
+
+
+def test_busy_agent_serves_no_changed_response_and_needs_the_lease() -> None:
+    cache, watch = make_cache(holds_lease=False), FakeWatch()
+    cache.add(b"changed", cached_response(NumberedResponses(), watch), 0.0)
+    cache.add(b"leader", cached_response(NumberedResponses(), leader_only=True), 0.0)
+    watch.fired = True
+    assert [cache.get(key, 0.0, is_busy=True) for key in (b"changed", b"leader")] == [None, None]
 
 
 @pytest.mark.parametrize("holds_lease", [False, True])
 def test_leader_only_response_requires_lease(holds_lease: bool) -> None:
     cache = make_cache(holds_lease=holds_lease)
-    cache.add(KEY, cached_response(NumberedResponses(), leader_only=True))
+    cache.add(KEY, cached_response(NumberedResponses(), leader_only=True), 0.0)
     assert (cache.get(KEY, 0.0) is not None) == holds_lease
 
 
 def test_cache_evicts_least_recently_used_response() -> None:
     cache = make_cache(max_entries=2)
     for key in (b"a", b"b"):
-        cache.add(key, cached_response(NumberedResponses()))
+        cache.add(key, cached_response(NumberedResponses()), 0.0)
     assert cache.get(b"a", 0.0)
-    cache.add(b"c", cached_response(NumberedResponses()))
+    cache.add(b"c", cached_response(NumberedResponses()), MAX_AGE_SECONDS)
     assert cache.get(b"b", 0.0) is None
     assert cache.get(b"a", 0.0)
     assert cache.get(b"c", 0.0)
+
+
+def look_up(cache: ResponseCache, key: bytes) -> bool:
+    """Return whether the response was cached, and offer it to the cache if not."""
+    if cache.get(key, 0.0) is not None:
+        return True
+    cache.add(key, cached_response(NumberedResponses()), 0.0)
+    return False
+
+
+@pytest.mark.parametrize("names", [101, 150, 400])
+def test_names_that_do_not_fit_still_hit_in_proportion(names: int) -> None:
+    cache = make_cache(max_entries=100)
+    for _ in range(10):
+        hits = sum(look_up(cache, b"%d" % number) for number in range(names))
+    assert hits >= 70
+
+
+def test_frequent_name_enters_a_full_cache_and_stays() -> None:
+    cache = make_cache(max_entries=100)
+    hits = 0
+    for number in range(5000):
+        look_up(cache, b"%d" % number)
+        hits += number >= 100 and look_up(cache, b"frequent")
+    assert hits > 4800
 
 
 def test_cache_size_in_bytes_is_limited() -> None:
@@ -122,9 +170,9 @@ def test_cache_size_in_bytes_is_limited() -> None:
     entry_bytes = cached_response(NumberedResponses(), example=example).memory_bytes
     cache = make_cache(max_entries=1000, max_bytes=10 * entry_bytes)
     for index in range(100):
-        cache.add(b"%d" % index, cached_response(NumberedResponses(), example=example))
+        cache.add(b"%d" % index, cached_response(NumberedResponses(), example=example), 0.0)
     assert len(cache) == 9
-    cache.add(b"large", cached_response(NumberedResponses(), example=b"x" * 200))
+    cache.add(b"large", cached_response(NumberedResponses(), example=b"x" * 200), 0.0)
     assert cache.get(b"large", 0.0) is None
     assert len(cache) == 9
 

@@ -69,6 +69,10 @@ class VirtualLoop(asyncio.SelectorEventLoop):
     def time(self) -> float:
         return self._virtual.now
 
+    def use_cpu(self, seconds: float) -> None:
+        """Advance the time within the current callback."""
+        self._virtual.now += seconds
+
     def run_in_executor(self, executor: Any, func: Callable[[*Ts], T], *args: *Ts) -> asyncio.Future[T]:
         async def call() -> T:
             return func(*args)

@@ -92,6 +92,12 @@ class SharedResult(Protocol):
         """
 
 
+class LatestContact(msgspec.Struct, gc=False):
+    """Monotonic time in seconds up to which a subscription is known to have all the leader's changes. Heartbeats advance it."""
+
+    at: float
+
+
 class WatchedReply(msgspec.Struct, Generic[ReplyT], gc=False):
     """Reply, and a watch over the data it was read from.
 
@@ -101,6 +107,8 @@ class WatchedReply(msgspec.Struct, Generic[ReplyT], gc=False):
     reply: ReplyT
     watch: NotifyingWatch | None = None
     shared: SharedResult | None = None
+    contact: LatestContact | None = None
+    """Set if the reply comes from a client agent's subscription."""
 
 
 class LeaderContact(msgspec.Struct, frozen=True, gc=False):
