@@ -15,7 +15,7 @@ from discovery.tasks.runtime import Runtime, use_runtime
 from tests.framework.agents import SEEDS, BackEnd
 from tests.framework.namespaces import isolate_process
 from tests.framework.plugins import back_ends
-from tests.framework.plugins.shares import Share
+from tests.framework.plugins.shares import Share, Twins
 from tests.framework.plugins.skips import SkipCheck
 from tests.framework.plugins.slowest_files import CostMeter, CostsByDirectory, LongestFirst, SlowestFiles
 from tests.framework.steady_clock import use_steady_clock
@@ -130,6 +130,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--longest-first", action="store_true", help="distribute whole files, and start with the longest ones")
     parser.addoption("--effect-of", metavar="SETTING", help="run only the tests whose mark effect_of names this setting")
     parser.addoption("--share", metavar="K/N", help="divide the tests into N shares, and run only share K, counted from 1")
+    parser.addoption("--twins", metavar="K/N", help="run only share K of the cases that repeat virtual time on real processes")
     parser.addoption("--slowest-files", type=int, default=0, metavar="N", help="print the N slowest files and CPU times")
 
 
@@ -163,6 +164,8 @@ def pytest_configure(config: pytest.Config) -> None:
         config.pluginmanager.register(SkipCheck())
     if share := config.getoption("share"):
         config.pluginmanager.register(Share(share))
+    if twins := config.getoption("twins"):
+        config.pluginmanager.register(Twins(twins))
     if config.getoption("longest_first"):
         config.pluginmanager.register(LongestFirst())
     if config.getoption("slowest_files"):

@@ -55,6 +55,11 @@ def _get_parameters(test: pytest.Item) -> dict[str, object]:
     return test.callspec.params if hasattr(test, "callspec") else {}
 
 
+def is_twin(test: pytest.Item) -> bool:
+    """Return whether this case repeats a virtual-time test with real processes."""
+    return _get_parameters(test).get("back_end", 0) is None
+
+
 def uses_both(test: pytest.Metafunc) -> bool:
     """Return whether a test runs in virtual time, and in the long tests with real processes."""
     names = vars(test.module)
@@ -72,8 +77,7 @@ class Plugin:
 
     @pytest.hookimpl(wrapper=True)
     def pytest_runtest_protocol(self, item: pytest.Item) -> Generator[None, object, object]:
-        is_long_form = _get_parameters(item).get("back_end", 0) is None
-        if is_long_form or (isinstance(item, pytest.Function) and _has_reason(item)):
+        if is_twin(item) or (isinstance(item, pytest.Function) and _has_reason(item)):
             return (yield)
         with mock.patch.object(BackEnd, "start", _refuse_start):
             return (yield)

@@ -5,6 +5,8 @@ from collections.abc import Sequence
 
 import pytest
 
+from .back_ends import is_twin
+
 
 class Share:
     """Plugin that keeps only the K-th of N shares of the tests, for the option `--share K/N`.
@@ -23,3 +25,10 @@ class Share:
 
     def pytest_collection_modifyitems(self, config: pytest.Config, items: list[pytest.Item]) -> None:
         items[:] = [item for item in items if self.contains(item.nodeid, config.args)]
+
+
+class Twins(Share):
+    """Plugin for the option `--twins K/N`, which keeps only one share of the tests that repeat virtual time on real processes."""
+
+    def pytest_collection_modifyitems(self, config: pytest.Config, items: list[pytest.Item]) -> None:
+        items[:] = [item for item in items if not is_twin(item) or self.contains(item.nodeid, ())]

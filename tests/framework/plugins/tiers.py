@@ -12,9 +12,13 @@ _SETTINGS: Final = "_hypothesis_internal_use_settings"
 """Attribute of a test. Hypothesis has no public way to run one test with two different settings."""
 
 
-def split_cases(*, short: Iterable[object], long: Iterable[object]) -> list[object]:
-    """Return the values for `parametrize`. Those in `long` get the mark `long`, so they must only repeat what `short` tests."""
-    return [*short, *(pytest.param(value, marks=pytest.mark.long) for value in long)]
+def split_cases(*, short: Iterable[object] = (), long: Iterable[object] = (), exhaustive: Iterable[object] = ()) -> list[object]:
+    """Return the values for `parametrize`, with the marks of their tiers. Later tiers must only repeat what earlier ones test."""
+    return [
+        *short,
+        *(pytest.param(value, marks=pytest.mark.long) for value in long),
+        *(pytest.param(value, marks=[pytest.mark.long, pytest.mark.exhaustive]) for value in exhaustive),
+    ]
 
 
 def split_examples(*, short: int, long: int) -> Callable[[Callable[..., None]], Callable[..., None]]:

@@ -14,6 +14,7 @@ import pytest
 from discovery import __version__
 from tests.compatibility.upgrade.releases import VERSION
 from tests.framework.paths import ROOT
+from tests.framework.plugins.tiers import split_cases
 
 from .kubelets import wait_for
 from .machines import ADDRESS, WAIT_SECONDS, Machine, create_disk, prepare_system, run_machine
@@ -303,15 +304,17 @@ def cut_power_repeatedly(server: Machine, cuts: int) -> None:
     assert alarms == []
 
 
-def test_power_cuts_lose_nothing_that_was_acknowledged(server: Machine) -> None:
+@pytest.mark.parametrize("cuts", split_cases(long=[3], exhaustive=[10]))
+def test_power_cuts_lose_nothing_that_was_acknowledged(server: Machine, cuts: int) -> None:
     configure(server, "snapshots", FREQUENT_SNAPSHOTS)
     override_unit(server)
     server.run("sync")
-    cut_power_repeatedly(server, 10)
+    cut_power_repeatedly(server, cuts)
     files = server.run("find /var/lib/discovery -type f").split()
     assert {".snapshot", ".snap"} <= {Path(file).suffix for file in files}, "the server has saved no snapshot, or no backup"
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("call", "lost"), [("fdatasync", "writes"), ("fsync", "registrations")])
 def test_power_cuts_reveal_a_missing_sync(server: Machine, call: str, lost: str) -> None:
     """SQLite syncs the Raft log with fdatasync, and the agent syncs its other files with fsync."""

@@ -1,6 +1,6 @@
-"""Run the steps that prove a release, one after the other. Without names, run those that have no result yet.
+"""Run the release checks. Without step names, run the steps that have no result yet.
 
-The results, the logs and the table are in build/prove. The run may be killed at any moment, and loses only its current step.
+The results, the logs and the table are in build/prove. The run may be killed at any moment, and loses only its current steps.
 """
 
 import argparse
@@ -12,8 +12,10 @@ import re
 import subprocess
 import sys
 import tempfile
+import threading
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Final
@@ -35,6 +37,17 @@ class Step:
     needs_setup: bool = True
     remark: str = ""
     """Text for the table, if the exit status is not the whole result."""
+    is_background: bool = False
+    """Whether the following steps start without waiting for this one."""
+
+
+def estimate_minutes(steps: Iterable[Step]) -> float:
+    """Return the time until all steps have finished."""
+    now = end = 0.0
+    for step in steps:
+        end = max(end, now + step.minutes)
+        now += 0 if step.is_background else step.minutes
+    return end
 
 
 @dataclass(frozen=True)
@@ -62,15 +75,17 @@ class Proof:
         state = json.loads(self._file.read_text()) if self._file.exists() else {"results": [], "repeat": []}
         self._results = [Result(**fields) for fields in state["results"]]
         self._repeat: set[str] = set(state["repeat"])
+        self._lock = threading.Lock()
 
     def repeat(self, steps: Sequence[Step]) -> None:
         self._repeat |= {step.name for step in steps}
         self._save()
 
     def record(self, result: Result) -> None:
-        self._results.append(result)
-        self._repeat.discard(result.step)
-        self._save()
+        with self._lock:
+            self._results.append(result)
+            self._repeat.discard(result.step)
+            self._save()
 
     def find_result(self, step: Step) -> Result | None:
         """Return the result that counts. A step whose command has changed has none, because it may select other tests."""
@@ -90,7 +105,7 @@ class Proof:
             commit, actual = (result.commit, f"{result.minutes:.0f}") if result else ("", "")
             lines.append(f"{step.name:28}{self.describe_state(step):12}{commit:10}{step.minutes:16.0f}{actual:>8}".rstrip())
         left = [step for step in self._steps if not self.find_result(step)]
-        return "\n".join([*lines, f"Steps left: {len(left)}. Expected minutes: {sum(step.minutes for step in left):.0f}."])
+        return "\n".join([*lines, f"Steps left: {len(left)}. Expected minutes: {estimate_minutes(left):.0f}."])
 
     def format_table(self) -> str:
         """Return the table in Markdown. It also names earlier failures, so that a repetition cannot hide one."""
@@ -113,7 +128,7 @@ class Proof:
         (FOLDER / "results.md").write_text(self.format_table())
 
 
-def main(steps: Sequence[Step], setup: str) -> int:
+def main(list_steps: Callable[[], Iterable[Step]], list_exhaustive: Callable[[str], Iterable[Step]], setup: str) -> int:
     """Return 0 if all selected steps have passed, 1 if one has failed or is left, and 2 if the run was rejected or stopped.
 
     `setup` is a program that installs what the steps need, and then runs the command in its arguments after `--long`.
@@ -122,7 +137,13 @@ def main(steps: Sequence[Step], setup: str) -> int:
     parser.add_argument("names", nargs="*", metavar="STEP", help="step to run even if it has a result, or a pattern: 'fuzz-*'")
     parser.add_argument("--list", action="store_true", help="show the state and the minutes of each step, and run nothing")
     parser.add_argument("--minutes", type=float, default=float("inf"), help="leave out steps that would end after this time")
+    parser.add_argument("--exhaustive", metavar="LABEL", help="use the steps of the weekly run, with seeds derived from LABEL")
+    parser.add_argument("--names", action="store_true", dest="prints_names", help="print the step names as JSON, and run nothing")
     arguments = parser.parse_args()
+    steps = list(list_steps() if arguments.exhaustive is None else list_exhaustive(arguments.exhaustive))
+    if arguments.prints_names:
+        print(json.dumps([step.name for step in steps]))
+        return 0
     for name in arguments.names:
         if not fnmatch.filter([step.name for step in steps], name):
             parser.error(f"no step matches {name}; --list shows their names")
@@ -136,14 +157,31 @@ def main(steps: Sequence[Step], setup: str) -> int:
         lock = _lock_folder()
         proof = Proof(steps)
         proof.repeat(named)
-        for step in named or steps:
-            if not proof.find_result(step) and time.monotonic() + 60 * step.minutes <= deadline:
-                proof.record(_run_step(step, _set_up(setup, lock) if step.needs_setup else {}, lock))
+        _run_steps(proof, named or steps, deadline, setup, lock)
     except ProofError as error:
         print(error, file=sys.stderr)
         return 2
     print(f"{proof.format_list()}\nThe table is in {FOLDER}/results.md.")
     return 0 if all(proof.describe_state(step) == "passed" for step in named or steps) else 1
+
+
+def _run_steps(proof: Proof, steps: Sequence[Step], deadline: float, setup: str, lock: int) -> None:
+    """Run the steps that have no result yet, and that are expected to end by the monotonic time `deadline`."""
+
+    def run(step: Step, variables: Mapping[str, str]) -> None:
+        proof.record(_run_step(step, variables, lock))
+
+    started = []
+    with ThreadPoolExecutor() as background:
+        for step in steps:
+            if not proof.find_result(step) and time.monotonic() + 60 * step.minutes <= deadline:
+                variables = _set_up(setup, lock) if step.needs_setup else {}
+                if step.is_background:
+                    started.append(background.submit(run, step, variables))
+                else:
+                    run(step, variables)
+    for future in started:
+        future.result()
 
 
 def _run_step(step: Step, variables: Mapping[str, str], lock: int) -> Result:
@@ -154,8 +192,9 @@ def _run_step(step: Step, variables: Mapping[str, str], lock: int) -> Result:
     has_passed = _run(["bash", "-euo", "pipefail", "-c", step.command], variables, log, lock)
     if _read_clean_commit() != commit:
         raise ProofError(f"The commit has changed during {step.name}, so its result does not count. Run scripts/prove again.")
-    # A step of the fuzzer has two targets.
-    summary = "; ".join(_SUMMARY.findall(log.read_text(errors="replace"))[-2:])
+    found = _SUMMARY.findall(log.read_text(errors="replace"))
+    # The fuzzer prints one line for each target. In other logs, earlier matches come from the output of failed tests.
+    summary = "; ".join(found if step.name.startswith("fuzz-") else found[-1:])
     print(f"{time.strftime('%H:%M')} {step.name} {'passed' if has_passed else 'FAILED'} {summary}", flush=True)
     return Result(step.name, step.command, commit, has_passed, (time.monotonic() - started) / 60, summary, log.name)
 

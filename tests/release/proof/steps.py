@@ -1,10 +1,17 @@
-"""The steps that prove a release. Their minutes are estimates; `scripts/prove --list` shows the actual ones beside them.
+"""The steps of the release checks, and of the exhaustive weekly run. `scripts/prove --list` shows estimated and actual minutes.
 
-An interruption loses the current step, so divide one that takes more than 20 minutes. Only `ci` and `soak` cannot be divided.
+The release checks avoid running the same inputs on the same code. Their seeds come from the version, and a step is shorter if
+its code is unchanged since the previous release. Fixed repetitions and tests of the tests are left to the exhaustive run.
+
+An interruption loses the current step, so split any step that takes more than 20 minutes, unless its parts share a build.
 """
 
+import re
+import subprocess
+import zlib
 from collections.abc import Iterator
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Final
 
 from tests.release import PREVIOUS_COMMIT
@@ -13,105 +20,144 @@ from tests.robustness.fuzz.target import TARGETS
 from .runner import Step
 
 SETUP: Final = ".ci/run"
+_ROOT: Final = Path(__file__).parents[3]
+VERSION: Final = re.findall(r'__version__ = "(\d+\.\d+\.\d+)', (_ROOT / "src/discovery/__init__.py").read_text())[0]
+_TWIN_SHARES: Final = 10
+_FUZZ_SECONDS: Final = 2400
+"""CPU time for all fuzz targets together in the release checks."""
+_UNCHANGED_FUZZ_SECONDS: Final = 30
+_RANGES: Final = ".venv/bin/python -m tests.features.ranges"
 
 
 @dataclass(frozen=True)
 class _Group:
-    """Long tests below `paths`, without those that an earlier group has."""
+    """Long tests below `paths`, except those in an earlier group."""
 
     name: str
     paths: list[str]
     minutes: float
-    """Duration of each share."""
-    shares: int = 1
+    """Duration in the release checks."""
+    exhaustive_shares: int = 1
+    """Number of steps of about 20 minutes that the exhaustive run needs."""
     is_parallel: bool = True
 
 
 _GROUPS: Final = (
-    # `scripts/test` explains why these run alone.
+    # These suites have fixed deadlines, such as 20 ms for a write and a read, so nothing may run alongside them.
     _Group(
         "suites",
         ["tests/compatibility/consul_clients/test_go_client.py", "tests/compatibility/consul_clients/test_py_consul_suite.py"],
         10,
         is_parallel=False,
     ),
-    _Group("upgrade", ["tests/compatibility/upgrade"], 10),
-    _Group("machine", ["tests/release/packaging/test_debian_machine.py"], 20, shares=3),
-    _Group("arm", ["tests/release/packaging/test_arm.py"], 5),
-    # Each further step with files of this directory builds the release again.
-    _Group(
-        "operations", ["tests/release/packaging/helm/test_operations.py", "tests/release/packaging/helm/test_reinstall.py"], 20
-    ),
-    _Group(
-        "chart",
-        [
-            "tests/release/packaging/helm/test_kubernetes_page.py",
-            "tests/release/packaging/helm/test_chart_options.py",
-            "tests/release/packaging/helm/test_chart_sync.py",
-        ],
-        20,
-    ),
-    _Group("release", ["tests/release/packaging"], 20),
-    _Group("pages", ["tests/release/docs"], 20),
-    _Group(
-        "programs", ["tests/compatibility/consul_clients", "tests/compatibility/integrations", "tests/agents/python_client"], 15
-    ),
-    _Group(
-        "consul",
-        [
-            "tests/compatibility/mixed_with_consul",
-            "tests/compatibility/differential",
-            "tests/compatibility/conformance",
-            "tests/features/migration/real_clusters",
-        ],
-        15,
-    ),
-    _Group("security", ["tests/agents/security", "tests/features/mesh/security"], 15, shares=2),
-    _Group("agents", ["tests/agents", "tests/framework", "tests/robustness/nemesis", "tests/robustness/soak"], 15, shares=4),
-    _Group("etcd", ["tests/features/etcd"], 15),
-    _Group("mesh", ["tests/features/mesh", "tests/features/peering"], 15),
-    _Group("ranges", ["tests/features/ranges"], 15),
-    _Group("features", ["tests/features"], 15),
-    _Group("fleets", ["tests/robustness/simulation/fleet/test_fleets.py"], 15, shares=8),
-    _Group("raft", ["tests/robustness/simulation", "tests/unit/storage"], 20),
-    _Group("rest", ["tests"], 15),
+    _Group("machine", ["tests/release/packaging/test_debian_machine.py"], 15, exhaustive_shares=3),
+    # The packaging tests share one build in one process, which leaves the other core to the rest.
+    _Group("release", ["tests/release/packaging", "tests/compatibility/upgrade"], 30),
+    _Group("pages", ["tests/release/docs"], 8),
+    _Group("compatibility", ["tests/compatibility", "tests/features/migration", "tests/agents/python_client"], 8),
+    _Group("agents", ["tests/agents"], 10, exhaustive_shares=6),
+    _Group("features", ["tests/features"], 12, exhaustive_shares=3),
+    _Group("fleets", ["tests/robustness/simulation/fleet/test_fleets.py"], 2, exhaustive_shares=8),
+    _Group("rest", ["tests"], 5, exhaustive_shares=3),
 )
 
 
-def _list_long_tests() -> Iterator[Step]:
+def derive_seed(text: str) -> int:
+    """Return a first seed above those of the fixed tests. The next 100,000 seeds still select the same fleet scenario."""
+    return 100_000 + zlib.crc32(text.encode()) % 800_000
+
+
+def has_changed(*paths: str) -> bool:
+    """Return whether any of these paths differs from the previous release, or the clone does not have that release."""
+    command = ["git", "diff", "--quiet", PREVIOUS_COMMIT, "--", *paths]
+    return subprocess.run(command, cwd=_ROOT, stderr=subprocess.DEVNULL, check=False).returncode != 0
+
+
+def _list_long_tests(marks: str, *options: str, is_exhaustive: bool) -> Iterator[Step]:
     earlier: list[str] = []
     for group in _GROUPS:
         ignored = [f"--ignore={old}" for old in earlier if any(old.startswith(f"{path}/") for path in group.paths)]
         earlier += group.paths
-        command = " ".join(["scripts/test", "--marked" if group.is_parallel else "-m", "long", *group.paths, *ignored])
-        if group.shares == 1:
+        command = " ".join(["scripts/test", "--marked" if group.is_parallel else "-m", marks, *group.paths, *ignored, *options])
+        shares = group.exhaustive_shares if is_exhaustive else 1
+        if shares == 1:
             yield Step(f"long-{group.name}", group.minutes, command)
         else:
-            for share in range(1, group.shares + 1):
-                yield Step(f"long-{group.name}-{share}", group.minutes, f"{command} --share={share}/{group.shares}")
+            for share in range(1, shares + 1):
+                yield Step(f"long-{group.name}-{share}", 20, f"{command} --share={share}/{shares}")
 
 
-def _list_steps() -> Iterator[Step]:
-    yield Step("ci", 35, ".ci/run", needs_setup=False)
-    yield from _list_long_tests()
-    for seed in range(1, 5):  # `ci` has run seed 0.
-        yield Step(f"virtual-seed-{seed}", 15, f"CLUSTER_SEEDS={seed} scripts/test --marked 'not long' -k seed{seed}")
-    yield Step("newest-python", 8, "scripts/support/test-newest-python")
-    for part in range(4):
-        yield Step(
-            f"simulate-{part + 1}", 18, f"scripts/dev/simulate --seed {100 + 1000 * part} --seeds 1000 --minutes 15 --jobs 2"
+def _list_fuzzed_files(target: str) -> list[str]:
+    """Return the file of a fuzz target, and the modules and packages that it imports from the agent."""
+    file = f"tests/robustness/fuzz/targets/{target}.py"
+    modules = re.findall(r"(?m)^from (discovery[\w.]*) import", (_ROOT / file).read_text())
+    return [file, *(f"src/{module.replace('.', '/')}{suffix}" for module in modules for suffix in ("", ".py"))]
+
+
+def _divide_fuzz_seconds() -> dict[str, int]:
+    changed = [target for target in TARGETS if has_changed(*_list_fuzzed_files(target))]
+    rest = _FUZZ_SECONDS - _UNCHANGED_FUZZ_SECONDS * (len(TARGETS) - len(changed))
+    return {target: min(600, rest // len(changed)) if target in changed else _UNCHANGED_FUZZ_SECONDS for target in TARGETS}
+
+
+def _list_fuzz_steps(seconds: dict[str, int], count: int) -> Iterator[Step]:
+    for part in range(count):
+        targets = sorted(TARGETS[part::count], key=seconds.__getitem__, reverse=True)
+        arguments = " ".join(f"{target} {seconds[target]}" for target in targets)
+        minutes = sum(seconds[target] for target in targets) / 60 / 2
+        yield Step(f"fuzz-{part + 1}", minutes, f"echo {arguments} | nice xargs -n 2 -P 2 scripts/dev/fuzz")
+
+
+def _simulate_fleets(seed: int, count: int, minutes: int) -> Iterator[Step]:
+    for part in range(count):
+        command = (
+            f"nice scripts/dev/simulate --all-scenarios --seed {seed + 1000 * part} --seeds 1000 --minutes {minutes} --jobs 2"
         )
-    ranges = ".venv/bin/python -m tests.features.ranges"
+        yield Step(f"simulate-{part + 1}", minutes + 1, command)
+
+
+def _run_in_virtual_time(name: str, seed: int) -> Step:
+    return Step(name, 10, f"CLUSTER_SEEDS={seed} scripts/test --marked 'not long' -k seed{seed}")
+
+
+def _compare_with_previous_release(name: str, minutes: float, options: str) -> Step:
+    command = f"scripts/bench {name} --commit {PREVIOUS_COMMIT} {options}"
+    return Step(f"bench-{name}", minutes, command, remark="compare the figures in its log")
+
+
+def list_release_steps(version: str = VERSION) -> Iterator[Step]:
+    """Yield the checks for the release `X.Y.Z`, which take about three hours on two cores."""
+    seed = derive_seed(version)
+    twins = f"--twins={sum(map(int, version.split('.'))) % _TWIN_SHARES + 1}/{_TWIN_SHARES}"
+    yield Step("ci", 30, ".ci/run", needs_setup=False)
+    yield from _list_long_tests("'long and not exhaustive'", twins, is_exhaustive=False)
+    yield Step("newest-python", 5, "scripts/support/test-newest-python")
+    yield _compare_with_previous_release("varied_load", 3, "--rounds 3 --shrink 10 --seconds 1")
+    yield _compare_with_previous_release("client_agent", 2, "--rounds 3")
+    scale = 3 if has_changed("src/discovery/features/ranges", "tests/features/ranges") else 1
+    yield Step("ranges-faults", scale, f"{_RANGES}.faults --seed {seed} --seeds {scale} --seconds 45")
+    yield _run_in_virtual_time("virtual-seed", seed)
+    # The soak test needs a third of a core. The steps after it run at a lower priority, and have no deadlines in real time.
+    yield Step("soak", 45, "scripts/dev/soak 40", is_background=True)
+    yield from _simulate_fleets(seed, 2, 12)
+    yield Step("raft-simulation", 2, f"nice scripts/dev/simulate raft --seed {seed} --seeds 300 --jobs 2")
+    yield Step("ranges-simulation", scale, f"nice {_RANGES}.simulation --seed {seed} --seeds {300 * scale} --jobs 2")
+    yield from _list_fuzz_steps(_divide_fuzz_seconds(), 2)
+
+
+def list_exhaustive_steps(label: str) -> Iterator[Step]:
+    """Yield the steps of the exhaustive run. `label` selects the seeds."""
+    seed = derive_seed(label)
+    yield Step("ci", 30, ".ci/run", needs_setup=False)
+    yield from _list_long_tests("long", is_exhaustive=True)
+    yield Step("newest-python", 5, "scripts/support/test-newest-python")
+    for part in range(4):
+        yield _run_in_virtual_time(f"virtual-seed-{part + 1}", seed + part)
+    yield from _simulate_fleets(seed, 4, 15)
     for part in range(2):
-        yield Step(f"ranges-simulation-{part + 1}", 15, f"{ranges}.simulation --seed {5000 * part} --seeds 5000 --jobs 2")
-    for part in range(2):
-        yield Step(f"ranges-faults-{part + 1}", 15, f"{ranges}.faults --seed {10 * part} --seeds 10 --seconds 60")
-    yield Step("soak", 65, "scripts/dev/soak")
-    for part, first in enumerate(range(0, len(TARGETS), 2)):
-        yield Step(f"fuzz-{part + 1}", 10, f"echo {' '.join(TARGETS[first : first + 2])} | xargs -n 1 -P 2 scripts/dev/fuzz")
+        yield Step(f"ranges-simulation-{part + 1}", 15, f"{_RANGES}.simulation --seed {seed + 5000 * part} --seeds 5000 --jobs 2")
+        yield Step(f"ranges-faults-{part + 1}", 15, f"{_RANGES}.faults --seed {seed + 10 * part} --seeds 10 --seconds 60")
+    yield from _list_fuzz_steps(dict.fromkeys(TARGETS, 600), 8)
     for name in ("varied_load", "watchers", "client_agent"):
-        command = f"scripts/bench {name} --commit {PREVIOUS_COMMIT} --rounds 3"
-        yield Step(f"bench-{name}", 15, command, remark="compare the figures in its log")
-
-
-STEPS: Final = tuple(_list_steps())
+        yield _compare_with_previous_release(name, 15, "--rounds 3")
+    yield Step("soak", 65, "scripts/dev/soak")

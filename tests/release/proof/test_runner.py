@@ -38,10 +38,12 @@ class Project:
     def set_action(self, step: str, action: str) -> None:
         (self.folder / "build" / step).write_text(action)
 
-    def prove(self, *arguments: str, suffix: str = "") -> subprocess.CompletedProcess[str]:
+    def prove(self, *arguments: str, suffix: str = "", background: str = "") -> subprocess.CompletedProcess[str]:
         command = 'echo {0} >>build/ran; test -d "$PROGRAMS"; [ ! -e build/{0} ] || . build/{0}' + suffix
-        steps = f"[Step(name, minutes, {command!r}.format(name)) for name, minutes in dict(first=1, second=20, third=1).items()]"
-        code = f"from tests.release.proof.runner import Step, main; raise SystemExit(main({steps}, './setup'))"
+        step = f"Step(name, minutes, {command!r}.format(name), is_background=name == {background!r})"
+        steps = f"lambda: [{step} for name, minutes in dict(first=1, second=20, third=1).items()]"
+        exhaustive = "lambda label: [Step('all', 1, f'echo {label} >>build/ran')]"
+        code = f"from tests.release.proof.runner import Step, main; raise SystemExit(main({steps}, {exhaustive}, './setup'))"
         environment = os.environ | {"PYTHONPATH": str(ROOT), "SECRET": "hidden-value"}
         program = [sys.executable, "-S", "-c", code, *arguments]
         return subprocess.run(program, cwd=self.folder, env=environment, capture_output=True, text=True, timeout=60)
@@ -104,6 +106,20 @@ def test_step_that_outlives_a_killed_run_blocks_the_next_one(project: Project) -
     with pipe.open("w"):
         assert "still active" in project.prove().stderr
     assert project.take_runs() == "setup first"
+
+
+def test_background_step_runs_alongside_the_following_ones(project: Project) -> None:
+    os.mkfifo(project.folder / "build/pipe")
+    assert project.prove("--list", background="second").stdout.endswith("Expected minutes: 21.\n")
+    project.set_action("second", "read -r status <build/pipe; exit $status")
+    project.set_action("third", "echo 1 >build/pipe")
+    assert project.prove(background="second").returncode == 1
+    assert [row.split(" | ")[-1] for row in project.read("results.md").splitlines()[2:]] == ["passed |", "FAILED |", "passed |"]
+
+
+def test_exhaustive_run_has_its_own_steps(project: Project) -> None:
+    assert project.prove("--exhaustive", "7", "--names").stdout == '["all"]\n'
+    assert (project.prove("--exhaustive", "7", "all").returncode, project.take_runs()) == (0, "setup 7")
 
 
 def test_dirty_tree_is_refused(project: Project) -> None:

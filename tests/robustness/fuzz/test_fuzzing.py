@@ -13,6 +13,7 @@ _SEED: Final = 1
 """Fixed, so that a finding is the result of a change and not of chance."""
 
 
+@pytest.mark.exhaustive
 @pytest.mark.long
 @pytest.mark.skipif(importlib.util.find_spec("atheris") is None, reason="Atheris is not installed, scripts/setup prints why")
 def test_fuzzing_finds_no_fault(tmp_path: Path) -> None:

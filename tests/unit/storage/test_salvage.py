@@ -20,7 +20,7 @@ from discovery.storage.recovery import RecoveredState, recover
 from discovery.storage.replacement import repair_alone
 from discovery.storage.salvage import Remains, SalvagedLog, salvage
 from discovery.storage.snapshots import SnapshotStore
-from tests.framework.plugins.tiers import split_examples
+from tests.framework.plugins.tiers import split_cases, split_examples
 from tests.unit.storage.rig import SERVER, cut, damage_file, entry, flip_bit, flip_in, list_raft_files, meta, open_log
 
 OWNER = ServerId(SERVER)
@@ -124,8 +124,7 @@ def test_damaged_server_has_all_its_data_or_knows_of_the_loss(images: Images, da
                 assert list_entries(log) == ENTRIES[log.base_index : log.order[1]]
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("bit", range(8))
+@pytest.mark.parametrize("bit", split_cases(long=[0], exhaustive=range(1, 8)))
 @pytest.mark.parametrize("name", ["stopped/raft.db", "killed/raft.db-wal"])
 def test_no_bit_of_the_page_structure_hides_a_loss(images: Images, name: str, bit: int) -> None:
     original = images.stopped.parent / name

@@ -17,6 +17,7 @@ def test_planted_bugs_replace_existing_code() -> None:
         assert [name for owner, name in mutant.replaced if not hasattr(owner, name)] == []
 
 
+@pytest.mark.exhaustive
 @pytest.mark.long
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
 def test_simulation_of_ranges_finds_planted_bug(mutant: Mutant) -> None:

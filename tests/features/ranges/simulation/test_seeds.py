@@ -25,7 +25,7 @@ REQUIRED_EVENTS = (
 )  # fmt: skip
 
 
-@pytest.mark.parametrize("seeds", split_cases(short=[50], long=[200]))
+@pytest.mark.parametrize("seeds", split_cases(short=[50], exhaustive=[200]))
 def test_simulated_ranges_keep_their_invariants(seeds: int) -> None:
     events: Counter[str] = Counter()
     for seed in range(seeds):

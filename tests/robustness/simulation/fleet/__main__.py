@@ -25,6 +25,7 @@ from .history import (
     Result,
     list_kinds,
     list_situations,
+    mix_scenarios,
     parse_steps,
     reduce,
     simulate,
@@ -46,6 +47,7 @@ def main() -> int:
     profiles += f"; from {FIRST_OUTAGE_SEED} on, long outages"
     parser.add_argument("--seed", type=int, default=0, help=f"first seed; {profiles}")
     parser.add_argument("--seeds", type=int, default=1, help="number of seeds")
+    parser.add_argument("--all-scenarios", action="store_true", help="mix all scenarios, starting --seed seeds into each")
     parser.add_argument("--jobs", type=int, default=1, help="number of processes")
     parser.add_argument("--minutes", type=float, default=float("inf"), help="time after which no further seed begins")
     parser.add_argument("--reduce", type=float, default=120, metavar="SECONDS", help="time for the reduction of each failure")
@@ -53,7 +55,8 @@ def main() -> int:
     parser.add_argument("--keep", type=Path, metavar="FOLDER", help="new directory for the logs and data of each seed")
     parser.add_argument("--plant", choices=ALL_BUGS, help="bug to plant")
     arguments = parser.parse_args()
-    started, seeds = time.monotonic(), range(arguments.seed, arguments.seed + arguments.seeds)
+    started, first, count = time.monotonic(), arguments.seed, arguments.seeds
+    seeds = mix_scenarios(first, count) if arguments.all_scenarios else range(first, first + count)
     results: list[Result] = []
     with ProcessPoolExecutor(arguments.jobs) as pool:
         work = partial(run_seed, arguments, started + 60 * arguments.minutes)

@@ -90,6 +90,20 @@ FIRST_PEERING_SEED: Final = 9_000_000
 OUTAGE_PARTS: Final = (Operators, Faults, Outages)
 FIRST_OUTAGE_SEED: Final = 10_000_000
 """The fleets of this seed and all later ones have one datacenter, and long outages of discovery itself."""
+SCENARIO_WEIGHTS: Final = {
+    0: 60,
+    FIRST_FEDERATION_SEED: 14,
+    FIRST_MESH_SEED: 6,
+    FIRST_HOSTILE_SEED: 1,
+    FIRST_UNAPPLIED_SEED: 2,
+    FIRST_REVOCATION_SEED: 1,
+    FIRST_RECOVERY_SEED: 2,
+    FIRST_DISK_SEED: 2,
+    FIRST_HALF_APPLIED_SEED: 2,
+    FIRST_PEERING_SEED: 6,
+    FIRST_OUTAGE_SEED: 8,
+}
+"""Relative number of seeds in a run of all scenarios, by the scenario's first seed."""
 CI_SEEDS: Final = (8814, 15428, 17282, 4798)
 """Seeds that each run of the suite has. `test_ci_seeds.py` adds further histories for the `situations` that these miss."""
 _CALM_OPERATIONS: Final = 6
@@ -277,6 +291,15 @@ def _predict(seed: int) -> Counter[str]:
         counts[step.name] += 1
     fleet = ["long"] * (not is_short(seed))
     return counts + Counter([*fleet, *(part.__name__ for part in list_parts(seed))])
+
+
+def mix_scenarios(offset: int, count: int) -> list[int]:
+    """Return `count` seeds in the proportions of `SCENARIO_WEIGHTS`, starting `offset` seeds into each scenario.
+
+    The list begins with one seed of each scenario, so that a run that ends early still has them all.
+    """
+    ranked = ((number / weight, first + offset + number) for first, weight in SCENARIO_WEIGHTS.items() for number in range(count))
+    return [seed for _, seed in sorted(ranked)[:count]]
 
 
 def rank_seeds(seeds: Iterable[int], needs: str) -> list[int]:

@@ -109,6 +109,7 @@ def test_seeds_together_meet_each_situation(part: type[Part]) -> None:
     _check_missing_situations(part, checked)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.long
 @pytest.mark.parametrize("part", _COUNTING_PARTS)
 def test_further_histories_alone_meet_each_situation(part: type[Part]) -> None:

@@ -13,15 +13,14 @@ from .history import (
     FIRST_FEDERATION_SEED,
     FIRST_HALF_APPLIED_SEED,
     FIRST_HOSTILE_SEED,
-    FIRST_MESH_SEED,
-    FIRST_OUTAGE_SEED,
     FIRST_PEERING_SEED,
-    FIRST_RECOVERY_SEED,
     FIRST_REVOCATION_SEED,
     FIRST_UNAPPLIED_SEED,
+    SCENARIO_WEIGHTS,
     Step,
     count_faults,
     find_length,
+    mix_scenarios,
     rank_seeds,
     simulate,
 )
@@ -29,27 +28,10 @@ from .invariants.half_applied import pause_after_each_step, require_no_read_in_p
 from .planted_bugs import ALL_BUGS, DISK_BUGS, FEDERATION_BUGS, LATE_BUGS, NEEDS, OUTAGE_BUGS, PEERING_BUGS, plant
 
 
-def list_seeds(first: int, count: int) -> range:
-    return range(first, first + count)
-
-
+@pytest.mark.exhaustive
 @pytest.mark.long
 @pytest.mark.timeout(2400)  # Some seeds need 200 s of CPU time, and get a fraction of a core.
-@pytest.mark.parametrize(
-    "seed",
-    [
-        *(seed for seed in range(60) if seed not in CI_SEEDS),
-        *list_seeds(FIRST_FEDERATION_SEED, 14),
-        *list_seeds(FIRST_MESH_SEED, 6),
-        *list_seeds(FIRST_HOSTILE_SEED, 1),
-        *list_seeds(FIRST_UNAPPLIED_SEED, 2),
-        *list_seeds(FIRST_RECOVERY_SEED, 2),
-        *list_seeds(FIRST_DISK_SEED, 2),
-        *list_seeds(FIRST_HALF_APPLIED_SEED + 1, 1),
-        *list_seeds(FIRST_PEERING_SEED, 6),
-        *list_seeds(FIRST_OUTAGE_SEED, 8),
-    ],
-)
+@pytest.mark.parametrize("seed", [seed for seed in mix_scenarios(0, sum(SCENARIO_WEIGHTS.values())) if seed not in CI_SEEDS])
 def test_fleet_keeps_its_promises_through_faults(seed: int) -> None:
     result = simulate(seed)
     assert not result.failure, result.describe()
@@ -113,6 +95,7 @@ def test_server_that_cannot_apply_an_entry_returns_no_old_data_in_a_fleet() -> N
     assert result.counts["read_at_frozen_server"] == 1
 
 
+@pytest.mark.exhaustive
 @pytest.mark.long
 @pytest.mark.timeout(600)
 def test_planted_read_of_a_half_applied_state_is_found() -> None:
@@ -121,6 +104,7 @@ def test_planted_read_of_a_half_applied_state_is_found() -> None:
     assert "a half-applied state was read" in result.failure, result.describe()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.long
 @pytest.mark.timeout(2400)
 @pytest.mark.parametrize("bug", LATE_BUGS)
@@ -131,15 +115,19 @@ def test_seeds_of_ci_find_the_planted_delay(bug: str) -> None:
     assert "is late for" in failed.failure, failed.describe()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.long
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize("bug", [bug for bug in ALL_BUGS if bug not in LATE_BUGS | OUTAGE_BUGS])
-def test_generated_histories_find_the_planted_bug(bug: str) -> None:
+def test_generated_histories_find_the_planted_bug(bug: str, cache: pytest.Cache) -> None:
     first = FIRST_FEDERATION_SEED if bug in FEDERATION_BUGS else FIRST_DISK_SEED if bug in DISK_BUGS else 0
     first = FIRST_PEERING_SEED if bug in PEERING_BUGS else first
     seeds = rank_seeds(range(first, first + 1000), NEEDS.get(bug, ""))[:100]
+    last_seed = cache.get(f"planted-bugs/{bug}", None)
+    seeds.sort(key=lambda seed: seed != last_seed)
     with plant(bug):
         failed = next((result for result in map(simulate, seeds) if result.failure), None)
     assert failed, f"{len(seeds)} seeds do not find it"
+    cache.set(f"planted-bugs/{bug}", failed.seed)
     without_bug = simulate(failed.seed, failed.steps)
     assert not without_bug.failure, without_bug.describe()

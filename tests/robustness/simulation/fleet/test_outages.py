@@ -23,6 +23,7 @@ def test_answers_keep_live_instances_during_an_outage(name: str) -> None:
     assert result.checked["live instance during a fault"]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.long
 @pytest.mark.parametrize("bug", OUTAGE_BUGS)
 def test_outage_finds_the_planted_bug(bug: str) -> None:

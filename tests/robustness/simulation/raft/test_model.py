@@ -7,6 +7,8 @@ from typing import Final, NamedTuple
 
 import pytest
 
+from tests.framework.plugins.tiers import split_cases
+
 pytestmark = pytest.mark.skipif(not (shutil.which("spin") and shutil.which("gcc")), reason="spin or gcc is not in PATH")
 
 
@@ -35,7 +37,7 @@ def search(folder: Path, bounds: Bounds, rule: str) -> str:
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize(
     "bounds",
-    [SMALL, *(pytest.param(each, marks=pytest.mark.long) for each in LARGE)],
+    split_cases(short=[SMALL], exhaustive=LARGE),
     ids=str,
 )
 def test_rebuilds_lose_no_write_and_elect_no_second_leader(tmp_path: Path, bounds: Bounds) -> None:

@@ -8,7 +8,7 @@ from tests.robustness.simulation.raft.mutants import MUTANTS, Mutant
 
 from .cluster import SimulatedCluster, SimulationFailed
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.exhaustive]
 
 SEEDS = 100
 STEPS = 3000

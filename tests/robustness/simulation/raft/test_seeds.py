@@ -13,6 +13,7 @@ from functools import partial
 import pytest
 
 from tests.framework.paths import ROOT
+from tests.framework.plugins.tiers import split_cases
 from tests.robustness.simulation.raft.__main__ import simulate
 from tests.robustness.simulation.raft.mutants import MUTANTS
 
@@ -67,7 +68,7 @@ REQUIRED_EVENTS = (
 Run = tuple[int, str, Counter[str]]
 
 
-@pytest.fixture(scope="module", params=[50, pytest.param(500, marks=pytest.mark.long)])
+@pytest.fixture(scope="module", params=split_cases(short=[50], exhaustive=[500]))
 def runs(request: pytest.FixtureRequest) -> list[Run]:
     """Return the seed, the failure report (empty on success) and the event counters of each run."""
     context = multiprocessing.get_context("spawn")

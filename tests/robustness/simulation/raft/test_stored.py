@@ -14,7 +14,7 @@ from tests.robustness.simulation.raft.__main__ import simulate_stored
 STEPS = 2500
 
 
-@pytest.mark.parametrize("seed", split_cases(short=range(3), long=range(3, 300)))
+@pytest.mark.parametrize("seed", split_cases(short=range(3), long=range(3, 20), exhaustive=range(20, 300)))
 def test_simulated_cluster_on_real_log_files(seed: int) -> None:
     _, failure, events = simulate_stored(STEPS, seed)
     assert not failure, failure
