@@ -51,6 +51,20 @@ jobs:
           name: notes
           path: notes.md
 
+  test:
+    runs-on: ubuntu-latest
+    timeout-minutes: 20
+    permissions:
+      contents: read
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - run: scripts/test
+
   build:
     needs: check
     strategy:
@@ -110,9 +124,9 @@ jobs:
           name: image-${{ matrix.architecture }}
           path: ${{ matrix.architecture }}.tar
 
-  # Each job that publishes depends on this one, and so on all builds.
+  # Each job that publishes depends on this one, and so on the tests and all builds.
   collect:
-    needs: [build, image]
+    needs: [test, build, image]
     runs-on: ubuntu-latest
     timeout-minutes: 10
     steps:

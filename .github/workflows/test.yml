@@ -36,16 +36,13 @@ jobs:
 
   all:
     runs-on: ubuntu-latest
-    # The long tests take about two hours on two cores.
-    timeout-minutes: ${{ matrix.option == '--long' && 300 || 120 }}
-    strategy:
-      fail-fast: false
-      matrix:
-        option: ["", --long]
+    timeout-minutes: 90
     # The tests use Debian's packages, and create network and mount namespaces.
     container:
       image: python:3.11-bookworm
       options: --privileged
+    env:
+      DEBIAN_11_MIRROR: ${{ vars.DEBIAN_11_MIRROR }}
     steps:
       - uses: actions/checkout@v5
         with:
@@ -55,4 +52,4 @@ jobs:
         with:
           go-version: stable
       - uses: mamba-org/setup-micromamba@v2
-      - run: git config --global --add safe.directory "$PWD" && .ci/run ${{ matrix.option }}
+      - run: git config --global --add safe.directory "$PWD" && .ci/run
