@@ -12,8 +12,8 @@ CPU time of the client agent and its scripts, or of the command. Steps:
   many_checks  (only if named) a further agent runs --checks HTTP checks every 10 s. One round, one system after the other.
   start        a further agent starts, until it has answered a read
 
-With --hardened, the agents use TLS and gossip encryption between each other, and ACLs with default deny. Requests reach the
-client agent without TLS, and use its default token, which has a policy.
+With --hardened, the agents have the settings that `discovery init` writes (see varied_load.py). Requests reach the client agent
+without TLS, and use its default token, which has a policy.
 """
 
 import asyncio
@@ -23,11 +23,9 @@ import itertools
 import json
 import os
 import resource
-import secrets
 import ssl
 import subprocess
 import time
-from base64 import b64encode
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
@@ -107,10 +105,9 @@ class System:
     """Server, client agent and target of one program. `cleanup` kills the agents."""
 
     def __init__(self, run: Run, cleanup: contextlib.ExitStack) -> None:
-        self.run, self.target, self.settings = run, Target(run.folder), ""
-        if run.options.hardened:
-            self.settings = f'{harden(run)} encrypt = "{b64encode(secrets.token_bytes(32)).decode()}"'
-        self.servers = cleanup.enter_context(Servers(run.system, run.program, run.folder, size=1, settings=self.settings))
+        self.run, self.target = run, Target(run.folder)
+        server_settings, self.settings = (harden(run, role) if run.options.hardened else "" for role in ("server", "client"))
+        self.servers = cleanup.enter_context(Servers(run.system, run.program, run.folder, size=1, settings=server_settings))
         self.servers.start()
         self.server, self.flags = self.servers.all[0], ["-enable-script-checks"]
         if run.options.hardened:
@@ -301,7 +298,7 @@ STEPS: dict[str, Callable[[Sequence[System]], None]] = {
 def main() -> None:
     parser = create_parser(__doc__, rounds=7)
     add_steps(parser, ("idle", "checks", "requests", "dns", "commands", "start"), list(STEPS))
-    parser.add_argument("--hardened", action="store_true", help="TLS, gossip encryption and ACLs.")
+    parser.add_argument("--hardened", action="store_true", help="The settings that `discovery init` writes.")
     parser.add_argument("--seconds", type=int, default=2, help="Duration of a round of checks. An idle round is twice as long.")
     parser.add_argument("--checks", type=int, default=5000, help="Number of checks of the step many_checks.")
     options = parser.parse_args()

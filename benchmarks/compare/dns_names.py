@@ -53,6 +53,7 @@ def measure(run: Run) -> None:
         fill(agent, -(-sum(options.names) // 3), options.instances)
         agents = [agent]
         if options.client:
+            settings = harden(run, "client") if options.hardened else ""
             agent = servers.start_client(settings, f'-hcl=acl {{ tokens {{ agent = "{ADMIN_TOKEN}" }} }}')
             agents.append(agent)
         if options.competitors:
@@ -79,7 +80,7 @@ def main() -> None:
     parser.add_argument("--periods", type=int, default=2, help="Number of periods in each run.")
     parser.add_argument("--competitors", type=int, default=0, help="Busy processes on the agent's core.")
     parser.add_argument("--client", action="store_true", help="Query a client agent, and count the CPU time of both agents.")
-    parser.add_argument("--hardened", action="store_true", help="TLS and ACLs.")
+    parser.add_argument("--hardened", action="store_true", help="The settings that `discovery init` writes.")
     compare(parser.parse_args(), measure)
 
 

@@ -2,28 +2,31 @@
 
 In the jobs whose names end in _churn, a writer changes up to 100 checks and 100 keys a second meanwhile.
 
-With --hardened, the servers use TLS and ACLs, block some endpoints, and have request limits above the load. Consul has no
-audit log, and no request limits before release 1.15. wrk uses HTTPS and a token with a policy. DNS, the writer and the
-preparation use the default token of the agents, without TLS.
+With --hardened, the servers have the settings that `discovery init` writes: mTLS, gossip encryption, ACLs and metrics, and for
+discovery also callers and the history. wrk uses HTTPS and a token with a policy, but cannot present a client certificate. DNS,
+the writer and the preparation use the agents' default token, without TLS.
 """
 
 import contextlib
 import http.client
 import json
 import random
+import re
 import threading
 import time
 from base64 import b64encode
 from concurrent.futures import ThreadPoolExecutor
-from functools import partial
+from functools import cache, partial
+from pathlib import Path
 
 from tests.framework.agents import HTTP_PORT, Agent
 from tests.framework.certificates import Authority
 from tests.framework.waiting import until
 
 from benchmarks.support.measuring import Load
+from discovery.cli.init.recommended_config import Cluster, format_configuration
 
-from .comparison import Run, compare, create_parser, read_release
+from .comparison import Run, compare, create_parser
 from .jobs import HTTPS_PORT, Job, add_job_options, create_dns_job, create_http_job, run_jobs
 from .servers import Servers
 
@@ -33,9 +36,11 @@ RULES = 'key_prefix "data/" { policy = "write" } service_prefix "" { policy = "r
 HARDENED = f"""
 ports {{ https = {HTTPS_PORT} }} verify_incoming_rpc = true verify_outgoing = true verify_server_hostname = true
 acl {{ enabled = true default_policy = "deny" tokens {{ master = "{ADMIN_TOKEN}" default = "{ADMIN_TOKEN}" }} }}
-http_config {{ block_endpoints = ["/v1/kv/secret/", "/v1/snapshot", "/v1/agent/monitor", "/debug/"] }}
+encrypt = "{b64encode(bytes(range(32))).decode()}"
 """
-REQUEST_LIMITS = 'limits { request_limits { mode = "enforcing" read_rate = 1000000 write_rate = 1000000 } }'
+_SET_BY_BENCHMARK = "datacenter domain data_dir retry_join bind_addr server bootstrap_expect addresses ports tls acl performance"
+"""Settings from `init` that depend on the machine, or that `HARDENED` and `Servers` have in a form that both programs accept."""
+_UNKNOWN_TO_CONSUL = "backup callers history dns_config ui_config"
 GET = """
 math.randomseed(7)
 function request() return wrk.format("GET", "%s" .. math.random(0, %d) .. "%s") end
@@ -124,12 +129,19 @@ def run_with_changes(run: Run, leader: Agent, name: str, job: Job, seconds: int)
     return load
 
 
-def harden(run: Run) -> str:
-    """Create the certificates, and return the settings of hardened servers."""
-    authority = Authority(run.folder)
+def harden(run: Run, role: str = "server") -> str:
+    """Return the settings that `init` writes for a `server` or `client`. The first call creates the certificates."""
+    omitted = _SET_BY_BENCHMARK.split() + (_UNKNOWN_TO_CONSUL.split() if run.system == "consul" else [])
+    written = format_configuration(Cluster(("127.0.0.1",), backup_dir=str(run.folder / "backups")), role)
+    kept = re.sub(rf"(?ms)^(?:{'|'.join(omitted)}) +(?:=[^\n]*|\{{.*?^\}})$", "", written)
+    return f"{HARDENED} {_create_certificates(run.folder)}\n{kept}"
+
+
+@cache
+def _create_certificates(folder: Path) -> str:
+    authority = Authority(folder)
     certificate, key = authority.issue("server", "server.dc1.consul")
-    files = f'ca_file = "{authority.file}" cert_file = "{certificate}" key_file = "{key}"'
-    return f"{HARDENED} {files}"
+    return f'ca_file = "{authority.file}" cert_file = "{certificate}" key_file = "{key}"'
 
 
 def create_token(leader: Agent, rules: str = RULES) -> str:
@@ -157,9 +169,6 @@ def measure(run: Run) -> None:
 def measure_servers(run: Run, settings: str) -> None:
     keys, services = count_data(run)
     with Servers(run.system, run.program, run.folder, settings=settings) as servers:
-        if run.options.hardened and (run.system == "discovery" or read_release(run.program) >= (1, 15)):
-            for server in servers.all:
-                server.flags += (f"-hcl={REQUEST_LIMITS}",)
         servers.start()
         token = create_token(servers.find_leader()) if run.options.hardened else ""
         create_job = partial(create_http_job, token=token, port=HTTPS_PORT if token else HTTP_PORT)
@@ -186,7 +195,7 @@ def measure_servers(run: Run, settings: str) -> None:
 def main() -> None:
     parser = create_parser(__doc__, rounds=2)
     add_job_options(parser, seconds=4)
-    parser.add_argument("--hardened", action="store_true", help="TLS, ACLs, request limits and blocked endpoints.")
+    parser.add_argument("--hardened", action="store_true", help="The settings that `discovery init` writes.")
     parser.add_argument("--audit", action="store_true", help="Further run of discovery, with the audit log.")
     parser.add_argument("--shrink", type=int, default=1, help="Divisor for the numbers of keys and services.")
     parser.add_argument("--connections", type=int, default=64, help="Number of connections of wrk.")
