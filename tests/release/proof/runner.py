@@ -9,6 +9,7 @@ import fnmatch
 import json
 import os
 import re
+import signal
 import subprocess
 import sys
 import tempfile
@@ -205,7 +206,7 @@ def _set_up(setup: str, lock: int) -> dict[str, str]:
     Repeat it only if it or its input has changed, or if its directories are gone.
     """
     file, log = FOLDER / "setup.json", FOLDER / "setup.log"
-    inputs = [Path(setup).read_text(), os.environ["PATH"], os.environ.get("PEERS")]
+    inputs = [Path(setup).read_text(), *map(os.environ.get, ("PATH", "PEERS", "DEBIAN_MIRROR", "DEBIAN_11_MIRROR"))]
     saved = json.loads(file.read_text()) if file.exists() else None
     if saved is None or saved["inputs"] != inputs or not all(map(os.path.exists, saved["paths"])):
         print(f"{time.strftime('%H:%M')} The set-up begins: {log}", flush=True)
@@ -233,6 +234,9 @@ def _run(command: Sequence[str], variables: Mapping[str, str], log: Path, *descr
         ended = subprocess.run(
             command, env=environment, stdin=subprocess.DEVNULL, stdout=output, stderr=output, pass_fds=descriptors
         )
+    if ended.returncode in (-signal.SIGINT, 128 + signal.SIGINT):
+        # Only the main thread gets Ctrl-C, but an interrupted background step has no result either.
+        raise KeyboardInterrupt
     return ended.returncode == 0
 
 

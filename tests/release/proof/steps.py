@@ -9,7 +9,7 @@ An interruption loses the current step, so split any step that takes more than 2
 import re
 import subprocess
 import zlib
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -22,6 +22,7 @@ from .runner import Step
 SETUP: Final = ".ci/run"
 _ROOT: Final = Path(__file__).parents[3]
 VERSION: Final = re.findall(r'__version__ = "(\d+\.\d+\.\d+)', (_ROOT / "src/discovery/__init__.py").read_text())[0]
+RELEASES: Final = re.findall(r"(?m)^## (\d+\.\d+\.\d+)", (_ROOT / "CHANGELOG.md").read_text())
 _TWIN_SHARES: Final = 10
 _FUZZ_SECONDS: Final = 2400
 """CPU time for all fuzz targets together in the release checks."""
@@ -125,10 +126,10 @@ def _compare_with_previous_release(name: str, minutes: float, options: str) -> S
     return Step(f"bench-{name}", minutes, command, remark="compare the figures in its log")
 
 
-def list_release_steps(version: str = VERSION) -> Iterator[Step]:
+def list_release_steps(version: str = VERSION, releases: Iterable[str] = RELEASES) -> Iterator[Step]:
     """Yield the checks for the release `X.Y.Z`, which take about three hours on two cores."""
     seed = derive_seed(version)
-    twins = f"--twins={sum(map(int, version.split('.'))) % _TWIN_SHARES + 1}/{_TWIN_SHARES}"
+    twins = f"--twins={len({*releases, version}) % _TWIN_SHARES + 1}/{_TWIN_SHARES}"
     yield Step("ci", 30, ".ci/run", needs_setup=False)
     yield from _list_long_tests("'long and not exhaustive'", twins, is_exhaustive=False)
     yield Step("newest-python", 5, "scripts/support/test-newest-python")

@@ -117,6 +117,12 @@ def test_background_step_runs_alongside_the_following_ones(project: Project) -> 
     assert [row.split(" | ")[-1] for row in project.read("results.md").splitlines()[2:]] == ["passed |", "FAILED |", "passed |"]
 
 
+def test_interrupted_background_step_has_no_result(project: Project) -> None:
+    project.set_action("second", "kill -INT $$")
+    project.prove(background="second")
+    assert [row.split()[1] for row in project.prove("--list").stdout.splitlines()[1:-1]] == ["passed", "unfinished", "passed"]
+
+
 def test_exhaustive_run_has_its_own_steps(project: Project) -> None:
     assert project.prove("--exhaustive", "7", "--names").stdout == '["all"]\n'
     assert (project.prove("--exhaustive", "7", "all").returncode, project.take_runs()) == (0, "setup 7")

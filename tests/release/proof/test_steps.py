@@ -64,7 +64,9 @@ def test_ten_releases_together_run_each_process_twin_once() -> None:
     twins = {nodeid for nodeid in everything if "[processes" in nodeid}
     assert everything - half == {nodeid for nodeid in twins if not Share("1/2").contains(nodeid, files)}
     assert set() < everything - half < twins
-    commands = [step.command for minor in range(10) for step in list_release_steps(f"1.{minor}.0") if step.name == "long-agents"]
+    versions = [f"0.{6 + number // 2}.{number % 2}" for number in range(10)]
+    steps = [step for number, version in enumerate(versions) for step in list_release_steps(version, versions[:number])]
+    commands = [step.command for step in steps if step.name == "long-agents"]
     assert {command.split()[-1] for command in commands} == {f"--twins={share}/10" for share in range(1, 11)}
 
 
