@@ -35,7 +35,13 @@ from discovery.model.rpc.requests import (
 )
 from discovery.syntax.field_names import always
 from discovery.tasks import runtime
-from discovery.transport.filtering import apply_filter, filter_node_service_list, filter_node_services
+from discovery.transport.filtering import (
+    apply_filter,
+    filter_node_service_list,
+    filter_node_services,
+    filter_services,
+    request_all_instances,
+)
 from discovery.validation.check_fields import find_catalog_warnings
 from discovery.validation.unsupported_fields import find_service_gaps
 
@@ -135,9 +141,13 @@ async def list_nodes(context: RequestContext) -> Reply:
 async def list_services(context: RequestContext) -> Reply:
     request = _build_datacenter_request(context)
     if expression := context.params.get("filter"):
-        # The server applies this filter, because it needs all instances. Reject an invalid one here, as the other endpoints do.
+        # Reject an invalid expression here, and before any wait.
         await apply_filter(expression, ServiceNode, ())
         request = msgspec.structs.replace(request, filter=expression)
+        if request.use_cache or request.min_query_index:
+            # All expressions can share this query. Otherwise each change would make a server filter the catalog once for each.
+            dump = await read_cached(context, *request_all_instances(request))
+            return await dump.to_reply((await filter_services(request, dump.reply)).services)
     result = await read_cached(context, methods.CATALOG_LIST_SERVICES, request)
     return await result.to_reply(result.reply.services)
 
