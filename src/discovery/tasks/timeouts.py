@@ -43,7 +43,7 @@ async def finish_by(deadline: float, work: Coroutine[Any, Any, T]) -> T:
     Unlike `asyncio.timeout_at`, this starts no timer if `work` finishes without waiting, as a read of the local store does.
     """
     try:
-        awaited = work.send(None)
+        awaited = [work.send(None)]
     except StopIteration as end:
         result: T = end.value
         return result
@@ -52,16 +52,19 @@ async def finish_by(deadline: float, work: Coroutine[Any, Any, T]) -> T:
 
 
 @types.coroutine
-def _resume(work: Coroutine[Any, Any, T], awaited: object) -> Generator[object, None, T]:
-    """Continue a coroutine that is waiting for `awaited`. `await` cannot do that, because it always begins with a step."""
+def _resume(work: Coroutine[Any, Any, T], awaited: list[object]) -> Generator[object, None, T]:
+    """Continue a coroutine that is waiting for the only item of `awaited`. `await` would resume it too early.
+
+    No frame may keep that future in a variable: its exception refers to the frames, which would form a reference cycle.
+    """
     try:
         while True:
             try:
-                yield awaited
+                yield awaited.pop()
             except BaseException as error:
-                awaited = work.throw(error)
+                awaited.append(work.throw(error))
             else:
-                awaited = work.send(None)
+                awaited.append(work.send(None))
     except StopIteration as end:
         result: T = end.value
         return result

@@ -1,6 +1,8 @@
 """`finish_by` behaves like `asyncio.timeout_at`, in virtual time."""
 
 import asyncio
+import contextlib
+import gc
 from unittest.mock import patch
 
 import pytest
@@ -64,6 +66,22 @@ def test_timeout_that_the_work_has_started_first_is_told_apart(inner_seconds: fl
             return "outer"
 
     assert simulate(scenario()) == expected
+
+
+def test_failure_leaves_no_reference_cycle() -> None:
+    async def wait_for_failure() -> None:
+        futures = [asyncio.get_running_loop().create_future()]
+        asyncio.get_running_loop().call_soon(futures[0].set_exception, KeyError)
+        await futures.pop()
+
+    async def scenario() -> int:
+        gc.collect()
+        with contextlib.suppress(KeyError):
+            await finish_by(now() + 1, wait_for_failure())
+        await asyncio.sleep(0)
+        return gc.collect()
+
+    assert simulate(scenario()) == 0
 
 
 def test_cancellation_reaches_the_work() -> None:
