@@ -121,6 +121,7 @@ def describe_agent(options: Options, mode: AgentMode, local: LocalState, data_di
         data_dir=data_dir,
         cluster=mode.cluster,
         correct=partial(_correct_instance, local, fold(options.node_name)),
+        is_catching_up=lambda: options.server and mode.delegate.leader_contact() is None,
         has_acls=options.acl.enabled,
         denies_unchecked_tokens=options.acl.down_policy == "deny",
     )

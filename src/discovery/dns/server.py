@@ -389,7 +389,7 @@ class DnsServer:
             return None
         config = self._config
         cache = config.tcp_cache if tcp else config.udp_cache
-        is_busy = bool(self._waiting)
+        is_busy = bool(self._waiting) and not self._agent.is_catching_up()
         cached = cache.get(packet[2:], now, is_busy=is_busy)
         if cached is not None:
             response = packet[:2] + cached.next_variant(now)

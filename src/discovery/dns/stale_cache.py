@@ -76,13 +76,15 @@ _SYNC_SECONDS: Final = 0.5
 
 
 class LocalAgent(msgspec.Struct, frozen=True, kw_only=True):
-    """What the stale cache needs from its agent. The defaults describe an agent without a data directory or services."""
+    """What the DNS caches need from their agent. The defaults describe an agent without a data directory or services."""
 
     datacenter: str = ""
     data_dir: Path | None = None
     cluster: ClusterTracker = msgspec.field(default_factory=lambda: ClusterTracker(None, int))
     correct: Callable[[CheckServiceNode], CheckServiceNode | None] = lambda instance: instance
     """Function that updates an instance if it is on the agent's node. It returns None for one that was deregistered."""
+    is_catching_up: Callable[[], bool] = lambda: False
+    """Function that returns whether this is a server that forwards stale reads. Its watches then miss the leader's changes."""
     has_acls: bool
     denies_unchecked_tokens: bool
 

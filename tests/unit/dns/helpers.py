@@ -1,7 +1,7 @@
 """DNS server on loopback sockets, and a client that decodes its responses with dnspython."""
 
 import random
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 
 import dns.asyncquery
@@ -80,7 +80,12 @@ class Client:
 
 
 def make_server(
-    delegate: Delegate, options: DnsOptions, *, datacenter: str = "dc1", identities: Identities = UNRESTRICTED
+    delegate: Delegate,
+    options: DnsOptions,
+    *,
+    datacenter: str = "dc1",
+    identities: Identities = UNRESTRICTED,
+    is_catching_up: Callable[[], bool] = lambda: False,
 ) -> DnsServer:
     return DnsServer(
         delegate,
@@ -90,7 +95,7 @@ def make_server(
         datacenter=datacenter,
         metrics=Metrics(node="node1"),
         identities=identities,
-        agent=LocalAgent(has_acls=False, denies_unchecked_tokens=False),
+        agent=LocalAgent(is_catching_up=is_catching_up, has_acls=False, denies_unchecked_tokens=False),
     )
 
 

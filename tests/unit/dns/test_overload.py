@@ -34,7 +34,8 @@ class Load:
     """Client that keeps `OUTSTANDING` queries in flight, like dnsperf."""
 
     def __init__(self, catalog: FakeCatalog) -> None:
-        self.server = make_server(catalog, DnsOptions())
+        self.is_catching_up = False
+        self.server = make_server(catalog, DnsOptions(), is_catching_up=lambda: self.is_catching_up)
         self.responses: list[bytes] = []
         self._queries = itertools.cycle(
             [bytes(DNSRecord.question(f"s{number}.service.consul").pack()) for number in range(NAMES)]
@@ -73,6 +74,13 @@ def test_cache_recovers_when_one_pass_takes_longer_than_its_refresh_time() -> No
         await load.run(3 * REFRESH_SECONDS)
         later = map(DNSRecord.parse, load.responses[changed:])
         assert {len(response.rr) for response in later if response.q.qname == "s7.service.consul"} == {0}
+
+        # The watches of such a server do not report changes, so the usual refresh time applies.
+        load.is_catching_up = True
+        await load.run(REFRESH_SECONDS)
+        hits = load.server.hits
+        await load.run(REFRESH_SECONDS)
+        assert load.server.hits - hits < NAMES
         await load.server.stop()
 
     simulate(scenario())
