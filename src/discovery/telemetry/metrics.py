@@ -321,7 +321,7 @@ class Metrics:
         self._series.append(_Series("replication.lag_seconds", "gauge", text, ("kind",), list_lags))
         self.replication_errors = self._counter_family("replication.errors", "Failed rounds of a replication", "kind")
         self.replication_primary_replaced = self._leader_gauge(
-            "replication.primary_replaced", "1 if the primary datacenter is another cluster or an empty one"
+            "replication.primary_replaced", "1 if the primary datacenter is a different or empty cluster"
         )
 
     def _declare_gossip(self, datacenter: str) -> None:

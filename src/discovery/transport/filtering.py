@@ -76,7 +76,8 @@ async def filter_services(request: DCSpecificRequest, dump: IndexedCheckServiceN
     tags_by_service: dict[str, dict[str, None]] = {}
     async for batch in in_batches(dump.nodes or ()):
         for item in batch:
-            node, service = item.node, item.service
+            node = item.node
+            service = item.service
             if (not wanted_meta or wanted_meta <= (node.meta or {}).items()) and matches(build_service_node(node, service)):
                 tags_by_service.setdefault(service.service, {}).update(dict.fromkeys(service.tags))
     meta = {name: getattr(dump, name) for name in QueryMeta.__struct_fields__}

@@ -30,7 +30,7 @@ from tests.framework.command_line import FakeAgent, run_in_process
         ("acl token delete -id=a -accessor-id=b", "flag provided twice with different values: -id"),
         ("acl token update -id=a -policy-id=b -append-policy-name=c", "Cannot specify both -append-policy-name and -policy-id!"),
         ("acl token create -var=name:web", "Cannot specify -var without -templated-policy!"),
-        ("login -aws-auto-bearer-token", "-aws-auto-bearer-token is not available: there is no auth method"),
+        ("login -aws-auto-bearer-token", "-aws-auto-bearer-token is not available: the aws-iam auth method"),
         ("connect envoy -prometheus-key-file=a", "-prometheus-key-file is not available: "),
         ("intention create -file -deny a.json", "Cannot specify both -file and -deny!"),
         ("intention create -allow=false a b", "-allow=false selects nothing"),

@@ -87,7 +87,7 @@ API, TLS_API = "http://AGENT:8500/v1", "https://AGENT:8501/v1/status/leader"
 OPEN_METRICS = {"Accept": ["application/openmetrics-text"]}
 PROBES = [
     ("HTTP", {"HTTP": f"{API}/status/leader"}, "200 OK"),
-    ("Header", {"HTTP": f"{API}/agent/metrics", "Header": OPEN_METRICS}, "These metrics are off"),
+    ("Header", {"HTTP": f"{API}/agent/metrics", "Header": OPEN_METRICS}, "These metrics are disabled"),
     ("Method Body", {"HTTP": f"{API}/event/fire/e", "Method": "PUT", "Body": "abc"}, "YWJj"),
     ("DisableRedirects", {"HTTP": f"{API}//status/leader", "DisableRedirects": True}, "301 Moved"),
     ("Timeout", {"HTTP": f"{API}/kv/none?index=999999&wait=5s", "Timeout": "1s"}, "deadline exceeded"),

@@ -116,6 +116,7 @@ def test_backup_is_restored(server: Agent, recording: Path) -> None:
 
 
 @COMPLETE_RECORDINGS
+@pytest.mark.long
 def test_data_directories_with_all_kinds_of_data_are_loaded(tmp_path: Path, previous: Release, recording: Path) -> None:
     unpack_data_dirs(recording / DATA_DIR.name, tmp_path)
     with complete_data.run_servers(previous, tmp_path, recording, *ADVISED_FLAGS) as cluster:

@@ -8,9 +8,7 @@ from tests.release.docs.pages import DOCS
 
 
 def test_page_names_each_feature_that_ends_the_rollback() -> None:
-    (sentence,) = re.findall(
-        r"The\s+one-way\s+features\s+are\s(.*?)\.\s", (DOCS / "operations/upgrade.md").read_text(), re.DOTALL
-    )
+    (sentence,) = re.findall(r"\*one-way\s+features\*\s+are\s(.*?)\.\s", (DOCS / "operations/upgrade.md").read_text(), re.DOTALL)
     assert set(re.findall(r"`(\w+)`", sentence)) == {name for name, each in SCHEMA.capabilities.items() if not each.disposable}
 
 

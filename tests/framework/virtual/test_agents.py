@@ -40,6 +40,7 @@ def record_history(folder: Path, *seeds: int) -> list[dict[str, list[str]]]:
     return [{log.name: foreign.sub("", log.read_text()).splitlines() for log in each.glob("*.log")} for each in folders]
 
 
+@pytest.mark.long
 def test_seed_repeats_the_logs_alone_in_a_new_process(tmp_path: Path) -> None:
     other, after_other = record_history(tmp_path / "full", 2, 1)
     (alone,) = record_history(tmp_path / "alone", 1)

@@ -4,6 +4,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.framework.plugins.tiers import split_cases
+
 from .machines import run_on_machines
 from .pages import DOCS, needs_namespaces, read_commands, read_scenario, read_sections, run_commands
 from .steps import build_sections, read_setup
@@ -17,9 +19,15 @@ PAGES = [
     for page in sorted(DOCS.rglob("*.md"))
     if read_commands(page.read_text()) and not read_scenario(page).startswith(OWN_TEST)
 ]
+SLOW_PAGES = [page for page in PAGES if page.parent.name in ("mesh", "advanced")]
+"""Pages on optional features. Each starts proxies or range processes, whose behavior other tests cover in CI."""
 
 
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.relative_to(DOCS).with_suffix("").as_posix())
+@pytest.mark.parametrize(
+    "page",
+    split_cases(short=[page for page in PAGES if page not in SLOW_PAGES], long=SLOW_PAGES),
+    ids=lambda page: page.relative_to(DOCS).with_suffix("").as_posix(),
+)
 def test_examples_of_page_work(page: Path, tmp_path: Path) -> None:
     setup = read_setup(read_scenario(page)) or "start_cluster\n"
     run_on_machines(setup + "".join(read_sections(page).values()), tmp_path)

@@ -37,7 +37,7 @@ def _show_status(args: Arguments) -> int:
     rows = [[each["Kind"], f"{each['LagSeconds']}s", "stopped" if is_replaced else each["Error"]] for each in replications]
     print_result(args, f"Primary datacenter: {primary}\n\n{format_table([['Kind', 'Lag', 'Error'], *rows])}", report)
     if is_replaced:
-        print(f"{primary} is another cluster or an empty one. {advise_consent(primary)}", file=sys.stderr)
+        print(f"{primary} is a different or empty cluster. {advise_consent(primary)}", file=sys.stderr)
     return 2 if is_replaced or any(map(has_problem, replications)) else 0
 
 

@@ -72,7 +72,7 @@ Consul's servers do not know the method, and would log an error for each call.
 class PrimaryReplaced(RequestFailed):
     def __init__(self, primary: str) -> None:
         super().__init__(
-            f"the primary datacenter {primary} is another cluster or an empty one, so this datacenter keeps its copies: restore a"
+            f"the primary datacenter {primary} is a different or empty cluster, so this datacenter keeps its copies: restore a"
             f" backup in {primary}, which loses later changes, or run"
             ' "discovery operator replication accept-primary" here, which loses the copies'
         )

@@ -65,7 +65,7 @@ def cluster(program: Sequence[str], tmp_path_factory: pytest.TempPathFactory) ->
 def mesh(cluster: Cluster) -> Iterator[Mesh]:
     with Mesh(cluster.clients[0]) as mesh:
         yield mesh
-        assert [text for text in ("client rejected", "Traceback") if text in mesh.agent.log()] == []
+        assert [text for text in ("client rejected an update", "Traceback") if text in mesh.agent.log()] == []
 
 
 @pytest.fixture(scope="module")

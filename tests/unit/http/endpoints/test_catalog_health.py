@@ -128,7 +128,7 @@ async def test_services_are_returned_with_their_tags(api: ApiHarness) -> None:
     assert (await api.get("/v1/catalog/services")).text == '{"consul":[],"web":["b","a"]}'
 
 
-async def test_services_filter_applies_to_instances(api: ApiHarness) -> None:
+async def test_services_filter_of_a_blocking_query_applies_to_instances(api: ApiHarness) -> None:
     def instance(node: str, service: str, *tags: str) -> CheckServiceNode:
         return CheckServiceNode(
             node=Node(node=node, meta={"rack": node}),
@@ -144,8 +144,15 @@ async def test_services_filter_applies_to_instances(api: ApiHarness) -> None:
         ("filter=a+in+ServiceTags&node-meta=rack:n2", {"web": ["a", "c"], "db": ["a"]}),
         ("filter=Node+==+n3", {}),
     ):
-        response = await api.get(f"/v1/catalog/services?{query}")
+        response = await api.get(f"/v1/catalog/services?{query}&index=1")
         assert (response.json(), response.headers["X-Consul-Index"]) == (expected, "7")
+        assert not api.delegate.last_request.filter
+
+
+async def test_services_filter_of_a_single_read_is_left_to_the_server(api: ApiHarness) -> None:
+    await api.get("/v1/catalog/services?filter=a+in+ServiceTags&node-meta=rack:n2")
+    request = api.delegate.last_request
+    assert (request.filter, request.node_meta_filters) == ("a in ServiceTags", {"rack": "n2"})
 
 
 async def test_service_instances_are_selected_by_tags_and_filter(api: ApiHarness) -> None:

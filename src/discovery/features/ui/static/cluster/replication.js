@@ -12,7 +12,7 @@ export function Replication({ reports }) {
   if (!report) return null;
   const { PrimaryDatacenter: primary, Replications: all } = report;
   if (report.IsPrimaryReplaced) {
-    const text = `${primary} is another cluster or an empty one, so this datacenter keeps its copies.`;
+    const text = `${primary} is a different or empty cluster, so this datacenter keeps its copies.`;
     const advice = `Restore a backup in ${primary}, which loses later changes. Or accept it, which loses the copies:`;
     return html`
       <${Fact} title="Replication">
