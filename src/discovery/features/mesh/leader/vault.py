@@ -99,7 +99,9 @@ class Vault:
 
     # --- Requests and the token ---------------------------------------------------------------------------------------
 
-    def _send(self, method: str, path: str, namespace: str, body: object, token: str) -> requests.Response:
+    def _send(
+        self, method: str, path: str, namespace: str, body: object, token: str, *, is_retry: bool = False
+    ) -> requests.Response:
         try:
             if (session := self._session) is None:
                 session = requests.Session()
@@ -117,6 +119,9 @@ class Vault:
             cause: BaseException = error
             while cause.__context__ is not None:
                 cause = cause.__context__
+            # A server may close a connection just as it is reused. Only a read is safe to repeat (RFC 9112, section 9.3.1).
+            if method == "GET" and not is_retry and isinstance(cause, BrokenPipeError | ConnectionResetError):
+                return self._send(method, path, namespace, body, token, is_retry=True)
             raise VaultUnavailable(self._vault.address, self._redact(str(cause))) from None
         if response.status_code in _UNAVAILABLE:
             raise VaultUnavailable(self._vault.address, self._describe(response))
