@@ -138,10 +138,10 @@ def harden(run: Run, role: str = "server") -> str:
 
 
 @cache
-def _create_certificates(folder: Path) -> str:
-    authority = Authority(folder)
-    certificate, key = authority.issue("server", "server.dc1.consul")
-    return f'ca_file = "{authority.file}" cert_file = "{certificate}" key_file = "{key}"'
+def _create_certificates(directory: Path) -> str:
+    ca = Authority(directory)
+    certificate, key = ca.issue("server", "server.dc1.consul")
+    return f'ca_file = "{ca.file}" cert_file = "{certificate}" key_file = "{key}"'
 
 
 def create_token(leader: Agent, rules: str = RULES) -> str:

@@ -53,7 +53,7 @@ def read_sections(page: Path) -> dict[str, str]:
 def add_programs_to_path(commands: str) -> str:
     """Return `commands` with a PATH that has the programs which they call. Skip the test if one is missing."""
     for program in sorted(set(_OUTSIDE_PROGRAMS.findall(commands))):
-        path = find(program) or pytest.skip(f"{program} is neither in PATH nor in the folder that PEERS names")
+        path = find(program) or pytest.skip(f"{program} is neither in PATH nor in the directory that PEERS names")
         commands = f"PATH+=:{shlex.quote(str(Path(path).parent))}\n{commands}"
     return commands
 
