@@ -79,7 +79,8 @@ def _list_long_tests(marks: str, *options: str, is_exhaustive: bool) -> Iterator
     for group in _GROUPS:
         ignored = [f"--ignore={old}" for old in earlier if any(old.startswith(f"{path}/") for path in group.paths)]
         earlier += group.paths
-        command = " ".join(["scripts/test", "--marked" if group.is_parallel else "-m", marks, *group.paths, *ignored, *options])
+        selection = ["--marked" if group.is_parallel else "-m", marks, *group.paths, *ignored]
+        command = " ".join(["scripts/test", *selection, f"--junitxml=build/junit-long-{group.name}.xml", *options])
         shares = group.exhaustive_shares if is_exhaustive else 1
         if shares == 1:
             yield Step(f"long-{group.name}", group.minutes, command)

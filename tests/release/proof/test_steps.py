@@ -25,8 +25,8 @@ def _selects(words: list[str], nodeid: str) -> bool:
     file, paths = Path(nodeid.partition("::")[0]), [word for word in words if not word.startswith("-")]
     is_selected = any(map(file.is_relative_to, paths))
     for option, _, value in (word.partition("=") for word in words if word.startswith("-")):
-        assert option in ("--ignore", "--share", "--twins")
-        if option != "--twins":
+        assert option in ("--ignore", "--share", "--twins", "--junitxml")
+        if option in ("--ignore", "--share"):
             is_selected &= Share(value).contains(nodeid, paths) if option == "--share" else not file.is_relative_to(value)
     return is_selected
 
