@@ -57,6 +57,13 @@ tests:
     values: 0+10x30
   - series: raft_commit_duration_seconds_bucket{job="discovery",instance="good",le="+Inf"}
     values: 0+10x30
+  # This server had slow commits until it lost leadership.
+  - series: raft_commit_duration_seconds_bucket{job="discovery",instance="former",le="0.1"}
+    values: 0+5x10 50+0x20
+  - series: raft_commit_duration_seconds_bucket{job="discovery",instance="former",le="1.0"}
+    values: 0+10x10 100+0x20
+  - series: raft_commit_duration_seconds_bucket{job="discovery",instance="former",le="+Inf"}
+    values: 0+10x10 100+0x20
   promql_expr_test:
   - expr: count by (alertname, instance) (ALERTS{alertstate="firing",severity!="none"})
     eval_time: 20m

@@ -25,7 +25,7 @@ Servers and Raft:
     meaning: A server won a leader election in the last five minutes.
     action: This is expected after a restart. Otherwise, check the previous leader's log.
   RaftHighCommitLatency:
-    meaning: More than 1% of commits took longer than 100 ms. The rule counts all commits since the server started, so it is slow to fire and slow to resolve.
+    meaning: More than 1% of the commits in the last two minutes took longer than 100 ms.
     action: Compare the leader's disk latency with the replication latency on the dashboard.
   RaftLogReplicationLag:
     meaning: Followers take more than 50 ms on average to acknowledge log entries.
