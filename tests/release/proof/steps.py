@@ -41,6 +41,7 @@ class _Group:
     exhaustive_shares: int = 1
     """Number of steps of about 20 minutes that the exhaustive run needs."""
     is_parallel: bool = True
+    is_background: bool = False
 
 
 _GROUPS: Final = (
@@ -51,8 +52,8 @@ _GROUPS: Final = (
         10,
         is_parallel=False,
     ),
-    _Group("machine", ["tests/release/packaging/test_debian_machine.py"], 15, exhaustive_shares=3),
-    # The packaging tests share one build in one process, which leaves the other core to the rest.
+    # The emulated machine uses one core. The packaging tests share one build in one process, and use the other.
+    _Group("machine", ["tests/release/packaging/test_debian_machine.py"], 26, exhaustive_shares=3, is_background=True),
     _Group("release", ["tests/release/packaging", "tests/compatibility/upgrade"], 30),
     _Group("pages", ["tests/release/docs"], 8),
     _Group("compatibility", ["tests/compatibility", "tests/features/migration", "tests/agents/python_client"], 8),
@@ -83,7 +84,7 @@ def _list_long_tests(marks: str, *options: str, is_exhaustive: bool) -> Iterator
         command = " ".join(["scripts/test", *selection, f"--junitxml=build/junit-long-{group.name}.xml", *options])
         shares = group.exhaustive_shares if is_exhaustive else 1
         if shares == 1:
-            yield Step(f"long-{group.name}", group.minutes, command)
+            yield Step(f"long-{group.name}", group.minutes, command, is_background=group.is_background)
         else:
             for share in range(1, shares + 1):
                 yield Step(f"long-{group.name}-{share}", 20, f"{command} --share={share}/{shares}")
