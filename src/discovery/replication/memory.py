@@ -12,6 +12,7 @@ Terms:
 
 The rule: the leader rejects a command before the log if its own level, or that of a voter that it needs for a quorum, has reached
 the mark of the command. Followers report their level with their replies to heartbeats. Applying an entry never depends on memory.
+Each server also rejects large writes while those that it is already proposing or forwarding could fill its free memory.
 
 For example, a client writes new keys in a loop:
 
@@ -159,6 +160,14 @@ class MemoryMonitor:
         """Raise `LowMemory` from the last mark on. Call it before storing data that does not go through the log."""
         if self.percent >= Mark.LAST:
             raise LowMemory(self.percent, Mark.LAST)
+
+    def admit_forwarded_write(self, in_flight_bytes: int) -> None:
+        """Raise `LowMemory` if the copies of the writes that this server is forwarding could take it to its ceiling.
+
+        The leader cannot prevent that, because it does not consider a follower that it does not need for a quorum.
+        """
+        if in_flight_bytes > max(MAX_BLOCK_BYTES, self.free_bytes / _COPIES_IN_FLIGHT):
+            raise LowMemory(max(self.percent, Mark.DATA), Mark.DATA)
 
     def _is_at_ceiling(self) -> bool:
         used, resident = self.total

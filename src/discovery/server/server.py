@@ -172,6 +172,7 @@ class Server:
         self._features = ServerFeatures(self.store, lambda: self.replica.reader, lambda: self.context)
         self._primary: Primary | None = None
         self.memory = MemoryMonitor(options.limits.max_memory, log)
+        self._pool.admit_large_write = self.memory.admit_forwarded_write
         self._group = group = self._create_group(storage, failed)
         self.raft_node = group.raft_node
         self.replica = group.replica

@@ -96,12 +96,15 @@ class WriteFlood(Flood):
     def record(self, reply: Any) -> None:
         """Remember what `clean` needs of a reply."""
 
+    def choose_server(self) -> Agent:
+        return self.cluster.leader()
+
     def add(self) -> bool:
-        return send(self.cluster.leader(), [self.create_request()], self.record)
+        return send(self.choose_server(), [self.create_request()], self.record)
 
     def fill(self) -> None:
         # The memory of the requests themselves can cause a rejection before the data has reached the mark.
-        while not send(self.cluster.leader(), iter(self.create_request, None), self.record) and self._is_below_marks():
+        while not send(self.choose_server(), iter(self.create_request, None), self.record) and self._is_below_marks():
             pass
 
     def _is_below_marks(self) -> bool:
@@ -117,6 +120,13 @@ class LargeValues(WriteFlood):
 
     def clean(self) -> None:
         assert self.api("DELETE", "kv/Flood-?recurse")
+
+
+class ForwardedValues(LargeValues):
+    """Large values that a follower must hold until the leader has replied."""
+
+    def choose_server(self) -> Agent:
+        return self.cluster.followers()[0]
 
 
 class SmallKeys(LargeValues):

@@ -24,6 +24,7 @@ pytestmark = [pytest.mark.long, pytest.mark.processes("memory"), pytest.mark.tim
 LIMIT_MIB: Final = 192
 FLOODS: Final = (
     floods.LargeValues,
+    floods.ForwardedValues,
     floods.SmallKeys,
     floods.Logins,
     floods.Sessions,

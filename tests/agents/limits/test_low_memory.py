@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from discovery.state import growth
-from tests.framework.agents import SEEDS, Agent, BackEnd, Cluster, running
+from tests.framework.agents import SEEDS, Agent, BackEnd, Cluster, background, running
 from tests.framework.command_line import run_in_process
 from tests.framework.faults.low_memory import add_limit_file, set_level
 from tests.framework.operations.acls import MANAGEMENT, Operator, call
@@ -122,6 +122,27 @@ def test_transaction_that_cannot_be_undone_in_memory_is_rejected(cluster: Cluste
     assert (status, "kv delete -recurse" in reply) == (503, True)
     assert client.get("tree/1/1", f"&token={MANAGEMENT}") == b""
     assert succeed(client, "DELETE", "kv/tree/?recurse") is True
+
+
+def test_follower_forwards_only_the_large_writes_that_fit_in_its_memory(cluster: Cluster) -> None:
+    follower = cluster.followers()[0]
+    value = "x" * 300_000
+    writes: list[tuple[str, object]] = [(f"kv/large/{number}", value) for number in range(12)]
+    writes += [("txn", [{"KV": {"Verb": "set", "Key": f"txn/{number}", "Value": value}}]) for number in range(12)]
+    writes += [(f"kv/small/{number}", "x") for number in range(8)]
+
+    def list_rejected() -> list[str]:
+        with background(len(writes)) as executor:
+            results = [executor.submit(is_rejected, follower, *write) for write in writes]
+            return [path for (path, _), result in zip(writes, results, strict=True) if result.result()]
+
+    assert list_rejected() == []
+    succeed(follower, "DELETE", "kv/large?recurse")
+    set_level(92, follower)
+    rejected = list_rejected()
+    assert {path.rpartition("/")[0] or path for path in rejected} == {"kv/large", "txn"}
+    assert [path for path in rejected if path != "txn" and call(follower, "GET", path)[0] != 404] == []
+    assert not is_rejected(follower, *writes[0])
 
 
 def test_leader_considers_only_the_voters_of_a_quorum(cluster: Cluster) -> None:

@@ -21,7 +21,7 @@ import msgspec
 
 from discovery.base.error_kinds import ErrorKind
 from discovery.base.error_texts import is_from_consul, read_kind
-from discovery.base.errors import RequestFailed, is_client_status
+from discovery.base.errors import LowMemory, RequestFailed, is_client_status
 from discovery.model.query_results import is_blocking
 from discovery.model.rpc.methods import (
     CATALOG_LIST_SERVICES,
@@ -54,6 +54,8 @@ log = logging.getLogger(__name__)
 MAX_REPLY_BYTES: Final = 256 << 20
 """Maximum size of one reply, which may contain the whole catalog or all keys."""
 
+_LARGE_WRITE_BYTES: Final = 96 << 10
+"""Size above that of any batch, so that the small writes in a batch are never rejected for lack of memory to send them."""
 _SHORT_REPLY_BYTES: Final = 4096
 """Size up to which a forwarded reply is not counted in the memory limits, to keep ordinary calls fast."""
 _OWN_METHOD: Final = "Internal.Batch"
@@ -141,6 +143,9 @@ class RpcPool:
         self._closed = False
         self.writes: Counter[str] = Counter()
         """Number of writes and batches in progress, by address."""
+        self._write_bytes = 0
+        self.admit_large_write: Callable[[int], None] = lambda in_flight_bytes: None
+        """Function that raises `LowMemory` if no large write fits next to the writes that wait for their replies."""
         self.on_write: Callable[[str], None] = lambda address: None
         """Function that is called with the server's address whenever a write or a batch begins (see `silent_servers`)."""
         self.tasks = BackgroundTasks()
@@ -247,6 +252,12 @@ class RpcPool:
         """
         connection = self._connections.get(address)
         if method.write:
+            if len(body) > _LARGE_WRITE_BYTES:
+                try:
+                    self.admit_large_write(self._write_bytes)
+                except LowMemory as error:
+                    raise RpcError(error.text, error.status, error.kind) from None
+            self._write_bytes += len(body)
             self.writes[address] += 1
             self.on_write(address)
         try:
@@ -262,6 +273,7 @@ class RpcPool:
             raise NoReply(address, sent, f"no reply within {timeout:g} s") from error
         finally:
             if method.write:
+                self._write_bytes -= len(body)
                 self.writes[address] -= 1
                 if not self.writes[address]:
                     del self.writes[address]
