@@ -141,6 +141,8 @@ def resolve_first(cluster: CountedCluster, *, at_leader: bool = False) -> None:
 
 def resolve_again(cluster: CountedCluster) -> None:
     with _registered(cluster, "resolved"):
+        # Each log writer has a timer that fires one second after the registrations, which could be during the cheapest lookup.
+        cluster.fleet.sleep(2)
         for _ in _REPETITIONS:
             _resolve(cluster, cluster.client, "resolved")
 
