@@ -78,7 +78,10 @@ def test_steps_have_each_fuzzing_target(all_steps: list[Step]) -> None:
 @both_runs
 def test_steps_are_short_and_have_distinct_names(all_steps: list[Step]) -> None:
     assert len({step.name for step in all_steps}) == len(all_steps)
-    assert [step.name for step in all_steps if step.minutes > 20] == ["ci", "long-machine", "long-release", "soak"]
+    # The exhaustive run splits the machine tests. The release checks run them alongside the packaging tests instead.
+    names = [step.name for step in all_steps if step.minutes > 20 and step.name != "long-machine"]
+    assert names == ["ci", "long-release", "soak"]
+    assert all(step.is_background for step in all_steps if step.name == "long-machine")
 
 
 def test_release_checks_take_about_three_hours_even_if_everything_has_changed(monkeypatch: pytest.MonkeyPatch) -> None:
