@@ -18,6 +18,12 @@ from discovery.membership.pool import GossipPool, PoolOptions
 from discovery.telemetry import Metrics
 
 TIMEOUT_SECONDS = 60.0
+WITHOUT_PERIODIC_PUSH_PULL = replace(LOCAL, push_pull_interval=1e9)
+"""Timing for a pool that must see Serf or Consul leave.
+
+While Serf leaves, its push/pull lists it as alive at the Lamport time of its leave intent. A member that gets this first, whether
+it is ours or Serf's, ignores the intent and reports a failure.
+"""
 
 
 class RecordingPool:

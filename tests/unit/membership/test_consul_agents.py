@@ -22,7 +22,7 @@ from tests.framework.installed_programs import find, needs
 from tests.framework.ports import free_port
 from tests.framework.waiting import wait_until
 
-from .pools import TIMEOUT_SECONDS, MemberProcess, PoolFactory, RecordingPool
+from .pools import TIMEOUT_SECONDS, WITHOUT_PERIODIC_PUSH_PULL, MemberProcess, PoolFactory, RecordingPool
 
 CONSUL = find("consul")
 pytestmark = needs("consul")
@@ -165,7 +165,7 @@ async def test_killed_member_is_reported_as_failed(pools: PoolFactory, tmp_path:
 
 async def test_consul_server_can_leave_and_rejoin(pools: PoolFactory, tmp_path: Path) -> None:
     async with run_consul("127.0.24.134", tmp_path, leave_on_terminate=True, skip_leave_on_interrupt=True) as consul:
-        ours = await start_client(pools)
+        ours = await start_client(pools, timing=WITHOUT_PERIODIC_PUSH_PULL)
         await ours.gossip.join([consul.address])
         await consul.wait_for_member("ours", ALIVE)
         await consul.signal(signal.SIGTERM)

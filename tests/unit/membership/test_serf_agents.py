@@ -28,7 +28,7 @@ from tests.framework.installed_programs import find, needs
 from tests.framework.ports import free_port
 from tests.framework.waiting import wait_until
 
-from .pools import TIMEOUT_SECONDS, MemberProcess, PoolFactory, RecordingPool
+from .pools import TIMEOUT_SECONDS, WITHOUT_PERIODIC_PUSH_PULL, MemberProcess, PoolFactory, RecordingPool
 
 T = TypeVar("T")
 SERF = find("serf")
@@ -157,7 +157,7 @@ async def test_serf_agent_joins_and_its_crash_is_detected(pools: PoolFactory, cr
 
 
 async def test_leave_of_serf_agent_is_not_a_failure(pools: PoolFactory, create_serf: Callable[..., SerfAgent]) -> None:
-    ours = await pools.start("ours")
+    ours = await pools.start("ours", timing=WITHOUT_PERIODIC_PUSH_PULL)
     theirs = create_serf("theirs", "127.0.24.13", f"-join={ours.address}")
     await theirs.start()
     await ours.wait_for_event_about(MemberJoined, "theirs")
