@@ -142,7 +142,6 @@ def test_restore_of_an_older_backup_warns_about_the_revived_token(server: Agent,
     assert "remove the deleted secret from all configuration files" in deletion.err
 
 
-@pytest.mark.long
 def test_restore_of_a_backup_without_acls_warns_too(server: Agent, tmp_path: Path) -> None:
     with run_server(tmp_path, "other") as other:
         until(partial(succeeds, other, "PUT", "kv/a", ""), "the leader")

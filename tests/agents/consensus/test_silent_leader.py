@@ -123,7 +123,6 @@ def test_transfer_fails_no_write_that_the_former_leader_answers_late(fleet: Flee
     assert cluster.leader() is successor
 
 
-@pytest.mark.long
 def test_pause_without_an_election_fails_no_write(fleet: Fleet, back_end: BackEnd) -> None:
     for paused in (fleet.leader, fleet.follower):
         paused.signal(signal.SIGSTOP)
@@ -134,7 +133,6 @@ def test_pause_without_an_election_fails_no_write(fleet: Fleet, back_end: BackEn
             assert {each.result().status for each in writes} == {200}
 
 
-@pytest.mark.long
 def test_write_of_etcd_ends_before_its_timeout(tmp_path: Path, back_end: BackEnd) -> None:
     with running(Cluster(tmp_path, 3, flags=[SLOW_LAN, SHORT_TIMEOUTS, etcd_flag()])) as cluster:
         leader, follower = cluster.leader(), cluster.followers()[0]
@@ -152,7 +150,6 @@ def test_write_of_etcd_ends_before_its_timeout(tmp_path: Path, back_end: BackEnd
         assert "kvs" not in server.call("kv/range", key="bG9zdA==")
 
 
-@pytest.mark.long
 def test_write_to_a_suspended_range_ends_and_is_not_repeated(tmp_path: Path, back_end: BackEnd) -> None:
     with run_ranges(RangeCluster(tmp_path, clients=1), "app/") as cluster:
         (client,), leader = cluster.clients, cluster.find_range_leader("app/")

@@ -61,7 +61,6 @@ def read_age(server: Agent) -> float:
     return int(server.exchange("GET", "/v1/catalog/nodes?stale")[1]["X-Consul-Lastcontact"]) / 1000
 
 
-@pytest.mark.long
 def test_commands_name_a_former_leader_and_backups_come_from_the_next(tmp_path: Path) -> None:
     with running(Cluster(tmp_path, 3)) as cluster, failing_to_apply(frozen := cluster.leader(), "poison"):
         other = cluster.followers()[0]
@@ -104,7 +103,6 @@ def test_revoked_token_does_not_return_without_a_leader(tmp_path: Path) -> None:
             until(lambda: frozen.http("GET", "/v1/agent/self"), "a valid token")
 
 
-@pytest.mark.long
 def test_all_servers_fail_at_the_same_entry(tmp_path: Path) -> None:
     with running(Cluster(tmp_path, 3, flags=[ACL])) as cluster:
         first, second, third = cluster.servers
@@ -122,7 +120,6 @@ def test_all_servers_fail_at_the_same_entry(tmp_path: Path) -> None:
                 assert any("cannot be applied" in each for each in list_errors(server))
 
 
-@pytest.mark.long
 def test_age_includes_the_time_in_which_the_entry_was_missed(tmp_path: Path) -> None:
     flags = [KEEP_FAILED_SERVERS, '-hcl=dns_config { max_stale = "50s" }']
     with running(Cluster(tmp_path, 3, flags=flags)) as cluster:
@@ -145,7 +142,6 @@ def test_age_includes_the_time_in_which_the_entry_was_missed(tmp_path: Path) -> 
             assert {frozen.dns(name).header.rcode for name in names} == {RCODE.SERVFAIL}
 
 
-@pytest.mark.long
 def test_read_replica_passes_on_intentions_and_prepared_queries(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path, 2, flags=[ACL])
     leader, frozen = cluster.servers
@@ -167,7 +163,6 @@ def test_read_replica_passes_on_intentions_and_prepared_queries(tmp_path: Path) 
         assert frozen.http("GET", "/v1/query/web/execute?stale")["Nodes"] == []
 
 
-@pytest.mark.long
 def test_stale_reads_leave_the_replica_of_a_range(tmp_path: Path) -> None:
     with run_ranges(RangeCluster(tmp_path), "r/") as cluster:
         frozen = cluster.find_range_leader("r/")

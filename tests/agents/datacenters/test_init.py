@@ -86,7 +86,6 @@ def test_later_run_follows_the_cluster_or_names_the_difference(tmp_path: Path, s
     assert "is not from the CA" in init(tmp_path, first, spare)["ClusterDifferences"][0]
 
 
-@pytest.mark.long
 def test_commands_of_the_operator_work_without_the_first_servers(tmp_path: Path, start: Start) -> None:
     silent, stopped, running = (fresh_address() for _ in range(3))
     init(tmp_path, silent, stopped, running)

@@ -218,7 +218,6 @@ def test_dead_client_of_a_secondary_datacenter_is_retired(site: Site) -> None:
     assert site.list_nodes(server) == {"s2"}
 
 
-@pytest.mark.long
 def test_node_is_renamed(site: Site) -> None:
     site.init(first := fresh_address())
     server, client = site.start("s1", first).ready(), site.start("old", "client").ready()
