@@ -122,7 +122,12 @@ def recover_server(data_dir: Path) -> tuple[ServerId, RecoveredState]:
     ("end", "part"),
     [
         pytest.param(signal.SIGKILL, slice(40), id="killed-sample"),
-        *(pytest.param(signal.SIGKILL, slice(part, None, 9), id=f"killed-{part}", marks=pytest.mark.long) for part in range(9)),
+        *(
+            pytest.param(
+                signal.SIGKILL, slice(part, None, 9), id=f"killed-{part}", marks=[pytest.mark.long, pytest.mark.exhaustive]
+            )
+            for part in range(9)
+        ),
         pytest.param(signal.SIGTERM, slice(None), id="stopped", marks=pytest.mark.long),
     ],
 )

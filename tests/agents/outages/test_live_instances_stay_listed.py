@@ -43,7 +43,7 @@ def list_nodes(observer: Agent, path: str = WEB) -> set[str]:
     return {each["Node"]["Node"] for each in observer.http("GET", path)}
 
 
-@pytest.mark.parametrize("direction", split_cases(short=["both"], long=["in", "out", "rejected"]))
+@pytest.mark.parametrize("direction", split_cases(short=["both"], long=["in"], exhaustive=["out", "rejected"]))
 @pytest.mark.parametrize("where", split_cases(short=["all servers"], long=["only server", "leader", "follower", "clients"]))
 def test_blocked_gossip_port_removes_no_instance_or_lock(tmp_path: Path, where: str, direction: str) -> None:
     with run_applications(tmp_path, 1 if where == "only server" else 3) as (cluster, applications):

@@ -15,11 +15,17 @@ import pytest
 
 from tests.framework.agents import Agent, Cluster, running
 from tests.framework.waiting import until
-from tests.framework.workloads.stall_observers import DURATIONS, run_applications
+from tests.framework.workloads.stall_observers import run_applications
 
 pytestmark = pytest.mark.processes("disks", "signals")
 
 DESTINATIONS = ("stdout", "stderr", "file", "syslog", "audit")
+STALLS = [
+    *((destination, 0) for destination in DESTINATIONS),
+    pytest.param("stdout", 60, marks=pytest.mark.long),
+    *(pytest.param(destination, 60, marks=[pytest.mark.long, pytest.mark.exhaustive]) for destination in DESTINATIONS[1:]),
+]
+"""Destinations, and the seconds for `verify_stall`."""
 LAUNCHER = """
 import sys
 from discovery.__main__ import main
@@ -108,8 +114,7 @@ def victims(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Victims]:
         yield {"client": (client, witness, client_logs), "server": (server, witness, server_logs)}
 
 
-@pytest.mark.parametrize("seconds", DURATIONS)
-@pytest.mark.parametrize("destination", DESTINATIONS)
+@pytest.mark.parametrize(("destination", "seconds"), STALLS)
 @pytest.mark.parametrize("role", ["client", "server"])
 def test_stalled_destination_affects_nothing_else(victims: Victims, role: str, destination: str, seconds: float) -> None:
     agent, witness, collectors = victims[role]

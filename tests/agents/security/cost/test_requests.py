@@ -213,6 +213,7 @@ def test_selected_fields_stay_within_the_budget(target: Target, name: str, field
 
 
 @pytest.mark.long
+@pytest.mark.exhaustive
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("operation", OPERATIONS, ids=lambda operation: operation.name)
 def test_all_fields_stay_within_the_budget(target: Target, operation: Operation) -> None:

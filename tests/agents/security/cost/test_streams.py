@@ -86,7 +86,7 @@ def list_cases() -> Iterator[Any]:
         for position, example in enumerate(method.examples):
             for caller in ("none", "narrow") if position else ("none", "unknown", "narrow"):
                 name = f"{path.rpartition('/')[2]}-{example}-{caller}"
-                yield pytest.param(path, example, caller, True, id=f"{name}-all", marks=LONG)
+                yield pytest.param(path, example, caller, True, id=f"{name}-all", marks=[*LONG, pytest.mark.exhaustive])
                 # Without a token, a proxy's stream stays open only while the proxy is not registered.
                 if (caller, position) == ("narrow" if path == XDS_PATH else "none", 0) and method.main:
                     yield pytest.param(path, example, caller, False, id=name)
