@@ -82,7 +82,7 @@ def measure_memory() -> int:
 
 
 @pytest.mark.parametrize("shape", SHAPES)
-@pytest.mark.parametrize("seed", split_cases(short=[0], long=range(1, 4)))
+@pytest.mark.parametrize("seed", split_cases(short=[0], exhaustive=range(1, 4)))
 def test_peer_uses_only_the_memory_that_is_counted(shape: str, seed: int) -> None:
     rng, store, copy = random.Random(seed), StateStore(SCHEMA), StateStore(SCHEMA)
     store.apply([s.TokenCreation("a", "a", None, "secret")])

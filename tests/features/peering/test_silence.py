@@ -40,7 +40,6 @@ def test_status_and_metric_tell_the_last_contact(tmp_path: Path) -> None:
         assert "cannot be reached" in text
 
 
-@pytest.mark.long
 def test_dialer_that_has_missed_two_roots_is_told_to_use_a_new_token(tmp_path: Path) -> None:
     with run_peered(tmp_path) as (west, east):
         east.agent.kill()

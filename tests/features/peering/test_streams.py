@@ -173,7 +173,6 @@ def test_new_peering_is_establishing_for_a_moment(tmp_path: Path, back_end: Back
         east.wait_for_state("west", "ACTIVE", timeout=2)
 
 
-@pytest.mark.long
 def test_rotation_of_the_root_reaches_the_peer_with_and_without_a_stream(tmp_path: Path) -> None:
     with run_peered(tmp_path) as (west, east):
         for number, (side, other, is_down) in enumerate([(west, east, False), (east, west, False), (west, east, True)]):
@@ -198,7 +197,6 @@ def wait_for_roots(side: Side, peer: str, roots: list[str]) -> None:
     until(lambda: sorted(side.read_peering(peer).get("PeerCAPems", ())) == roots, f"the roots of {peer}")
 
 
-@pytest.mark.long
 def test_silent_peer_keeps_its_instances_and_the_time_of_the_last_contact(tmp_path: Path, back_end: BackEnd) -> None:
     with run_peered(tmp_path) as (west, east):
         west.register("api")

@@ -12,6 +12,7 @@ import pytest
 
 from discovery.replication.followers import Followers
 from tests.framework.agents import Agent, current_back_end
+from tests.framework.plugins.tiers import split_cases
 from tests.framework.virtual.agents import current_links, run_virtual_agents
 from tests.framework.waiting import until
 
@@ -40,7 +41,6 @@ def test_budget_waits_until_a_server_with_a_new_volume_has_replaced_its_old_id(s
     servers.check()
 
 
-@pytest.mark.long
 def test_needed_server_stays_ready_and_stops_only_at_its_limit_or_an_interrupt(servers: StatefulSet) -> None:
     servers.install(3)
     servers.pods[2].agent.signal(signal.SIGSTOP)
@@ -62,7 +62,6 @@ def test_needed_server_stays_ready_and_stops_only_at_its_limit_or_an_interrupt(s
     last.wait(5)
 
 
-@pytest.mark.long
 def test_needed_follower_delays_its_stop_although_it_lags(servers: StatefulSet, monkeypatch: pytest.MonkeyPatch) -> None:
     servers.install(3)
     peers = servers.client.http("GET", "/v1/operator/raft/configuration")["Servers"]
@@ -84,7 +83,6 @@ def test_servers_that_are_deleted_at_once_stop_in_turn(servers: StatefulSet, rep
     servers.check()
 
 
-@pytest.mark.long
 def test_servers_that_are_killed_at_once_keep_their_data(servers: StatefulSet) -> None:
     servers.install(3)
     for number in range(3):
@@ -146,8 +144,7 @@ def test_standbys_of_redundancy_zones_are_ready_only_while_a_voter_may_stop(serv
     servers.check()
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", split_cases(long=[0, 1], exhaustive=range(2, 6)))
 def test_generated_operations_keep_the_quorum(servers: StatefulSet, seed: int) -> None:
     rng = random.Random(seed)
     servers.install(3)

@@ -11,6 +11,7 @@ from dnslib import QTYPE, RCODE
 
 from tests.framework import command_line
 from tests.framework.agents import HTTP_PORT, Agent, current_back_end, run_agent
+from tests.framework.plugins.tiers import split_cases
 from tests.framework.waiting import until
 
 _ROOT = "root-secret"
@@ -145,7 +146,7 @@ def generate_name(rng: random.Random, queries: list[str]) -> str:
     return rng.choice([str.lower, str.lower, str.upper, str.title])(name)
 
 
-@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 40))])
+@pytest.mark.parametrize("seed", split_cases(short=[0, 1], exhaustive=range(2, 40)))
 def test_status_agrees_with_dns(site: Site, seed: int) -> None:
     print(f"seed {seed}")
     rng = random.Random(seed)

@@ -14,6 +14,7 @@ import pytest
 from discovery.model.rpc.requests import BootstrapReply, BootstrapRequest
 from discovery.replication.bootstrap import Bootstrap
 from tests.framework.agents import SEEDS, BackEnd
+from tests.framework.plugins.tiers import split_cases
 from tests.framework.ports import free_port
 from tests.framework.virtual.agents import current_links, run_virtual_agents
 from tests.framework.waiting import until
@@ -270,8 +271,7 @@ class History:
         return ""
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("number", range(6))
+@pytest.mark.parametrize("number", split_cases(long=[0, 1], exhaustive=range(2, 6)))
 def test_generated_histories_never_replace_a_reachable_cluster(
     tmp_path: Path, back_end: BackEnd, request: pytest.FixtureRequest, number: int
 ) -> None:

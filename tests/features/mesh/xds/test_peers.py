@@ -194,7 +194,6 @@ def test_redirect_and_upstream_to_one_import_keep_their_own_settings(sites: list
     assert not proxy.has(f"~{name}.typed_extension_protocol_options")
 
 
-@LONG
 def test_chains_and_queries_lead_to_a_peer(sites: list[Site]) -> None:
     west, east = sites
     for name in ("api", "db", "cache"):
@@ -213,7 +212,6 @@ def test_chains_and_queries_lead_to_a_peer(sites: list[Site]) -> None:
     assert "no peering with the name unknown" in east.server.agent.log()
 
 
-@LONG
 def test_export_reaches_the_local_targets_of_its_chain_and_no_imports(sites: list[Site]) -> None:
     west, east = sites
     register_sidecar(east.server, "api", "api")
@@ -230,7 +228,6 @@ def test_export_reaches_the_local_targets_of_its_chain_and_no_imports(sites: lis
     assert all(line.startswith("api.default.default.west.external") for line in gateway.received if "198.51.100.2" in line)
 
 
-@LONG
 def test_gateway_serves_http_only_with_mesh_write_and_only_readable_services(sites: list[Site]) -> None:
     west, _ = sites
     for name in ("api", "db", "hidden"):

@@ -112,7 +112,12 @@ def check_each_loss(original: Path, root: Path, files: list[str], part: slice) -
     ("end", "part"),
     [
         pytest.param(signal.SIGKILL, slice(30), id="killed-sample"),
-        *(pytest.param(signal.SIGKILL, slice(part, None, 4), id=f"killed-{part}", marks=pytest.mark.long) for part in range(4)),
+        *(
+            pytest.param(
+                signal.SIGKILL, slice(part, None, 4), id=f"killed-{part}", marks=[pytest.mark.long, pytest.mark.exhaustive]
+            )
+            for part in range(4)
+        ),
         pytest.param(signal.SIGTERM, slice(None), id="stopped", marks=pytest.mark.long),
     ],
 )
@@ -122,7 +127,6 @@ def test_replica_runs_only_with_its_whole_log_and_its_vote(tmp_path: Path, end: 
     check_each_loss(original, tmp_path / "copy", list_files(original), part)
 
 
-@pytest.mark.long
 def test_founder_that_was_never_restarted_does_not_continue_alone(tmp_path: Path) -> None:
     with run_ranges(RangeCluster(tmp_path), PREFIX) as cluster:
         write_values(cluster.servers[0])

@@ -199,7 +199,6 @@ def test_replica_that_differs_is_reported_and_repaired(tmp_path: Path, back_end:
         assert client.get(PREFIX + "key") == b"right"
 
 
-@pytest.mark.long
 def test_repair_of_the_main_state_leaves_the_replicas_their_votes(tmp_path: Path) -> None:
     with run_ranges(create_cluster(tmp_path), PREFIX) as cluster:
         leader, damaged = cluster.leader(), cluster.followers()[0]
@@ -212,7 +211,6 @@ def test_repair_of_the_main_state_leaves_the_replicas_their_votes(tmp_path: Path
         assert "this replica does not vote" not in damaged.log()
 
 
-@pytest.mark.long
 def test_replicas_without_a_majority_are_not_repaired(tmp_path: Path) -> None:
     with run_ranges(create_cluster(tmp_path), PREFIX) as cluster:
         leader, (second, third) = cluster.leader(), cluster.followers()
@@ -290,7 +288,6 @@ def test_range_with_damage_to_each_replica_is_recovered_without_a_loss(tmp_path:
         cluster.wait_until_healthy(PREFIX)
 
 
-@pytest.mark.long
 def test_replicas_whose_logs_have_lost_their_ids_are_recovered(tmp_path: Path) -> None:
     with run_ranges(create_cluster(tmp_path), PREFIX) as cluster:
         servers = cluster.servers
@@ -309,7 +306,6 @@ def test_replicas_whose_logs_have_lost_their_ids_are_recovered(tmp_path: Path) -
         assert read_values(servers[0]) == VALUES
 
 
-@pytest.mark.long
 def test_plan_names_the_entries_of_a_range_that_have_no_intact_copy(tmp_path: Path) -> None:
     with run_ranges(create_cluster(tmp_path), PREFIX) as cluster:
         servers, (first, second, third) = cluster.servers, VALUES

@@ -162,7 +162,7 @@ def perform(cluster: RecordedCluster, second: float, action: Callable[..., objec
     cluster.record()
 
 
-@pytest.mark.parametrize("seed", split_cases(short=[0], long=range(1, 20)))
+@pytest.mark.parametrize("seed", split_cases(short=[0], long=range(1, 4), exhaustive=range(4, 20)))
 def test_periods_equal_the_model(cluster: RecordedCluster, seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Odd seeds set the clock back, and even ones let rows expire."""
     monkeypatch.setattr(failures, "_MIN_REMOVED_ROWS", 20)
