@@ -27,8 +27,7 @@ from tests.framework.waiting import until
 from benchmarks.support.measuring import read_cpu_seconds
 from discovery.features.mesh.commands.connect_proxy import PROXY
 
-SETTINGS = """connect { enabled = true } performance { raft_multiplier = 1 }
-    limits { http_max_conns_per_client = 5000 grpc_max_conns_per_client = 5000 }"""
+SETTINGS = "connect { enabled = true } performance { raft_multiplier = 1 } limits { http_max_conns_per_client = 5000 }"
 ROUNDS = 3
 LOAD_SECONDS = 2
 DENIALS = 10
