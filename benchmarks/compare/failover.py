@@ -24,6 +24,7 @@ from tests.framework.waiting import until
 
 from .comparison import Run, add_steps, compare, create_parser
 from .servers import Servers, time_until
+from .varied_load import harden
 
 PAUSE_SECONDS, ATTEMPT_SECONDS = 5.0, 0.1
 DROP_TABLE = 7
@@ -103,7 +104,7 @@ FAILURES: dict[str, Failure] = {"killed": killed, "unreachable": unreachable}
 
 
 def measure(run: Run) -> None:
-    with Servers(run.system, run.program, run.folder) as servers:
+    with Servers(run.system, run.program, run.folder, settings=harden(run) if run.options.hardened else "") as servers:
         servers.start()
         wait_until_healthy(servers)
         for name, fail in FAILURES.items():
@@ -119,6 +120,7 @@ def main() -> None:
     parser = create_parser(__doc__)
     add_steps(parser, (*FAILURES, "paused"))
     parser.add_argument("--trials", type=int, default=20, help="Number of failures of each kind in a round.")
+    parser.add_argument("--hardened", action="store_true", help="The settings that `discovery init` writes.")
     options = parser.parse_args()
     create_network()
     compare(options, measure)
