@@ -65,6 +65,8 @@ def fill_caches(store: StateStore, names: list[str]) -> None:
 
 @contextmanager
 def trace_memory() -> Iterator[None]:
+    # Otherwise, each measurement would visit the objects of all collected tests.
+    gc.freeze()
     gc.collect()
     gc.disable()
     tracemalloc.start()
@@ -73,6 +75,7 @@ def trace_memory() -> Iterator[None]:
     finally:
         tracemalloc.stop()
         gc.enable()
+        gc.unfreeze()
 
 
 def measure_memory() -> int:
