@@ -63,10 +63,16 @@ def fill_caches(store: StateStore, names: list[str]) -> None:
         reads.check_service_nodes(name)
 
 
+@pytest.fixture(autouse=True)
+def frozen_heap() -> Iterator[None]:
+    """Keep each measurement from visiting the objects of all collected tests."""
+    gc.freeze()
+    yield
+    gc.unfreeze()
+
+
 @contextmanager
 def trace_memory() -> Iterator[None]:
-    # Otherwise, each measurement would visit the objects of all collected tests.
-    gc.freeze()
     gc.collect()
     gc.disable()
     tracemalloc.start()
@@ -75,7 +81,6 @@ def trace_memory() -> Iterator[None]:
     finally:
         tracemalloc.stop()
         gc.enable()
-        gc.unfreeze()
 
 
 def measure_memory() -> int:
