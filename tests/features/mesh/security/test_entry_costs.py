@@ -101,7 +101,7 @@ def test_entries_are_refused_or_cause_limited_work(tmp_path: Path, shape: str, l
 def test_stored_entries_above_a_limit_cause_limited_work(tmp_path: Path, shape: str) -> None:
     with run_agent(tmp_path, "s1", "-dev") as agent, without_limits():
         write(agent, HTTP)
-        # The API repeats `Meta` for each source. No version of Consul or of our servers has stored more than 64 keys in it.
+        # The API repeats `Meta` for each source. Its limit has always been 64 keys, so 100 is more than a real store can have.
         for each in SHAPES[shape](3000, 100 if shape == "sources x meta" else 3000):
             with within_budget():
                 request(agent, "PUT", "config", each)
