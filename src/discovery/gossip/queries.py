@@ -105,7 +105,7 @@ class Queries:
             raise ValueError(f"query exceeds limit of {_SIZE_LIMIT_BYTES} bytes")
         key = (query.l_time, query.id)
         self._pending[key] = _PendingQuery(self._context.alive_count(), on_finished=on_finished)
-        self._timers.call_at(now + timeout, lambda _: self._finish(key))
+        self._timers.call_later(timeout, lambda _: self._finish(key), now)
         self.receive_query(query, message, now)
 
     def send_key_query(

@@ -279,8 +279,8 @@ class Serf:
         """Start as the only member of a new cluster."""
         self.on_node_joined(self.swim.local_node, now)
         self.swim.start(now)
-        self._timers.call_at(now + _REAP_INTERVAL, self._reap)
-        self._timers.call_at(now + _RECONNECT_INTERVAL, self._reconnect)
+        self._timers.call_later(_REAP_INTERVAL, self._reap, now)
+        self._timers.call_later(_RECONNECT_INTERVAL, self._reconnect, now)
 
     # --- Interface for the caller ---
 
@@ -462,16 +462,16 @@ class Serf:
             return
         next_step = _run_once(self._leave_memberlist)
         self._intent_queue.add(serf_messages.encode(intent), now, on_finished=next_step)
-        self._timers.call_at(now + _BROADCAST_TIMEOUT, next_step)
+        self._timers.call_later(_BROADCAST_TIMEOUT, next_step, now)
 
     def _leave_memberlist(self, now: float) -> None:
         alone = not self.swim.members.has_live_peers()
         next_step = _run_once(self._wait_for_propagation if not alone else self._finish_leave)
         self.swim.leave(next_step, now)
-        self._timers.call_at(now + _BROADCAST_TIMEOUT, next_step)
+        self._timers.call_later(_BROADCAST_TIMEOUT, next_step, now)
 
     def _wait_for_propagation(self, now: float) -> None:
-        self._timers.call_at(now + self._options.leave_propagate_delay, self._finish_leave)
+        self._timers.call_later(self._options.leave_propagate_delay, self._finish_leave, now)
 
     def _finish_leave(self, now: float) -> None:
         self.has_left = True
@@ -556,7 +556,7 @@ class Serf:
     def _deny_leave(self, now: float) -> None:
         """Broadcast a join intent to show that this node has not left. At most one is sent per `_DENIAL_INTERVAL`."""
         if self._denial is None:
-            self._denial = self._timers.call_at(max(now, self._next_denial_at), self._send_denial)
+            self._denial = self._timers.call_later(self._next_denial_at - now, self._send_denial, now)
 
     def _send_denial(self, now: float) -> None:
         self._denial = None
@@ -736,7 +736,7 @@ class Serf:
         """Remove a member from the member list. If it is still leaving, first give it time to finish its leave."""
         if member.status is MemberStatus.LEAVING:
             delay = _BROADCAST_TIMEOUT + self._options.leave_propagate_delay
-            self._timers.call_at(now + delay, lambda later: self._erase_unless_alive(member, later))
+            self._timers.call_later(delay, lambda later: self._erase_unless_alive(member, later), now)
         else:
             self._erase_unless_alive(member, now)
 
@@ -942,7 +942,7 @@ class Serf:
         return advertised if advertised > 0 else self._options.reconnect_timeout
 
     def _reap(self, now: float) -> None:
-        self._timers.call_at(now + _REAP_INTERVAL, self._reap)
+        self._timers.call_later(_REAP_INTERVAL, self._reap, now)
         for member in list(self._members.values()):
             if member.name != self._options.name and now - member.left_at > self._find_lifetime(member):
                 self._erase(member)
@@ -980,7 +980,7 @@ class Serf:
 
     def _reconnect(self, now: float) -> None:
         """Try to reconnect to one failed member. The probability grows with the share of failed members."""
-        self._timers.call_at(now + _RECONNECT_INTERVAL, self._reconnect)
+        self._timers.call_later(_RECONNECT_INTERVAL, self._reconnect, now)
         failed = [member for member in self._members.values() if member.status is MemberStatus.FAILED]
         if failed and self._rng.random() <= len(failed) / max(self.alive_count(), 1):
             member = self._rng.choice(failed)

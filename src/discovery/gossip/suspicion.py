@@ -55,8 +55,9 @@ class Suspicion:
     def deadline(self) -> float:
         return self._started_at + self._timeout()
 
-    def postpone(self, seconds: float) -> None:
-        self._started_at += seconds
+    def postpone(self, seconds: float, now: float) -> None:
+        """Exclude the last `seconds` from the time that the suspect has had."""
+        self._started_at = min(self._started_at + seconds, now)
 
     def confirm(self, from_node: str) -> bool:
         """Count a confirmation. Return whether it is new and still reduces the timeout."""

@@ -18,7 +18,7 @@ new message on to random nodes, a limited number of times.
 
 A itself may be the slow node. So each node has a score for its *local health*, which gets worse when it misses nacks or has to
 refute a suspicion. Poor local health extends its probe interval. If a tick is late, this process was stalled and received
-nothing, so missing acks prove nothing. All deadlines are then postponed by the delay, and local health gets worse by one.
+nothing, so missing acks prove nothing. Earlier timers are then postponed by the delay, and local health gets worse by one.
 
 Gossip uses the free space of other packets, and has its own packets each `gossip_interval`. Messages that gossip has missed are
 repaired by a *push/pull*, in which two nodes exchange their state over TCP. A join exchanges the full state. "Dead" in a
@@ -386,12 +386,9 @@ class Swim:
     def start(self, now: float) -> None:
         """Start probes, gossip and push/pulls. Random delays spread the load of nodes that start together."""
         self._broadcast_alive(now)
-        self._call_later(self._rng.random() * self._timing.gossip_interval, self._gossip, now)
-        self._schedule_probe(now + self._rng.random() * self._timing.probe_interval)
-        self._call_later(self._rng.random() * self._timing.push_pull_interval, self._start_push_pull, now)
-
-    def _call_later(self, delay: float, action: Callable[[float], None], now: float) -> Timer:
-        return self._timers.call_at(now + delay, action)
+        self._timers.call_later(self._rng.random() * self._timing.gossip_interval, self._gossip, now)
+        self._schedule_probe(self._rng.random() * self._timing.probe_interval, now)
+        self._timers.call_later(self._rng.random() * self._timing.push_pull_interval, self._start_push_pull, now)
 
     # --- Interface for the caller ---
 
@@ -402,16 +399,17 @@ class Swim:
         """Run all due timers. Call this even if the deadline has long passed, but pass in the waiting packets first."""
         delay = now - self._timers.next_deadline()
         if delay > self._timing.probe_timeout / 2:
-            self._compensate_for_stall(delay)
+            self._compensate_for_stall(delay, now)
         self._timers.run_due(now)
 
-    def _compensate_for_stall(self, seconds: float) -> None:
+    def _compensate_for_stall(self, seconds: float, now: float) -> None:
         self.counters["stalls"] += 1
         self.awareness.add(1)
-        self._timers.postpone(seconds)
+        self._timers.postpone(seconds, now)
         for node in self.members:
             if node.suspicion is not None:
-                node.suspicion.postpone(seconds)
+                node.suspicion.postpone(seconds, now)
+                self._schedule_suspicion_timeout(node, node.suspicion, now)
 
     def take_packets(self) -> list[Packet]:
         packets = self._packets
@@ -592,7 +590,7 @@ class Swim:
         self._broadcast(self.local_node.name, self.local_node.to_alive_message(), now)
 
     def _gossip(self, now: float) -> None:
-        next_round = self._call_later(self._timing.gossip_interval, self._gossip, now)
+        next_round = self._timers.call_later(self._timing.gossip_interval, self._gossip, now)
         if not len(self._queue) and not self._delegate.has_broadcasts():
             # An idle agent must not wake up five times a second only to find empty queues.
             next_round.cancel()
@@ -608,7 +606,7 @@ class Swim:
     def _resume_gossip(self, now: float) -> None:
         """Resume periodic gossip if it was paused. The rounds keep the schedule that they had before the pause."""
         if self._gossip_phase is not None:
-            self._call_later((self._gossip_phase - now) % self._timing.gossip_interval, self._gossip, now)
+            self._timers.call_later((self._gossip_phase - now) % self._timing.gossip_interval, self._gossip, now)
             self._gossip_phase = None
 
     def _is_gossip_target(self, now: float, node: Node) -> bool:
@@ -621,15 +619,15 @@ class Swim:
     def _probe_next(self, now: float) -> None:
         node = self.members.next_probe_target(now, self._timing.gossip_to_the_dead_time)
         if node is None or any(probe.node is node for probe in self._probes.values()):
-            self._schedule_probe(now + self._current_probe_interval(now))
+            self._schedule_probe(self._current_probe_interval(now), now)
             return
         duration = max(self.awareness.scale(self._timing.probe_interval), _MIN_PROBE_ROUND_TRIPS * node.round_trip)
         probe = _Probe(node, self._next_seq_no(), now, duration)
         self._probes[probe.seq_no] = probe
         self.counters["degraded probes"] += self.awareness.score > 0
         probe.timers = [
-            self._call_later(self._timing.probe_timeout, partial(self._send_indirect_pings, probe), now),
-            self._call_later(duration, partial(self._on_probe_timeout, probe), now),
+            self._timers.call_later(self._timing.probe_timeout, partial(self._send_indirect_pings, probe), now),
+            self._timers.call_later(duration, partial(self._on_probe_timeout, probe), now),
         ]
         self._send_probe(probe, now)
 
@@ -666,7 +664,7 @@ class Swim:
             self._ping_over_tcp(probe, now)
         if self._is_probing_fast(now) and len(self._probes) < _MAX_CONCURRENT_PROBES:
             probe.has_successor = True
-            self._schedule_probe(now)
+            self._schedule_probe(0, now)
 
     def _can_relay(self, target: Node, node: Node) -> bool:
         return node is not self.local_node and node is not target and node.state is NodeState.ALIVE
@@ -703,10 +701,10 @@ class Swim:
         self._probe_durations.append(now - probe.sent_at)
         self.awareness.add(awareness_delta)
         if not probe.has_successor:
-            self._schedule_probe(max(now, probe.sent_at + self._current_probe_interval(now)))
+            self._schedule_probe(probe.sent_at + self._current_probe_interval(now) - now, now)
 
-    def _schedule_probe(self, when: float) -> None:
-        self._next_probe = self._timers.call_at(when, self._probe_next)
+    def _schedule_probe(self, delay: float, now: float) -> None:
+        self._next_probe = self._timers.call_later(delay, self._probe_next, now)
 
     def _is_probing_fast(self, now: float) -> bool:
         """Return whether this node probes faster than usual.
@@ -724,7 +722,7 @@ class Swim:
         interval = self._current_probe_interval(now)
         if next_probe is not None and next_probe.action is not None and next_probe.when > now + interval:
             next_probe.cancel()
-            self._schedule_probe(now + self._rng.random() * interval)
+            self._schedule_probe(self._rng.random() * interval, now)
 
     # --- Received packets ---
 
@@ -773,10 +771,10 @@ class Swim:
         self._rebroadcast_dead(request.node, target, now)
         seq_no = self._next_seq_no()
         timeout = self._timing.probe_timeout
-        timers = [self._call_later(timeout, partial(self._expire_relayed_ping, seq_no), now)]
+        timers = [self._timers.call_later(timeout, partial(self._expire_relayed_ping, seq_no), now)]
         if request.nack:
             nack = partial(self._send, Nack(request.seq_no), requester)
-            timers.append(self._call_later(timeout * _NACK_DELAY_FRACTION, nack, now))
+            timers.append(self._timers.call_later(timeout * _NACK_DELAY_FRACTION, nack, now))
 
         def forward_ack(when: float) -> None:
             for timer in timers:
@@ -898,8 +896,8 @@ class Swim:
             self._apply_alive(node, alive, address, now)
 
         for number in range(_ADDRESS_PINGS):
-            self._call_later(number * wait_seconds / (2 * _ADDRESS_PINGS), send_pings, now)
-        self._call_later(wait_seconds, decide, now)
+            self._timers.call_later(number * wait_seconds / (2 * _ADDRESS_PINGS), send_pings, now)
+        self._timers.call_later(wait_seconds, decide, now)
 
     def _can_reclaim_name(self, node: Node, alive: Alive, now: float) -> bool:
         """Return whether another address may take over the name of a node."""
@@ -944,7 +942,7 @@ class Swim:
             self._start_suspicion(node, suspect, now)
         elif decision is Decision.CONFIRM and node.suspicion is not None and node.suspicion.confirm(suspect.from_):
             self._broadcast(node.name, suspect, now)
-            self._schedule_suspicion_timeout(node, node.suspicion)
+            self._schedule_suspicion_timeout(node, node.suspicion, now)
 
     def _start_suspicion(self, node: Node, suspect: Suspect, now: float) -> None:
         node.incarnation = suspect.incarnation
@@ -961,13 +959,13 @@ class Swim:
             shortest * self._timing.suspicion_max_timeout_mult,
             now,
         )
-        self._schedule_suspicion_timeout(node, node.suspicion)
+        self._schedule_suspicion_timeout(node, node.suspicion, now)
         self._probe_faster(now)
 
-    def _schedule_suspicion_timeout(self, node: Node, suspicion: Suspicion) -> None:
+    def _schedule_suspicion_timeout(self, node: Node, suspicion: Suspicion, now: float) -> None:
         if node.suspicion_timer is not None:
             node.suspicion_timer.cancel()
-        node.suspicion_timer = self._timers.call_at(suspicion.deadline, partial(self._on_suspicion_timeout, node))
+        node.suspicion_timer = self._timers.call_later(suspicion.deadline - now, partial(self._on_suspicion_timeout, node), now)
 
     def _on_suspicion_timeout(self, node: Node, now: float) -> None:
         self._handle_dead(Dead(node.incarnation, node.name, self.local_node.name), now)
@@ -1034,7 +1032,7 @@ class Swim:
     # --- Push/pull ---
 
     def _start_push_pull(self, now: float) -> None:
-        self._call_later(self._timing.push_pull_interval, self._start_push_pull, now)
+        self._timers.call_later(self._timing.push_pull_interval, self._start_push_pull, now)
         for node in self.members.sample(1, self._is_live_peer):
             on_response = partial(self._merge_response, False, False)
             self._streams.append(self._open_push_pull(node.address, self._encode_recent_state(now), on_response))
@@ -1099,7 +1097,7 @@ class Swim:
                     raise StreamError(text)
                 # The other members accept this node only after the previous holder has been absent for long enough.
                 for wait_seconds in (self._timing.refutation_time, self._timing.dead_node_reclaim_time + 1):
-                    self._call_later(wait_seconds, self._broadcast_alive, now)
+                    self._timers.call_later(wait_seconds, self._broadcast_alive, now)
 
     def _merge(self, remote: PushPull, now: float, *, join: bool, skip_events: bool = False) -> None:
         """Merge the state of another node. Raises `StreamError` before any change if the clusters may not merge."""

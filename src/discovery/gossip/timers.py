@@ -17,6 +17,8 @@ class Timer(msgspec.Struct, order=True):
     _order: int
     """Unique number that orders timers with the same deadline, so that sorting never has to compare their `action`."""
     action: Action | None
+    delay: float
+    """Seconds for which the timer was set."""
 
     def cancel(self) -> None:
         self.action = None
@@ -29,9 +31,11 @@ class Timers:
         self._heap: list[Timer] = []
         self._sequence = 0
 
-    def call_at(self, when: float, action: Action) -> Timer:
+    def call_later(self, delay: float, action: Action, now: float) -> Timer:
+        """Run `action` after `delay` seconds. A negative delay counts as 0, so that only a stall makes a timer overdue."""
+        delay = max(0.0, delay)
         self._sequence += 1
-        timer = Timer(when, self._sequence, action)
+        timer = Timer(now + delay, self._sequence, action, delay)
         heapq.heappush(self._heap, timer)
         return timer
 
@@ -41,10 +45,15 @@ class Timers:
             heapq.heappop(self._heap)
         return self._heap[0].when if self._heap else math.inf
 
-    def postpone(self, seconds: float) -> None:
-        """Move all deadlines, as if the clock had stopped for this time."""
+    def postpone(self, seconds: float, now: float) -> None:
+        """Move the deadlines as if the clock had stopped for the last `seconds`.
+
+        No timer gets more than its full delay. The packets that were queued during a stall are processed first, and the timers
+        that they set have lost no time.
+        """
         for timer in self._heap:
-            timer.when += seconds
+            timer.when = min(timer.when + seconds, now + timer.delay)
+        heapq.heapify(self._heap)
 
     def run_due(self, now: float) -> None:
         while self.next_deadline() <= now:

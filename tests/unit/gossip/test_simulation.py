@@ -158,6 +158,20 @@ def test_stalled_process_declares_no_member_dead(seed: int, seconds: float) -> N
     assert have_converged(peers, peers)
 
 
+@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize("seconds", [7.0, 60.0, 600.0])
+def test_gossip_resumes_right_after_a_stall(seed: int, seconds: float) -> None:
+    pool = SimulatedPool(seed)
+    stalled, *others = pool.start_cluster(4)
+    pool.run(30)
+    pool.stall(stalled, seconds)
+    pool.run(seconds + 2)
+    stalled.core.send_user_event("deploy", b"", False, pool.now)
+    pool.process_output(stalled)
+    pool.run(2 * LAN.gossip_interval)
+    assert all(any(isinstance(event, UserEvent) for _, event in peer.events) for peer in others)
+
+
 def test_crash_during_stall_is_detected() -> None:
     pool = SimulatedPool(4)
     peers = pool.start_cluster(8)

@@ -52,5 +52,5 @@ def test_awareness_score_stays_within_limits() -> None:
 
 def test_postponed_suspicion_has_later_deadline() -> None:
     suspicion = Suspicion("a", 0, 4.0, 24.0, 0.0)
-    suspicion.postpone(5.0)
+    suspicion.postpone(5.0, 6.0)
     assert suspicion.deadline == 9.0

@@ -401,6 +401,38 @@ def test_late_tick_postpones_all_deadlines() -> None:
     assert rig.state("n2") is NodeState.SUSPECT
 
 
+def test_stall_does_not_extend_a_suspicion_that_starts_after_it() -> None:
+    rig = Rig()
+    rig.receive(alive("n2"))
+    rig.now += 500
+    rig.receive(Suspect(1, "n2", "n3"))
+    rig.run(3.9)
+    assert rig.state("n2") is NodeState.SUSPECT
+    rig.run(0.2)
+    assert rig.state("n2") is NodeState.DEAD
+
+
+def test_suspicion_that_is_confirmed_during_a_stall_keeps_its_remaining_time() -> None:
+    rig = Rig()
+    rig.receive(*(alive(f"n{number}") for number in range(2, 8)), Suspect(1, "n2", "n3"))
+    rig.now += 500
+    rig.receive(Suspect(1, "n2", "n4"), Suspect(1, "n2", "n5"))
+    rig.run(3.5)
+    assert rig.state("n2") is NodeState.SUSPECT
+    rig.run(1)
+    assert rig.state("n2") is NodeState.DEAD
+
+
+def test_confirmation_that_moves_a_deadline_into_the_past_is_not_a_stall() -> None:
+    rig = Rig(timing=replace(QUIET, suspicion_max_timeout_mult=100))
+    rig.receive(*(alive(f"n{number}") for number in range(2, 8)), Suspect(1, "n2", "n3"))
+    rig.run(10)
+    rig.receive(Suspect(1, "n2", "n4"), Suspect(1, "n2", "n5"))
+    rig.run(0)
+    assert rig.state("n2") is NodeState.DEAD
+    assert rig.swim.counters["stalls"] == 0
+
+
 # --- Push/pull ---
 
 
@@ -629,10 +661,10 @@ def test_ip_addresses_round_trip() -> None:
 def test_timers_run_once_in_order() -> None:
     timers, ran = Timers(), []
     for when in (3.0, 1.0, 2.0):
-        timers.call_at(when, lambda now, when=when: ran.append((when, now)))  # type: ignore[misc]
-    timers.call_at(1.5, lambda now: ran.append((1.5, now))).cancel()
+        timers.call_later(when, lambda now, when=when: ran.append((when, now)), 0.0)  # type: ignore[misc]
+    timers.call_later(1.5, lambda now: ran.append((1.5, now)), 0.0).cancel()
     timers.run_due(2.5)
-    timers.postpone(10)
+    timers.postpone(10, 12.5)
     assert timers.next_deadline() == 13.0
     timers.run_due(13.0)
     assert ran == [(1.0, 2.5), (2.0, 2.5), (3.0, 13.0)]
