@@ -133,6 +133,7 @@ class Raft:
         self._log = build_log(snapshot, entries, options.recent_bytes)
         self._persistence = Persistence(self._log, hard_state)
         self._leader: Leader | None = None
+        self._earlier_quorum_contact = -math.inf
         self._votes: dict[ServerId, bool] = {}
         self._timer = ElectionTimer(self._timings, rng, now=now, last_contact=self._initial_leader_contact())
         self._installing: SnapshotMeta | None = None
@@ -230,6 +231,11 @@ class Raft:
     def leader_contact(self) -> float:
         """Time of a follower's last contact with a leader."""
         return self._timer.last_contact
+
+    @property
+    def quorum_contact(self) -> float:
+        """Last time at which a majority confirmed this server as the leader, in any term. Minus infinity if it never did."""
+        return max(self._earlier_quorum_contact, self._leader.quorum_contact if self._leader is not None else -math.inf)
 
     @property
     def progress(self) -> dict[ServerId, Progress]:
@@ -619,6 +625,7 @@ class Raft:
         if self._leader is not None:
             self._reads_released += self._leader.take_released_reads()
             self._reads_failed += self._leader.unconfirmed_reads()
+            self._earlier_quorum_contact = self.quorum_contact
             self._leader = None
 
     def _maybe_step_down(self) -> None:

@@ -147,6 +147,11 @@ class Leader:
             return False
         return now < self._rounds.lease_start + self._timings.lease_timeout or self._is_only_voter()
 
+    @property
+    def quorum_contact(self) -> float:
+        """Send time of the newest heartbeat round that a majority has confirmed, or minus infinity."""
+        return self._rounds.lease_start
+
     def deadline(self) -> float:
         return min(self._heartbeat_due, self._transfer_deadline, self._commit_notice_due)
 

@@ -129,7 +129,9 @@ class Freshness:
         if self._raft.role is Role.LEADER and not self._is_stopped:
             return 0.0
         failed_seconds = self._clock.monotonic() - self._failed_at if self._failed_at is not None else 0.0
-        return max(self._space.full_seconds, self._writer.hanging_seconds, failed_seconds, self.measure_silence())
+        # A former leader received no message from a leader during its term, but its state was current until it lost quorum.
+        isolated_seconds = min(self.measure_silence(), self._clock.monotonic() - self._raft.quorum_contact)
+        return max(self._space.full_seconds, self._writer.hanging_seconds, failed_seconds, isolated_seconds)
 
     def measure_silence(self) -> float:
         """Return the seconds since the last message from the leader, or since the start. 0 on the leader itself."""

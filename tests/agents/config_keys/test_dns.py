@@ -133,3 +133,15 @@ def test_server_without_a_leader_answers_only_if_stale_data_is_allowed(tmp_path:
                 assert follower.dns("s1.node.consul").rr
             else:
                 until(lambda: follower.dns("s1.node.consul").header.rcode == RCODE.SERVFAIL, f"SERVFAIL with {setting}")
+
+
+def test_former_leader_counts_staleness_from_the_loss_of_quorum(tmp_path: Path) -> None:
+    with running(Cluster(tmp_path, 2, flags=['-hcl=dns_config { max_stale = "15s" }'])) as cluster:
+        leader, (follower,) = cluster.leader(), cluster.followers()
+        now = current_back_end().now
+        long_term_at = now() + 16
+        until(lambda: now() > long_term_at, "the term to exceed max_stale")
+        follower.kill()
+        until(lambda: "cluster leadership lost" in leader.log(), "the leader to step down")
+        assert leader.dns("s1.node.consul").rr
+        until(lambda: leader.dns("s1.node.consul").header.rcode == RCODE.SERVFAIL, "the data to exceed max_stale")

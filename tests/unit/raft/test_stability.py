@@ -72,6 +72,18 @@ def test_isolated_leader_steps_down_after_the_lease_timeout() -> None:
     assert (core.role, core.leader_id) == (Role.FOLLOWER, None)
 
 
+@pytest.mark.parametrize("paused_seconds", [0, 600])
+def test_former_leader_remembers_its_last_confirmed_heartbeat(paused_seconds: float) -> None:
+    core = as_leader(raft())
+    beat_until(core, 5.0, S2)
+    confirmed_at = core.quorum_contact
+    assert confirmed_at == pytest.approx(5.0, abs=0.2)
+    core.tick(5.1 + paused_seconds)
+    beat_until(core, 10.0 + paused_seconds)
+    assert core.role is not Role.LEADER
+    assert core.quorum_contact == confirmed_at
+
+
 def test_reads_do_not_delay_the_quorum_check() -> None:
     """The heartbeat rounds started by reads must not postpone the check."""
     core = as_leader(raft())
