@@ -61,11 +61,15 @@ class Recovery:
         if isinstance(reply, PreparedQueryExecuteResponse) or request.filter:
             # The server has already removed the failed instances from this reply.
             name = reply.service if isinstance(reply, PreparedQueryExecuteResponse) else request.service_name
-            reply = await self._read(ServiceSpecificRequest(service_name=name, token=request.token, connect=request.connect))
-            # A prepared query may have its own token, which sees more. A node may also have returned between the two reads.
-            return not reply.nodes or any(
+            local = await self._read(ServiceSpecificRequest(service_name=name, token=request.token, connect=request.connect))
+            if not local.nodes:
+                # A prepared query may have its own token, which sees more. So trust only instances from another cluster.
+                is_remote = isinstance(reply, PreparedQueryExecuteResponse) and reply.datacenter != self._datacenter
+                return not (is_remote and reply.nodes)
+            # Passing checks count too, because a node may have returned between the two reads.
+            return any(
                 check.check_id == SERF_CHECK_ID and check.modify_index > max(self._trusted_index, check.create_index)
-                for instance in reply.nodes
+                for instance in local.nodes
                 for check in instance.checks or ()
             )
         return any(
