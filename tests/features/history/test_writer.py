@@ -135,6 +135,16 @@ def test_large_values_stay_within_the_size_and_displace_no_checks(file: File) ->
     assert file.select("reason, tables FROM gaps") == [("overwritten", "kv")]
 
 
+@pytest.mark.parametrize("loss", [None, r.Reason.KEYS_MOVED, r.Reason.NO_SERVERS])
+def test_missing_version_counts_as_overwritten_only_without_another_cause(file: File, loss: r.Reason | None) -> None:
+    file.put("key", b"1")
+    gap = r.Gap(start_time=file.now, end_time=file.now + r.SECOND, reason=loss, tables=(r.KV,)) if loss else None
+    recreated = r.KeyRow(state_index=3, action=r.CREATED, key="key", value=b"2")
+    file.writer.add_keys([recreated], replace(file.advance(), gap=gap))
+    assert file.select("reason FROM gaps") == [(loss or r.Reason.OVERWRITTEN,)]
+    assert file.select("previous_index FROM kv WHERE state_index = 3") == [(None,)]
+
+
 def test_busy_key_displaces_no_versions_of_others(file: File) -> None:
     file.start(max_bytes=16 * MIB)
     for value in (b"1", b"2", b"3", b"4"):

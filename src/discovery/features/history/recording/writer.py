@@ -243,7 +243,8 @@ class Writer:
         with self._transaction():
             self._insert(self._clock.stamp(versions, progress.now))
             self._advance(KEY_TABLES, progress, part)
-            if has_skipped and start is not None:
+            # If the reply has its own gap, that gap covers the same period and names the real cause.
+            if has_skipped and start is not None and progress.gap is None:
                 gap = _describe_key_gap(start, progress.now, r.Reason.OVERWRITTEN)
                 # Log only new gaps. A busy key keeps extending the same gap, and would otherwise flood the log.
                 if self._store_gap(gap):
