@@ -97,6 +97,9 @@ class Datacenters(Operators):
         """Origins that the data of each datacenter may have."""
         self.empty: set[str] = set()
         """Datacenters that were rebuilt since all were healthy."""
+        self._restored: set[str] = set()
+        """Datacenters that were restored since all were healthy."""
+        self.restored_at = -math.inf
         self._needs_root = False
         self.rollbacks = 0
         """Number of restores and promotions, which can make revoked permissions valid again."""
@@ -224,6 +227,8 @@ class Datacenters(Operators):
         if response.status in (REFUSED, 403):
             return False
         fleet.disturb(name)
+        self._restored.add(name)
+        self.restored_at = fleet.now()
         fleet.patient_until = fleet.now() + FULL_SYNC_SECONDS
         self._set_origins(name, {origin} if response.status == 200 else self._origins[name] | {origin})
         if response.status != 200:
@@ -293,7 +298,9 @@ class Datacenters(Operators):
         for server in self.fleet.list_running():
             name = server.datacenter
             if server.is_server and server not in self.fleet.damaged and name not in self.empty:
-                response = self.fleet.request(server, "GET", "/v1/acl/policies?stale", timeout=1)
+                # A follower that has missed the restore still has the policies of the previous origin.
+                mode = "consistent" if name in self._restored else "stale"
+                response = self.fleet.request(server, "GET", f"/v1/acl/policies?{mode}", timeout=1)
                 found = {policy["ID"] for policy in response.json()} if response.status == 200 else self._origins[name]
                 assert found & self._origins[name], f"{server} has lost the policies of {self._origins[name]}: {response}"
 
@@ -361,5 +368,6 @@ class Datacenters(Operators):
         origin = self.fleet.call(server, "GET", "/v1/acl/policy/name/read")["ID"]
         self._origins = {name: {origin} for name in NAMES}
         self.empty.clear()
+        self._restored.clear()
         if not self._saved:
             self._save(server)

@@ -290,6 +290,15 @@ class Rights(Watchers):
         if watcher.has_new_token and datacenter != watcher.machine.datacenter:
             # A query with a local token waits there as the anonymous one, and does not notice a new token with that secret.
             return True
+        has_missed_restore = watcher.received_at < self.fleet.find_part(Datacenters).restored_at
+        if (
+            has_missed_restore
+            and watcher.token != ROOT_TOKEN
+            and watcher.last
+            and watcher.last.state_index == current.state_index
+        ):
+            # A restore can give the secret to an older token, and raises no index. The query shows that when its wait ends.
+            return True
         is_rebuilt = datacenter in self.fleet.find_part(Datacenters).empty
         if is_rebuilt or (last is watcher.last and self.fleet.has_had_outage):
             last, index = self._after_rebuild[watcher] = watcher.last, current.state_index

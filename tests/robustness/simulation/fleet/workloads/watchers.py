@@ -25,6 +25,7 @@ class Watcher:
     def __init__(self, fleet: Fleet, machine: Machine, path: str, mode: str, report: Callable[[Any], object], token: str) -> None:
         self.machine, self.path, self.mode, self.token = machine, path, mode, token
         self.last: Response | None = None
+        self.received_at = 0.0
         self.has_new_token = False
         """Whether another token may have got its secret.
 
@@ -48,6 +49,7 @@ class Watcher:
                 fleet.changed_at = fleet.now()
                 report(response.json())
             self.last = response
+            self.received_at = fleet.now()
 
 
 class Watchers(Part):
