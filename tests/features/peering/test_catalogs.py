@@ -19,6 +19,7 @@ from discovery.model.records import CheckServiceNode, Connect, HealthCheck, Node
 from discovery.state.containers.chunks import join_chunks
 from discovery.state.database import SnapshotVerifier
 from discovery.state.store import StateStore
+from tests.framework.heap import freeze_heap, read_traced_bytes
 from tests.framework.plugins.tiers import split_cases
 from tests.framework.schema import SCHEMA
 from tests.unit.state.store_helpers import StoreHarness
@@ -65,10 +66,8 @@ def fill_caches(store: StateStore, names: list[str]) -> None:
 
 @pytest.fixture(autouse=True)
 def frozen_heap() -> Iterator[None]:
-    """Keep each measurement from visiting the objects of all collected tests."""
-    gc.freeze()
-    yield
-    gc.unfreeze()
+    with freeze_heap():
+        yield
 
 
 @contextmanager
@@ -81,12 +80,6 @@ def trace_memory() -> Iterator[None]:
     finally:
         tracemalloc.stop()
         gc.enable()
-
-
-def measure_memory() -> int:
-    """Return the traced bytes, without those of Python's lists of free tuples."""
-    gc.collect()
-    return tracemalloc.get_traced_memory()[0]
 
 
 @pytest.mark.parametrize("shape", SHAPES)
@@ -103,19 +96,19 @@ def test_peer_uses_only_the_memory_that_is_counted(shape: str, seed: int) -> Non
             for name in names:
                 assert store.apply([generate_import(rng, name, shape)]) == [None]
             counted = store.feature(State).imports.rows["a"].size_bytes
-            assert measure_memory() < counted + SLACK_BYTES
+            assert read_traced_bytes() < counted + SLACK_BYTES
             fill_caches(store, names)
-        assert counted / 8 < (stored := measure_memory()) < counted + SLACK_BYTES
+        assert counted / 8 < (stored := read_traced_bytes()) < counted + SLACK_BYTES
 
         copy.restore(store.capture().chunks())
         fill_caches(copy, names)
-        assert measure_memory() - stored < counted + 2 * SLACK_BYTES
+        assert read_traced_bytes() - stored < counted + 2 * SLACK_BYTES
         assert copy.feature(State).imports.rows["a"].size_bytes == counted
 
         for each in (store, copy):
             each.apply([s.PeeringEnd("a", is_deletion=True)])
         assert tracemalloc.get_traced_memory()[0] < counted / 2 + 8 * SLACK_BYTES
-        assert measure_memory() < 3 * SLACK_BYTES
+        assert read_traced_bytes() < 3 * SLACK_BYTES
 
 
 def test_verification_keeps_no_imports() -> None:
@@ -127,7 +120,7 @@ def test_verification_keeps_no_imports() -> None:
         for chunk in chunks:
             list(verifier.feed(chunk))
         verifier.finish()
-        assert measure_memory() < store.feature(State).imports.rows["a"].size_bytes / 20
+        assert read_traced_bytes() < store.feature(State).imports.rows["a"].size_bytes / 20
 
 
 def read_everything(store: StateStore, peer: str) -> list[tuple[int, object]]:

@@ -12,6 +12,7 @@ from discovery.model.records import CRITICAL
 from discovery.model.rpc.requests import ChangesRequest, TxnRequest
 from discovery.state.snapshot import SortedCopy
 from discovery.state.store import LONG_LIST, StateStore
+from tests.framework.heap import freeze_heap, read_traced_bytes
 
 from .store_helpers import StoreHarness, check, deregistration, encode_snapshot, kv_op, registration, service, session, uuid
 
@@ -42,12 +43,9 @@ ROW_KINDS: dict[str, Callable[[int], c.Command]] = {
 @pytest.fixture(autouse=True)
 def tracing() -> Iterator[None]:
     tracemalloc.start()
-    yield
+    with freeze_heap():
+        yield
     tracemalloc.stop()
-
-
-def read_traced_bytes() -> int:
-    return tracemalloc.get_traced_memory()[0]
 
 
 def apply_from_log(store: StateStore, commands: list[c.Command]) -> None:
