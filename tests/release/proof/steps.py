@@ -55,10 +55,10 @@ _GROUPS: Final = (
     # The emulated machine uses one core. The packaging tests share one build in one process, and use the other.
     _Group("machine", ["tests/release/packaging/test_debian_machine.py"], 26, exhaustive_shares=3, is_background=True),
     _Group("release", ["tests/release/packaging", "tests/compatibility/upgrade"], 30),
-    _Group("pages", ["tests/release/docs"], 8),
+    _Group("pages", ["tests/release/docs"], 11),
     _Group("compatibility", ["tests/compatibility", "tests/features/migration", "tests/agents/python_client"], 8),
-    _Group("agents", ["tests/agents"], 10, exhaustive_shares=6),
-    _Group("features", ["tests/features"], 12, exhaustive_shares=3),
+    _Group("agents", ["tests/agents"], 16, exhaustive_shares=6),
+    _Group("features", ["tests/features"], 7, exhaustive_shares=3),
     _Group("fleets", ["tests/robustness/simulation/fleet/test_fleets.py"], 2, exhaustive_shares=8),
     _Group("rest", ["tests"], 5, exhaustive_shares=3),
 )
@@ -120,7 +120,7 @@ def _simulate_fleets(seed: int, count: int, minutes: int) -> Iterator[Step]:
 
 
 def _run_in_virtual_time(name: str, seed: int) -> Step:
-    return Step(name, 10, f"CLUSTER_SEEDS={seed} scripts/test --marked 'not long' -k seed{seed}")
+    return Step(name, 4, f"CLUSTER_SEEDS={seed} scripts/test --marked 'not long' -k seed{seed}")
 
 
 def _compare_with_previous_release(name: str, minutes: float, options: str) -> Step:
@@ -134,7 +134,7 @@ def list_release_steps(version: str = VERSION, releases: Iterable[str] = RELEASE
     twins = f"--twins={len({*releases, version}) % _TWIN_SHARES + 1}/{_TWIN_SHARES}"
     yield Step("ci", 30, ".ci/run", needs_setup=False)
     yield from _list_long_tests("'long and not exhaustive'", twins, is_exhaustive=False)
-    yield Step("newest-python", 5, "scripts/support/test-newest-python")
+    yield Step("newest-python", 3, "scripts/support/test-newest-python")
     yield _compare_with_previous_release("varied_load", 3, "--rounds 3 --shrink 10 --seconds 1")
     yield _compare_with_previous_release("client_agent", 2, "--rounds 3")
     scale = 3 if has_changed("src/discovery/features/ranges", "tests/features/ranges") else 1
@@ -153,7 +153,7 @@ def list_exhaustive_steps(label: str) -> Iterator[Step]:
     seed = derive_seed(label)
     yield Step("ci", 30, ".ci/run", needs_setup=False)
     yield from _list_long_tests("long", is_exhaustive=True)
-    yield Step("newest-python", 5, "scripts/support/test-newest-python")
+    yield Step("newest-python", 3, "scripts/support/test-newest-python")
     for part in range(4):
         yield _run_in_virtual_time(f"virtual-seed-{part + 1}", seed + part)
     yield from _simulate_fleets(seed, 4, 15)
