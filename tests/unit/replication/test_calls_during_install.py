@@ -30,6 +30,9 @@ async def stall_install(cluster: Cluster) -> AsyncIterator[Node]:
                 for _ in range(100):
                     await leader.server.replica.propose(c.AclDelete())
                 await leader.server.raft_node.snapshots.take()
+            # The leader keeps the follower's entries for an election timeout, and a fast disk finishes these writes sooner.
+            next_index = follower.server.replica._raft.last_index + 1
+            await wait_until(lambda: leader.server.replica._raft.first_index > next_index, "the leader to compact its log")
         await wait_until(lambda: restart_log.called, "the installation of a snapshot")
         async with asyncio.timeout(TIMEOUT):
             yield follower
