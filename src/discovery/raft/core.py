@@ -262,6 +262,10 @@ class Raft:
         """Return whether the applied state may be read without a heartbeat round. See `Options.lease_timeout`."""
         return self._leader is not None and self._leader.has_valid_lease(now)
 
+    def measure_isolation(self, now: float) -> float:
+        """Return the age of the last confirmation by a majority if this leader's lease has expired, and 0 otherwise."""
+        return self._leader.measure_isolation(now) if self._leader is not None else 0.0
+
     def describe_snapshot(self, index: int) -> SnapshotMeta:
         """Return the metadata for a new snapshot at `index`, without size and checksum.
 

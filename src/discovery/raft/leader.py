@@ -121,6 +121,7 @@ class Leader:
         self._rebuilds: dict[ServerId, _Rebuild] = {}
         """Latest rebuild of each follower that had one in this term."""
         self._rounds = HeartbeatRounds()
+        self._elected_at = now
         self._heartbeat_due = now
         self._commit_notice_due = math.inf
         self._assumed_contact = -math.inf
@@ -151,6 +152,11 @@ class Leader:
     def quorum_contact(self) -> float:
         """Send time of the newest heartbeat round that a majority has confirmed, or minus infinity."""
         return self._rounds.lease_start
+
+    def measure_isolation(self, now: float) -> float:
+        """Return the seconds since a majority last confirmed this leader, or 0 while it can't have been replaced."""
+        seconds = now - max(self._rounds.lease_start, self._elected_at)
+        return 0.0 if seconds < self._timings.lease_timeout or self._is_only_voter() else seconds
 
     def deadline(self) -> float:
         return min(self._heartbeat_due, self._transfer_deadline, self._commit_notice_due)

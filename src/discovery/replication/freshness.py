@@ -122,12 +122,13 @@ class Freshness:
         return "leader" if self._is_outlasted else self.condition.tokens
 
     def last_contact(self) -> float:
-        """Return the age of the state in seconds, usually the time since the last message from the leader. 0 on the leader.
+        """Return the age of the state in seconds, usually the time since the last message from the leader.
 
-        While the disk is full or hangs, or an entry cannot be applied, the age keeps growing even if messages arrive.
+        On the leader, it is 0 until the lease expires. While the disk is full or hangs, or an entry cannot be applied, the age
+        keeps growing even if messages arrive.
         """
         if self._raft.role is Role.LEADER and not self._is_stopped:
-            return 0.0
+            return self._raft.measure_isolation(self._clock.monotonic())
         failed_seconds = self._clock.monotonic() - self._failed_at if self._failed_at is not None else 0.0
         # A former leader received no message from a leader during its term, but its state was current until it lost quorum.
         isolated_seconds = min(self.measure_silence(), self._clock.monotonic() - self._raft.quorum_contact)

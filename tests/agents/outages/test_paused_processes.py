@@ -8,7 +8,7 @@ import pytest
 
 from tests.framework.agents import SEEDS, Agent, BackEnd, Cluster, running
 from tests.framework.plugins.tiers import split_cases
-from tests.framework.virtual.agents import run_virtual_agents
+from tests.framework.virtual.agents import current_links, run_virtual_agents
 from tests.framework.waiting import until
 from tests.framework.workloads.outage_observers import Applications
 
@@ -58,6 +58,19 @@ def test_stalling_leader_releases_the_lock_of_a_dead_holder(tmp_path: Path, back
             pause(back_end, [leader], 30)
             back_end.sleep(5)
         assert not leader.http("GET", "/v1/kv/lock")[0].get("Session")
+
+
+def test_replaced_leader_counts_its_pause_as_staleness(tmp_path: Path, back_end: BackEnd) -> None:
+    with running(Cluster(tmp_path, 3)) as cluster:
+        leader, follower = cluster.leader(), cluster.followers()[0]
+        path = "/v1/kv/key?raw&max_stale=5s"
+        leader.http("PUT", "/v1/kv/key", b"old")
+        assert leader.status_of("GET", path)[1]["X-Consul-Lastcontact"] == "0"
+        current_links().silence(leader, cluster.agents)
+        pause(back_end, [leader], 20)
+        assert int(leader.status_of("GET", "/v1/kv/key?stale")[1]["X-Consul-Lastcontact"]) >= 20_000
+        follower.http("PUT", "/v1/kv/key", b"new")
+        assert leader.status_of("GET", path, timeout=30)[0] == 500
 
 
 def test_pause_postpones_ttl_expiry_and_deregistration(tmp_path: Path, back_end: BackEnd) -> None:

@@ -84,6 +84,15 @@ def test_former_leader_remembers_its_last_confirmed_heartbeat(paused_seconds: fl
     assert core.quorum_contact == confirmed_at
 
 
+@pytest.mark.parametrize(("size", "expected"), [(1, 0), (3, 600)])
+def test_paused_leader_is_isolated_unless_it_is_the_only_voter(size: int, expected: float) -> None:
+    core = as_leader(raft(S1, NAMES[:size]))
+    assert core.measure_isolation(core._now) == 0
+    beat_until(core, 5.0, S2)
+    assert core.measure_isolation(5.1) == 0
+    assert core.measure_isolation(605.0) == pytest.approx(expected, abs=0.2)
+
+
 def test_reads_do_not_delay_the_quorum_check() -> None:
     """The heartbeat rounds started by reads must not postpone the check."""
     core = as_leader(raft())
