@@ -6,6 +6,7 @@ clients would stop using their servers. A server is *lost* while this agent's go
 The rule: a client pings each lost server once a second, with a *liveness report* that has its agent token. Only these servers can
 have lost the client in turn, so a healthy cluster has no such traffic. If two lost servers answer, the fault probably affects all
 servers, and the client reports to the others too: one of them could declare it failed before the client suspects that server.
+In a small pool, one lost server that answers is enough, because the servers confirm each other's suspicions within seconds.
 
 1. The leader's gossip port is blocked. Within seconds, the clients suspect the leader, and start to report to it.
 2. The leader's gossip declares the clients failed. Their nodes stay healthy, because the leader has their reports.
@@ -38,12 +39,15 @@ _JOIN_SECONDS: Final = 3.0
 _PEERS_INTERVAL_SECONDS: Final = 10.0
 _LINGER_SECONDS: Final = 30.0
 """Time for which reports continue after they were last needed. A server that has lost gossip in only one direction flaps."""
+_SMALL_POOL_MEMBERS: Final = 32
+"""Largest pool that counts as small. In a large one, a fault of one server must not make all clients report to the others."""
 
 
 class ContactHooks(NamedTuple):
     """Callbacks into the agent. `is_suspect` takes a member's name, and `create_report` a server's ID."""
 
     is_suspect: Callable[[str], bool] = lambda _: False
+    count_members: Callable[[], int] = lambda: 0
     create_report: Callable[[str], LivenessReport | None] = lambda _: None
     request_sync: Callable[[], None] = lambda: None
     has_loaded_answers: Callable[[], bool] = lambda: False
@@ -97,17 +101,21 @@ class ServerContact:
             self._expects_servers_at = runtime.monotonic() + _JOIN_SECONDS
         while True:
             await sleep_until_tick(_INTERVAL_SECONDS)
-            reports_to_all = sum(each.is_accepted and self._is_lost(each.server) for each in self._contacts.values()) > 1
-            for contact in self._contacts.values():
-                if not (reports_to_all or self._is_lost(contact.server) or runtime.monotonic() < contact.report_until):
-                    contact.is_accepted = False
-                elif contact.ping is None or contact.ping.done():
-                    contact.ping = self.tasks.spawn(self._report(contact))
+            self._send_reports()
             self._update_cut_off()
             # A single replaced server cannot turn a lost minority into a majority.
             if len(self._list_failed()) > 1 and runtime.monotonic() >= self._ask_peers_at:
                 self._ask_peers_at = runtime.monotonic() + _PEERS_INTERVAL_SECONDS
                 self.tasks.spawn(self._forget_replaced())
+
+    def _send_reports(self) -> None:
+        answering = sum(each.is_accepted and self._is_lost(each.server) for each in self._contacts.values())
+        reports_to_all = answering >= (1 if self._hooks.count_members() <= _SMALL_POOL_MEMBERS else 2)
+        for contact in self._contacts.values():
+            if not (reports_to_all or self._is_lost(contact.server) or runtime.monotonic() < contact.report_until):
+                contact.is_accepted = False
+            elif contact.ping is None or contact.ping.done():
+                contact.ping = self.tasks.spawn(self._report(contact))
 
     def _list_failed(self) -> list[ServerMember]:
         return [each.server for each in self._contacts.values() if each.server.status == FAILED and not each.is_accepted]
@@ -156,5 +164,8 @@ class ServerContact:
             self._hooks.request_sync()
         if reply.is_accepted != contact.is_accepted:
             contact.is_accepted = reply.is_accepted
+            if reply.is_accepted and self._is_lost(server):
+                # The other servers may need reports now, and the next tick could be too late.
+                self._send_reports()
             self._update_cut_off()
             self._on_changed(server)

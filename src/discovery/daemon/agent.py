@@ -416,6 +416,7 @@ class Agent:
             on_new_server=lambda: self.syncer.request_full_sync(),
             contact_hooks=ContactHooks(
                 is_suspect=self.gossip.lan.is_suspect,
+                count_members=self.gossip.lan.count_members,
                 create_report=self._create_liveness_report,
                 request_sync=lambda: self.syncer.request_full_sync(),
                 has_loaded_answers=lambda: self._has_loaded_answers,

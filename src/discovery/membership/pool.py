@@ -410,6 +410,10 @@ class GossipPool:
         node = self._core.swim.members.get(name) if self._core is not None else None
         return node is not None and node.suspicion is not None
 
+    def count_members(self) -> int:
+        """Return the number of members that failure detection tracks, including recently failed ones."""
+        return len(self._core.swim.members) if self._core is not None else 0
+
     def local_member(self) -> Member:
         return self._require_core().local_member()
 

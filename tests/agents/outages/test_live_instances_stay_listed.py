@@ -60,6 +60,17 @@ def test_blocked_gossip_port_removes_no_instance_or_lock(tmp_path: Path, where: 
         applications.observe(15)
 
 
+def test_only_client_reports_to_the_leader_before_gossip_fails_it(tmp_path: Path, back_end: BackEnd) -> None:
+    with running(Cluster(tmp_path, 3, clients=1)) as cluster:
+        # The outcome depends on the order and the phase of the probes, so each block starts at a different point.
+        for _ in range(5):
+            back_end.sleep(45.37)
+            current_links().silence(cluster.servers, cluster.clients, port=SERF_PORT)
+            back_end.sleep(12)
+            current_links().heal_all()
+        assert [server.name for server in cluster.servers if "marking health critical" in server.log()] == []
+
+
 def test_new_leader_without_gossip_fails_only_dead_machines(tmp_path: Path, back_end: BackEnd) -> None:
     with run_applications(tmp_path, 3) as (cluster, applications):
         current_links().silence(cluster.servers, cluster.agents, port=SERF_PORT)

@@ -32,21 +32,31 @@ class Pool:
 
 
 @pytest.mark.parametrize(
-    ("suspected", "dead", "expected"),
-    [("", "", ""), ("a", "", "a"), ("ab", "ab", "ab"), ("ab", "b", "ab"), ("ab", "", "abcde"), ("abc", "c", "abcde")],
+    ("members", "suspected", "dead", "expected"),
+    [
+        (100, "", "", ""),
+        (100, "a", "", "a"),
+        (100, "ab", "ab", "ab"),
+        (100, "ab", "b", "ab"),
+        (100, "ab", "", "abcde"),
+        (100, "abc", "c", "abcde"),
+        (6, "", "", ""),
+        (6, "a", "a", "a"),
+        (6, "a", "", "abcde"),
+    ],
 )
-def test_all_servers_get_reports_only_while_two_lost_ones_answer(suspected: str, dead: str, expected: str) -> None:
+def test_all_servers_get_reports_once_enough_lost_ones_answer(members: int, suspected: str, dead: str, expected: str) -> None:
     async def scenario() -> None:
         pool, suspects = Pool(dead), set(suspected)
-        contact = ServerContact(
-            cast(RpcPool, pool), ContactHooks(is_suspect=suspects.__contains__), lambda _: None, lambda _: None
-        )
+        hooks = ContactHooks(is_suspect=suspects.__contains__, count_members=lambda: members)
+        contact = ServerContact(cast(RpcPool, pool), hooks, lambda _: None, lambda _: None)
         for name in "abcde":
             server = ServerMember(name, ServerId(name), "dc1", name, 8300, 5, bootstrap=False, voter=True, build="", status=ALIVE)
             contact.update(server)
         contact.tasks.spawn(contact.run())
-        await asyncio.sleep(3)
-        assert pool.called == set(expected)
+        for seconds in (1.1, 3):
+            await asyncio.sleep(seconds)
+            assert pool.called == set(expected)
 
         suspects.clear()
         await asyncio.sleep(35)
