@@ -3,6 +3,7 @@
 Run it with `-s` to see the memory of each server after each step.
 """
 
+import re
 import signal
 import threading
 from collections.abc import Callable, Iterator
@@ -15,6 +16,7 @@ import pytest
 
 from tests.framework.agents import Agent, Cluster, background, running
 from tests.framework.features.mesh.envoy import ACL, MANAGEMENT_TOKEN, Mesh
+from tests.framework.operations.metrics import scrape
 from tests.framework.waiting import until
 
 from . import floods
@@ -45,6 +47,7 @@ class Site:
         self.cluster = Cluster(directory, 3, clients=1, flags=[ACL, "-log-level=info"])
         self.client = self.cluster.clients[0]
         self.client.flags += (f'-hcl=acl {{ tokens {{ default = "{MANAGEMENT_TOKEN}" }} }}',)
+        self.client.flags += ('-hcl=telemetry { prometheus_retention_time = "1h" }',)
         for server in self.cluster.servers:
             limit = f'-hcl=limits {{ max_memory = "{LIMIT_MIB}MiB" }} connect {{ enabled = true }}'
             server.flags += (limit, "-grpc-port=8502", "-grpc-tls-port=8503", f"-config-file={self._reloaded}")
@@ -103,6 +106,10 @@ class Site:
 
     def _has_status(self, status: str) -> bool:
         return bool(self.api("GET", "health/checks/web?consistent")[0]["Status"] == status)
+
+    def count_view_reads(self) -> float:
+        """Return how many lookups the client has answered from its own copy of a service's instances."""
+        return float(re.findall(r"(?m)^consul_client_view_reads\w* (\S+)", scrape(self.client, MANAGEMENT_TOKEN))[0])
 
     def take_snapshots(self) -> None:
         """Save a backup, and let each server take a Raft snapshot."""
@@ -169,11 +176,14 @@ def test_servers_survive_a_flood_and_recover(site: Site, kind: type[floods.Flood
     with site.step("snapshot"), repeating(site.look_up):
         site.take_snapshots()
     site.kill_servers()
+    view_reads = site.count_view_reads()
     with site.step("restart"):
         site.start_servers()
         site.check_essential_writes()
     with site.step("refill"), repeating(site.look_up):
         flood.fill()
+        # Servers answer no read while they apply a large delete, so DNS then depends on the client's subscription.
+        until(lambda: site.count_view_reads() > view_reads, "the client to subscribe again", 60)
     with site.step("cleanup"), repeating(site.look_up):
         flood.clean()
         until(flood.add, "the servers to accept more", 60)
