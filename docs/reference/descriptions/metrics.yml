@@ -13,7 +13,7 @@ Service health:
 Leadership and autopilot:
   server.isLeader: 1 on the leader, otherwise 0.
   raft_leader_elections_total: Leader elections that this server has won.
-  raft_leader_last_contact_seconds: Time since this server last heard from a leader, or 0 on the leader. Normally below 1.
+  raft_leader_last_contact_seconds: Time since this server last heard from a leader, or 0 on a leader with a valid lease. Normally below 1.
   autopilot.healthy: 1 if there is a leader and all servers are healthy. Reported by the leader, and as 0 by a server without one.
   autopilot.failure_tolerance: Number of voters that can fail without losing quorum. Reported by the leader, and as 0 by a server without one.
   state.differing_servers: Servers whose data differed from the others in the last consistency check. Leader only.

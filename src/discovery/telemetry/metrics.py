@@ -256,7 +256,7 @@ class Metrics:
     def _declare_raft(self) -> None:
         self.raft_leader_elections = Counter()
         self.raft_leader_last_contact = Gauge()
-        """Seconds since the last message from a leader, 0 on the leader. It grows while there is no leader."""
+        """Seconds since the last message from a leader, 0 on a leader with a valid lease. It grows while there is no leader."""
         self.raft_commit_duration = Histogram(_COMMIT_BUCKETS)
         self._add("raft.commitTime", "summary", "Time from proposal to commit", self.raft_commit_duration)
         self.raft_replication_append_entries_rpc = self._sample(
@@ -604,7 +604,7 @@ class Metrics:
         `telemetry.prefix_filter` does not apply to these series.
         """
         yield unlabelled("raft_leader_elections_total", "counter", "Elections that this server won", self.raft_leader_elections)
-        text = "Seconds since the last message from a leader; 0 on the leader"
+        text = "Seconds since the last message from a leader; 0 on a leader with a valid lease"
         yield unlabelled("raft_leader_last_contact_seconds", "gauge", text, self.raft_leader_last_contact)
         yield unlabelled(
             "raft_commit_duration_seconds", "histogram", "Seconds from proposal to commit", self.raft_commit_duration
