@@ -129,7 +129,7 @@ def _compare_with_previous_release(name: str, minutes: float, options: str) -> S
 
 
 def list_release_steps(version: str = VERSION, releases: Iterable[str] = RELEASES) -> Iterator[Step]:
-    """Yield the checks for the release `X.Y.Z`, which take about three hours on two cores."""
+    """Yield the checks for the release `X.Y.Z`, which take about 3.5 hours on two cores."""
     seed = derive_seed(version)
     twins = f"--twins={len({*releases, version}) % _TWIN_SHARES + 1}/{_TWIN_SHARES}"
     yield Step("ci", 30, ".ci/run", needs_setup=False)
