@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Iterable
+from itertools import count
 from types import SimpleNamespace
 from typing import Any, cast
 
@@ -76,6 +77,39 @@ async def test_requests_pass_through_a_server_while_the_leader_is_unreachable(ri
         assert (agent.forwarded, leader.executed) == ([WRITE], [WRITE])
     finally:
         await tasks.cancel_all()
+
+
+@pytest.mark.parametrize("has_leader", [False, True])
+@pytest.mark.parametrize("is_write", [False, True])
+async def test_request_gets_a_reply_whenever_the_feature_stops(
+    rig: Rig, monkeypatch: pytest.MonkeyPatch, is_write: bool, has_leader: bool
+) -> None:
+    """The feature stops after the last ranged prefix is deleted. Try that at each event loop iteration of a request."""
+    monkeypatch.setattr(addresses, "list_claimed_addresses", lambda row, _claims: rig.addresses if row else [])
+    monkeypatch.setattr(key_router, "_RANGE_HOLD_SECONDS", 0)
+    leader = rig.elect(0)
+    leader.is_leader = has_leader
+    method: Method[Any, Any] = methods.KVS_APPLY if is_write else methods.KVS_GET
+    request = WRITE if is_write else KeyRequest(key="a", min_query_index=1)
+    for iterations in count():
+        agent, tasks = Agent(), BackgroundTasks()
+        tasks.spawn(client.run(cast(ClientContext, agent)))
+        await agent.wait_for_direct_route()
+        leader.executed.clear()
+        call = asyncio.create_task(agent.key_router.call(method, request))
+        for _ in range(iterations):
+            await asyncio.sleep(0)
+        has_finished = call.done()
+        await tasks.cancel_all()
+        outcome: object = (await asyncio.gather(call, return_exceptions=True))[0]
+        if is_write and isinstance(outcome, OutcomeUnknown):
+            assert has_leader
+            assert not agent.forwarded
+        else:
+            assert isinstance(outcome, bool if is_write else IndexedDirEntries), f"after {iterations} iterations"
+            assert not is_write or len(leader.executed + agent.forwarded) == 1
+        if has_finished:
+            break
 
 
 @pytest.mark.parametrize("kind", ["single", "batched", "blocking"])

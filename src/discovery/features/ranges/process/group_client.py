@@ -200,7 +200,10 @@ class _Target:
         """Probe all replicas, and return the first that can execute requests, or an empty address. Callers share one search."""
         if self._search is None or self._search.done():
             self._search = self._tasks.spawn(self._ask_all())
-        return await asyncio.shield(self._search)
+        search = self._search
+        # Closing the client cancels the search. `asyncio.shield` would then cancel the waiting requests too.
+        await asyncio.wait([search])
+        return Address("") if search.cancelled() else search.result()
 
     async def _ask_all(self) -> Address:
         async def ask(address: Address) -> Address | NoLeader:
