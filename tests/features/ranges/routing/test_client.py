@@ -7,6 +7,7 @@ from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
+from msgspec.structs import replace
 
 from discovery.base.errors import NoLeader, OutcomeUnknown
 from discovery.client.features import ClientContext
@@ -90,12 +91,13 @@ async def test_request_gets_a_reply_whenever_the_feature_stops(
     leader = rig.elect(0)
     leader.is_leader = has_leader
     method: Method[Any, Any] = methods.KVS_APPLY if is_write else methods.KVS_GET
-    request = WRITE if is_write else KeyRequest(key="a", min_query_index=1)
     for iterations in count():
+        # A write with an unknown outcome may be executed during a later attempt, so each attempt has its own key.
+        key = f"a{iterations}"
+        request = replace(WRITE, dir_ent=replace(WRITE.dir_ent, key=key)) if is_write else KeyRequest(key=key, min_query_index=1)
         agent, tasks = Agent(), BackgroundTasks()
         tasks.spawn(client.run(cast(ClientContext, agent)))
         await agent.wait_for_direct_route()
-        leader.executed.clear()
         call = asyncio.create_task(agent.key_router.call(method, request))
         for _ in range(iterations):
             await asyncio.sleep(0)
@@ -107,7 +109,7 @@ async def test_request_gets_a_reply_whenever_the_feature_stops(
             assert not agent.forwarded
         else:
             assert isinstance(outcome, bool if is_write else IndexedDirEntries), f"after {iterations} iterations"
-            assert not is_write or len(leader.executed + agent.forwarded) == 1
+            assert not is_write or [*leader.executed, *agent.forwarded].count(request) == 1
         if has_finished:
             break
 
