@@ -13,6 +13,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from discovery.dns import answer_file
 from tests.features.login.sso import build_method
 from tests.framework.agents import Agent
 from tests.framework.certificates import Authority
@@ -35,6 +36,7 @@ FLAGS = (
     "-hcl=callers { enabled = true }",
     # A recording must not expire.
     '-hcl=history { retention = "876000h" kv_prefixes = ["in-"] }',
+    '-hcl=dns_config { serve_stale_for = "876000h" }',
 )
 _RECORDED_FLAGS = "flags.json"
 """File with the flags of a recording. Later ones may have keys that its release refuses."""
@@ -85,6 +87,7 @@ def run_servers(release: Release, work: Path, recording: Path, *flags: str) -> I
         yield cluster.start()
         for server in cluster.servers:
             stop(server)
+            assert "DNS answers is unreadable" not in server.log()
     finally:
         cluster.stop()
 
@@ -123,10 +126,11 @@ def write(cluster: RangeCluster, name: str) -> dict[str, Any]:
     reads = [
         *sample_data.write(server, name),
         *_write_cluster(server, name),
-        *_write_with_new_rules(server, name),
+        *_write_exposed_paths(server, name),
         *_write_access_control(server, name),
         *_write_entries(server, name),
         *_write_local_state(server, name),
+        *_write_dns_answer(server, name),
         *_write_virtual_ip(server, name),
         *_write_peering(server, name),
         *_write_etcd(server, name),
@@ -153,8 +157,8 @@ def _write_cluster(server: Agent, name: str) -> Sequence[str]:
     return f"health/node/{name}-external", f"coordinate/node/{name}", autopilot, "connect/ca/configuration"
 
 
-def _write_with_new_rules(server: Agent, name: str) -> Sequence[str]:
-    """Register a proxy for which a 0.5.0 leader uses the `rules` capability."""
+def _write_exposed_paths(server: Agent, name: str) -> Sequence[str]:
+    """Register a proxy that exposes one path on two ports."""
     node = f"{name}-exposed"
     proxy = create_proxy(node, ("/health", 21500), ("/health", 21501))
     server.http("PUT", "/v1/catalog/register", create_registration(node, Service=proxy))
@@ -247,6 +251,13 @@ def _write_local_state(server: Agent, name: str) -> Sequence[str]:
         f"agent/checks?filter=ServiceID==%22{service}%22",
         f"agent/checks?filter=Name==%22{name}%22&token={_RECOVERY_TOKEN}",
     )
+
+
+def _write_dns_answer(server: Agent, name: str) -> Sequence[str]:
+    """Make the agent save a last known answer. Only an outage would show it, so `run_servers` checks that the file loads."""
+    assert server.dns(f"{name}.service.consul").rr
+    until((server.data_dir / answer_file.FILE_NAME).exists, "the file with DNS answers")
+    return []
 
 
 def _write_virtual_ip(server: Agent, name: str) -> Sequence[str]:

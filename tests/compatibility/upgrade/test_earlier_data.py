@@ -16,9 +16,12 @@ from tests.framework.plugins.tiers import split_cases
 from tests.framework.waiting import until
 
 from . import complete_data, sample_data
-from .releases import BACKUP, COMPLETE, CURRENT, DATA_DIR, EARLIER, RESPONSES, Release, stop, unpack_data_dirs
+from .releases import BACKUP, COMPLETE, CURRENT, DATA_DIR, EARLIER, RESPONSES, build_release, stop, unpack_data_dirs
 
 RECORDINGS = sorted(EARLIER.iterdir())
+WITH_OLD_ENTRIES = [EARLIER / version for version in ("0.2.0", "0.3.0", "0.4.0")]
+ADVISED_COMMIT = "847c8c30"
+"""Commit of release 0.5.0, the last one that can apply old log entries."""
 COMPLETE_RECORDINGS = pytest.mark.parametrize(
     "recording", sorted(EARLIER.glob(f"*/{COMPLETE.name}")), ids=lambda folder: folder.parent.name
 )
@@ -80,33 +83,31 @@ def read_raft_index(server: Agent, name: str) -> int:
     return int(server.http("GET", "/v1/agent/self")["Stats"]["raft"][name])
 
 
+def take_advised_snapshots(work: Path, recording: Path) -> None:
+    with complete_data.run_servers(build_release(ADVISED_COMMIT), work, recording, *ADVISED_FLAGS) as cluster:
+        # A snapshot during the replay of the log lacks the later old entries. So the guide says to write a key first.
+        old_index = read_raft_index(cluster.leader(), "last_log_index")
+        cluster.leader().http("DELETE", "/v1/kv/missing")
+
+        def have_snapshots() -> bool:
+            return all(read_raft_index(server, "last_snapshot_index") >= old_index for server in cluster.servers)
+
+        until(have_snapshots, "snapshots with all old entries")
+
+
 # The data directories of the later releases are loaded below, with all kinds of data.
-@pytest.mark.parametrize("recording", split_cases(short=RECORDINGS[:1], long=RECORDINGS[1:]), ids=lambda folder: folder.name)
-def test_data_directory_is_refused_until_the_advised_snapshot(server: Agent, previous: Release, recording: Path) -> None:
+@pytest.mark.parametrize(
+    "recording", split_cases(short=WITH_OLD_ENTRIES[:1], long=WITH_OLD_ENTRIES[1:]), ids=lambda folder: folder.name
+)
+def test_data_directory_is_refused_until_the_advised_snapshot(server: Agent, recording: Path) -> None:
+    advised = build_release(ADVISED_COMMIT)
     unpack_data_dirs(recording / DATA_DIR.name, server.data_dir.parent)
     expect_refusal(server)
-    stop(previous.start(server))
+    stop(advised.start(server))
     expect_refusal(server)
     server.flags += ADVISED_FLAGS
-    wait_for_advised_line(previous.start(server))
+    wait_for_advised_line(advised.start(server))
     verify(CURRENT.start(server), recording, local=True)
-
-
-@pytest.mark.long
-def test_follower_rejects_old_entries_until_the_advised_snapshot(server: Agent, previous: Release, tmp_path: Path) -> None:
-    unpack_data_dirs(RECORDINGS[-1] / DATA_DIR.name, tmp_path)
-    previous.start(server)
-    follower = Agent(tmp_path, "follower", "-server", f"-retry-join={server.address}", *sample_data.FLAGS)
-    try:
-        follower.start()
-        until(lambda: ADVICE in follower.log(), "the advice")
-        server.flags += ADVISED_FLAGS
-        wait_for_advised_line(previous.start(server))
-        until(lambda: server.put("later", b"1"), "a write")
-        follower.wait_for_value("later", b"1")
-        assert follower.http("GET", "/v1/catalog/services?stale") == server.http("GET", "/v1/catalog/services")
-    finally:
-        follower.kill()
 
 
 @pytest.mark.parametrize("recording", RECORDINGS, ids=lambda folder: folder.name)
@@ -117,17 +118,10 @@ def test_backup_is_restored(server: Agent, recording: Path) -> None:
 
 @COMPLETE_RECORDINGS
 @pytest.mark.long
-def test_data_directories_with_all_kinds_of_data_are_loaded(tmp_path: Path, previous: Release, recording: Path) -> None:
+def test_data_directories_with_all_kinds_of_data_are_loaded(tmp_path: Path, recording: Path) -> None:
     unpack_data_dirs(recording / DATA_DIR.name, tmp_path)
-    with complete_data.run_servers(previous, tmp_path, recording, *ADVISED_FLAGS) as cluster:
-        # A snapshot during the replay of the log lacks the later old entries. So the guide says to write a key first.
-        old_index = read_raft_index(cluster.leader(), "last_log_index")
-        cluster.leader().http("DELETE", "/v1/kv/missing")
-
-        def have_snapshots() -> bool:
-            return all(read_raft_index(server, "last_snapshot_index") >= old_index for server in cluster.servers)
-
-        until(have_snapshots, "snapshots with all old entries")
+    if recording.parent in WITH_OLD_ENTRIES:
+        take_advised_snapshots(tmp_path, recording)
     with complete_data.run_servers(CURRENT, tmp_path, recording) as cluster:
         verify(cluster.servers[0], recording, local=True)
 

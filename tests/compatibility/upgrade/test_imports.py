@@ -1,4 +1,4 @@
-"""Snapshots and log entries with the imports of a cluster peer, for whose deletions the previous release keeps tombstones."""
+"""Snapshots and log entries with the imports of a cluster peer, in this release and the previous one."""
 
 import subprocess
 import sys

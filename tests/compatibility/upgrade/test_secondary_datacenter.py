@@ -8,6 +8,7 @@ from tests.framework.agents import Agent
 from tests.framework.operations.acls import call, send
 from tests.framework.operations.datacenters import (
     ACL,
+    REPLACED,
     Service,
     check_copies_survive_until_the_restore,
     check_restore,
@@ -49,11 +50,9 @@ def test_secondary_keeps_its_copies_and_their_origin(tmp_path: Path, previous: R
         stop(secondary)
         rebuild(primary, secondary)
         for release in (CURRENT, previous):
-            # The beginning of this error differs between releases.
-            error = "so this datacenter keeps its copies"
-            wait_for_errors(release.start(secondary), error)
+            wait_for_errors(release.start(secondary), REPLACED)
             assert not is_allowed(secondary, "web", "db")
-            assert error in call(secondary, "PUT", "config", {"Kind": "service-defaults", "Name": "lost"})[1]
+            assert REPLACED in call(secondary, "PUT", "config", {"Kind": "service-defaults", "Name": "lost"})[1]
             connect_all(*services, Service(secondary))
             wait_for_snapshot(secondary)
 
