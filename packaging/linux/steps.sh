@@ -36,30 +36,11 @@ reload_units() {
     fi
 }
 
-# Release 0.5.0 does not handle the unit's RestartKillSignal. SIGUSR2 is the bit 0x800 in the mask of handled signals.
-is_killed_by_restart_signal() {
-    grep -qs '^SigCgt:.*[0-7]..$' "/proc/$(systemctl show --value --property=MainPID discovery.service)/status"
-}
-
-# A stop and a start would not work, because Debian's wrapper does not start a disabled unit.
-restart_with_sigterm() (
-    override=/run/systemd/system/discovery.service.d/upgrade.conf
-    trap 'rm -f "$override"; reload_units' EXIT
-    mkdir -p "$(dirname "$override")"
-    printf '[Service]\nRestartKillSignal=SIGTERM\n' >"$override"
-    reload_units
-    control_agent restart
-)
-
 # A running agent loads modules on demand, and cannot use those of a different version.
 restart_running_agent() {
     reload_units
     if has_systemd && systemctl --quiet is-active discovery.service; then
-        if is_killed_by_restart_signal; then
-            restart_with_sigterm
-        else
-            control_agent restart
-        fi
+        control_agent restart
     fi
 }
 

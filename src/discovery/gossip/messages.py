@@ -64,7 +64,7 @@ class Ack(WireStruct, frozen=True):
     """Response to a ping.
 
     A ping without a node name also gets the sender's clock and `Replica.describe_problem`. `doctor` reads them here, because
-    gossip still works if TLS, tokens or the leader do not. Consul and 0.5.0 neither send nor read these two fields.
+    gossip still works if TLS, tokens or the leader do not. Consul neither sends nor reads these two fields.
     """
 
     seq_no: U32 = 0

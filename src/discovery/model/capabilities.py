@@ -62,9 +62,9 @@ DIGESTS: Final = Capability(
     disposable=True,
 )
 LARGE_ROWS: Final = Capability("rows", disposable=True)
-"""Restore of a row above 64 MiB. Only a 0.5.0 leader checks that all servers announce it."""
+"""Restore of a row above 64 MiB. All supported servers can do that, so it is only announced."""
 NEW_RULES: Final = Capability("rules", commands=(UseNewRules,))
-"""Capability that only a 0.5.0 leader uses. Its logs and snapshots may name it."""
+"""Capability that only release 0.5.0 used. Logs and snapshots may still name it."""
 ORIGIN: Final = Capability(
     "origin",
     commands=(OriginChange,),

@@ -208,7 +208,7 @@ class OriginChange(Command[None], tag=132, frozen=True):
 
 
 class UseNewRules(Command[None], tag=21, frozen=True):
-    """Command that changes no data. Only a 0.5.0 leader writes it, to prevent a rollback to the release before."""
+    """Command that changes no data. Release 0.5.0 wrote it to prevent a rollback, and logs may still contain it."""
 
 
 class Skipped(Command[None], tag=0, frozen=True):

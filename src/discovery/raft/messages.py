@@ -101,7 +101,7 @@ class DiskReport(msgspec.Struct, frozen=True, array_like=True, gc=False):
       Otherwise `condition` is empty.
     - `has_gossip` tells whether the follower's gossip works. It is None if that is unknown or has just changed.
     - If the follower cannot call the leader, `better_leaders` lists the voters that it can call.
-    - `memory_percent` is the follower's level of memory use. A release that does not report it counts as healthy.
+    - `memory_percent` is the follower's level of memory use.
     """
 
     can_lead: bool = False

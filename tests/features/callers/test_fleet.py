@@ -5,7 +5,6 @@ import signal
 from collections.abc import Iterator
 from pathlib import Path
 
-import msgspec
 import pytest
 
 from discovery.base.errors import RequestFailed
@@ -85,9 +84,6 @@ def fleet(tmp_path: Path, back_end: BackEnd, seed: int, monkeypatch: pytest.Monk
     async def send(reporter: Reporter, data: bytes) -> ReportReply:
         if reporter._node in running.blocked:
             raise RequestFailed("connection refused")
-        if data and running.rng.random() < 0.5:
-            # The record of a 0.5.0 agent has only these fields.
-            data = r.encode(r.Record(*msgspec.structs.astuple(r.decode(data))[:7]))
         return await call(reporter, data)
 
     with run_cluster(tmp_path, 3 if seed % 2 else 1) as cluster:

@@ -72,7 +72,6 @@ def test_slow_writes_are_forgotten_after_a_long_pause() -> None:
 
 
 def test_follower_without_a_network_report_causes_no_transfer() -> None:
-    """A 0.5.0 follower sends no such report."""
-    followers = [Follower(ServerId("old"), DiskReport(can_lead=True), 0.0)]
+    followers = [Follower(ServerId("unknown"), DiskReport(can_lead=True), 0.0)]
     assert choose_connected_successor(followers, has_lost_gossip=True) is None
     assert choose_connected_successor(followers, has_lost_gossip=False) is None

@@ -23,7 +23,7 @@ from discovery.syntax.go_text import parse_bool
 
 _TEXT_FLAGS: Final = ("filter", "key", "name", "prefix", "service", "service-id", "state")
 _FILTER_HEADERS: Final = (HIDDEN_HEADER.lower(), "x-consul-results-filtered-by-acls")
-"""Consul's agents and 0.5.0 agents send only the second header."""
+"""Consul's agents send only the second header."""
 
 
 def _build_query(args: Arguments) -> WatchQuery:

@@ -303,7 +303,7 @@ class _Builder:
             return
         self._is_hidden |= answer.hidden
         self._is_truncated |= answer.truncated
-        self._reported_until = min(self._reported_until, reply.reported_until or answer.end)
+        self._reported_until = min(self._reported_until, reply.reported_until)
         self._used.update(reply.used)
         self._lacking_elsewhere += answer.lacking
         if reply.is_short:

@@ -39,9 +39,7 @@ async def read_callers(context: RequestContext) -> Reply:
             raise
         raise DiscoveryError("Callers are not recorded while servers run Consul. Migrate them first.", status=404) from None
     if (answer := reply.answer) is not None:
-        if not reply.reported_until and (request.peer or request.query or ("." in request.service and not answer.callers)):
-            raise DiscoveryError("A 0.5.0 server cannot find the callers of this name. Upgrade the servers.", status=503)
-        return context.json_reply(replace(answer, end=reply.reported_until or answer.end, time=answer.end))
+        return context.json_reply(replace(answer, end=reply.reported_until, time=answer.end))
     if reply.unreachable:
         problem = "Callers are not available now. These servers do not respond, or cannot read their records"
         raise DiscoveryError(f"{problem}: {', '.join(reply.unreachable)}", status=503)

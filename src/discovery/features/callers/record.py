@@ -113,7 +113,7 @@ class Record(msgspec.Struct, frozen=True, array_like=True, gc=False):
     kept_since: int = 0
     """Time at which a server first stored a report of the node, or 0."""
     run_tag: str = ""
-    """Full value of `TAG` in the run that has reported the last period. A 0.5.0 server drops this field and the next."""
+    """Full value of `TAG` in the run that has reported the last period. It is empty in records that 0.5.0 has stored."""
     unverified_until: int = 0
     """Time until which the agent may have run between its periods. After it, the servers would have noticed that."""
 

@@ -127,7 +127,7 @@ class ReadReply(Record, frozen=True, kw_only=True):
     used: list[str] = always(new_list)
     is_short: bool = False
     reported_until: str = ""
-    """`To` of the HTTP response; empty from a 0.5.0 server. `answer.end` is the current time, as 0.5.0 agents expect."""
+    """`To` of the HTTP response. `answer.end` is the current time, which the response shows as `Time`."""
 
 
 class Report(Request, frozen=True, kw_only=True):

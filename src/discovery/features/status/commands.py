@@ -87,9 +87,6 @@ def _read_dns_report(client: Client, name: str) -> _Json:
     first = reply["Obstacles"][0]
     reason = first["Reason"]
     step = first["NextStep"]
-    if "Answers" not in reply and "." in name:
-        reason = "Before release 0.5, agents can only check a plain service name, without a tag or domain."
-        return {"Status": _UNKNOWN, "Summary": f"Cannot tell whether {name} is in DNS. {reason}"}
     if first["Cause"] == "forwarded":
         return {"Status": _UNKNOWN, "Summary": f"Cannot tell whether {name} is in DNS, because {reason}: {step}.", **reply}
     summary = f"{name} is not in DNS, because {reason}: {step}."

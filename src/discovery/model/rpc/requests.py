@@ -111,14 +111,14 @@ class LivenessReport(Record, frozen=True, kw_only=True):
 
 
 class PingRequest(Record, frozen=True, kw_only=True):
-    """Request of `Status.Ping`. Consul and 0.5.0 ignore the report."""
+    """Request of `Status.Ping`. Consul ignores the report."""
 
     report: LivenessReport | None = None
     padding: bytes = b""
 
 
 class PingReply(Record, frozen=True, kw_only=True):
-    """Reply to `Status.Ping`. A server returns the padding, unless it runs Consul or release 0.5.0."""
+    """Reply to `Status.Ping`. A server returns the padding, unless it runs Consul."""
 
     padding: bytes = b""
     is_accepted: bool = False
@@ -843,7 +843,7 @@ class RaftStatsReply(Record, frozen=True, kw_only=True):
     last_term: int = always(int)
     last_index: int = always(int)
     cluster_hash: str | None = None
-    """Hash of the cluster ID, or empty if there is no ID yet. Consul and 0.5.0 send neither this field nor the next ones."""
+    """Hash of the cluster ID, or empty if there is no ID yet. Consul sends neither this field nor the next ones."""
     acl_hash: str = ""
     """Hash that identifies the cluster that first set up the ACLs, if this is the primary datacenter. Backups preserve it."""
     is_restored: bool = False

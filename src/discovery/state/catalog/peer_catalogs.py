@@ -4,7 +4,7 @@ Each peer has a `Catalog` of its own, which a feature owns (`FeatureState.find_c
 cannot see an imported instance by mistake. A catalog that is given `PeerTopics` sets `peer_name` in the rows that it stores.
 
 A peer can send ever new names, so its topics leave no tombstones. A deletion instead raises the index of `PEER_STATUS`, which all
-reads of the peer include, also in release 0.5.0. The index of a read can therefore rise although its watch does not fire.
+reads of the peer include. The index of a read can therefore rise although its watch does not fire.
 """
 
 from collections.abc import Iterable, Iterator

@@ -39,7 +39,7 @@ def check_configuration(target: Target) -> Findings:
 
 
 def _check_loaded(target: Target) -> Findings:
-    """Compare the files with what the running agent has loaded. Releases before 0.5 do not report that."""
+    """Compare the files with what the running agent has loaded. Consul does not report that."""
     if not (loaded := target.description.get("DebugConfig", {}).get("Loaded")):
         return
     if target.config and (differences := [*_compare_files(target.config.checksums, loaded["Checksums"])]):
@@ -128,8 +128,8 @@ def check_certificates(target: Target) -> Findings:
         # On a server, `auto_encrypt` stands for the root of the mesh, which is rated below.
         if file not in files and not (file == "auto_encrypt" and target.is_server):
             yield _rate_days_left(file, gauge["Labels"]["subject"], gauge["Value"])
-    # Only servers have this gauge. A 0.5.0 agent reports 0 if it has no mesh root.
-    roots = [gauge["Value"] for gauge in target.read_gauges("mesh.active-root-ca.expiry") if gauge["Value"]]
+    # Only servers have this gauge.
+    roots = [gauge["Value"] for gauge in target.read_gauges("mesh.active-root-ca.expiry")]
     yield from map(_rate_mesh_root, roots)
     if not (own or files or gauges or roots):
         yield Finding(Level.SKIPPED, "No certificates were found.")

@@ -32,7 +32,6 @@ _LOW_SPACE_RESERVES: Final = 4
 """Multiple of a server's reserve below which the free space gets a warning."""
 _HIGH_USAGE: Final = 0.8
 _MEMORY_GAUGES: Final = (
-    "runtime.sys_bytes",
     "runtime.memory_used_bytes",
     "runtime.memory_limit_bytes",
     "runtime.memory_pressure",
@@ -137,9 +136,7 @@ def check_logs(target: Target) -> Findings:
 
 
 def check_memory(target: Target) -> Findings:
-    resident, used, limit, pressure = (sum(gauge["Value"] for gauge in target.read_gauges(name)) for name in _MEMORY_GAUGES)
-    # A 0.5.0 agent reports only its resident memory.
-    used = used or resident
+    used, limit, pressure = (sum(gauge["Value"] for gauge in target.read_gauges(name)) for name in _MEMORY_GAUGES)
     text = f"The agent uses {used / 2**20:.0f} of {limit / 2**20:.0f} MiB of memory."
     if not limit:
         yield Finding(Level.SKIPPED, "The agent does not report its memory limit.")

@@ -2,7 +2,7 @@
 
 The table is disposable: the comparison of states ignores it, and a data directory may be missing it while those of other servers
 have it. So the leader chooses all addresses, and a change applies only to the version of the table for which it was planned. A
-server thus has the leader's table, or none. Release 0.5.0 applies the same commands, so another form would end the rollback.
+server thus has the leader's table, or none. Older releases apply the same commands, so another form would end the rollback.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
