@@ -22,6 +22,7 @@ would fail or pass depending on timing.
 """
 
 import asyncio
+import errno
 import socket
 import ssl as tls
 from contextlib import suppress
@@ -94,7 +95,14 @@ class HttpConnection(asyncio.Protocol):
         candidates: list[AddrInfoType] = [
             (socket.AF_INET6 if ":" in ip else socket.AF_INET, socket.SOCK_STREAM, 0, "", (ip, port)) for ip, port in addresses
         ]
-        sock = await start_connection(candidates, happy_eyeballs_delay=_NEXT_ADDRESS_SECONDS)
+        try:
+            sock = await start_connection(candidates, happy_eyeballs_delay=_NEXT_ADDRESS_SECONDS)
+        except OSError as error:
+            # A combination of different errors has no number. Only IPv4 shows whether the local ports are used up.
+            ipv4 = [address for address in addresses if ":" not in address[0]]
+            if 0 < len(ipv4) < len(addresses) and f"[Errno {errno.EADDRNOTAVAIL}]" in str(error):
+                return await self._connect(ipv4, context, name)
+            raise
         used = addresses[0]
         # This fails if the server has already reset the connection.
         with suppress(OSError):

@@ -17,7 +17,7 @@ from discovery.tasks import ThreadPool
 from discovery.tasks.resolver import require_free_descriptor, resolve_host
 from discovery.validation.check_targets import ADDRESS, is_valid_host
 
-from .result import NotStarted, raise_if_exhausted
+from .result import NotStarted, is_exhaustion, raise_if_exhausted
 
 _PORT_NAMES: Final = ThreadPool("port-names", 4)
 _NUMBER: Final = re.compile(r"[+-]?[0-9]{1,100}")
@@ -131,6 +131,7 @@ async def connect(
     loop = asyncio.get_running_loop()
     deadline = loop.time() + timeout
     candidates = await resolve(address, timeout)
+    failures: list[tuple[str, OSError]] = []
     try:
         async with asyncio.timeout_at(deadline):
             for number, (ip, port) in enumerate(candidates, start=1):
@@ -140,9 +141,11 @@ async def connect(
                     async with asyncio.timeout(timeout / len(candidates)) if number < len(candidates) else nullcontext():
                         return (await loop.create_connection(protocol, ip, port, ssl=context, server_hostname=name))[0]
                 except OSError as error:
-                    raise_if_exhausted(error, f"dial tcp {current}")
-                    if number == len(candidates):
-                        raise
+                    failures.append((current, error))
+            # Without IPv6, its addresses fail as if the local ports were used up. That must not hide the other results.
+            usable = [each for each in failures if not (each[0][0] == "[" and each[1].errno == errno.EADDRNOTAVAIL)] or failures
+            current, failure = next((each for each in usable if is_exhaustion(each[1])), usable[-1])
+            raise failure
     except TimeoutError as error:
         raise ConnectTimeout(dial_error(current, error)) from None
     except tls.SSLError as error:
@@ -151,4 +154,3 @@ async def connect(
         raise DialError(dial_error(current, error)) from None
     except ValueError as error:
         raise DialError(f"tls: invalid server name {name!r}: {error}") from None
-    raise AssertionError(f"{address} resolved to no address")

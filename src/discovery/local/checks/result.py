@@ -11,7 +11,7 @@ from typing import Any, Final, NamedTuple, Protocol
 from discovery.model.records import CRITICAL, PASSING, WARNING
 from discovery.tasks import Guard
 
-_EXHAUSTION_ERRORS: Final = (errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS, errno.EAGAIN)
+_EXHAUSTION_ERRORS: Final = (errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS, errno.EAGAIN, errno.EADDRNOTAVAIL)
 
 
 class NotStarted(Exception):
@@ -19,7 +19,7 @@ class NotStarted(Exception):
 
 
 def is_exhaustion(error: OSError) -> bool:
-    """Return whether `error` means that the agent is out of file descriptors, memory, threads or processes."""
+    """Return whether `error` means that the agent is out of file descriptors, memory, threads, processes or local ports."""
     # TLS and resolver errors have their own numbering.
     return error.errno in _EXHAUSTION_ERRORS and not isinstance(error, ssl.SSLError | socket.gaierror)
 

@@ -6,16 +6,18 @@ import fcntl
 import os
 import random
 import signal
+import socket
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import psutil
 import pytest
 
-from discovery.local.checks import program, tls
+from discovery.local.checks import open_connection, program, tls
+from discovery.local.checks.http import HttpProbe
 from discovery.local.checks.periodic import KEEP_STATUS_SECONDS, Periodic, Schedule
 from discovery.local.checks.ports import TcpProbe
 from discovery.local.checks.result import NotStarted, Result, passing
@@ -68,6 +70,46 @@ async def test_failed_fork_is_not_a_result(code: int, monkeypatch: pytest.Monkey
     for probe in (ScriptProbe(["true"], 60, "", 100), OsServiceProbe("web", 60)):
         with pytest.raises(NotStarted, match=os.strerror(code).lower()):
             await probe.run()
+
+
+@pytest.mark.parametrize("kind", ["tcp", "http"])
+@pytest.mark.parametrize("hosts", [("::1", "127.0.0.1"), ("127.0.0.1", "::1")], ids=["IPv6 first", "IPv4 first"])
+@pytest.mark.parametrize(
+    ("ipv6", "ipv4", "expected"),
+    [
+        (errno.EADDRNOTAVAIL, errno.EADDRNOTAVAIL, "not started"),
+        (errno.ECONNREFUSED, errno.EADDRNOTAVAIL, "not started"),
+        # A machine without IPv6.
+        (errno.EADDRNOTAVAIL, errno.ECONNREFUSED, "critical"),
+        (errno.EADDRNOTAVAIL, 0, "passing"),
+    ],
+)
+async def test_lack_of_local_ports_is_not_a_result(
+    monkeypatch: pytest.MonkeyPatch, kind: str, hosts: tuple[str, str], ipv6: int, ipv4: int, expected: str
+) -> None:
+    async def respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with closing(writer):
+            await reader.read(1000)
+            writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n")
+
+    loop = asyncio.get_running_loop()
+    connect = loop.sock_connect
+
+    async def connect_or_fail(sock: socket.socket, address: tuple[str, int]) -> None:
+        if code := ipv6 if ":" in address[0] else ipv4:
+            raise OSError(code, os.strerror(code))
+        await connect(sock, address)
+
+    monkeypatch.setattr(loop, "sock_connect", connect_or_fail)
+    monkeypatch.setattr(open_connection, "resolve_host", AsyncMock(return_value=hosts))
+    async with await asyncio.start_server(respond, "127.0.0.1") as server:
+        address = f"a.test:{server.sockets[0].getsockname()[1]}"
+        probe = TcpProbe(address, 60) if kind == "tcp" else HttpProbe(CheckSpec(http=f"http://{address}/"), 60, 100)
+        try:
+            status = (await probe.run()).status
+        except NotStarted:
+            status = "not started"
+    assert status == expected
 
 
 async def test_missing_thread_is_not_a_result(monkeypatch: pytest.MonkeyPatch) -> None:
