@@ -72,5 +72,7 @@ class ErrorKind(StrEnum):
 UNKNOWN_TOKEN_KINDS = frozenset({ErrorKind.TOKEN_UNKNOWN, ErrorKind.ACL_OBJECT_MISSING, ErrorKind.NEEDS_BOOTSTRAP})
 REFUSAL_KINDS = UNKNOWN_TOKEN_KINDS | {ErrorKind.PERMISSION_DENIED, ErrorKind.CREDENTIALS_REFUSED, ErrorKind.TOKEN_UNCHECKED}
 """Kinds that reject a request because of a token. Their status is 403."""
+OUTAGE_KINDS = frozenset({ErrorKind.NO_LEADER, ErrorKind.NO_SERVERS, ErrorKind.SERVER_UNREACHABLE})
+"""Kinds which show that no server can answer, whatever the request is."""
 UNAVAILABLE_KINDS = frozenset({ErrorKind.CAPABILITY_UNAVAILABLE, ErrorKind.UNKNOWN_METHOD})
 """Kinds which show that a server is too old for a request."""

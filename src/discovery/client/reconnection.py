@@ -3,14 +3,20 @@
 Servers that were cut off from the clients have marked them as failed, and each node stays so until its agent has synced. For a
 short time, a lookup therefore fails if its service has an instance on a node that was marked as failed during the cut. DNS and
 `?cached` then keep their last answers, as they did during the cut. All other lookups succeed at once.
+
+An agent that restarts during a cut continues with the index that it has saved. Any other agent that finds its servers late cannot
+tell when a node failed, because it was not running. It waits only for the failed nodes that are alive in its own gossip.
 """
 
 import math
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
+from msgspec.structs import replace
+
 from discovery.base.errors import RequestFailed
-from discovery.model.records import CRITICAL, SERF_CHECK_ID
+from discovery.dns.cluster_tracker import ClusterTracker
+from discovery.model.records import CRITICAL, SERF_CHECK_ID, CheckServiceNode
 from discovery.model.rpc.requests import IndexedCheckServiceNodes, PreparedQueryExecuteResponse, ServiceSpecificRequest
 from discovery.tasks import runtime
 
@@ -23,20 +29,35 @@ RECOVERY_SECONDS: Final = 15.0
 class Recovery:
     """Check of the replies to service lookups and prepared queries. `read` executes `Health.ServiceNodes` at a server."""
 
-    def __init__(self, datacenter: str, read: Callable[[ServiceSpecificRequest], Awaitable[IndexedCheckServiceNodes]]) -> None:
+    def __init__(
+        self,
+        datacenter: str,
+        read: Callable[[ServiceSpecificRequest], Awaitable[IndexedCheckServiceNodes]],
+        cluster: ClusterTracker,
+        is_alive: Callable[[str], bool],
+    ) -> None:
         self._datacenter = datacenter
         self._read = read
+        self._cluster = cluster
+        self._is_alive = is_alive
         self._is_cut_off = False
         self._changed_at = -math.inf
         self._until = -math.inf
-        self._trusted_index = 0
-        """Highest index in a reply from before the cut. Failures up to this index have another cause."""
+        self._trusted_index: int | None = None
+        """Highest index in a reply from before the cut. Failures up to this index have another cause. None after a start."""
 
     def set_cut_off(self, is_cut_off: bool) -> None:
+        """Record whether the agent is cut off. Call this regularly."""
+        now = runtime.monotonic()
         if is_cut_off != self._is_cut_off:
             self._is_cut_off = is_cut_off
-            self._changed_at = runtime.monotonic()
-            self._until = math.inf if is_cut_off else self._changed_at + RECOVERY_SECONDS
+            self._changed_at = now
+            self._until = math.inf if is_cut_off else now + RECOVERY_SECONDS
+        known = self._cluster.known
+        if self._trusted_index is None:
+            self._trusted_index = known.index_before_cut if now < self._until else 0
+        if (index := self._trusted_index if now < self._until else None) != known.index_before_cut:
+            self._cluster.update(replace(known, index_before_cut=index))
 
     async def check(self, request: Any, reply: IndexedCheckServiceNodes | PreparedQueryExecuteResponse) -> None:
         """Raise `RequestFailed` if the reply may omit live instances, or list them as failed."""
@@ -44,7 +65,7 @@ class Recovery:
             return
         now = runtime.monotonic()
         if now >= self._until:
-            self._trusted_index = max(self._trusted_index, reply.index)
+            self._trusted_index = max(self._trusted_index or 0, reply.index)
             return
         if not reply.known_leader:
             # No node can return without a leader, and stale reads must keep working.
@@ -67,13 +88,14 @@ class Recovery:
                 is_remote = isinstance(reply, PreparedQueryExecuteResponse) and reply.datacenter != self._datacenter
                 return not (is_remote and reply.nodes)
             # Passing checks count too, because a node may have returned between the two reads.
-            return any(
-                check.check_id == SERF_CHECK_ID and check.modify_index > max(self._trusted_index, check.create_index)
-                for instance in local.nodes
-                for check in instance.checks or ()
-            )
-        return any(
-            check.check_id == SERF_CHECK_ID and check.status == CRITICAL and check.modify_index > self._trusted_index
-            for instance in reply.nodes or ()
-            for check in instance.checks or ()
-        )
+            return any(self._has_failed_in_cut(instance, or_returned=True) for instance in local.nodes)
+        return any(self._has_failed_in_cut(instance, or_returned=False) for instance in reply.nodes or ())
+
+    def _has_failed_in_cut(self, instance: CheckServiceNode, *, or_returned: bool) -> bool:
+        check = next((each for each in instance.checks or () if each.check_id == SERF_CHECK_ID), None)
+        if check is None:
+            return False
+        if self._trusted_index is None:
+            return check.status == CRITICAL and self._is_alive(instance.node.node)
+        has_failed = check.status == CRITICAL or (or_returned and check.modify_index > check.create_index)
+        return has_failed and check.modify_index > self._trusted_index

@@ -7,6 +7,7 @@ The rule: a client pings each lost server once a second, with a *liveness report
 have lost the client in turn, so a healthy cluster has no such traffic. If two lost servers answer, the fault probably affects all
 servers, and the client reports to the others too: one of them could declare it failed before the client suspects that server.
 In a small pool, one lost server that answers is enough, because the servers confirm each other's suspicions within seconds.
+A client that hears from no member at all also reports to all servers, because it would take minutes to probe one in a large pool.
 
 1. The leader's gossip port is blocked. Within seconds, the clients suspect the leader, and start to report to it.
 2. The leader's gossip declares the clients failed. Their nodes stay healthy, because the leader has their reports.
@@ -19,6 +20,7 @@ import asyncio
 import logging
 import math
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
@@ -35,7 +37,7 @@ _log = logging.getLogger(__name__)
 _INTERVAL_SECONDS: Final = 1.0
 _TIMEOUT_SECONDS: Final = 2.0
 _JOIN_SECONDS: Final = 3.0
-"""Time after which a restarted agent that knows no server assumes a cut, to protect the DNS answers of its previous run."""
+"""Time after which a starting agent that knows no server assumes a cut."""
 _PEERS_INTERVAL_SECONDS: Final = 10.0
 _LINGER_SECONDS: Final = 30.0
 """Time for which reports continue after they were last needed. A server that has lost gossip in only one direction flaps."""
@@ -44,10 +46,12 @@ _SMALL_POOL_MEMBERS: Final = 32
 
 
 class ContactHooks(NamedTuple):
-    """Callbacks into the agent. `is_suspect` takes a member's name, and `create_report` a server's ID."""
+    """Callbacks into the agent. `is_suspect` and `is_alive` take a member's name, and `create_report` a server's ID."""
 
     is_suspect: Callable[[str], bool] = lambda _: False
+    is_alive: Callable[[str], bool] = lambda _: False
     count_members: Callable[[], int] = lambda: 0
+    has_gossip: Callable[[], bool] = lambda: True
     create_report: Callable[[str], LivenessReport | None] = lambda _: None
     request_sync: Callable[[], None] = lambda: None
     has_loaded_answers: Callable[[], bool] = lambda: False
@@ -78,7 +82,8 @@ class ServerContact:
         self._set_cut_off = set_cut_off
         self._contacts: dict[str, _Contact] = {}
         self._ask_peers_at = 0.0
-        self._expects_servers_at = math.inf
+        self.first_join = asyncio.Event()
+        """Event that is set once a server is known, or after `_JOIN_SECONDS`."""
         self.tasks = BackgroundTasks()
 
     def update(self, server: ServerMember) -> None:
@@ -86,6 +91,8 @@ class ServerContact:
             self._contacts.setdefault(server.name, _Contact(server)).server = server
         else:
             self._contacts.pop(server.name, None)
+        if server.status == ALIVE:
+            self.first_join.set()
         self._update_cut_off()
 
     def forget_unless_reachable(self, name: str) -> None:
@@ -97,8 +104,11 @@ class ServerContact:
         return [each.server.rpc_address for each in self._contacts.values() if each.is_accepted]
 
     async def run(self) -> None:
-        if self._hooks.has_loaded_answers():
-            self._expects_servers_at = runtime.monotonic() + _JOIN_SECONDS
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_JOIN_SECONDS):
+                await self.first_join.wait()
+        self.first_join.set()
+        self._update_cut_off()
         while True:
             await sleep_until_tick(_INTERVAL_SECONDS)
             self._send_reports()
@@ -110,7 +120,8 @@ class ServerContact:
 
     def _send_reports(self) -> None:
         answering = sum(each.is_accepted and self._is_lost(each.server) for each in self._contacts.values())
-        reports_to_all = answering >= (1 if self._hooks.count_members() <= _SMALL_POOL_MEMBERS else 2)
+        is_small = self._hooks.count_members() <= _SMALL_POOL_MEMBERS
+        reports_to_all = answering >= (1 if is_small else 2) or not self._hooks.has_gossip()
         for contact in self._contacts.values():
             if not (reports_to_all or self._is_lost(contact.server) or runtime.monotonic() < contact.report_until):
                 contact.is_accepted = False
@@ -142,7 +153,7 @@ class ServerContact:
 
     def _update_cut_off(self) -> None:
         if not self._contacts:
-            self._set_cut_off(runtime.monotonic() >= self._expects_servers_at)
+            self._set_cut_off(self._hooks.has_loaded_answers())
             return
         voters = [each for each in self._contacts.values() if each.server.voter]
         self._set_cut_off(2 * sum(self._is_lost(each.server) and not each.is_accepted for each in voters) > len(voters))
@@ -158,7 +169,8 @@ class ServerContact:
         except (RpcError, NoReply) as error:
             _log.debug("liveness report failed, will retry", extra=fields(server=server.name, error=error))
             reply = PingReply()
-        if reply.needs_reports or (reply.is_accepted and self._is_lost(server)):
+        # A single report may follow a wrong suspicion. More of them would hide from the servers that its source is isolated.
+        if reply.needs_reports or (reply.is_accepted and contact.is_accepted and self._is_lost(server)):
             contact.report_until = runtime.monotonic() + _LINGER_SECONDS
         if reply.needs_sync:
             self._hooks.request_sync()

@@ -78,7 +78,7 @@ from .gossip.user_events import UserEvents
 from .identity import DataDirectory, create_volatile_node_id, explain_other_owner
 from .mode import AgentMode
 from .monitors.certificate_files import CertificateMonitor
-from .monitors.client_problems import PROBLEMS_TAG, announce_problems
+from .monitors.client_problems import NEW_CLUSTER, PROBLEMS_TAG, announce_problems
 from .monitors.garbage_collection import collect_when_grown
 from .monitors.loop_lag import LoopLagMonitor
 from .monitors.memory_limit import MemoryLimitMonitor
@@ -226,6 +226,7 @@ class Agent:
         self._api_tokens: frozenset[str] = frozenset()
         self._inherited_tokens: AgentTokens | None = None
         self._is_successor = False
+        self._synced_failure = 0
         self.systemd = SystemdNotifier()
         self._reload_lock = asyncio.Lock()
         """Lock that serializes reloads, so that a reload with older files is never applied after one with newer files."""
@@ -416,7 +417,9 @@ class Agent:
             on_new_server=lambda: self.syncer.request_full_sync(),
             contact_hooks=ContactHooks(
                 is_suspect=self.gossip.lan.is_suspect,
+                is_alive=self.gossip.lan.is_alive,
                 count_members=self.gossip.lan.count_members,
+                has_gossip=lambda: not self.gossip.lan.is_cut_off(),
                 create_report=self._create_liveness_report,
                 request_sync=lambda: self.syncer.request_full_sync(),
                 has_loaded_answers=lambda: self._has_loaded_answers,
@@ -450,7 +453,7 @@ class Agent:
             tokens=self.tokens,
             cluster_size=self.gossip.cluster_size,
             check_update_interval=options.check_update_interval,
-            on_synced_while_failed=self._report_sync,
+            on_synced=self._report_sync,
             when_listening=self._when_listening,
             find_removal_refusal=lambda service: settings.find_remote_refusal(
                 self.options, "/v1/agent/service/deregister/", service
@@ -460,12 +463,14 @@ class Agent:
         )
 
     def _report_sync(self, failed_at: int) -> None:
-        """Tell the leader, through a gossip tag, that this agent has synced its checks since its node was marked as failed.
-
-        The leader may then mark the node as alive again.
-        """
+        """Handle a full sync. If the node was marked as failed, tell the leader, which may then mark it as alive again."""
+        self.tasks.spawn(self.mode.cluster.record_sync())
+        if not failed_at:
+            return
+        self._synced_failure = failed_at
         tags = self.gossip.lan.local_member().tags
-        if tags.get(SYNCED_TAG) != str(failed_at) and RESTART_TAG not in tags:
+        # A new tag makes a member alive in gossip, even one that can only send. Its liveness reports have the same value.
+        if tags.get(SYNCED_TAG) != str(failed_at) and RESTART_TAG not in tags and not self.gossip.lan.is_cut_off():
             self.gossip.lan.update_tags(tags | {SYNCED_TAG: str(failed_at)})
 
     def _create_liveness_report(self, server_id: str) -> LivenessReport:
@@ -474,7 +479,7 @@ class Agent:
             node=self.options.node_name,
             node_id=self.node_id,
             token=self.tokens.node_token,
-            synced=int(self.gossip.lan.local_member().tags.get(SYNCED_TAG, 0)),
+            synced=self._synced_failure,
         )
 
     def _when_listening(self, callback: Callable[[], None]) -> None:
@@ -510,11 +515,13 @@ class Agent:
         self.tasks.spawn(keep_running(collect_when_grown, self.metrics))
         if not self.options.server:
             set_tag = partial(self.gossip.lan.set_tag, PROBLEMS_TAG)
-            self.tasks.spawn(
-                keep_running(announce_problems, self.metrics, self.local.can_write_files, self.gossip.members, set_tag)
-            )
+            self.tasks.spawn(keep_running(announce_problems, self.metrics, self._find_problems, self.gossip.members, set_tag))
         if not self.options.disable_coordinates:
             self.tasks.spawn(keep_running(self._send_coordinates))
+
+    async def _find_problems(self) -> set[str]:
+        problems = {"disk": not await self.local.can_write_files(), NEW_CLUSTER: await self.mode.cluster.refresh()}
+        return {name for name, is_present in problems.items() if is_present}
 
     def _start_local_state(self) -> None:
         try:

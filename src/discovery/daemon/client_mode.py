@@ -11,7 +11,7 @@ import msgspec
 
 from discovery.acl.permissions import ACL, Access
 from discovery.acl.settings import AccessOptions
-from discovery.base.error_kinds import ErrorKind
+from discovery.base.error_kinds import OUTAGE_KINDS
 from discovery.base.errors import DiscoveryError, NoServers, RateExceeded, is_unknown_method
 from discovery.base.rate_limit import TokenBucket
 from discovery.client import consul_permissions
@@ -53,8 +53,6 @@ from .dns_lookups import limit_silence, limit_wait, track_cluster
 _REBALANCE_SECONDS: Final = (120.0, 180.0)
 """Minimum and maximum time until the agent switches to another server, to spread the load. The time is random."""
 _LOOKUPS: Final = (methods.HEALTH_SERVICE_NODES, methods.PREPARED_QUERY_EXECUTE)
-_OUTAGE_KINDS: Final = (ErrorKind.NO_LEADER, ErrorKind.NO_SERVERS, ErrorKind.SERVER_UNREACHABLE)
-"""Errors that an application cannot cause with a wrong request."""
 
 
 class ClientMode:
@@ -116,10 +114,11 @@ class ClientMode:
         self._views = Views(options, self._forwarder.subscribe, self.identities, admit=self._admit_one, metrics=metrics, rng=rng)
         self.cluster = track_cluster(self, lambda: self.dialer.connection_count)
         self._lost_services = LostServices(self.cluster, options.datacenter)
-        self._recovery = Recovery(options.datacenter, partial(self._forwarder.look_up, methods.HEALTH_SERVICE_NODES))
-        self._contact = ServerContact(
-            self._pool, contact_hooks or ContactHooks(), self._disconnect_if_unusable, self._recovery.set_cut_off
-        )
+        hooks = contact_hooks or ContactHooks()
+        read_health = partial(self._forwarder.look_up, methods.HEALTH_SERVICE_NODES)
+        self._recovery = Recovery(options.datacenter, read_health, self.cluster, hooks.is_alive)
+        self._contact = ServerContact(self._pool, hooks, self._disconnect_if_unusable, self._recovery.set_cut_off)
+        self.first_join = self._contact.first_join
         self._rebalancing: asyncio.Task[None] | None = None
         self._known_servers: dict[str, ServerMember] = {}
         """Servers that are alive in gossip, by name."""
@@ -197,8 +196,8 @@ class ClientMode:
                 self._forwarder.on_server_failed(previous.rpc_address)
             self._update_servers()
             self._views.on_server_changed()
-            # A rebuilt server may have an empty catalog. One that has moved may have missed this node, and deregistered it.
-            if previous is None or (previous.id, previous.rpc_address) != (server.id, server.rpc_address):
+            # A restarted server may have an empty or older catalog. One that has moved may have missed this node.
+            if previous is None or _identify(previous) != _identify(server):
                 self._on_new_server()
         else:
             loop = asyncio.get_running_loop()
@@ -329,7 +328,7 @@ class ClientMode:
             return await forward(method, request)
         except DiscoveryError as error:
             self._metrics.client_rpc_failed.inc()
-            if error.kind in _OUTAGE_KINDS:
+            if error.kind in OUTAGE_KINDS:
                 self._metrics.client_rpc_unavailable.inc()
             raise
 
@@ -420,3 +419,7 @@ class ClientMode:
         if address is None:
             raise NoServers
         return address
+
+
+def _identify(server: ServerMember) -> tuple[str, str, str]:
+    return server.id, server.rpc_address, server.start_id

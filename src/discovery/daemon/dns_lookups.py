@@ -12,6 +12,7 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
+from discovery.base.error_kinds import ErrorKind
 from discovery.base.errors import RequestFailed
 from discovery.base.identifiers import fold
 from discovery.config.options import Options
@@ -50,7 +51,7 @@ async def limit_wait(mode: AgentMode, call: Coroutine[Any, Any, Reply]) -> Reply
     try:
         return await finish_by(asyncio.get_running_loop().time() + seconds, call)
     except TimeoutError:
-        raise RequestFailed(f"no server responded within {seconds:.1f} s") from None
+        raise RequestFailed(f"no server responded within {seconds:.1f} s", kind=ErrorKind.SERVER_UNREACHABLE) from None
 
 
 class _ExpiringWatch:
@@ -122,6 +123,7 @@ def describe_agent(options: Options, mode: AgentMode, local: LocalState, data_di
         cluster=mode.cluster,
         correct=partial(_correct_instance, local, fold(options.node_name)),
         is_catching_up=lambda: options.server and mode.delegate.leader_contact() is None,
+        first_join=mode.first_join,
         has_acls=options.acl.enabled,
         denies_unchecked_tokens=options.acl.down_policy == "deny",
     )

@@ -3,6 +3,7 @@
 An agent runs in server mode (`ServerMode`) or in client mode (`ClientMode`). The rest of the agent does not know which one.
 """
 
+import asyncio
 from collections.abc import Mapping
 from typing import Protocol
 
@@ -39,6 +40,10 @@ class AgentMode(Protocol):
     @property
     def cluster(self) -> ClusterTracker:
         """Tracker that notices servers that have lost their data."""
+
+    @property
+    def first_join(self) -> asyncio.Event | None:
+        """Event that is set when a starting client agent knows a server, or has tried for a few seconds. None on a server."""
 
     @property
     def connect_seconds(self) -> float:

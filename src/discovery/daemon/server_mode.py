@@ -42,6 +42,8 @@ class ServerMode:
     has joined Consul servers and has no cluster of its own.
     """
 
+    first_join = None
+
     def __init__(
         self,
         schema: Schema,

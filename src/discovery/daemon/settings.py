@@ -32,12 +32,14 @@ from discovery.model.server_members import (
     EXTERNAL_CHECKS_TAG,
     GRPC_PORT_TAGS,
     RECONNECT_TIMEOUT_TAG,
+    START_TAG,
 )
 from discovery.raft.core import Options as RaftOptions
 from discovery.replication.snapshots import SnapshotPolicy
 from discovery.server.options import COORDINATE_UPDATE_PERIOD
 from discovery.server.server import ServerOptions
 from discovery.syntax.duration import Duration, decode_duration
+from discovery.tasks import runtime
 from discovery.telemetry import LogOptions
 from discovery.transport.listeners.options import Listener
 
@@ -101,6 +103,7 @@ def gossip_tags(schema: Schema, options: Options, node_id: str, *, wan: bool = F
     if options.ports.serf_wan > 0 and not wan:
         tags["wan_join_port"] = str(options.ports.serf_wan)
     if not wan:
+        tags[START_TAG] = runtime.create_secret(2).hex()
         grpc_ports = zip(GRPC_PORT_TAGS, (options.ports.grpc, options.ports.grpc_tls), strict=True)
         tags |= {name: str(port) for name, port in grpc_ports if port > 0}
     if is_bootstrap_server(options):

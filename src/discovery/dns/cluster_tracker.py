@@ -3,15 +3,21 @@
 Such servers have another cluster ID. The ID is a secret and gossip can be forged, so the agent asks a server for the ID's hash.
 Other servers can only reply on another connection. So the agent needs no heartbeat, and asks only at the first lookup after it
 has opened a connection. A restore keeps the connections open, so lookups repeat the question while the cluster is new.
+
+A cluster that was rebuilt on purpose is no longer new `SETTLE_SECONDS` after it came into use, when all agents have registered
+again. With ACLs, that is an operator's first change to them. An accepted sync would prove nothing, because servers that are empty
+by accident create the shared tokens of their configuration, but not those of the services. Without ACLs, it is this agent's sync.
 """
 
 import asyncio
 import logging
 import math
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from typing import Final
 
 import msgspec
+from msgspec.structs import replace
 
 from discovery.acl.identity import is_lasting_refusal
 from discovery.base.errors import DiscoveryError, is_unknown_method
@@ -21,8 +27,8 @@ from discovery.tasks import runtime, start_task
 _log = logging.getLogger(__name__)
 
 _RECHECK_SECONDS: Final = 1.0
-DEFAULT_DISTRUST_SECONDS: Final = 600.0
-"""Time for which a cluster counts as new if `serve_stale_for` is not set."""
+SETTLE_SECONDS: Final = 600.0
+"""Also the longest time for which a cluster counts as new if `serve_stale_for` is not set."""
 
 
 class UnknownToNewCluster(DiscoveryError):
@@ -37,6 +43,10 @@ class KnownCluster(msgspec.Struct, frozen=True):
     acl_hash: str = ""
     new_hash: str | None = None
     replaced_at: float = 0.0
+    in_use_since: float = math.inf
+    """Unix time at which the new cluster came into use."""
+    index_before_cut: int | None = None
+    """Set while the agent is cut off from the servers, or has just regained them. See `client/reconnection.py`."""
 
 
 class ClusterTracker:
@@ -48,12 +58,17 @@ class ClusterTracker:
         self._question: asyncio.Task[DiscoveryError | None] | None = None
         self._checked_connections = -1
         self._recheck_at = 0.0
+        self._has_own_tokens = True
         self.known = KnownCluster()
-        self.distrust_seconds = DEFAULT_DISTRUST_SECONDS
+        self.on_changed: Callable[[], None] = lambda: None
+        self.distrust_seconds = SETTLE_SECONDS
 
     @property
     def is_new(self) -> bool:
-        return self.known.new_hash is not None and runtime.time() - self.known.replaced_at < self.distrust_seconds
+        return self.known.new_hash is not None and self._is_distrusted(self.known)
+
+    def _is_distrusted(self, known: KnownCluster) -> bool:
+        return runtime.time() < min(known.replaced_at + self.distrust_seconds, known.in_use_since + SETTLE_SECONDS)
 
     @property
     def current_hash(self) -> str:
@@ -66,7 +81,24 @@ class ClusterTracker:
         if self._question is None or self._question.done():
             self._question = start_task(self._ask(self._fetch))
         if error := await asyncio.shield(self._question):
-            raise DiscoveryError(f"cannot identify the servers' cluster: {error.text}")
+            raise DiscoveryError(f"cannot identify the servers' cluster: {error.text}", kind=error.kind)
+
+    async def refresh(self) -> bool:
+        """Return `is_new` after a `check`. If no server replies, the last known cluster decides."""
+        if self.known.cluster_hash:
+            with suppress(DiscoveryError):
+                await self.check()
+        return self.is_new
+
+    async def record_sync(self) -> None:
+        """Record that the agent has synced its services with the servers."""
+        if await self.refresh() and not self._has_own_tokens:
+            self.update(replace(self.known, in_use_since=min(self.known.in_use_since, runtime.time())))
+
+    def update(self, known: KnownCluster) -> None:
+        if known != self.known:
+            self.known = known
+            self.on_changed()
 
     async def _ask(self, fetch: Callable[[], Awaitable[RaftStatsReply]]) -> DiscoveryError | None:
         connections = self._count_connections()
@@ -88,18 +120,21 @@ class ClusterTracker:
     def _record(self, reply: RaftStatsReply) -> None:
         if reply.cluster_hash is None:
             return
+        self._has_own_tokens = reply.has_own_tokens
         known = self.known
+        if reply.cluster_hash != known.new_hash:
+            known = replace(known, new_hash=reply.cluster_hash, replaced_at=runtime.time(), in_use_since=math.inf)
+        if reply.seconds_in_use is not None and known.in_use_since == math.inf:
+            known = replace(known, in_use_since=runtime.time() - reply.seconds_in_use)
         is_restored = reply.is_restored or (reply.acl_hash != "" and reply.acl_hash == known.acl_hash)
-        has_expired = reply.cluster_hash == known.new_hash and not self.is_new
-        if known.cluster_hash in ("", reply.cluster_hash) or is_restored or has_expired:
-            if known.new_hash:
+        if known.cluster_hash in ("", reply.cluster_hash) or is_restored or not self._is_distrusted(known):
+            if self.known.new_hash:
                 _log.info("servers no longer count as a new cluster, DNS accepts their empty replies again")
-            self.known = KnownCluster(reply.cluster_hash, reply.acl_hash)
-        elif reply.cluster_hash != known.new_hash:
-            self.known = msgspec.structs.replace(known, new_hash=reply.cluster_hash, replaced_at=runtime.time())
-            if reply.cluster_hash:
-                _log.warning(
-                    "servers are a new cluster without the previous data, so DNS does not trust their empty replies; "
-                    'restore a backup with "discovery snapshot restore", which loses all writes since the backup, '
-                    'or run "discovery doctor" if you rebuilt them on purpose'
-                )
+            known = KnownCluster(reply.cluster_hash, reply.acl_hash, index_before_cut=known.index_before_cut)
+        elif reply.cluster_hash not in ("", self.known.new_hash):
+            _log.warning(
+                "servers are a new cluster without the previous data, so DNS does not trust their empty replies; "
+                'restore a backup with "discovery snapshot restore", which loses all writes since the backup, '
+                'or run "discovery doctor" if you rebuilt them on purpose'
+            )
+        self.update(known)

@@ -14,6 +14,7 @@ import msgspec
 from discovery.acl.identity import Identity, is_lasting_refusal
 from discovery.acl.resolver import Identities
 from discovery.base.bounded_map import BoundedMap
+from discovery.base.error_kinds import OUTAGE_KINDS
 from discovery.base.errors import DiscoveryError
 from discovery.model.lookups import LookupCounter, Use
 from discovery.tasks import BackgroundTasks, cancel_task, charge, get_scheduler, interrupted_by, runtime, start_task
@@ -24,7 +25,6 @@ from .answers import LOOKUP_FAILED, REJECTED, UNRESOLVED, UNSUPPORTED, RecordGro
 from .budget import Budget, BudgetExhausted
 from .cache import CachedResponse, ResponseCache
 from .cache_key import NormalizedQuery, normalize_query, restore_case
-from .cluster_tracker import UnknownToNewCluster
 from .denials import DenialDetector, can_read_instances
 from .interfaces import Catalog, DnsDelegate, Send
 from .lookups import LookupResult, Resolver
@@ -167,8 +167,8 @@ class ServeStaleResolver:
         if stale_result is None:
             assert fresh is not None, "only stale data interrupts the lookup"
             return fresh
-        # A new cluster that does not know this name may have current data for others.
-        if fresh is None or not isinstance(fresh.error, UnknownToNewCluster):
+        # Any other error is about this name, and the servers have current data for the others.
+        if fresh is None or (fresh.error is not None and fresh.error.kind in OUTAGE_KINDS):
             self._recheck_at.put(source, self._clock() + FAILURE_RECHECK_SECONDS)
         _limited_log.warning("catalog cannot be read, DNS response contains stale data", name=format_name(query.name))
         return stale_result
@@ -238,6 +238,7 @@ class DnsServer:
         agent: LocalAgent,
     ) -> None:
         self._agent = agent
+        self._first_join = agent.first_join
         self._token_watch: asyncio.Task[None] | None = None
         self._watch_token_until = 0.0
         self._delegate = delegate
@@ -527,6 +528,8 @@ class DnsServer:
             self._metrics.dns_failed_queries.inc()
             send(encode_error(packet, SERVFAIL))
             return
+        if self._first_join is not None:
+            await self._wait_for_first_join(self._first_join, query)
         config = await self._prepare_lookup(token)
         lookup = classify(query.name, config.zones)
         is_counted = self.lookups is not None and not query.flags & INSPECTS
@@ -548,6 +551,15 @@ class DnsServer:
                 self._count(budget.uses.found, client, self._identity)
             else:
                 await self._count_with_token(budget.uses.found, client, token)
+
+    async def _wait_for_first_join(self, first_join: asyncio.Event, query: Query) -> None:
+        """Wait for a server as long as for a slow one. The answers from before the start may be days old."""
+        if first_join.is_set():
+            self._first_join = None
+        elif not isinstance(classify(query.name, self._config.zones), OutOfZone):
+            with suppress(TimeoutError):
+                async with asyncio.timeout(CLIENT_RESPONSE_SECONDS):
+                    await first_join.wait()
 
     async def _wait_for_turn(self, client: str) -> bool:
         """Wait until the scheduler gives this client CPU time, and return True.

@@ -7,7 +7,7 @@
 Only replies with an instance or a node are used, because an outdated "not found" would hide services that exist.
 
 A new cluster (`cluster_tracker.py`) replies, but its catalog is incomplete. So it *inherits* the stored instances: each stays in
-the answers until the new cluster knows something about it, a backup is restored, or it is too old. For example:
+the answers until the new cluster knows something about it, the cluster is no longer new, or it is too old. For example:
 
 1. The stored reply for `web` has instances on the nodes `a` and `b`. The servers lose their data.
 2. The new cluster returns no instance. The answer has `a` and `b`.
@@ -50,7 +50,7 @@ from discovery.tasks import Pacing, cancel_task, follow, in_batches, runtime, st
 
 from .answer_file import Answer, AnswerFile, Contents, Grant
 from .answers import filter_healthy
-from .cluster_tracker import DEFAULT_DISTRUST_SECONDS, ClusterTracker, UnknownToNewCluster
+from .cluster_tracker import SETTLE_SECONDS, ClusterTracker, UnknownToNewCluster
 from .denials import can_read_instances, has_content
 from .interfaces import Catalog, CatalogReply, QueryT
 from .options import DnsOptions
@@ -85,6 +85,8 @@ class LocalAgent(msgspec.Struct, frozen=True, kw_only=True):
     """Function that updates an instance if it is on the agent's node. It returns None for one that was deregistered."""
     is_catching_up: Callable[[], bool] = lambda: False
     """Function that returns whether this is a server that forwards stale reads. Its watches then miss the leader's changes."""
+    first_join: asyncio.Event | None = None
+    """See `AgentMode.first_join`."""
     has_acls: bool
     denies_unchecked_tokens: bool
 
@@ -122,6 +124,7 @@ class StaleCache:
         self._catalog = catalog
         self._agent = agent
         self._cluster = self._agent.cluster
+        self._cluster.on_changed = self._save
         self._grant = Grant()
         self._file: AnswerFile | None = None
         self._options = DnsOptions()
@@ -132,7 +135,7 @@ class StaleCache:
     def configure(self, options: DnsOptions) -> None:
         """Apply new options. Drop the stored replies if neither `use_cache` nor `serve_stale_for` is set any longer."""
         self._options = options
-        self._cluster.distrust_seconds = options.serve_stale_for or DEFAULT_DISTRUST_SECONDS
+        self._cluster.distrust_seconds = options.serve_stale_for or SETTLE_SECONDS
         if not options.survives_outages:
             self.clear()
         self._save()
@@ -227,14 +230,8 @@ class StaleCache:
         was_new = self._cluster.is_new
         # If no server replies, the last known cluster decides.
         with suppress(DiscoveryError):
-            await self._check_cluster()
+            await self._cluster.check()
         return (was_new or self._cluster.is_new) and self._grant.cluster_hash != self._cluster.current_hash
-
-    async def _check_cluster(self) -> None:
-        known = self._cluster.known
-        await self._cluster.check()
-        if self._cluster.known != known:
-            self._save()
 
     # --- Reads -------------------------------------------------------------------------------------------------------
 
@@ -267,14 +264,14 @@ class StaleCache:
                 if not await self._is_token_foreign():
                     self._drop(key)
             elif isinstance(error, NotFound) or lacks_path(error):
-                await self._check_cluster()
+                await self._cluster.check()
                 if (was_new or self._cluster.is_new) and not self._is_confirmed(key):
                     raise UnknownToNewCluster from error
                 if isinstance(error, NotFound):
                     self._drop(key)
             raise
         try:
-            await self._check_cluster()
+            await self._cluster.check()
         except DiscoveryError:
             if not has_content(result.reply):
                 raise

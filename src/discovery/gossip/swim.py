@@ -114,6 +114,7 @@ _FAST_PROBE_FACTOR: Final = 10
 _FAST_PROBE_INTERVALS: Final = 3
 """After a node becomes suspect, probes are `_FAST_PROBE_FACTOR` times as frequent for this number of probe intervals."""
 _MAX_CONCURRENT_PROBES: Final = 8
+_CUT_OFF_PROBE_INTERVALS: Final = 3
 _MIN_PUSH_PULL_NODES: Final = 10
 """Minimum number of nodes whose state a periodic push/pull contains. If the cluster has fewer nodes, it contains them all."""
 _RECENT_PUSH_PULLS: Final = 2
@@ -375,6 +376,7 @@ class Swim:
         self._relayed_pings: dict[int, Callable[[float], None]] = {}
         self._direct_pings: BoundedMap[int, Callable[[], None]] = BoundedMap(_MAX_DIRECT_PINGS)
         self._acked_at = -math.inf
+        self._heard_at = now
         self._moving: set[str] = set()
         """Names of the nodes that are being pinged at their old and their new address, to find out whether they have moved."""
         self._address_pings: dict[int, bool] = {}
@@ -406,6 +408,7 @@ class Swim:
         self.counters["stalls"] += 1
         self.awareness.add(1)
         self._timers.postpone(seconds, now)
+        self._heard_at = min(now, self._heard_at + seconds)
         for node in self.members:
             if node.suspicion is not None:
                 node.suspicion.postpone(seconds, now)
@@ -439,6 +442,8 @@ class Swim:
 
     def receive_packet(self, data: bytes, source: Address, now: float) -> None:
         packet = self._codec.decode(data)
+        if packet.messages:
+            self._heard_at = now
         for message in packet.messages:
             try:
                 self._handle_message(message, source, now)
@@ -527,6 +532,10 @@ class Swim:
     def is_healthy(self, now: float) -> bool:
         """Return whether local health is perfect, and one of the last probes has received an ack over UDP."""
         return not self.awareness.score and now - self._acked_at <= 2 * self._timing.probe_interval
+
+    def is_cut_off(self, now: float) -> bool:
+        """Return whether there are other members, but none has sent a packet or an ack over TCP for several probe intervals."""
+        return len(self.members) > 1 and now - self._heard_at > _CUT_OFF_PROBE_INTERVALS * self._timing.probe_interval
 
     def ping(self, destination: Address, on_ack: Callable[[], None]) -> None:
         """Ping an address over UDP, even if it has no live member. Unlike a probe, this ping never causes a suspicion."""
@@ -680,6 +689,7 @@ class Swim:
         if not isinstance(response, Ack) or response.seq_no != probe.seq_no:
             raise StreamError(f"expected an ack for ping {probe.seq_no}")
         probe.is_acked_over_tcp = True
+        self._heard_at = now
 
     def _on_probe_timeout(self, probe: _Probe, now: float) -> None:
         """Finish a probe without a UDP ack. If the node sent an ack over TCP, it does not become suspect."""

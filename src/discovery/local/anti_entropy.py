@@ -118,7 +118,7 @@ class Syncer:
 
     `cluster_size` returns the number of agents. `check_update_interval` is the delay, in seconds, for the new output of a check
     whose status has not changed; 0 disables the delay. `wall_clock` returns the time in seconds since the epoch.
-    `on_synced_while_failed` is called after a full sync that found `serfHealth` critical, with the index of that check.
+    `on_synced` is called after a full sync of current results, with the index at which `serfHealth` became critical, or 0.
     `find_removal_refusal` returns the setting that forbids other agents to deregister a service of this one, or None.
     `when_listening` calls a function once the agent accepts requests. Tools take some log lines for that sign.
     """
@@ -135,7 +135,7 @@ class Syncer:
         metrics: Metrics,
         rng: random.Random,
         wall_clock: Callable[[], float] = runtime.time,
-        on_synced_while_failed: Callable[[int], None] = lambda index: None,
+        on_synced: Callable[[int], None] = lambda index: None,
         find_removal_refusal: Callable[[str], str | None],
         when_listening: Callable[[Callable[[], None]], None] = lambda log: log(),
     ) -> None:
@@ -149,7 +149,7 @@ class Syncer:
         self._metrics = metrics
         self._rng = rng
         self._wall = wall_clock
-        self._on_synced_while_failed = on_synced_while_failed
+        self._on_synced = on_synced
         self._refused: dict[tuple[str, ...], tuple[Update, Outcome]] = {}
         """Updates that the servers have rejected since the last full sync.
 
@@ -380,6 +380,8 @@ class Syncer:
             raise
         if failed_at:
             self._local.discard_restored_results()
+        is_withdrawn = failed_at or any(key not in view.services for key in self._order.view.services)
+        is_current = not is_withdrawn or self._local.renew_results()
         if failed_at not in (0, self._failed_at):
             # A new leader that has not heard of this node's return deregisters it.
             self._failed_at = failed_at
@@ -392,8 +394,8 @@ class Syncer:
             await self._push()
         finally:
             self._order.rejected_syncs = self._order.rejected_syncs + 1 if self._errors else 0
-        if failed_at:
-            self._on_synced_while_failed(failed_at)
+        if is_current:
+            self._on_synced(failed_at)
 
     def _report_foreign_records(self, view: CatalogView) -> None:
         """Warn about services and checks that another application has added to this node in the catalog.

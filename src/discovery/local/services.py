@@ -460,6 +460,8 @@ class LocalState:
         check = self._create_health_check(spec, get_check_type(spec), status or CRITICAL, output, unset_duration)
         runner = self._create_runner(spec, status, output, source)
         self._store_check(CheckEntry(check, spec, spec.token, source, runner, is_result_restored=stored is not None), save=save)
+        if stored is not None and isinstance(runner, TtlCheck):
+            runner.due_at = runtime.monotonic() + min(runner.ttl, self._states.count_remaining_seconds(spec.check_id))
         if previous is not None and _has_new_target(spec, previous):
             self._states.remove(spec.check_id)
             if isinstance(runner, Periodic) and not spec.initial_delay:
@@ -510,6 +512,23 @@ class LocalState:
                 entry.runner = self._create_runner(entry.spec, "", "", entry.source)
                 entry.runner.start()
                 self._tasks.spawn(self._run_once(check_id))
+
+    def renew_results(self) -> bool:
+        """End the TTLs that only a pause or a restart has extended, and repeat the checks that last ran before a pause.
+
+        Call this if the servers have withdrawn the node's services, because others may have replaced them since. Return whether
+        all results are current.
+        """
+        is_current = True
+        for check_id, entry in self._registry.checks.items():
+            runner = entry.runner
+            if isinstance(runner, TtlCheck):
+                runner.revoke_extension()
+            elif isinstance(runner, Periodic) and entry.check.status != CRITICAL and runner.is_result_from_before_pause():
+                # Making it critical until then would invalidate the sessions that depend on it.
+                self._tasks.spawn(self._run_once(check_id))
+                is_current = False
+        return is_current
 
     async def _run_once(self, check_id: str) -> None:
         # The check may be removed or changed meanwhile.

@@ -59,6 +59,10 @@ class CheckStates:
         is_valid = result.expires > (self._stopped_at or self._wall()) if spec.ttl > 0 else self._is_short_restart
         return (result.status, result.output) if is_valid else None
 
+    def count_remaining_seconds(self, check_id: str) -> float:
+        """Return the rest of the TTL of a result from before the start. It is negative if the TTL has passed."""
+        return self._restored[check_id].expires - self._wall()
+
     def save_ttl(self, check: HealthCheck, status: str, output: str, ttl: float) -> bool:
         """Store the result of a TTL check in the background, and return whether it is the first one or has a new status.
 

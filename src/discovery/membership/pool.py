@@ -410,6 +410,10 @@ class GossipPool:
         node = self._core.swim.members.get(name) if self._core is not None else None
         return node is not None and node.suspicion is not None
 
+    def is_alive(self, name: str) -> bool:
+        node = self._core.swim.members.get(name) if self._core is not None else None
+        return node is not None and not node.is_dead_or_left
+
     def count_members(self) -> int:
         """Return the number of members that failure detection tracks, including recently failed ones."""
         return len(self._core.swim.members) if self._core is not None else 0
@@ -487,6 +491,10 @@ class GossipPool:
     def is_healthy(self) -> bool:
         """Return whether probes show no sign of trouble. See `Swim.is_healthy`."""
         return self._core is None or self._core.swim.is_healthy(runtime.monotonic())
+
+    def is_cut_off(self) -> bool:
+        """Return whether this node hears from no other member. See `Swim.is_cut_off`."""
+        return self._core is not None and self._core.swim.is_cut_off(runtime.monotonic())
 
     def ping(self, host: str, port: int | None, on_ack: Callable[[], None]) -> None:
         """Ping an address over UDP. Without a `port`, use the same port as this node's."""

@@ -51,6 +51,9 @@ RECONNECT_TIMEOUT_TAG: Final = "rc_tm"
 RESTART_TAG: Final = "restart"
 """Gossip tag of an agent that is about to stop, and expects to start again. Consul has no such tag."""
 
+START_TAG: Final = "run"
+"""Gossip tag with a random value that a server chooses at each start, because gossip does not notice a fast restart."""
+
 ADDRESS_PROOF_TAG: Final = "proof"
 """Gossip tag with which a server shows that it knows the cluster id, and that its address is not forged."""
 
@@ -115,6 +118,7 @@ class ServerMember(msgspec.Struct, frozen=True):
     connect_ca: bool = False
     """Whether the server has `CONNECT_CA_TAG`, which Consul's servers do not have."""
     capabilities: frozenset[str] = frozenset()
+    start_id: str = ""
 
     @property
     def rpc_address(self) -> Address:
@@ -184,6 +188,7 @@ def parse_server(member: Member) -> ServerMember | None:
         access_control=tags.get("acls") == "1",
         connect_ca=tags.get(CONNECT_CA_TAG) == "1",
         capabilities=parse_capabilities(member),
+        start_id=tags.get(START_TAG, ""),
     )
 
 

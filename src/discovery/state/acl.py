@@ -83,6 +83,8 @@ class AccessControl:
         """Expiry time in nanoseconds since 1970 for each token that expires, by accessor ID."""
         self.long_lived: dict[str, int] = {}
         """The part of `expiring` that an operator must replace: tokens for more than 30 days that are not from a login."""
+        self.has_had_local_token = False
+        """Whether a caller has created a local token. The leader's own placeholder for the bootstrap has no creation time."""
         self._accessors: dict[str, str] = {}
         """Accessor ID of each token, by its secret."""
         self._policy_ids: dict[str, str] = {}
@@ -107,6 +109,7 @@ class AccessControl:
             del self._accessors[old.secret]
         if new is not None:
             self._accessors[new.secret] = accessor
+            self.has_had_local_token |= new.local and new.created > 0
         if new is not None and new.expires:
             self.expiring[accessor] = new.expires
         else:
@@ -245,6 +248,9 @@ class AccessControl:
         """State index of the last ACL bootstrap, or 0 if there was none. Another bootstrap must pass it as its reset index."""
         row = self.bootstrap.rows.get(BOOTSTRAP)
         return row.index if row is not None else 0
+
+    def has_changed_since_bootstrap(self) -> bool:
+        return 0 < self.bootstrap_index < self._topics.latest_index(TOKENS, POLICIES, ROLES, AUTH_METHODS)
 
     # --- Reads --------------------------------------------------------------------------------------------------------
 

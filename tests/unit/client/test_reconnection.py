@@ -6,6 +6,7 @@ import pytest
 
 from discovery.base.errors import RequestFailed
 from discovery.client.reconnection import Recovery
+from discovery.dns.cluster_tracker import ClusterTracker
 from discovery.model.records import CheckServiceNode, Node, NodeService
 from discovery.model.rpc.requests import IndexedCheckServiceNodes, PreparedQueryExecuteRequest, PreparedQueryExecuteResponse
 
@@ -13,7 +14,8 @@ INSTANCE = CheckServiceNode(node=Node(node="n1"), service=NodeService(service="w
 
 
 async def check_without_visible_local_instances(datacenter: str, peer: str, nodes: list[CheckServiceNode]) -> None:
-    recovery = Recovery("dc1", AsyncMock(return_value=IndexedCheckServiceNodes()))
+    recovery = Recovery("dc1", AsyncMock(return_value=IndexedCheckServiceNodes()), ClusterTracker(None, int), lambda _: False)
+    recovery.set_cut_off(False)
     recovery.set_cut_off(True)
     recovery.set_cut_off(False)
     reply = PreparedQueryExecuteResponse(service="web", datacenter=datacenter, peer_name=peer, nodes=nodes, known_leader=True)

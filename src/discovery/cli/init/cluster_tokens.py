@@ -61,12 +61,21 @@ def create_missing(tokens: Sequence[HostToken], servers: Sequence[str], operator
             for token in tokens:
                 if create_host_token(client, token):
                     created.append(token)
+            if not created:
+                _mark_in_use(client)
             return created
         except RequestError as error:
             if isinstance(error, StatusError) and error.status < 500:
                 raise
             failure = error
     raise failure
+
+
+def _mark_in_use(client: Client) -> None:
+    """Store the management token once more. Client agents trust a rebuilt cluster only after a change of its ACLs."""
+    token = client.get("/v1/acl/token/self").json()
+    if token["ModifyIndex"] == token["CreateIndex"]:
+        client.put(f"/v1/acl/token/{token['AccessorID']}", token)
 
 
 def create_host_token(client: Client, token: HostToken) -> bool:

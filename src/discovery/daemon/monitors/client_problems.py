@@ -33,7 +33,9 @@ _COUNTERS: Final[dict[str, Callable[[Metrics], float]]] = {
     "logs": lambda metrics: metrics.count_dropped_log_lines() + metrics.count_lost_audit_records(),
 }
 """Problems that a check finds if their counter has risen."""
-PROBLEMS: Final = (*_COUNTERS, "disk")
+NEW_CLUSTER: Final = "lost"
+"""Problem of a client that distrusts the servers, because they have lost their data."""
+PROBLEMS: Final = (*_COUNTERS, "disk", NEW_CLUSTER)
 
 
 def count_announcers(list_members: Callable[[], Iterable[Member]], problem: str) -> int:
@@ -42,21 +44,21 @@ def count_announcers(list_members: Callable[[], Iterable[Member]], problem: str)
 
 async def announce_problems(
     metrics: Metrics,
-    can_write_files: Callable[[], Awaitable[bool]],
+    find_others: Callable[[], Awaitable[set[str]]],
     list_members: Callable[[], Sequence[Member]],
     set_tag: Callable[[str], None],
 ) -> None:
-    """Keep the value of `PROBLEMS_TAG` up to date until the task is cancelled."""
+    """Keep the value of `PROBLEMS_TAG` up to date until cancelled. `find_others` returns the problems without a counter."""
     announced: set[str] = set()
     previous: set[str] = set()
     while True:
         totals = {problem: read(metrics) for problem, read in _COUNTERS.items()}
         await asyncio.sleep(_CHECK_SECONDS)
         current = {problem for problem, read in _COUNTERS.items() if read(metrics) > totals[problem]}
-        if not await can_write_files():
-            current.add("disk")
+        current |= await find_others()
         announced &= current | previous
-        if new := (current & previous) - announced:
+        # Lost data does not come back by itself, so it needs no second check.
+        if new := (current & (previous | {NEW_CLUSTER})) - announced:
             await asyncio.sleep(runtime.current().rng.uniform(0, len(list_members()) * _SPREAD_SECONDS_PER_MEMBER))
             announced |= {problem for problem in new if count_announcers(list_members, problem) < MAX_ANNOUNCERS}
         set_tag(" ".join(sorted(announced)))

@@ -42,6 +42,7 @@ _MAX_CRITICAL_WAIT_SECONDS: Final = 10.0
 """Longest wait for its first scheduled run that a critical check accepts without an extra run."""
 _FIRST_RUN_SPREAD_SECONDS: Final = 5.0
 _FIRST_RUNS_PER_SECOND: Final = 20
+_LONG_PAUSE_SECONDS: Final = 1.0
 
 
 class FirstRuns:
@@ -103,7 +104,11 @@ class Periodic:
 
     def start(self) -> None:
         self._clock = running_time.get_clock()
+        self._paused_before_result = self._clock.measure_pauses()
         self._task = self._spawn(self._run())
+
+    def is_result_from_before_pause(self) -> bool:
+        return self._clock.measure_pauses() - self._paused_before_result >= _LONG_PAUSE_SECONDS
 
     def stop(self) -> None:
         cancel_task(self._task)
@@ -139,9 +144,9 @@ class Periodic:
     async def _run_probe(self) -> Result:
         since = min(self._not_started_since, asyncio.get_running_loop().time())
         self._not_started_since = math.inf
+        paused_seconds = self._clock.paused_seconds
         with Guard("check failed") as guard:
             try:
-                paused_seconds = self._clock.paused_seconds
                 result = await self._probe.run()
                 if result.status == CRITICAL and self._clock.measure_pauses() > paused_seconds:
                     # A pause of the agent may have used up the timeout. More retries could hide a real failure forever.
@@ -152,6 +157,8 @@ class Periodic:
                 cause = str(error) or "out of memory"
                 _log.warning("check could not start, will retry", error=cause, keep_status_seconds=KEEP_STATUS_SECONDS)
                 return internal_error(cause)
+            finally:
+                self._paused_before_result = paused_seconds
         return internal_error(guard.reason)
 
     async def _run_early(self) -> bool:

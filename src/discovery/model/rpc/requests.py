@@ -848,6 +848,10 @@ class RaftStatsReply(Record, frozen=True, kw_only=True):
     """Hash that identifies the cluster that first set up the ACLs, if this is the primary datacenter. Backups preserve it."""
     is_restored: bool = False
     """Whether the cluster has applied a full restore."""
+    has_own_tokens: bool = True
+    """Whether this datacenter can have tokens that exist nowhere else, so that agents may be unable to sync after their loss."""
+    seconds_in_use: float | None = None
+    """Time since this server saw that an operator has changed the ACLs, or None if they are as the servers created them."""
 
 
 class ServiceUsage(Record, frozen=True, kw_only=True):

@@ -21,6 +21,7 @@ from discovery.server.context import ServerContext, answer
 from discovery.server.leader.liveness import LivenessReports
 from discovery.server.leader.primary import list_token_marks
 from discovery.state.store import StateStore
+from discovery.tasks import runtime
 
 
 def install(server: ServerContext, liveness: LivenessReports) -> None:
@@ -64,11 +65,18 @@ class _RaftStats:
         self._server = server
         self._marks: list[str] = []
         self._is_restored = False
+        access = server.options.access
+        self._has_own_tokens = access.enabled and (server.primary is None or access.replicate_tokens)
+        self._in_use_since: float | None = None
         server.reader.follow(self._update)
 
     def _update(self, store: StateStore) -> None:
         self._marks = list_token_marks(store)
         self._is_restored = store.is_restored
+        # The configured tokens end with the bootstrap. A secondary datacenter gets global tokens without an operator.
+        if self._has_own_tokens and self._in_use_since is None:
+            is_in_use = store.acl.has_had_local_token if self._server.primary else store.acl.has_changed_since_bootstrap()
+            self._in_use_since = runtime.monotonic() if is_in_use else None
 
     def build_reply(self) -> RaftStatsReply:
         server = self._server
@@ -81,6 +89,8 @@ class _RaftStats:
             # A secondary datacenter gets the same tokens back by replication, without its catalog.
             acl_hash="" if server.primary is not None else _hash("".join(self._marks)),
             is_restored=self._is_restored,
+            has_own_tokens=self._has_own_tokens,
+            seconds_in_use=None if self._in_use_since is None else runtime.monotonic() - self._in_use_since,
         )
 
 

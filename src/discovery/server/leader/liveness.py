@@ -2,22 +2,45 @@
 
 `client/server_contact.py` explains when a client sends them. Followers record them too, so that a new leader already
 has them when it first reconciles the members.
+
+A fault of the servers' gossip, or of a whole zone, makes many clients report. A reporter is *isolated* if it is the only one
+among at least three clients, or if fewer than a tenth of the clients report. It then has the fault itself, applications probably
+cannot reach it either, and its reports do not count. Only clients that report or are alive in gossip are counted. Consul's are
+not, because they cannot report.
+
+An isolated client spreads wrong suspicions, which make other clients report once or twice. So only *lasting* reporters can undo a
+failure. All reporters can prevent one, because the clients do not notice a fault of the servers at the same moment.
 """
 
+import logging
+from collections import OrderedDict
 from collections.abc import Callable
-from typing import Final
+from typing import Final, NamedTuple
 
 from discovery.acl.permissions import NODE, Access
 from discovery.acl.resolver import Identities
 from discovery.model.records import CRITICAL, SERF_CHECK_ID, Node
 from discovery.model.rpc.requests import LivenessReport, PingReply
-from discovery.model.server_members import ALIVE, Member
+from discovery.model.server_members import ALIVE, CAPABILITIES_TAG, Member, parse_server
 from discovery.replication.replica import Replica
 from discovery.state.store import StateStore
 from discovery.tasks import running_time
+from discovery.telemetry.rate_limited_log import RateLimitedLog
+
+_limited_log = RateLimitedLog(logging.getLogger(__name__))
 
 _VALID_SECONDS: Final = 3.0
 """Lifetime of a report. Gossip needs longer to declare a failure, so a dead machine's last report delays nothing."""
+_MIN_CLIENTS: Final = 3
+_CLIENTS_PER_REPORTER: Final = 10
+
+
+class _Reporter(NamedTuple):
+    """Latest report of a node, with the running times of that report and of the first one in its uninterrupted series."""
+
+    report: LivenessReport
+    last_at: float
+    first_at: float
 
 
 def find_failure_index(store: StateStore, node: str) -> int:
@@ -32,25 +55,42 @@ class LivenessReports:
     def __init__(self, replica: Replica, on_return: Callable[[str], None]) -> None:
         self._replica = replica
         self._on_return = on_return
-        self._reports: dict[str, tuple[LivenessReport, float]] = {}
-        """Reports and their expiry times, by node name."""
-        self._alive_members: set[str] = set()
+        self._reporters: OrderedDict[str, _Reporter] = OrderedDict()
+        """Nodes with a valid report by name, in the order of expiry."""
+        self._lasting: set[str] = set()
+        self._alive_clients: set[str] = set()
+        self._quiet_clients: set[str] = set()
+        """The part of `_alive_clients` that does not report."""
 
     def on_member_changed(self, member: Member) -> None:
-        if member.status == ALIVE:
-            self._alive_members.add(member.name)
-        else:
-            self._alive_members.discard(member.name)
-            self._drop_if_expired(member.name)
+        self._alive_clients.discard(member.name)
+        self._quiet_clients.discard(member.name)
+        if member.status == ALIVE and CAPABILITIES_TAG in member.tags and parse_server(member) is None:
+            self._alive_clients.add(member.name)
+            if member.name not in self._reporters:
+                self._quiet_clients.add(member.name)
 
-    def find(self, node: Node) -> LivenessReport | None:
-        """Return the valid report of a node, or None."""
-        self._drop_if_expired(node.node)
-        return self._reports[node.node][0] if node.node in self._reports else None
+    def find(self, node: Node, *, has_failed: bool) -> LivenessReport | None:
+        """Return the valid report of a node, or None if it has none or is isolated. `has_failed` is its state in the catalog."""
+        self._drop_expired()
+        if node.node not in self._reporters:
+            return None
+        if self._is_isolated(len(self._lasting if has_failed else self._reporters)):
+            _limited_log.warning("member can use RPC, but other agents cannot reach it; check its firewall", member=node.node)
+            return None
+        return self._reporters[node.node].report
 
-    def _drop_if_expired(self, name: str) -> None:
-        if name in self._reports and running_time.now() >= self._reports[name][1]:
-            del self._reports[name]
+    def _is_isolated(self, reporters: int) -> bool:
+        clients = len(self._reporters) + len(self._quiet_clients)
+        return clients >= _MIN_CLIENTS and (reporters <= 1 or reporters * _CLIENTS_PER_REPORTER < clients)
+
+    def _drop_expired(self) -> None:
+        expired_at = running_time.now() - _VALID_SECONDS
+        while self._reporters and next(iter(self._reporters.values())).last_at <= expired_at:
+            name, _ = self._reporters.popitem(last=False)
+            self._lasting.discard(name)
+            if name in self._alive_clients:
+                self._quiet_clients.add(name)
 
     async def record(self, identities: Identities, report: LivenessReport) -> PingReply:
         """Record a report if its token may write the node. Such a token could also write `serfHealth` itself."""
@@ -63,10 +103,16 @@ class LivenessReports:
         node = store.catalog.find_node(report.node)
         if node is None or (node.node, node.id.lower()) != (report.node, report.node_id.lower()):
             return PingReply()
-        self._reports[node.node] = (report, running_time.now() + _VALID_SECONDS)
-        failed_at = find_failure_index(store, node.node)
+        self._drop_expired()
+        now = running_time.now()
+        first_at = self._reporters.pop(node.node).first_at if node.node in self._reporters else now
+        self._reporters[node.node] = _Reporter(report, now, first_at)
+        self._quiet_clients.discard(node.node)
+        if now - first_at >= _VALID_SECONDS:
+            self._lasting.add(node.node)
+        failed_at = 0 if self._is_isolated(len(self._lasting)) else find_failure_index(store, node.node)
         if failed_at and self._replica.leader_ready:
             self._on_return(node.node)
         return PingReply(
-            is_accepted=True, needs_reports=node.node not in self._alive_members, needs_sync=failed_at not in (0, report.synced)
+            is_accepted=True, needs_reports=node.node not in self._alive_clients, needs_sync=failed_at not in (0, report.synced)
         )

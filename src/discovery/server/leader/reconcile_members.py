@@ -2,7 +2,7 @@
 
 - Alive members are registered with a passing check `serfHealth`. The check of failed members becomes critical, after a
   wait if they have announced a restart.
-- Gossip alone does not fail a server that replies in Raft, or a client that sends liveness reports (`liveness.py`).
+- Gossip alone does not fail a server that replies in Raft, or clients that send liveness reports (`liveness.py`).
 - If a failed member returns, the check stays critical until its agent has synced: its services may not have survived.
   An agent that has not noticed its failure is told of it.
 - A node that stays without a member counts as failed, unless it replies in Raft: a server after a restart of the others, or a
@@ -461,14 +461,16 @@ class Reconciler:
         """Return whether a member that has returned must stay critical, because its check results are from before its failure."""
         checks = store.catalog_reads.node_checks(member.name).value
         failed_at = find_failure_index(store, member.name)
-        is_stale = any(check.status != CRITICAL and check.modify_index < failed_at for check in checks)
-        if not is_stale or member.tags.get(SYNCED_TAG) == str(failed_at):
+        reports_sync = CAPABILITIES_TAG in member.tags
+        # A later write does not show that a result is current: the agent may only have sent an output that it had deferred.
+        is_stale = any(check.status != CRITICAL and (reports_sync or check.modify_index < failed_at) for check in checks)
+        if not (failed_at and is_stale) or member.tags.get(SYNCED_TAG) == str(failed_at):
             self._returned.pop(member.name, None)
             return False
         now = running_time.now()
         if self._returned.get(member.name, (0, now))[0] != failed_at:
             self._returned[member.name] = failed_at, now
-        limit = _MAX_SYNC_WAIT if CAPABILITIES_TAG in member.tags else _SILENT_SYNC_WAIT
+        limit = _MAX_SYNC_WAIT if reports_sync else _SILENT_SYNC_WAIT
         return now - self._returned[member.name][1] < limit
 
     def _find_original(self, store: StateStore, member: Member) -> Member | None:
@@ -541,7 +543,7 @@ class Reconciler:
         if node is None or await self._reader.read(_find_retirement_policy, node.id) is not None:
             return False
         failed_at = await self._reader.read(find_failure_index, name)
-        if (report := self.liveness.find(node)) is not None:
+        if (report := self.liveness.find(node, has_failed=bool(failed_at))) is not None:
             has_synced = report.synced == failed_at
         # A new leader counts its election as contact with all servers. Only a matched index shows that one has replied.
         elif self._find_replying(ServerId(node.id)) is not None and self._replica.followers.find_progress(ServerId(node.id))[0]:

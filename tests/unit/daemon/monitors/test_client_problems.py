@@ -40,7 +40,7 @@ class Fleet:
 @asynccontextmanager
 async def run_fleet(size: int) -> AsyncIterator[Fleet]:
     fleet = Fleet(size)
-    announce = partial(announce_problems, fleet.metrics, lambda: asyncio.sleep(0, True), fleet.members.copy)
+    announce = partial(announce_problems, fleet.metrics, lambda: asyncio.sleep(0, set[str]()), fleet.members.copy)
     async with asyncio.TaskGroup() as group:
         tasks = [group.create_task(announce(partial(fleet.set_tag, member))) for member in fleet.members]
         await asyncio.sleep(30)

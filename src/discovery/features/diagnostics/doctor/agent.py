@@ -21,6 +21,11 @@ _ACTION: Final = (
     "Give both agents certificates from the same CA, and put that CA in ca_file. "
     'See "Troubleshoot TLS errors" in docs/operations/tls.md.'
 )
+NEW_CLUSTER_ACTION: Final = (
+    'Restore a backup with "discovery snapshot restore"; all writes since the backup will be lost. If you rebuilt the cluster '
+    'on purpose, run "discovery init -create-tokens" or create a token (a local one in a secondary datacenter). '
+    "The clients trust the servers ten minutes after that or, without ACLs, after their sync."
+)
 
 
 def check_configuration(target: Target) -> Findings:
@@ -71,12 +76,7 @@ def check_agent(target: Target) -> Findings:
         program = f" It runs discovery {release}." if release else ""
         yield Finding(Level.OK, f"{kind} {config['NodeName']} in {config['Datacenter']} responds.{program}")
         if target.has_new_cluster:
-            action = (
-                'Restore a backup with "discovery snapshot restore"; all writes since the backup will be lost. '
-                "If you rebuilt the cluster on purpose, stop this agent, "
-                "delete the file dns-answers in its data directory, and start it."
-            )
-            yield Finding(Level.ERROR, "The servers are a new cluster without the previous data and tokens.", action)
+            yield Finding(Level.ERROR, "The servers are a new cluster without the previous data and tokens.", NEW_CLUSTER_ACTION)
         if refusal := target.token_error:
             text = f"Only the configured recovery token works, so some checks are skipped: {refusal.text}"
             action = refusal.advice or "Fix the other problems first. Then pass a token with agent:read in -token-file."
