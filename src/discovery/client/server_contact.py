@@ -61,7 +61,7 @@ class ContactHooks(NamedTuple):
 class _Contact:
     server: ServerMember
     is_accepted: bool = False
-    """Whether the server has accepted the latest report. Consul and 0.5.0 never do."""
+    """Whether the server has accepted the latest report. Consul never does."""
     report_until: float = -math.inf
     ping: asyncio.Task[None] | None = None
 

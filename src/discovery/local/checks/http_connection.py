@@ -101,7 +101,8 @@ class HttpConnection(asyncio.Protocol):
             # A combination of different errors has no number. Only IPv4 shows whether the local ports are used up.
             ipv4 = [address for address in addresses if ":" not in address[0]]
             if 0 < len(ipv4) < len(addresses) and f"[Errno {errno.EADDRNOTAVAIL}]" in str(error):
-                return await self._connect(ipv4, context, name)
+                await self._connect(ipv4, context, name)
+                return
             raise
         used = addresses[0]
         # This fails if the server has already reset the connection.
