@@ -20,7 +20,6 @@ import asyncio
 import logging
 import math
 from collections.abc import Callable
-from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
@@ -82,8 +81,7 @@ class ServerContact:
         self._set_cut_off = set_cut_off
         self._contacts: dict[str, _Contact] = {}
         self._ask_peers_at = 0.0
-        self.first_join = asyncio.Event()
-        """Event that is set once a server is known, or after `_JOIN_SECONDS`."""
+        self._expects_servers_at = math.inf
         self.tasks = BackgroundTasks()
 
     def update(self, server: ServerMember) -> None:
@@ -91,8 +89,6 @@ class ServerContact:
             self._contacts.setdefault(server.name, _Contact(server)).server = server
         else:
             self._contacts.pop(server.name, None)
-        if server.status == ALIVE:
-            self.first_join.set()
         self._update_cut_off()
 
     def forget_unless_reachable(self, name: str) -> None:
@@ -104,11 +100,7 @@ class ServerContact:
         return [each.server.rpc_address for each in self._contacts.values() if each.is_accepted]
 
     async def run(self) -> None:
-        with suppress(TimeoutError):
-            async with asyncio.timeout(_JOIN_SECONDS):
-                await self.first_join.wait()
-        self.first_join.set()
-        self._update_cut_off()
+        self._expects_servers_at = runtime.monotonic() + _JOIN_SECONDS
         while True:
             await sleep_until_tick(_INTERVAL_SECONDS)
             self._send_reports()
@@ -153,7 +145,8 @@ class ServerContact:
 
     def _update_cut_off(self) -> None:
         if not self._contacts:
-            self._set_cut_off(self._hooks.has_loaded_answers())
+            if runtime.monotonic() >= self._expects_servers_at:
+                self._set_cut_off(self._hooks.has_loaded_answers())
             return
         voters = [each for each in self._contacts.values() if each.server.voter]
         self._set_cut_off(2 * sum(self._is_lost(each.server) and not each.is_accepted for each in voters) > len(voters))

@@ -118,7 +118,6 @@ class ClientMode:
         read_health = partial(self._forwarder.look_up, methods.HEALTH_SERVICE_NODES)
         self._recovery = Recovery(options.datacenter, read_health, self.cluster, hooks.is_alive)
         self._contact = ServerContact(self._pool, hooks, self._disconnect_if_unusable, self._recovery.set_cut_off)
-        self.first_join = self._contact.first_join
         self._rebalancing: asyncio.Task[None] | None = None
         self._known_servers: dict[str, ServerMember] = {}
         """Servers that are alive in gossip, by name."""
@@ -173,6 +172,9 @@ class ClientMode:
     def find_missing_servers(self) -> str:
         alive = self._known_servers.keys() - self._unconfirmed.keys()
         return "" if alive else "no live server is known"
+
+    def has_found_servers(self) -> bool:
+        return bool(self._servers)
 
     def on_gossip_started(self) -> None:
         """Do nothing: `on_member_changed` reports each server."""

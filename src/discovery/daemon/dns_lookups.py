@@ -123,7 +123,7 @@ def describe_agent(options: Options, mode: AgentMode, local: LocalState, data_di
         cluster=mode.cluster,
         correct=partial(_correct_instance, local, fold(options.node_name)),
         is_catching_up=lambda: options.server and mode.delegate.leader_contact() is None,
-        first_join=mode.first_join,
+        has_found_servers=mode.has_found_servers,
         has_acls=options.acl.enabled,
         denies_unchecked_tokens=options.acl.down_policy == "deny",
     )

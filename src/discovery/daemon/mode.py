@@ -3,7 +3,6 @@
 An agent runs in server mode (`ServerMode`) or in client mode (`ClientMode`). The rest of the agent does not know which one.
 """
 
-import asyncio
 from collections.abc import Mapping
 from typing import Protocol
 
@@ -41,9 +40,8 @@ class AgentMode(Protocol):
     def cluster(self) -> ClusterTracker:
         """Tracker that notices servers that have lost their data."""
 
-    @property
-    def first_join(self) -> asyncio.Event | None:
-        """Event that is set when a starting client agent knows a server, or has tried for a few seconds. None on a server."""
+    def has_found_servers(self) -> bool:
+        """Return whether a client agent knows a server, or a server knows the leader."""
 
     @property
     def connect_seconds(self) -> float:

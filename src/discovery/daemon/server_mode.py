@@ -42,8 +42,6 @@ class ServerMode:
     has joined Consul servers and has no cluster of its own.
     """
 
-    first_join = None
-
     def __init__(
         self,
         schema: Schema,
@@ -139,6 +137,9 @@ class ServerMode:
 
     async def look_up(self, method: Method[Request, Reply], request: Request) -> WatchedReply[Reply]:
         return await self._server.call_watched(method, request)
+
+    def has_found_servers(self) -> bool:
+        return self._server.replica.known_leader
 
     @cached_property
     def cluster(self) -> ClusterTracker:

@@ -89,6 +89,8 @@ _CACHEABLE: Final = (NodeLookup, ServiceLookup, VirtualLookup, ZoneApex, NoData)
 _ID_BYTES: Final = 2
 MAX_IN_FLIGHT: Final = 4096
 """Maximum number of lookups in progress. Further queries get SERVFAIL at once."""
+_FIRST_JOIN_SECONDS: Final = 3.0
+"""Time after the start from which missing servers count as an outage, so that lookups no longer wait for them."""
 _TOKEN_WATCH_SECONDS: Final = 300.0
 """Time after the last lookup for which a revocation is applied at once. An idle agent must not keep querying the servers."""
 
@@ -238,7 +240,7 @@ class DnsServer:
         agent: LocalAgent,
     ) -> None:
         self._agent = agent
-        self._first_join = agent.first_join
+        self._first_join: asyncio.Task[None] | None = None
         self._token_watch: asyncio.Task[None] | None = None
         self._watch_token_until = 0.0
         self._delegate = delegate
@@ -284,6 +286,8 @@ class DnsServer:
         """Serve the queries that arrive on the sockets, and set `self.addresses` to their addresses. `stop` closes them."""
         self.addresses += [udp.getsockname()[:2] for udp, _ in sockets]
         self._config.recursors.exclude(self.addresses)
+        if not self._agent.has_found_servers():
+            self._first_join = self._tasks.spawn(self._wait_for_servers())
         loop = asyncio.get_running_loop()
         for udp, tcp in sockets:
             self._listeners.append(create_listener(udp, self))
@@ -528,8 +532,9 @@ class DnsServer:
             self._metrics.dns_failed_queries.inc()
             send(encode_error(packet, SERVFAIL))
             return
-        if self._first_join is not None:
-            await self._wait_for_first_join(self._first_join, query)
+        if self._first_join is not None and not isinstance(classify(query.name, self._config.zones), OutOfZone):
+            # The answers from before the start may be days old, so wait as long as for a slow server.
+            await asyncio.wait([self._first_join], timeout=CLIENT_RESPONSE_SECONDS)
         config = await self._prepare_lookup(token)
         lookup = classify(query.name, config.zones)
         is_counted = self.lookups is not None and not query.flags & INSPECTS
@@ -552,14 +557,11 @@ class DnsServer:
             else:
                 await self._count_with_token(budget.uses.found, client, token)
 
-    async def _wait_for_first_join(self, first_join: asyncio.Event, query: Query) -> None:
-        """Wait for a server as long as for a slow one. The answers from before the start may be days old."""
-        if first_join.is_set():
-            self._first_join = None
-        elif not isinstance(classify(query.name, self._config.zones), OutOfZone):
-            with suppress(TimeoutError):
-                async with asyncio.timeout(CLIENT_RESPONSE_SECONDS):
-                    await first_join.wait()
+    async def _wait_for_servers(self) -> None:
+        deadline = self._clock.monotonic() + _FIRST_JOIN_SECONDS
+        while not self._agent.has_found_servers() and self._clock.monotonic() < deadline:  # noqa: ASYNC110
+            await asyncio.sleep(0.02)
+        self._first_join = None
 
     async def _wait_for_turn(self, client: str) -> bool:
         """Wait until the scheduler gives this client CPU time, and return True.

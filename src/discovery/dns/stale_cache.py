@@ -85,8 +85,7 @@ class LocalAgent(msgspec.Struct, frozen=True, kw_only=True):
     """Function that updates an instance if it is on the agent's node. It returns None for one that was deregistered."""
     is_catching_up: Callable[[], bool] = lambda: False
     """Function that returns whether this is a server that forwards stale reads. Its watches then miss the leader's changes."""
-    first_join: asyncio.Event | None = None
-    """See `AgentMode.first_join`."""
+    has_found_servers: Callable[[], bool] = lambda: True
     has_acls: bool
     denies_unchecked_tokens: bool
 

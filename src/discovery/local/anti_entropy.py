@@ -378,10 +378,9 @@ class Syncer:
                 self._order.add_unreadable()
                 await self._push()
             raise
-        if failed_at:
-            self._local.discard_restored_results()
-        is_withdrawn = failed_at or any(key not in view.services for key in self._order.view.services)
-        is_current = not is_withdrawn or self._local.renew_results()
+        # The leader registers a returning member by itself, but only the agent sets tagged addresses.
+        is_registered = view.node is not None and bool(view.node.tagged_addresses)
+        is_current = (is_registered and not failed_at) or self._local.renew_results(is_registered=is_registered)
         if failed_at not in (0, self._failed_at):
             # A new leader that has not heard of this node's return deregisters it.
             self._failed_at = failed_at

@@ -497,37 +497,33 @@ class LocalState:
             if isinstance(entry.runner, TtlCheck) and not entry.has_result and not entry.is_result_restored:
                 self._states.save_ttl(entry.check, entry.check.status, entry.check.output, entry.runner.ttl)
 
-    def discard_restored_results(self) -> None:
-        """Discard the results that periodic checks have restored from disk: make these checks critical, and run them now.
+    def renew_results(self, *, is_registered: bool) -> bool:
+        """Stop relying on results from before a pause or a restart, and return whether all results are current.
 
-        Checks that have already run since the start are not affected.
-        """
-        for check_id, entry in self._registry.checks.items():
-            if entry.is_result_restored and not entry.has_result and isinstance(entry.runner, Periodic):
-                self._registry.set_result(check_id, CRITICAL, "", running_time.now())
-                entry.has_result = entry.is_result_restored = False
-                # The thresholds of the old runner count from the discarded status.
-                assert entry.spec is not None
-                entry.runner.stop()
-                entry.runner = self._create_runner(entry.spec, "", "", entry.source)
-                entry.runner.start()
-                self._tasks.spawn(self._run_once(check_id))
-
-    def renew_results(self) -> bool:
-        """End the TTLs that only a pause or a restart has extended, and repeat the checks that last ran before a pause.
-
-        Call this if the servers have withdrawn the node's services, because others may have replaced them since. Return whether
-        all results are current.
+        Call this if the node has failed or is no longer registered, because other instances may have replaced its own.
         """
         is_current = True
         for check_id, entry in self._registry.checks.items():
             runner = entry.runner
             if isinstance(runner, TtlCheck):
                 runner.revoke_extension()
-            elif isinstance(runner, Periodic) and entry.check.status != CRITICAL and runner.is_result_from_before_pause():
-                # Making it critical until then would invalidate the sessions that depend on it.
-                self._tasks.spawn(self._run_once(check_id))
+            if not isinstance(runner, Periodic):
+                continue
+            is_paused = entry.check.status != CRITICAL and runner.is_result_from_before_pause()
+            if (entry.is_result_restored and not entry.has_result) or (is_paused and not is_registered):
+                self._registry.set_result(check_id, CRITICAL, "", running_time.now())
+                entry.has_result = entry.is_result_restored = False
+                # The thresholds of the old runner count from the discarded status.
+                assert entry.spec is not None
+                runner.stop()
+                entry.runner = self._create_runner(entry.spec, "", "", entry.source)
+                entry.runner.start()
+            elif is_paused:
+                # Making it critical would invalidate the sessions that depend on it. The node stays failed instead.
                 is_current = False
+            else:
+                continue
+            self._tasks.spawn(self._run_once(check_id))
         return is_current
 
     async def _run_once(self, check_id: str) -> None:

@@ -64,7 +64,7 @@ def has_failed(observer: Agent, agent: Agent) -> bool:
 # --- Results from before a failure -------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("case", ["pause", "deferred output", "force-leave", "slow restart"])
+@pytest.mark.parametrize("case", ["pause", "deferred output", "force-leave", "slow restart", "slow restart, force-leave"])
 def test_replaced_primary_does_not_return(tmp_path: Path, back_end: BackEnd, case: str) -> None:
     with run_cluster(tmp_path, '-hcl=check_update_interval = "20s"') as cluster:
         observer, old, new = cluster.clients
@@ -73,15 +73,15 @@ def test_replaced_primary_does_not_return(tmp_path: Path, back_end: BackEnd, cas
         wait_for(observer, "primary", old)
         if case == "deferred output":
             old.http("PUT", "/v1/agent/check/pass/service:primary?note=later")
-        old.signal(signal.SIGUSR2 if case == "slow restart" else signal.SIGSTOP)
+        old.signal(signal.SIGUSR2 if "restart" in case else signal.SIGSTOP)
         back_end.sleep(45)
         assert has_failed(observer, old)
-        if case == "force-leave":
-            observer.http("PUT", f"/v1/agent/force-leave/{old.name}")
+        if "force-leave" in case:
+            observer.http("PUT", f"/v1/agent/force-leave/{old.name}{'?prune' * ('restart' in case)}")
         register(new, "primary", FOREVER)
         wait_for(observer, "primary", new)
         back_end.sleep(2)
-        if case == "slow restart":
+        if "restart" in case:
             old.wait()
             old.start()
         else:
@@ -106,11 +106,12 @@ def test_ttl_that_outlasts_a_failure_ends_on_time(tmp_path: Path, back_end: Back
         wait_for(observer, "web", timeout=2)
 
 
-@pytest.mark.parametrize("survives", [False, True])
+@pytest.mark.parametrize("case", ["survives", "dies", "dies, with a threshold", "dies, force-leave"])
 def test_node_returns_only_with_results_from_after_its_pause(
-    tmp_path: Path, back_end: BackEnd, monkeypatch: pytest.MonkeyPatch, survives: bool
+    tmp_path: Path, back_end: BackEnd, monkeypatch: pytest.MonkeyPatch, case: str
 ) -> None:
     result = passing("")
+    survives = case == "survives"
 
     async def run_slowly(_: TcpProbe) -> Result:
         found = result
@@ -120,16 +121,19 @@ def test_node_returns_only_with_results_from_after_its_pause(
     monkeypatch.setattr(TcpProbe, "run", run_slowly)
     with run_cluster(tmp_path) as cluster:
         observer, paused, _ = cluster.clients
-        register(paused, "web", {"TCP": "127.0.0.1:1", "Interval": "10s"})
+        register(paused, "web", {"TCP": "127.0.0.1:1", "Interval": "10s", "FailuresBeforeCritical": 2 * ("threshold" in case)})
         wait_for(observer, "web", paused)
         paused.signal(signal.SIGSTOP)
         back_end.sleep(45)
+        if "force-leave" in case:
+            observer.http("PUT", f"/v1/agent/force-leave/{paused.name}")
+            back_end.sleep(5)
         result = result if survives else critical("")
         paused.signal(signal.SIGCONT)
         if survives:
             wait_for(observer, "web", paused, timeout=20)
         else:
-            observe(observer, "web", seconds=25)
+            observe(observer, "web", seconds=35)
         assert not has_failed(observer, paused)
 
 
@@ -167,9 +171,10 @@ def test_reporters_that_are_not_isolated_stay(tmp_path: Path, clients: int, bloc
         observe(observer, "web", *reporters, seconds=70)
 
 
-@pytest.mark.long
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("where", ["leader", "all servers", "between zones", "within a zone"])
+@pytest.mark.parametrize(
+    "where", split_cases(long=["between zones"], exhaustive=["leader", "all servers", "within a zone"], short=[])
+)
 def test_blocked_gossip_in_a_large_pool_fails_no_node(tmp_path: Path, back_end: BackEnd, where: str) -> None:
     with run_cluster(tmp_path, "-log-level=info", servers=3, clients=97) as cluster:
         back_end.sleep(20)
@@ -186,22 +191,23 @@ def test_blocked_gossip_in_a_large_pool_fails_no_node(tmp_path: Path, back_end: 
 # --- Starts ------------------------------------------------------------------------------------------------------------
 
 
-def move_after_one_lookup(cluster: Cluster, *names: str) -> None:
-    observer, old, new = cluster.clients[:3]
-    for name in names:
-        register(old, name)
-        assert resolve(observer, name) == {old.address}
-        old.http("PUT", f"/v1/agent/service/deregister/{name}")
-        register(new, name)
+def move_after_one_lookup(cluster: Cluster, name: str, observer: Agent) -> None:
+    old, new = cluster.clients[1:3]
+    register(old, name)
+    current_back_end().sleep(1)
+    assert resolve(observer, name) == {old.address}
+    old.http("PUT", f"/v1/agent/service/deregister/{name}")
+    register(new, name)
 
 
-def test_starting_agent_waits_for_the_servers(tmp_path: Path) -> None:
-    with run_cluster(tmp_path) as cluster:
-        observer, _, new = cluster.clients
-        move_after_one_lookup(cluster, "db")
+@pytest.mark.parametrize("role", ["client", "server"])
+def test_starting_agent_waits_for_the_servers(tmp_path: Path, role: str) -> None:
+    with run_cluster(tmp_path, servers=3) as cluster:
+        observer, new = cluster.clients[0] if role == "client" else cluster.followers()[0], cluster.clients[2]
+        move_after_one_lookup(cluster, "db", observer)
         observer.signal(signal.SIGUSR2)
         observer.wait()
-        current_links().delay(observer, cluster.agents, 0.1)
+        current_links().delay(observer, cluster.agents, 0.05)
         observer.start()
         until(lambda: observer.status_of("GET", "/"), "the listeners")
         assert resolve(observer, "db") == {new.address}
@@ -210,7 +216,7 @@ def test_starting_agent_waits_for_the_servers(tmp_path: Path) -> None:
 def test_starting_agent_without_servers_answers_before_a_resolver_gives_up(tmp_path: Path, back_end: BackEnd) -> None:
     with run_cluster(tmp_path) as cluster:
         observer, old, _ = cluster.clients
-        move_after_one_lookup(cluster, "db")
+        move_after_one_lookup(cluster, "db", observer)
         observer.signal(signal.SIGUSR2)
         observer.wait()
         current_links().silence(observer, cluster.agents)
@@ -225,7 +231,7 @@ def test_starting_agent_without_servers_answers_before_a_resolver_gives_up(tmp_p
 def test_late_network_does_not_make_an_old_failure_new(tmp_path: Path, back_end: BackEnd) -> None:
     with run_cluster(tmp_path, clients=4) as cluster:
         observer, _, new, dead = cluster.clients
-        move_after_one_lookup(cluster, "db")
+        move_after_one_lookup(cluster, "db", observer)
         for agent in (new, dead):
             register(agent, "web")
         dead.kill()
@@ -245,7 +251,7 @@ def test_late_network_does_not_make_an_old_failure_new(tmp_path: Path, back_end:
 def test_error_about_one_service_leaves_other_names_current(tmp_path: Path, back_end: BackEnd) -> None:
     with run_cluster(tmp_path, clients=4) as cluster:
         observer, _, new, dead = cluster.clients
-        move_after_one_lookup(cluster, "db")
+        move_after_one_lookup(cluster, "db", observer)
         register(dead, "web")
         wait_for(observer, "web", dead)
         current_links().cut(observer, cluster.agents)

@@ -144,11 +144,11 @@ class Periodic:
     async def _run_probe(self) -> Result:
         since = min(self._not_started_since, asyncio.get_running_loop().time())
         self._not_started_since = math.inf
-        paused_seconds = self._clock.paused_seconds
+        self._paused_before_run = self._clock.paused_seconds
         with Guard("check failed") as guard:
             try:
                 result = await self._probe.run()
-                if result.status == CRITICAL and self._clock.measure_pauses() > paused_seconds:
+                if result.status == CRITICAL and self._clock.measure_pauses() > self._paused_before_run:
                     # A pause of the agent may have used up the timeout. More retries could hide a real failure forever.
                     result = await self._probe.run()
                 return result
@@ -157,8 +157,6 @@ class Periodic:
                 cause = str(error) or "out of memory"
                 _log.warning("check could not start, will retry", error=cause, keep_status_seconds=KEEP_STATUS_SECONDS)
                 return internal_error(cause)
-            finally:
-                self._paused_before_result = paused_seconds
         return internal_error(guard.reason)
 
     async def _run_early(self) -> bool:
@@ -199,6 +197,7 @@ class Periodic:
         with critical_on_failure(self._publish):
             if not keeps_status and (published := self._filter(result)) is not None:
                 self._is_critical = published.status == CRITICAL
+                self._paused_before_result = self._paused_before_run
                 self._publish(*published)
         for future in self._waiting[:waiting]:
             if not future.done():
