@@ -226,7 +226,6 @@ class Agent:
         self._api_tokens: frozenset[str] = frozenset()
         self._inherited_tokens: AgentTokens | None = None
         self._is_successor = False
-        self._synced_failure = 0
         self.systemd = SystemdNotifier()
         self._reload_lock = asyncio.Lock()
         """Lock that serializes reloads, so that a reload with older files is never applied after one with newer files."""
@@ -465,12 +464,8 @@ class Agent:
     def _report_sync(self, failed_at: int) -> None:
         """Handle a full sync. If the node was marked as failed, tell the leader, which may then mark it as alive again."""
         self.tasks.spawn(self.mode.cluster.record_sync())
-        if not failed_at:
-            return
-        self._synced_failure = failed_at
         tags = self.gossip.lan.local_member().tags
-        # A new tag makes a member alive in gossip, even one that can only send. Its liveness reports have the same value.
-        if tags.get(SYNCED_TAG) != str(failed_at) and RESTART_TAG not in tags and not self.gossip.lan.is_cut_off():
+        if failed_at and tags.get(SYNCED_TAG) != str(failed_at) and RESTART_TAG not in tags:
             self.gossip.lan.update_tags(tags | {SYNCED_TAG: str(failed_at)})
 
     def _create_liveness_report(self, server_id: str) -> LivenessReport:
@@ -479,7 +474,7 @@ class Agent:
             node=self.options.node_name,
             node_id=self.node_id,
             token=self.tokens.node_token,
-            synced=self._synced_failure,
+            synced=int(self.gossip.lan.local_member().tags.get(SYNCED_TAG, 0)),
         )
 
     def _when_listening(self, callback: Callable[[], None]) -> None:

@@ -377,6 +377,7 @@ class Swim:
         self._direct_pings: BoundedMap[int, Callable[[], None]] = BoundedMap(_MAX_DIRECT_PINGS)
         self._acked_at = -math.inf
         self._heard_at = now
+        self._is_meta_unannounced = False
         self._moving: set[str] = set()
         """Names of the nodes that are being pinged at their old and their new address, to find out whether they have moved."""
         self._address_pings: dict[int, bool] = {}
@@ -444,6 +445,9 @@ class Swim:
         packet = self._codec.decode(data)
         if packet.messages:
             self._heard_at = now
+            if self._is_meta_unannounced and not self.is_leaving:
+                self._is_meta_unannounced = False
+                self._broadcast_alive(now)
         for message in packet.messages:
             try:
                 self._handle_message(message, source, now)
@@ -546,7 +550,10 @@ class Swim:
     def update_meta(self, meta: bytes, now: float) -> None:
         self.local_node.meta = meta
         self.local_node.incarnation = next_incarnation(self.local_node.incarnation)
-        self._broadcast_alive(now)
+        # The message would undo the failure of a node that can only send.
+        self._is_meta_unannounced = self.is_cut_off(now)
+        if not self._is_meta_unannounced:
+            self._broadcast_alive(now)
 
     def leave(self, on_finished: Callable[[float], None], now: float) -> None:
         """Announce that this node leaves.

@@ -159,6 +159,18 @@ def test_client_with_only_rpc_fails_and_stays_failed(tmp_path: Path, back_end: B
         wait_for(observer, "web", observer, isolated, timeout=45)
 
 
+@pytest.mark.parametrize("restarted", ["isolated", "other"])
+def test_isolated_client_stays_failed_during_a_restart(tmp_path: Path, restarted: str) -> None:
+    with run_cluster(tmp_path) as cluster:
+        observer, isolated, other = cluster.clients
+        register(isolated, "web")
+        current_links().silence(cluster.agents, isolated, both_ways=False, port=SERF_PORT)
+        wait_for(observer, "web", timeout=15)
+        observe(observer, "web", seconds=5)
+        (isolated if restarted == "isolated" else other).signal(signal.SIGUSR2)
+        observe(observer, "web", seconds=25)
+
+
 @pytest.mark.parametrize(("clients", "blocked"), [(2, 1), (5, 2)])
 def test_reporters_that_are_not_isolated_stay(tmp_path: Path, clients: int, blocked: int) -> None:
     with run_cluster(tmp_path, clients=clients) as cluster:

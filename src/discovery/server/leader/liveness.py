@@ -75,14 +75,16 @@ class LivenessReports:
         self._drop_expired()
         if node.node not in self._reporters:
             return None
-        if self._is_isolated(len(self._lasting if has_failed else self._reporters)):
+        if self._is_isolated(has_failed=has_failed):
             _limited_log.warning("member can use RPC, but other agents cannot reach it; check its firewall", member=node.node)
             return None
         return self._reporters[node.node].report
 
-    def _is_isolated(self, reporters: int) -> bool:
+    def _is_isolated(self, *, has_failed: bool) -> bool:
+        reporters = len(self._lasting if has_failed else self._reporters)
         clients = len(self._reporters) + len(self._quiet_clients)
-        return clients >= _MIN_CLIENTS and (reporters <= 1 or reporters * _CLIENTS_PER_REPORTER < clients)
+        # A failed node must not return merely because another client is down.
+        return clients >= _MIN_CLIENTS - has_failed and (reporters <= 1 or reporters * _CLIENTS_PER_REPORTER < clients)
 
     def _drop_expired(self) -> None:
         expired_at = running_time.now() - _VALID_SECONDS
@@ -110,7 +112,7 @@ class LivenessReports:
         self._quiet_clients.discard(node.node)
         if now - first_at >= _VALID_SECONDS:
             self._lasting.add(node.node)
-        failed_at = 0 if self._is_isolated(len(self._lasting)) else find_failure_index(store, node.node)
+        failed_at = 0 if self._is_isolated(has_failed=True) else find_failure_index(store, node.node)
         if failed_at and self._replica.leader_ready:
             self._on_return(node.node)
         return PingReply(
