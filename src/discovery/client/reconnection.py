@@ -4,8 +4,8 @@ Servers that were cut off from the clients have marked them as failed, and each 
 short time, a lookup therefore fails if its service has an instance on a node that was marked as failed during the cut. DNS and
 `?cached` then keep their last answers, as they did during the cut. All other lookups succeed at once.
 
-An agent that restarts during a cut continues with the index that it has saved. Any other agent that finds its servers late cannot
-tell when a node failed, because it was not running. It waits only for the failed nodes that are alive in its own gossip.
+An agent that restarts during a cut continues with the index that it has saved. Any other agent that finds its servers late has no
+such index. It waits for the failed nodes that its own gossip lists as alive, now or at the end of its previous run.
 """
 
 import math
@@ -34,12 +34,12 @@ class Recovery:
         datacenter: str,
         read: Callable[[ServiceSpecificRequest], Awaitable[IndexedCheckServiceNodes]],
         cluster: ClusterTracker,
-        is_alive: Callable[[str], bool],
+        may_be_alive: Callable[[str], bool],
     ) -> None:
         self._datacenter = datacenter
         self._read = read
         self._cluster = cluster
-        self._is_alive = is_alive
+        self._may_be_alive = may_be_alive
         self._is_cut_off = False
         self._changed_at = -math.inf
         self._until = -math.inf
@@ -96,6 +96,6 @@ class Recovery:
         if check is None:
             return False
         if self._trusted_index is None:
-            return check.status == CRITICAL and self._is_alive(instance.node.node)
+            return check.status == CRITICAL and self._may_be_alive(instance.node.node)
         has_failed = check.status == CRITICAL or (or_returned and check.modify_index > check.create_index)
         return has_failed and check.modify_index > self._trusted_index

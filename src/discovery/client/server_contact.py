@@ -45,10 +45,10 @@ _SMALL_POOL_MEMBERS: Final = 32
 
 
 class ContactHooks(NamedTuple):
-    """Callbacks into the agent. `is_suspect` and `is_alive` take a member's name, and `create_report` a server's ID."""
+    """Callbacks into the agent. `is_suspect` and `may_be_alive` take a member's name, and `create_report` a server's ID."""
 
     is_suspect: Callable[[str], bool] = lambda _: False
-    is_alive: Callable[[str], bool] = lambda _: False
+    may_be_alive: Callable[[str], bool] = lambda _: False
     count_members: Callable[[], int] = lambda: 0
     has_gossip: Callable[[], bool] = lambda: True
     create_report: Callable[[str], LivenessReport | None] = lambda _: None

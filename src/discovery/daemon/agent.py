@@ -416,7 +416,7 @@ class Agent:
             on_new_server=lambda: self.syncer.request_full_sync(),
             contact_hooks=ContactHooks(
                 is_suspect=self.gossip.lan.is_suspect,
-                is_alive=self.gossip.lan.is_alive,
+                may_be_alive=self.gossip.lan.may_be_alive,
                 count_members=self.gossip.lan.count_members,
                 has_gossip=lambda: not self.gossip.lan.is_cut_off(),
                 create_report=self._create_liveness_report,

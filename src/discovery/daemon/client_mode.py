@@ -116,7 +116,7 @@ class ClientMode:
         self._lost_services = LostServices(self.cluster, options.datacenter)
         hooks = contact_hooks or ContactHooks()
         read_health = partial(self._forwarder.look_up, methods.HEALTH_SERVICE_NODES)
-        self._recovery = Recovery(options.datacenter, read_health, self.cluster, hooks.is_alive)
+        self._recovery = Recovery(options.datacenter, read_health, self.cluster, hooks.may_be_alive)
         self._contact = ServerContact(self._pool, hooks, self._disconnect_if_unusable, self._recovery.set_cut_off)
         self._rebalancing: asyncio.Task[None] | None = None
         self._known_servers: dict[str, ServerMember] = {}

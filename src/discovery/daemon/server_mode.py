@@ -76,6 +76,7 @@ class ServerMode:
                 wan=WanPool(members=gossip.wan_members, coordinate_of=gossip.wan_coordinate_of),
                 has_leave_intent=lambda name: gossip.lan.has_leave_intent(name),
                 report_past_failure=lambda name: gossip.lan.report_past_failure(name),
+                is_suspect=lambda name: gossip.lan.is_suspect(name),
                 is_healthy=lambda: gossip.lan.is_healthy(),
                 ping=lambda host, port, on_ack: gossip.lan.ping(host, port, on_ack),
                 set_tag=lambda name, value: gossip.lan.set_tag(name, value),

@@ -23,6 +23,8 @@ class Snapshot:
 
     def __init__(self, *, keep_on_leave: bool = False) -> None:
         self.nodes: dict[str, Address] = {}
+        self.names_at_leave: list[str] = []
+        """Members that were alive when this node last left, and that `nodes` therefore no longer has."""
         self.clocks: dict[str, int] = dict.fromkeys(_CLOCKS, 0)
         self._keep_on_leave = keep_on_leave
 
@@ -42,6 +44,7 @@ class Snapshot:
             elif kind in _CLOCKS and rest.isdigit():
                 self.clocks[kind] = int(rest)
             elif kind == "leave" and not self._keep_on_leave:
+                self.names_at_leave = list(self.nodes)
                 self.nodes.clear()
                 self.clocks = dict.fromkeys(_CLOCKS, 0)
 

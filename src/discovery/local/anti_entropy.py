@@ -379,7 +379,8 @@ class Syncer:
                 await self._push()
             raise
         # The leader registers a returning member by itself, but only the agent sets tagged addresses.
-        is_registered = view.node is not None and bool(view.node.tagged_addresses)
+        may_be_hidden = view.node is None and self._local.is_acl_enabled and not self._tokens.node_token
+        is_registered = may_be_hidden or bool(view.services or (view.node and view.node.tagged_addresses))
         is_current = (is_registered and not failed_at) or self._local.renew_results(is_registered=is_registered)
         if failed_at not in (0, self._failed_at):
             # A new leader that has not heard of this node's return deregisters it.

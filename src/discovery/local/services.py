@@ -9,6 +9,7 @@ Source: Consul documentation (agent API, service and check definitions) and the 
 """
 
 import logging
+import math
 import random
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
@@ -86,6 +87,8 @@ REAP_INTERVAL_SECONDS: Final = 5.0
 """Seconds between two searches for services to deregister because one of their checks has been critical for too long."""
 _NO_REASON: Final = "Maintenance mode is enabled for this {}, but no reason was provided. This is a default message."
 _RESULT_SECONDS: Final = 0.5
+_RENEWAL_SECONDS: Final = 2.0
+"""Time for which a failed node waits for the new results of its checks after a pause."""
 _MAX_LOGGED_OUTPUT: Final = 256
 _ZERO_DURATION: Final = "0s"
 """Text that Consul shows for a standalone check's missing interval or timeout.
@@ -135,6 +138,7 @@ class LocalState:
         self._refused: FoldedDict[None] = FoldedDict()
         self._wall = wall_clock
         self._tasks = BackgroundTasks()
+        self._renewal_deadline = math.inf
         self.first_runs = FirstRuns()
         self._local_aliases = LocalAliases(self._registry)
         self._remote_aliases = RemoteAliases(
@@ -485,6 +489,10 @@ class LocalState:
             if check_id in self._registry.check_ids_of(spec.service_id):
                 self.remove_check(check_id)
 
+    @property
+    def is_acl_enabled(self) -> bool:
+        return self._settings.is_acl_enabled
+
     async def can_write_files(self) -> bool:
         """Return whether the data directory accepts writes. The regular heartbeat file serves as the probe."""
         return await self._store.unsynced.flush() is None
@@ -503,6 +511,8 @@ class LocalState:
         Call this if the node has failed or is no longer registered, because other instances may have replaced its own.
         """
         is_current = True
+        # A slow check must not keep the node's other services out of lookups.
+        can_wait = is_registered and runtime.monotonic() < self._renewal_deadline
         for check_id, entry in self._registry.checks.items():
             runner = entry.runner
             if isinstance(runner, TtlCheck):
@@ -510,7 +520,7 @@ class LocalState:
             if not isinstance(runner, Periodic):
                 continue
             is_paused = entry.check.status != CRITICAL and runner.is_result_from_before_pause()
-            if (entry.is_result_restored and not entry.has_result) or (is_paused and not is_registered):
+            if (entry.is_result_restored and not entry.has_result) or (is_paused and not can_wait):
                 self._registry.set_result(check_id, CRITICAL, "", running_time.now())
                 entry.has_result = entry.is_result_restored = False
                 # The thresholds of the old runner count from the discarded status.
@@ -524,6 +534,7 @@ class LocalState:
             else:
                 continue
             self._tasks.spawn(self._run_once(check_id))
+        self._renewal_deadline = math.inf if is_current else min(self._renewal_deadline, runtime.monotonic() + _RENEWAL_SECONDS)
         return is_current
 
     async def _run_once(self, check_id: str) -> None:

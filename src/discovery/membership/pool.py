@@ -186,6 +186,7 @@ class GossipPool:
         self._metrics_handle: asyncio.TimerHandle | None = None
         self._warning_log = _WarningLog(log)
         self._snapshot: SnapshotFile | None = None
+        self._alive_before_start: frozenset[str] = frozenset()
         self._former_members: dict[str, Address] = {}
         """Members of an earlier run, by name."""
         self._allowed = AllowedNetworks(options.allowed_cidrs) if options.allowed_cidrs else None
@@ -260,6 +261,7 @@ class GossipPool:
         snapshot = self._snapshot = SnapshotFile(self._options.snapshot_path, keep_on_leave=self._options.rejoin_after_leave)
         snapshot.open()
         core.restore(snapshot.content)
+        self._alive_before_start = frozenset(snapshot.content.nodes or snapshot.content.names_at_leave)
         self._former_members = {name: address for name, address in snapshot.content.nodes.items() if name != self._options.name}
 
     async def stop(self) -> None:
@@ -410,9 +412,10 @@ class GossipPool:
         node = self._core.swim.members.get(name) if self._core is not None else None
         return node is not None and node.suspicion is not None
 
-    def is_alive(self, name: str) -> bool:
+    def may_be_alive(self, name: str) -> bool:
+        """Return whether a member is alive, or was at the end of this node's previous run."""
         node = self._core.swim.members.get(name) if self._core is not None else None
-        return node is not None and not node.is_dead_or_left
+        return name in self._alive_before_start or (node is not None and not node.is_dead_or_left)
 
     def count_members(self) -> int:
         """Return the number of members that failure detection tracks, including recently failed ones."""

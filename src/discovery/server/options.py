@@ -95,6 +95,8 @@ class Gossip(msgspec.Struct, frozen=True):
     """Returns whether a node that is not in `members` was recently reported as left, for example by `force-leave`."""
     report_past_failure: Callable[[str], None] = lambda name: None
     """Tells a live member of the LAN pool that it had been declared failed, so that its agent syncs."""
+    is_suspect: Callable[[str], bool] = lambda name: False
+    """Returns whether a member of the LAN pool has missed a probe, and has not refuted the suspicion yet."""
     is_healthy: Callable[[], bool] = lambda: True
     """Returns whether this server's probes in the LAN pool show no sign of trouble."""
     ping: Callable[[str, int | None, Callable[[], None]], None] = lambda host, port, on_ack: None

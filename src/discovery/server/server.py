@@ -366,6 +366,7 @@ class Server:
             keeps_server=self._keeps_server,
             is_needed=lambda server_id: bool(self.autopilot.other_groups.explain_need(server_id)),
             has_leave_intent=self._gossip.has_leave_intent,
+            is_suspect=self._gossip.is_suspect,
             report_past_failure=self._gossip.report_past_failure,
             reconnect_timeout=self._options.reconnect_timeout,
             awaits_members=lambda: self.autopilot.hooks.awaits_members(),

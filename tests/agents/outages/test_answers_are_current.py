@@ -122,6 +122,7 @@ def test_node_returns_only_with_results_from_after_its_pause(
     with run_cluster(tmp_path) as cluster:
         observer, paused, _ = cluster.clients
         register(paused, "web", {"TCP": "127.0.0.1:1", "Interval": "10s", "FailuresBeforeCritical": 2 * ("threshold" in case)})
+        register(paused, "db")
         wait_for(observer, "web", paused)
         paused.signal(signal.SIGSTOP)
         back_end.sleep(45)
@@ -131,6 +132,7 @@ def test_node_returns_only_with_results_from_after_its_pause(
         result = result if survives else critical("")
         paused.signal(signal.SIGCONT)
         if survives:
+            wait_for(observer, "db", paused, timeout=5)
             wait_for(observer, "web", paused, timeout=20)
         else:
             observe(observer, "web", seconds=35)
@@ -169,6 +171,25 @@ def test_isolated_client_stays_failed_during_a_restart(tmp_path: Path, restarted
         observe(observer, "web", seconds=5)
         (isolated if restarted == "isolated" else other).signal(signal.SIGUSR2)
         observe(observer, "web", seconds=25)
+
+
+def test_dead_clients_do_not_make_the_last_reporter_isolated(tmp_path: Path, back_end: BackEnd) -> None:
+    with run_cluster(tmp_path) as cluster:
+        survivor, *others = cluster.clients
+        register(survivor, "web")
+        for _ in range(5):
+            current_links().silence(cluster.servers, cluster.clients, port=SERF_PORT)
+            back_end.sleep(1)
+            for agent in others:
+                agent.kill()
+            back_end.sleep(60)
+            current_links().heal_all()
+            back_end.sleep(35)
+            for agent in others:
+                agent.start().ready()
+            back_end.sleep(10.37)
+        assert f"marking health critical: member={survivor.name}" not in cluster.servers[0].log()
+        assert f"marking health critical: member={others[0].name}" in cluster.servers[0].log()
 
 
 @pytest.mark.parametrize(("clients", "blocked"), [(2, 1), (5, 2)])
@@ -258,6 +279,23 @@ def test_late_network_does_not_make_an_old_failure_new(tmp_path: Path, back_end:
         for path in ("web?passing", "web?filter=Service.Port==0"):
             assert observer.status_of("GET", f"/v1/health/service/{path}")[0] == 200
         assert resolve(observer, "db") == {new.address}
+
+
+@pytest.mark.parametrize("how", [signal.SIGUSR2, signal.SIGTERM])
+def test_agent_that_starts_during_a_cut_waits_for_the_other_nodes(tmp_path: Path, back_end: BackEnd, how: signal.Signals) -> None:
+    with run_cluster(tmp_path) as cluster:
+        observer, other, _ = cluster.clients
+        register(other, "db", FOREVER)
+        wait_for(observer, "db", other)
+        observer.signal(how)
+        observer.wait()
+        current_links().cut(cluster.clients, cluster.agents)
+        observer.start()
+        back_end.sleep(50)
+        current_links().heal(observer, cluster.servers)
+        until(lambda: observer.status_of("PUT", "/v1/kv/key", b"")[0] == 200, "a write")
+        observe(observer, "db", other, seconds=5)
+        wait_for(observer, "db", timeout=15)
 
 
 def test_error_about_one_service_leaves_other_names_current(tmp_path: Path, back_end: BackEnd) -> None:

@@ -52,9 +52,10 @@ def find_failure_index(store: StateStore, node: str) -> int:
 class LivenessReports:
     """Latest report of each node. On the leader, `on_return` is called with the name of a failed node that reports."""
 
-    def __init__(self, replica: Replica, on_return: Callable[[str], None]) -> None:
+    def __init__(self, replica: Replica, on_return: Callable[[str], None], is_suspect: Callable[[str], bool]) -> None:
         self._replica = replica
         self._on_return = on_return
+        self._is_suspect = is_suspect
         self._reporters: OrderedDict[str, _Reporter] = OrderedDict()
         """Nodes with a valid report by name, in the order of expiry."""
         self._lasting: set[str] = set()
@@ -83,6 +84,9 @@ class LivenessReports:
     def _is_isolated(self, *, has_failed: bool) -> bool:
         reporters = len(self._lasting if has_failed else self._reporters)
         clients = len(self._reporters) + len(self._quiet_clients)
+        if clients <= _CLIENTS_PER_REPORTER:
+            # Without gossip, a server takes long to declare dead clients failed. In a larger pool, a few do not matter.
+            clients -= sum(map(self._is_suspect, self._quiet_clients))
         # A failed node must not return merely because another client is down.
         return clients >= _MIN_CLIENTS - has_failed and (reporters <= 1 or reporters * _CLIENTS_PER_REPORTER < clients)
 

@@ -125,7 +125,7 @@ class Reconciler:
     - `is_trusted` returns whether a server may move to the address of a member.
     - `keeps_server` returns whether a server with this gossip status stays in the Raft configuration although it is gone.
     - `is_needed` returns whether another Raft group would have no quorum without a server.
-    - `has_leave_intent` and `report_past_failure` are described in `Gossip`, and `reconnect_timeout` in `ServerOptions`.
+    - `Gossip` describes `has_leave_intent`, `is_suspect` and `report_past_failure`, and `ServerOptions` `reconnect_timeout`.
     - `awaits_members` is described in `AutopilotHooks`.
     """
 
@@ -143,6 +143,7 @@ class Reconciler:
         keeps_server: Callable[[int], bool],
         is_needed: Callable[[ServerId], bool],
         has_leave_intent: Callable[[str], bool],
+        is_suspect: Callable[[str], bool],
         report_past_failure: Callable[[str], None],
         reconnect_timeout: float,
         metrics: Metrics,
@@ -159,7 +160,7 @@ class Reconciler:
         """Time at which each node that gossip does not list is deregistered, in seconds since the epoch, by name."""
         self.queue = MemberQueue()
         """Members that have changed since the last pass."""
-        self.liveness = LivenessReports(replica, self.queue.recheck)
+        self.liveness = LivenessReports(replica, self.queue.recheck, is_suspect)
         self._replying_since: dict[str, tuple[int, float]] = {}
         """Like `_returned`, for failed servers that have returned only in Raft."""
         self._has_contact = has_contact
