@@ -209,7 +209,7 @@ class Authorizer:
     `key` identifies the set of rules and the default policy: two authorizers with the same key make the same decisions.
     """
 
-    __slots__ = ("_resources", "allows_by_default", "key")
+    __slots__ = ("__weakref__", "_resources", "allows_by_default", "key")
 
     def __init__(self, rules: Iterable[Rule], *, allow_by_default: bool, key: str) -> None:
         self.key = key

@@ -38,7 +38,7 @@ class DecisionLog:
         """Number of denials by resource and access, since the start of the agent."""
         self._clock = clock
         self._refusals: BoundedMap[tuple[str, Permission], Refusal] = BoundedMap(_MAX_REFUSALS)
-        self._needs: BoundedMap[str, dict[Permission, None]] = BoundedMap(_MAX_TOKENS)
+        self._needs: BoundedMap[str, BoundedMap[Permission, bool]] = BoundedMap(_MAX_TOKENS)
 
     def add_refusal(self, accessor_id: str, permission: Permission) -> bool:
         """Record a missing permission. Return whether it is new, so that the caller can log it once."""
@@ -56,14 +56,15 @@ class DecisionLog:
         """Record a permission that a request needs, whether or not its token has it."""
         needs = self._needs.get(accessor_id)
         if needs is None:
-            needs = {}
+            needs = BoundedMap(_MAX_NEEDS)
             self._needs.put(accessor_id, needs)
-        if len(needs) < _MAX_NEEDS:
-            needs[permission] = None
+        if len(needs) < _MAX_NEEDS and not needs.get(permission):
+            needs.put(permission, True)
 
     def needs(self, accessor_id: str) -> list[Permission]:
         """Return the permissions that requests with this token have needed, for `suggest`."""
-        return list(self._needs.get(accessor_id, ()))
+        needs = self._needs.get(accessor_id)
+        return list(needs.keys()) if needs else []
 
 
 class ReportingAuthorizer(Authorizer):

@@ -2,10 +2,13 @@
 
 import sys
 from collections import OrderedDict
-from typing import Generic, TypeVar
+from typing import Final, Generic, TypeVar
 
 K = TypeVar("K")
 V = TypeVar("V")
+
+_MIN_KEY_BYTES: Final = 1 << 20
+_BYTES_PER_KEY: Final = 1024
 
 
 class BoundedMap(Generic[K, V]):
@@ -13,13 +16,20 @@ class BoundedMap(Generic[K, V]):
 
     `get`, `touch`, `keys`, `values` and `items` are methods of an `OrderedDict`, so that hot paths call no Python function.
     `get` does not count as a use, and `touch` raises `KeyError` for a missing key. Iteration starts at the oldest entry.
+
+    Keys often contain a client's text, so a limit on their number is not enough. Without `max_bytes`, the map limits the memory
+    of its keys, to an average that usual keys do not reach.
     """
 
-    __slots__ = ("_entries", "_sizes", "get", "items", "keys", "max_bytes", "max_entries", "total_bytes", "touch", "values")
+    __slots__ = (
+        "_counts_keys", "_entries", "_sizes", "get", "items", "keys", "max_bytes", "max_entries", "total_bytes", "touch",
+        "values",
+    )  # fmt: skip
 
-    def __init__(self, max_entries: int, max_bytes: int = sys.maxsize) -> None:
+    def __init__(self, max_entries: int, max_bytes: int | None = None) -> None:
         self.max_entries = max_entries
-        self.max_bytes = max_bytes
+        self.max_bytes = max(_MIN_KEY_BYTES, max_entries * _BYTES_PER_KEY) if max_bytes is None else max_bytes
+        self._counts_keys = max_bytes is None
         self.total_bytes = 0
         entries: OrderedDict[K, V] = OrderedDict()
         self._entries = entries
@@ -42,6 +52,8 @@ class BoundedMap(Generic[K, V]):
         if key in entries:
             self.pop(key)
         entries[key] = value
+        if self._counts_keys:
+            size += sys.getsizeof(key if isinstance(key, (str, bytes)) else repr(key))
         if size:
             self._sizes[key] = size
             self.total_bytes += size

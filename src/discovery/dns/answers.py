@@ -115,15 +115,19 @@ class DatacenterView(msgspec.Struct, frozen=True):
 
     def node_name(self, node: str) -> Name | None:
         """Return the DNS name of a node, or None if it is not a valid one."""
-        return _create_name(node, "node", f"{self.peer}.peer" if self.peer else self.datacenter, self.zone)
+        return _create_name(node[:_TOO_LONG], "node", f"{self.peer}.peer" if self.peer else self.datacenter, self.zone)
 
     def service_name(self, service: str) -> Name | None:
         """Return the DNS name of a service, or None if it is not a valid one."""
-        return _create_name(service, "service", self.datacenter, self.zone)
+        return _create_name(service[:_TOO_LONG], "service", self.datacenter, self.zone)
 
     def address_name(self, address: bytes) -> Name:
         datacenter = (self.datacenter.encode(),) if self.datacenter else ()
         return (address.hex().encode(), b"addr", *datacenter, *self.zone)
+
+
+_TOO_LONG: Final = 256
+"""Length that no DNS name has. A longer text is cut to it, so that the cache of names does not keep that text."""
 
 
 @functools.lru_cache(maxsize=MAX_CACHED_NAMES)

@@ -42,6 +42,7 @@ def build_author(accessor: str, description: str, received_by: str, datacenter: 
     """Return the author of a request, or None if neither its token nor the agent that received it is known.
 
     `datacenter` is the one that executes the request. If the agent is in that datacenter, its name gets no datacenter suffix.
+    The cache keeps the arguments, so cut long ones first.
     """
     agent = received_by.removesuffix(f".{datacenter}")[:MAX_TEXT_LENGTH]
     return Author(accessor, description[:MAX_TEXT_LENGTH], agent) if accessor or agent else None

@@ -106,6 +106,11 @@ class Freshness:
                 self._gap_start = now - age
             self._gap_end = now
 
+    def may_apply_old_entries(self, seconds: float) -> bool:
+        """Return whether this server replays its log, or catches up after more than `seconds` without a leader."""
+        is_after_gap = self._clock.monotonic() < self._gap_end + _CATCH_UP_SECONDS and self._gap_end - self._gap_start > seconds
+        return self.condition.lacks_state or is_after_gap
+
     @property
     def is_left_behind(self) -> bool:
         """Whether this state cannot follow the log and may have missed writes.

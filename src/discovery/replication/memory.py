@@ -54,6 +54,8 @@ EFFECTS: Final = (
 """What happens, by the number of marks that the level has reached."""
 AMPLE_PERCENT: Final = 60
 """Level below which a server has clearly more free memory than one at `Mark.DATA`."""
+RESERVED_COMMANDS: Final = 256
+"""Number of commands with `Mark.RESERVE` that a leader accepts while the level stays at or above the last mark."""
 
 _CEILING_PERCENT: Final = 92
 _AMPLE_CEILING_PERCENT: Final = 96
@@ -284,6 +286,7 @@ class Watermark:
         self._measure_proposals = measure_proposals
         self._spare_bytes = 0.0
         """Size of the further commands that the leader can have in flight."""
+        self._used_reserve = 0
         self._raft = raft
         self._store = store
         self.monitor = monitor
@@ -306,6 +309,8 @@ class Watermark:
         # Many writers at once could otherwise exhaust the memory before the next measurement.
         burst = Mark.DATA if self._spare_bytes < 0 and in_flight_bytes > MAX_BLOCK_BYTES else 0
         self.percent = max([self.monitor.percent, burst, *sorted(levels)[: majority(len(voters)) - 1]])
+        if self.percent < Mark.LAST:
+            self._used_reserve = 0
 
     def record_proposal(self, size: int) -> None:
         self.monitor.record_write(size)
@@ -324,6 +329,9 @@ class Watermark:
         if self.allows(Mark.DATA):
             return command
         mark = mark or find_mark(self._store, command)
+        if mark is Mark.RESERVE and not self.allows(Mark.LAST):
+            self._used_reserve += 1
+            mark = Mark.NEVER if self._used_reserve <= RESERVED_COMMANDS else Mark.LAST
         if not self.allows(mark):
             raise NoLeader if self._has_successor() else LowMemory(self.percent, mark)
         return command if self.allows(Mark.LAST) else shorten_outputs(self._store, command)

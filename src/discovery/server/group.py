@@ -7,6 +7,7 @@ import asyncio
 import logging
 import random
 from collections.abc import Awaitable, Callable, Iterable, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any, Generic, Protocol, TypeVar
 
@@ -32,7 +33,7 @@ from .execution.blocking_queries import BlockingQueries
 from .execution.datacenters import ForwardToDatacenter
 from .execution.dispatch import Dispatcher, LeaderLink
 from .execution.follower_reads import FollowerReads
-from .execution.lock_delays import LockDelays
+from .execution.lock_delays import MAX_DELAY, LockDelays
 from .leader.duties import LeaderTasks
 from .options import GroupOptions
 from .request_limits import PortLimits
@@ -123,7 +124,7 @@ class Group(Generic[IdentitiesT]):
             catch_up=self._catch_up,
             is_frozen=lambda: replica.freshness.condition.is_frozen,
         )
-        self.lock_delays = LockDelays()
+        self.lock_delays = LockDelays(partial(replica.freshness.may_apply_old_entries, MAX_DELAY))
         replica.reader.follow(self.lock_delays.update)
         self.dispatcher = Dispatcher(
             datacenter=options.datacenter,

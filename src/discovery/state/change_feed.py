@@ -6,7 +6,7 @@ work either, because it would grow without limit.
 
 An *item* is one key, node, service instance or check. The feed is a buffer with the last `CAPACITY` changes. It records only
 which item changed at which state index, not the content. Each server fills its own feed in memory while it applies the log, and
-the feed is empty after a start or a restore.
+the feed is empty after a start or a restore. Its buffers refer to deleted names and rows, so they are limited in bytes too.
 
 The rule: a client sends the last index that it knows. It gets each item that has changed since then once, with the index of the
 item's last change and with its current content. If the buffer has already dropped a change after the client's index, the result
@@ -29,14 +29,17 @@ of one kind do not displace the rare changes of another:
   but without content.
 """
 
+import sys
 from bisect import bisect_right
-from collections import OrderedDict, defaultdict, deque
+from collections import defaultdict, deque
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice, product, takewhile
+from operator import attrgetter
 from typing import Any, Final
 
 import msgspec
 
+from discovery.base.bounded_map import BoundedMap
 from discovery.base.identifiers import fold
 from discovery.model.authors import Author
 from discovery.model.mesh.virtual_ips import without_virtual_ips
@@ -47,7 +50,8 @@ from discovery.model.rpc.requests import Change, ChangesRequest
 from .catalog.services import destination_id
 from .catalog.tables import Key, with_status_time
 from .catalog.writes import CHECKS, NODES, SERVICES, Catalog
-from .containers.sampling import estimate_items
+from .containers.recent_items import USUAL_BYTES, RecentItems
+from .containers.sampling import estimate_texts
 from .containers.tables import NamedObject, Steps
 from .key_versions import KeyVersions
 from .kv import KVStore
@@ -62,6 +66,10 @@ MAX_CHANGES_PER_CHECK: Final = 8
 
 _MAX_TRANSITIONS: Final = 8_192
 _MAX_OBJECT_CHANGES: Final = 8_192
+_MAX_BYTES: Final = 8 << 20
+"""Limit of each buffer. That of the transitions is twice as high, because each has two rows."""
+_SHARED_SIZES: Final = tuple(range(USUAL_BYTES))
+"""Integers that the buffer shares, so that it needs no object for the size of each usual transition."""
 _STEP_MASK: Final = 0x3FF
 
 OBJECTS: Final = ("named-objects",)
@@ -132,6 +140,7 @@ class HealthChanges(msgspec.Struct, frozen=True, gc=False):
 
     owner: Node | NodeService
     transitions: tuple[Transition, ...]
+    size: int
 
 
 _KeyRecord = tuple[int, str]
@@ -164,59 +173,50 @@ class ChangeFeed:
     """
 
     def __init__(self, index: int) -> None:
-        self._records: deque[ChangeRecord | _KeyRecord] = deque(maxlen=CAPACITY)
-        self._complete_after = self._transitions_after = self.started_at = index
-        self.transitions: deque[Transition] = deque(maxlen=_MAX_TRANSITIONS)
         self.versions = KeyVersions(index)
-        self.health: OrderedDict[Key, HealthChanges] = OrderedDict()
-        """Latest status changes of each check. The check that changed most recently comes last."""
         self.time = ""
         """Time (RFC 3339) that is recorded for commands that carry no time. The server sets it. It is empty if unknown."""
-        self._key_times: deque[tuple[int, str]] = deque(maxlen=CAPACITY)
-        """Times of KV changes, as (state index, time) pairs. A time applies to all changes until the index of the next pair."""
-        self._objects: deque[ObjectChange] = deque(maxlen=_MAX_OBJECT_CHANGES)
-        self._objects_after = index
-        self._transfers: dict[str, int] = {}
-        """State index at which the keys under a prefix last moved to or from another Raft group. The dict's key is the prefix."""
-        self.restore: Restore | None = None
-        """Restore that last emptied the feed, or None if a start or a snapshot from the leader emptied it."""
+        self.reset(index)
 
     def reset(self, index: int, restore: Restore | None = None) -> None:
         """Drop all changes, because the state was replaced."""
+        self.started_at = index
         self.restore = restore
-        self._records.clear()
-        self.transitions.clear()
+        """Restore that last emptied the feed, or None if a start or a snapshot from the leader emptied it."""
         self.versions.reset(index)
-        self.health.clear()
-        self._key_times.clear()
-        self._objects_after = index
-        self._objects.clear()
-        self._transfers.clear()
-        self._complete_after = self._transitions_after = self.started_at = index
+        self._records = RecentItems(CAPACITY, _MAX_BYTES, _index, index)
+        self._transitions = RecentItems[Transition](_MAX_TRANSITIONS, 2 * _MAX_BYTES, attrgetter("index"), index)
+        self._objects = RecentItems[ObjectChange](_MAX_OBJECT_CHANGES, _MAX_BYTES, attrgetter("index"), index)
+        self.health: BoundedMap[Key, HealthChanges] = BoundedMap(MAX_CHANGED_CHECKS, _MAX_BYTES)
+        """Latest status changes of each check. The check that changed most recently comes last."""
+        self._key_times: deque[tuple[int, str]] = deque(maxlen=CAPACITY)
+        """Times of KV changes, as (state index, time) pairs. A time applies to all changes until the index of the next pair."""
+        self._transfers: dict[str, int] = {}
+        """State index at which the keys under a prefix last moved to or from another Raft group. The dict's key is the prefix."""
 
     def limit_memory(self, max_bytes: int) -> None:
-        """Empty the buffers that refer to more than about `max_bytes`. Readers that are behind then get an incomplete result."""
-        if estimate_items(self._records) > max_bytes:
-            self._complete_after = _index(self._records[-1])
-            self._records.clear()
-        if estimate_items(self.transitions) > max_bytes:
-            self._transitions_after = self.transitions[-1].index
-            self.transitions.clear()
-        if estimate_items(self.health.values()) > max_bytes:
+        """Shrink each buffer to `max_bytes`. Readers that are behind then get an incomplete result."""
+        for buffer in (self._records, self._transitions, self._objects):
+            buffer.shrink(max_bytes)
+        if self.health.total_bytes > max_bytes:
             self.health.clear()
+
+    def reap(self, index: int) -> None:
+        """Drop the changes up to `index` from the buffers that hold unusually long texts, together with the tombstones."""
+        for buffer in (self._records, self._transitions, self._objects, self.versions):
+            buffer.reap(index)
+        for key, changes in list(self.health.items()):
+            if changes.transitions[0].index <= index and changes.size > USUAL_BYTES * (1 + len(changes.transitions)):
+                self.health.pop(key)
 
     def add_keys(self, indexes: Sequence[int], keys: Sequence[str], start: int = 0) -> None:
         """Add the changed keys from position `start` on. `indexes` has the state index of each change, in ascending order."""
         if not self._key_times or self._key_times[-1][1] != self.time:
             self._key_times.append((indexes[start], self.time))
-        count = len(self._records)
-        dropped = count + len(keys) - start - CAPACITY
-        if dropped > 0:
-            is_old = dropped <= count
-            self._complete_after = _index(self._records[dropped - 1]) if is_old else indexes[start + dropped - 1 - count]
-        # A deleted tree may have a million keys, and only the last ones remain.
-        start = max(start, len(keys) - CAPACITY)
-        self._records.extend(zip(indexes[start:], keys[start:], strict=True))
+        # A deleted tree may have a million keys, and only the last ones remain. One more tells the buffer that it has a gap.
+        start = max(start, len(keys) - CAPACITY - 1)
+        keys = keys[start:]
+        self._records.add(zip(indexes[start:], keys, strict=True), list(map(sys.getsizeof, keys)))
 
     def add_objects(self, index: int, journal: Sequence[tuple[Any, Any, Any]], author: Author | None) -> Steps[bool]:
         """Record which named objects the command at `index` has changed.
@@ -237,9 +237,8 @@ class ChangeFeed:
             if position & _STEP_MASK == _STEP_MASK:
                 yield
             if before.get(identity) != after.get(identity):
-                if len(self._objects) == _MAX_OBJECT_CHANGES:
-                    self._objects_after = self._objects[0].index
-                self._objects.append(ObjectChange(index, self.time, name, identity in before, identity in after, author))
+                change = ObjectChange(index, self.time, name, identity in before, identity in after, author)
+                self._objects.add([change], [estimate_texts(name)])
         return bool(seen)
 
     def list_objects_after(self, index: int) -> list[ObjectChange] | None:
@@ -247,16 +246,15 @@ class ChangeFeed:
 
         Return None if the feed has already dropped some of these changes.
         """
-        if index < self._objects_after:
+        if index < self._objects.complete_after:
             return None
-        return list(takewhile(lambda change: change.index > index, reversed(self._objects)))[::-1]
+        return list(takewhile(lambda change: change.index > index, reversed(self._objects.items)))[::-1]
 
     def add_transfer(self, index: int, prefix: str) -> None:
         """Record that the keys under `prefix` have moved to or from another Raft group, and drop their earlier changes."""
         self._transfers[prefix] = index
         self.versions.add_transfer(index, prefix)
-        kept = [each for each in self._records if type(each) is not tuple or each[0] > index or not each[1].startswith(prefix)]
-        self._records = deque(kept, maxlen=CAPACITY)
+        self._records.retain(lambda each: type(each) is not tuple or each[0] > index or not each[1].startswith(prefix))
 
     def has_transfer_after(self, index: int, prefix: str) -> bool:
         """Return whether keys under `prefix` have moved between Raft groups after `index`, so that changes may be missing."""
@@ -312,28 +310,25 @@ class ChangeFeed:
                 self._add_health_change(key, owner, transition)
 
     def _add_health_change(self, key: Key, owner: Node | NodeService, transition: Transition) -> None:
-        earlier = self.health.pop(key).transitions if key in self.health else ()
-        self.health[key] = HealthChanges(owner, (transition, *earlier)[:MAX_CHANGES_PER_CHECK])
-        if len(self.health) > MAX_CHANGED_CHECKS:
-            self.health.popitem(last=False)
+        earlier = self.health.get(key)
+        transitions = (transition, *(earlier.transitions if earlier else ()))[:MAX_CHANGES_PER_CHECK]
+        size = estimate_texts((owner, transitions))
+        self.health.put(key, HealthChanges(owner, transitions, size), size)
 
     def _add_transition(self, transition: Transition) -> None:
-        if len(self.transitions) == self.transitions.maxlen:
-            self._transitions_after = self.transitions[0].index
-        self.transitions.append(transition)
+        size = estimate_texts(transition)
+        self._transitions.add([transition], [_SHARED_SIZES[size] if size < len(_SHARED_SIZES) else size])
 
     def has_transitions_after(self, index: int) -> bool:
         """Return whether the feed still has all transitions after `index`."""
-        return index >= self._transitions_after
+        return index >= self._transitions.complete_after
 
     def list_transitions_after(self, index: int) -> list[Transition]:
         """Return the transitions after `index` that the feed still has, oldest first."""
-        return list(takewhile(lambda transition: transition.index > index, reversed(self.transitions)))[::-1]
+        return list(takewhile(lambda transition: transition.index > index, reversed(self._transitions.items)))[::-1]
 
     def _add(self, record: ChangeRecord) -> None:
-        if len(self._records) == CAPACITY:
-            self._complete_after = _index(self._records[0])
-        self._records.append(record)
+        self._records.add([record], [estimate_texts(record)])
 
     def changes_after(self, index: int, request: ChangesRequest) -> tuple[list[ChangeRecord], bool]:
         """Return the changes after `index` that match `request`, and whether the feed has all of them.
@@ -342,7 +337,7 @@ class ChangeFeed:
         """
         item_filter = _Filter(request)
         last_changes: dict[ItemKey, ChangeRecord] = {}
-        for record in _take_after(index, reversed(self._records)):
+        for record in _take_after(index, reversed(self._records.items)):
             if record.item not in last_changes and item_filter.matches(record) and not 0 < request.max_index < record.index:
                 last_changes[record.item] = record
         return _first_batch([*reversed(last_changes.values())]), self.is_complete_after(index)
@@ -357,7 +352,7 @@ class ChangeFeed:
         changes = [change for change in changes if change.kind != KEY]
         nodes: defaultdict[str, set[str]] = defaultdict(set)
         services: defaultdict[ItemKey, set[str]] = defaultdict(set)
-        for record in _take_after(index, reversed(self._records)) if changes else ():
+        for record in _take_after(index, reversed(self._records.items)) if changes else ():
             if record.former_node:
                 nodes[record.item[1]].add(record.former_node)
             elif record.services:
@@ -374,7 +369,7 @@ class ChangeFeed:
         return deletions
 
     def is_complete_after(self, index: int) -> bool:
-        return index >= self._complete_after
+        return index >= self._records.complete_after
 
     def iterate_after(self, index: int) -> Iterator[ChangeRecord]:
         """Iterate over the recorded changes after `index`, newest first. Later changes do not affect the iterator."""
@@ -385,8 +380,8 @@ class ChangeFeed:
         return [record for record in self._list_after(index) if type(record) is tuple] if self._key_times else []
 
     def _list_after(self, index: int) -> list[ChangeRecord | _KeyRecord]:
-        count = len(self._records) - bisect_right(self._records, index, key=_index)
-        return list(islice(reversed(self._records), count))
+        count = len(self._records.items) - bisect_right(self._records.items, index, key=_index)
+        return list(islice(reversed(self._records.items), count))
 
     def list_key_times(self) -> list[tuple[int, str]]:
         """Return the times of KV changes as (state index, time) pairs, oldest first.

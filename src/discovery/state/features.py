@@ -68,6 +68,10 @@ class FeatureState:
         """Return the handler for each type in `Feature.commands`."""
         return []
 
+    def find_mark(self, command: object) -> int | None:
+        """Return the `growth.Mark` of a command that may add data, or None if it does not depend on the stored rows."""
+        return None
+
     def sections(self) -> Mapping[str, Section]:
         """Return the table for each name in `Feature.sections`."""
         return {}

@@ -1,7 +1,8 @@
 """Classification of commands by the memory mark at which the leader rejects them. `replication/memory.py` explains the marks.
 
 The rule: a command that may add data stops at `Mark.DATA`. One that clients need to continue their current work, or that replaces
-a row by one that is no larger, stops at `Mark.LAST`. Deletions, revocations and changes of health never stop.
+a row by one that is no larger, stops at `Mark.LAST`. Deletions, revocations and changes of health never stop. To replace an
+intention by a denial is a revocation too.
 
 These functions only look up single rows, so they may run while an entry is half applied. At worst they then misjudge a size.
 """
@@ -16,13 +17,14 @@ from msgspec.structs import replace
 from discovery.base.identifiers import fold
 from discovery.model import commands as c
 from discovery.model.acl import REVOCATION_PREFIX
-from discovery.model.deregister_everywhere import MARKER_PREFIX
+from discovery.model.deregister_everywhere import MARKER_PREFIX, build_marker_prefix, has_marker_value, parse_marker_key
 from discovery.model.feature import Schema
 from discovery.model.records import (
     CRITICAL,
     DEFAULT_WEIGHTS,
     PASSING,
     WARNING,
+    DirEntry,
     HealthCheck,
     Node,
     NodeService,
@@ -55,6 +57,8 @@ class Mark(IntEnum):
     """New xDS streams, and the growth of imports."""
     DATA = 75
     LAST = 85
+    RESERVE = 100
+    """Small additions that take access away. They pass the last mark, but only in a limited number (`Watermark.admit`)."""
     NEVER = sys.maxsize
 
 
@@ -105,7 +109,8 @@ def find_mark(store: StateStore, command: c.Command[object]) -> Mark:
         case _ if not needs_space(store.schema, command):
             return Mark.NEVER
         case _:
-            return Mark.LAST if command.is_essential else Mark.DATA
+            mark = store.find_owner(type(command)).find_mark(command) if type(command) in store.schema.owners else None
+            return Mark(mark or (Mark.LAST if command.is_essential else Mark.DATA))
 
 
 def find_registration_mark(store: StateStore, request: RegisterRequest) -> Mark:
@@ -179,8 +184,17 @@ def _find_key_mark(store: StateStore, op: str, key: str, value: bytes | None, fl
         return Mark.LAST if grows and stored is not None else Mark.NEVER
     if op not in _GROWING_OPERATIONS:
         return Mark.NEVER
+    if op != "lock" and _marks_instance(store, key, value):
+        return Mark.NEVER
     is_essential = op == "lock" or flags == SEMAPHORE_FLAGS or key.startswith(MARKER_PREFIX)
     return Mark.DATA if grows and not is_essential else Mark.LAST
+
+
+def _marks_instance(store: StateStore, key: str, value: bytes | None) -> bool:
+    """Return whether a write is the marker of a registered instance. Each instance has one, which is smaller than its row."""
+    node, service_id = parse_marker_key(key) or ("", "")
+    service = store.catalog.find_service(node, service_id) if node else None
+    return service is not None and key == build_marker_prefix(node) + service.id and has_marker_value(DirEntry(value=value))
 
 
 def _find_service_mark(store: StateStore, node: str, service: NodeService) -> Mark:

@@ -15,6 +15,7 @@ For example:
 3. From now on, the server stores the versions under `app/` in its large buffer.
 """
 
+import sys
 from bisect import bisect_right
 from collections.abc import Iterator
 from heapq import merge
@@ -23,6 +24,7 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
+from .containers.recent_items import USUAL_BYTES
 from .containers.tables import KeyChange, Steps
 
 
@@ -80,7 +82,7 @@ class _Buffer:
             key = version.key
             old = version.old
             # A single value must not displace all others, even if the configuration allows a very large one.
-            size = min(len(key) + len(old.value or b"") if old else len(key), key_size)
+            size = min(sys.getsizeof(key) + (len(old.value or b"") if old else 0), key_size)
             count, total, position = usage.get(key) or (0, 0, -1)
             if count >= key_versions or total + size > key_size:
                 if position >= 0:
@@ -139,11 +141,20 @@ class KeyVersions:
             if old is None or new is None or old.value != new.value or old.flags != new.flags:
                 buffer = self._followed if key.startswith(self._prefixes) else self._others
                 buffer.versions.append(change)
-                buffer.size += len(key) + len(old.value or b"") if old else len(key)
+                buffer.size += sys.getsizeof(key) + (len(old.value or b"") if old else 0)
                 if len(buffer.versions) > 2 * buffer.bound.versions or buffer.size > 2 * buffer.bound.size:
                     yield from buffer.reduce()
             if changes and not len(changes) % _STEP:
                 yield
+
+    def reap(self, index: int) -> None:
+        """Drop the versions up to and including `index` from the buffers whose versions are unusually large."""
+        for buffer in (self._followed, self._others):
+            end = bisect_right(buffer.versions, index, key=_index)
+            if end and buffer.size > USUAL_BYTES * len(buffer.versions):
+                buffer.complete_after = max(buffer.complete_after, buffer.versions[end - 1].index)
+                del buffer.versions[:end]
+                buffer.size = sum(sys.getsizeof(each.key) + len((each.old and each.old.value) or b"") for each in buffer.versions)
 
     def add_transfer(self, index: int, prefix: str) -> None:
         """Record that the keys under `prefix` have moved to or from another Raft group at the state index `index`."""

@@ -77,6 +77,7 @@ class PrefixIndexes:
     """
 
     _MAX_PREFIXES: Final = 1024
+    _MAX_LENGTH: Final = 512
 
     def __init__(self) -> None:
         self._indexes: dict[str, int] = {}
@@ -86,6 +87,8 @@ class PrefixIndexes:
         return self._indexes.get(prefix)
 
     def store(self, prefix: str, index: int) -> None:
+        if len(prefix) > self._MAX_LENGTH:
+            return
         if len(self._indexes) >= self._MAX_PREFIXES:
             self.clear()
         if prefix not in self._indexes:
@@ -208,9 +211,10 @@ class KVStore:
     def delete(self, key: str) -> bool:
         old = self.rows.get(key)
         if old is not None:
-            self._record_change(key, old, None)
-            self._set_row(key, old, None)
-            self.graveyard.add(key)
+            # The request has its own copy of the key, which must not remain in memory next to the stored one.
+            self._record_change(old.key, old, None)
+            self._set_row(old.key, old, None)
+            self.graveyard.add(old.key)
         return True
 
     def delete_cas(self, key: str, index: int) -> bool:

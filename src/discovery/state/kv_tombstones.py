@@ -5,6 +5,7 @@ tombstone. A very large deleted tree leaves a single tombstone at its prefix, wh
 did not exist. The leader removes old tombstones (`ReapTombstones`). Writing a key removes its tombstone at once.
 """
 
+import sys
 from collections import deque
 from collections.abc import Iterable, Sequence
 from typing import Final
@@ -15,7 +16,10 @@ from .lookup import PrefixLengths
 
 LARGE_TREE: Final = 10_000
 """Number of deleted keys above which a tree gets a single tombstone."""
+MAX_OUTDATED_BYTES: Final = 1 << 20
 _TOMBSTONES_PER_STEP: Final = 256
+_BYTES_PER_PAIR: Final = 32
+"""Outdated bytes for each pair that justify a visit of all pairs."""
 
 
 class Tombstones:
@@ -28,6 +32,8 @@ class Tombstones:
         self._lengths = PrefixLengths()
         self._oldest_first: deque[tuple[int, str]] = deque()
         """Index and name of each tombstone. Also contains outdated pairs, whose tombstone was removed or replaced."""
+        self.outdated_bytes = 0
+        """Memory of the names in the pairs that have become outdated since the last `compact`."""
 
     def put(self, name: str) -> None:
         """Add a tombstone for `name` with the index of the current command."""
@@ -49,6 +55,8 @@ class Tombstones:
         self._set_row(name, self.rows.get(name), index)
 
     def _set_row(self, name: str, old: int | None, new: int | None) -> None:
+        if old is not None:
+            self.outdated_bytes += sys.getsizeof(name)
         if new is None:
             self.ordered.remove(name)
             self._lengths.remove(name)
@@ -76,6 +84,21 @@ class Tombstones:
         while self.has_tombstones(index):
             self.remove(self._oldest_first.popleft()[1])
             yield
+
+    def compact(self) -> Steps[None]:
+        """Drop the outdated pairs if they use much memory. Call it only between commands, because an undo needs these pairs.
+
+        A key that is written and deleted again and again would otherwise leave a copy of its name each time.
+        """
+        queue = self._oldest_first
+        if self.outdated_bytes > _BYTES_PER_PAIR * len(queue):
+            self.outdated_bytes = 0
+            for position in range(len(queue)):
+                index, name = pair = queue.popleft()
+                if self.rows.get(name) == index:
+                    queue.append(pair)
+                if position % _TOMBSTONES_PER_STEP == 0:
+                    yield
 
     def load(self, tombstones: Iterable[tuple[str, int]]) -> None:
         """Add tombstones of a snapshot. Raises `ValueError` if their names are not in ascending order."""

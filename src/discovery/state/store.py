@@ -69,6 +69,7 @@ from .containers.tables import START, Changes, Steps, Table
 from .containers.utf8_copies import allocate_utf8_copies
 from .database import ALL_KEYS, Database, SnapshotLoader, SnapshotVerifier
 from .features import FeatureState, import_state
+from .kv_tombstones import MAX_OUTDATED_BYTES
 from .snapshot import InvalidSnapshot, Snapshot, limit_frames, split_snapshots
 from .txn import Txn, apply_txn
 from .watches import Watches
@@ -243,7 +244,7 @@ class StateStore:
                 lambda command: database.coordinates.update(command.updates, database.catalog.nodes.rows)
             ),
             c.AutopilotChange.handled_by(lambda command: database.autopilot.set(command.config, cas=command.cas)),
-            c.ReapTombstones.handled_by(lambda command: database.reap(command.index)),
+            c.ReapTombstones.handled_by(self._reap),
             c.RestoreChunk.handled_by(self._apply_restore),
             c.AclSet.handled_by(database.acl.set),
             c.AclDelete.handled_by(database.acl.delete),
@@ -254,6 +255,10 @@ class StateStore:
     def feature(self, kind: type[S]) -> S:
         """Return the state of a feature by its class `State`. Do not keep the object: a restore replaces it."""
         return self._database.feature(kind)
+
+    def find_owner(self, command: type) -> FeatureState:
+        """Return the state of the feature that declares a type of command."""
+        return self._database.find_owner(command)
 
     # --- Writes -------------------------------------------------------------------------------------------------------
 
@@ -326,10 +331,11 @@ class StateStore:
                         changes.topics.append(OBJECTS)
                     if len(changes.journal) > LONG_LIST:
                         yield from changes.release_journal()
+                    # The journal holds the deleted rows, and the next command may not come for a long time.
+                    changes.journal.clear()
                     if changes.garbage:
                         self.garbage += changes.garbage
                         changes.garbage.clear()
-                        changes.journal.clear()
                     yield
             except RequestFailed as error:
                 if changes.recording:
@@ -399,6 +405,8 @@ class StateStore:
         changes.key_indexes = []
         if keys:
             yield from self.feed.versions.add(changes.versions)
+            if self.kv.graveyard.keys.outdated_bytes > MAX_OUTDATED_BYTES:
+                yield from self.kv.graveyard.keys.compact()
         yield from self.watches.fire(topics, keys)
         while changes.transferred_trees:
             index, prefix = changes.transferred_trees.pop(0)
@@ -408,6 +416,10 @@ class StateStore:
             # To free a million texts at once takes long.
             del keys[-LONG_LIST:]
             yield
+
+    def _reap(self, command: c.ReapTombstones) -> Steps[None]:
+        self.feed.reap(command.index)
+        return self._database.reap(command.index)
 
     def _add_keys_to_feed(self, start: int) -> int:
         """Add the changed keys of this block to the change feed, from position `start` on. Return the next position."""

@@ -51,7 +51,7 @@ def _find_write() -> _Write | None:
 def set_token(accessor: str, description: str) -> None:
     """Record the token of the write that the calling task executes, as a part of its author."""
     if write := _find_write():
-        write.author = build_author(accessor, description, write.received_by, write.datacenter)
+        write.author = build_author(accessor, description[:MAX_TEXT_LENGTH], write.received_by, write.datacenter)
 
 
 def set_author(author: Author | None) -> None:

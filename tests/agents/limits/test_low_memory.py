@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from discovery.replication import memory
 from discovery.state import growth
 from tests.framework.agents import SEEDS, Agent, BackEnd, Cluster, background, running
 from tests.framework.command_line import run_in_process
@@ -109,6 +110,45 @@ def test_each_mark_rejects_more_and_writes_resume(cluster: Cluster, tmp_path: Pa
 
     set_level(50, *cluster.servers)
     until(lambda: not is_rejected(client, "kv/new"), "writes to resume", 3)
+
+
+@pytest.mark.parametrize("level", [85, 120])
+def test_operator_can_take_access_away_at_every_level(cluster: Cluster, monkeypatch: pytest.MonkeyPatch, level: int) -> None:
+    def build_entry(**actions: str) -> object:
+        sources = [{"Name": name, "Action": action} for name, action in actions.items()]
+        return {"Kind": "service-intentions", "Name": "cache", "Sources": sources}
+
+    def exact(source: str, destination: str = "db") -> str:
+        return f"connect/intentions/exact?source={source}&destination={destination}"
+
+    (client,) = cluster.clients
+    monkeypatch.setattr(memory, "RESERVED_COMMANDS", 2)
+    allow, deny = {"Action": "allow"}, {"Action": "deny", "Description": "compromised " * 20}
+    bodies = [{"SourceName": name, "DestinationName": "db"} for name in "ab"]
+    ids = [succeed(client, "POST", "connect/intentions", body | allow)["ID"] for body in bodies]
+    succeed(client, "PUT", exact("c"), allow)
+    succeed(client, "PUT", "config", build_entry(a="allow", b="allow"))
+    set_level(level, *cluster.servers)
+
+    assert is_rejected(client, exact("new"), allow)
+    large = {"Meta": {f"k{number}": "x" * 500 for number in range(20)}}
+    assert is_rejected(client, f"connect/intentions/{ids[0]}", bodies[0] | deny | large)
+    assert [is_rejected(client, exact(f"new-{number}"), deny) for number in range(3)] == [False, False, True]
+
+    # The reserve for new denials is now exhausted.
+    succeed(client, "PUT", f"connect/intentions/{ids[0]}", bodies[0] | deny)
+    succeed(client, "PUT", exact("b"), deny)
+    succeed(client, "PUT", exact("c"), deny)
+    succeed(client, "PUT", "config", build_entry(a="deny", b="allow"))
+    assert is_rejected(client, "config", build_entry(a="allow", b="deny"))
+    assert is_rejected(client, "config", build_entry(a="deny", b="deny", c="deny"))
+    assert is_rejected(client, exact("c"), deny | {"Description": "x" * 500})
+    succeed(client, "PUT", exact("b", "cache"), deny)
+    assert {each["Action"] for each in succeed(client, "GET", "connect/intentions")} == {"deny"}
+
+    assert is_rejected(client, "catalog/deregister-everywhere", {"Node": client.name, "ServiceID": "missing"})
+    succeed(client, "PUT", "catalog/deregister-everywhere", {"Node": client.name, "ServiceID": "web"})
+    until(lambda: not resolves(cluster, "web"), "the deregistration")
 
 
 def test_transaction_that_cannot_be_undone_in_memory_is_rejected(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:

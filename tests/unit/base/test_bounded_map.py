@@ -1,5 +1,6 @@
 """The bounded map, compared with a list in the order of use."""
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -38,3 +39,13 @@ def test_bounded_map_evicts_only_the_oldest_entries_over_a_limit(
             assert subject.get(key) == stored
         assert list(subject.items()) == [row[:2] for row in rows]
         assert (len(subject), subject.total_bytes) == (len(rows), sum(row[2] for row in rows))
+
+
+@pytest.mark.parametrize(("length", "kept"), [(100, 1000), (100_000, 2)])
+@pytest.mark.parametrize("is_nested", [False, True])
+def test_map_without_a_limit_in_bytes_limits_its_keys(length: int, kept: int, is_nested: bool) -> None:
+    subject: BoundedMap[object, None] = BoundedMap(1000)
+    for number in range(2 * kept):
+        name = f"😀{number}".ljust(length, "a")
+        subject.put((1, (name,)) if is_nested else name, None)
+    assert len(subject) == kept

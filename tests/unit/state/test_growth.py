@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from discovery.model import commands as c
 from discovery.model import records as m
 from discovery.model.acl import REVOCATION_PREFIX, AclPolicy, AclRole, TokenRow
+from discovery.model.deregister_everywhere import build_marker
 from discovery.model.retired_nodes import name_retirement_policy
 from discovery.model.rpc import requests as r
 from discovery.model.semaphores import SEMAPHORE_FLAGS
@@ -85,9 +86,17 @@ MARKS: dict[Mark, dict[str, c.Command]] = {
         "moved node": registration(address="10.0.0.2"),
         "maintenance": registration(checks=[check(m.NODE_MAINTENANCE, m.CRITICAL)]),
         "intention": intention(1, "a", "b"),
-        "intentions as an entry": config_entry("service-intentions", "web"),
+        "intentions as an entry": config_entry("service-intentions", "web", Sources=[{"Name": "a", "Action": "allow"}]),
+        "large denial": intention(1, "a", "b", action="deny", meta=dict.fromkeys("abc", LONG)),
+        "marker of a missing instance": c.KV("set", (gone := build_marker("n1", "gone", 0)).key, gone.value),
+        "marker with another value": c.KV("set", (marker := build_marker("n1", "web", 0)).key, LONG.encode()),
+    },
+    Mark.RESERVE: {
+        "new denial": intention(1, "a", "b", action="deny"),
+        "new denial in an entry": config_entry("service-intentions", "web", Sources=[{"Name": "a", "Action": "deny"}]),
     },
     Mark.NEVER: {
+        "marker": c.KV("set", marker.key, marker.value),
         "deletion": c.KV("delete-tree", ""),
         "release": c.KV("unlock", "key", b"12"),
         "deregistration": deregistration("n1"),
@@ -214,8 +223,8 @@ def test_feed_releases_deleted_rows_and_reports_the_gap() -> None:
     feed.limit_memory(1 << 20)
     assert feed.has_transitions_after(0)
     feed.limit_memory(100_000)
-    assert not feed.transitions
-    assert not feed.has_transitions_after(harness.store.index - 1)
+    assert 0 < len(feed.list_transitions_after(0)) < 50
+    assert not feed.has_transitions_after(0)
     assert feed.has_transitions_after(harness.store.index)
     assert feed.is_complete_after(0)
     feed.limit_memory(0)

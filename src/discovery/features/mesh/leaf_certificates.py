@@ -16,6 +16,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from discovery.acl.identity import is_lasting_refusal
+from discovery.base.bounded_map import BoundedMap
 from discovery.base.error_kinds import ErrorKind
 from discovery.base.errors import DiscoveryError
 from discovery.http.request.context import ApiServices
@@ -32,6 +33,7 @@ from .schema import CONNECT_CA_ROOTS, CONNECT_CA_SIGN, CaRoots, CaSignRequest, I
 
 _log = logging.getLogger("discovery.http")
 
+_MAX_CERTIFICATES: Final = 8192
 UNUSED_SECONDS: Final = 3 * 86400.0
 """Time without requests after which a certificate is no longer renewed: three days, as in Consul."""
 _MAX_SLEEP_SECONDS: Final = 600.0
@@ -75,7 +77,7 @@ class LeafCertificates:
         self._datacenter = datacenter
         self._rng = rng
         self._clock = clock
-        self._entries: dict[_Subject, _Entry] = {}
+        self._entries: BoundedMap[_Subject, _Entry] = BoundedMap(_MAX_CERTIFICATES)
         self._pending: dict[_Subject, asyncio.Task[_Entry]] = {}
         """Tasks that are creating a certificate that the cache does not have.
 
@@ -97,6 +99,8 @@ class LeafCertificates:
         is_new = entry is None
         if entry is None:
             entry = await self._create(subject, token)
+        else:
+            self._entries.touch(subject)
         entry.used_at = runtime.monotonic()
         entry.token = token
         if 0 < min_index >= entry.certificate.modify_index:
@@ -121,7 +125,7 @@ class LeafCertificates:
 
     def _remove(self, subject: _Subject, entry: _Entry) -> None:
         if self._entries.get(subject) is entry:
-            del self._entries[subject]
+            self._entries.pop(subject)
         cancel_task(entry.renewal)
         entry.changed.set()
 
@@ -143,7 +147,8 @@ class LeafCertificates:
         entry.token = token
         if expired := self._entries.get(subject):
             self._remove(subject, expired)
-        self._entries[subject] = entry
+        for evicted in self._entries.put(subject, entry):
+            self._remove(subject, evicted)
         entry.renewal = start_task(keep_running(self._renew, subject, entry))
         return entry
 

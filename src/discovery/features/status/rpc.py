@@ -25,6 +25,7 @@ def install(server: ServerContext) -> None:
     server.add_endpoint(schema.INTERNAL_WRITE_ACCESS, reader.read_write_access, rule=SELF_CHECKED, allow_stale=True)
     install_key_reads(server)
     _install_reports(server)
+    server.tasks.spawn(reader.drop_outdated_rows())
     if server.agent_options.ui:
         server.tasks.spawn(_prepare_first_visit(server, reader))
 

@@ -15,6 +15,10 @@ from discovery.telemetry import Sample
 
 _NOTIFIED_AT_ONCE: Final = 64
 _MAX_CANDIDATES: Final = 4096
+_MAX_KEY_LENGTH: Final = 2048
+_USUAL_KEY_LENGTH: Final = 512
+_KEY_COPIES: Final = 6
+"""Memory of a long key as a multiple of its length. Its watch holds the decoded names, with up to five bytes per character."""
 _USE_BYTES: Final = 256
 CacheKey = bytes | str
 """Complete bytes of a request, or the parts of it that affect the response."""
@@ -75,6 +79,8 @@ class ResponseCache:
 
         A full cache stores it only if `key` has already missed recently.
         """
+        if len(key) > _MAX_KEY_LENGTH:
+            return False
         entries = self._entries
         if len(entries) < entries.max_entries and entries.total_bytes < self._full_bytes:
             return True
@@ -92,8 +98,10 @@ class ResponseCache:
 
         An existing valid response for `key` is not replaced, because blocking queries may be waiting on it.
         """
-        size = len(key) + len(cached.start) + len(cached.rest) + _USE_BYTES * len(cached.uses or ())
-        if size <= self._entries.max_bytes // 8 and not cached.policy.watch.fired and self.get(key) is None:
+        size = len(key) * (1 if len(key) <= _USUAL_KEY_LENGTH else _KEY_COPIES)
+        size += len(cached.start) + len(cached.rest) + _USE_BYTES * len(cached.uses or ())
+        is_small = len(key) <= _MAX_KEY_LENGTH and size <= self._entries.max_bytes // 8
+        if is_small and not cached.policy.watch.fired and self.get(key) is None:
             self._entries.put(key, cached, size)
 
 

@@ -29,7 +29,7 @@ MAX_HEAD_BYTES: Final = 4 * MAX_LINE_BYTES
 _START_BYTES: Final = 16
 """Number of bytes at the start of a request that suffice to tell that the client does not speak HTTP."""
 _MAX_HEADERS: Final = 128
-_CACHED_HEADERS_BYTES: Final = 4096
+_CACHED_HEADERS_BYTES: Final = 2048
 """Maximum size of a request's header lines for which the parsed result is cached."""
 _END_OF_HEAD: Final = b"\r\n\r\n"
 _NOT_ASCII: Final = re.compile(rb"[\x80-\xff]")
@@ -105,7 +105,7 @@ class RequestParser:
         target = self._target.decode()
         if target[0] != "/" and not _is_complete_url(target) and (method, target) != ("OPTIONS", "*"):
             raise MalformedRequest("request target is neither a path nor a complete URL")
-        parse = _parse_headers if len(lines) <= _CACHED_HEADERS_BYTES else _parse_headers.__wrapped__
+        parse = _parse_headers if len(lines) <= _CACHED_HEADERS_BYTES and lines.isascii() else _parse_headers.__wrapped__
         headers = parse(lines, is_http_1_0)
         return HttpRequest(method, target, headers.fields, headers, remote)
 

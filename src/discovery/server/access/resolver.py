@@ -36,6 +36,7 @@ from .token_use import TokenUseLog
 
 _CAPACITY: Final = 65_536
 """Maximum number of tokens whose permissions are cached."""
+_SWEEP_SECONDS: Final = 3.0
 _MIN_CAPACITY: Final = 64
 _FROZEN_RECHECK_SECONDS: Final = 30.0
 _AT_LEADER: Final = ("leader", "leader, or own")
@@ -108,17 +109,25 @@ class ServerIdentityResolver:
         """Stored tokens that were used since the last ACL change, so that cached responses are served during a long entry."""
         self._unstarted: OrderedSet[_PermissionsWatch] = OrderedSet()
         """Watches that were created during the current entry."""
+        self._sweep_at = 0.0
+        """Monotonic time at which to remove the outdated entries of `_resolved`, or 0 if no ACL object has changed."""
         if self.enabled:
             self._forget_found()
             reader.follow(self._start_watches)
 
     def _forget_found(self) -> None:
         self._found.clear()
+        self._sweep_at = self._sweep_at or runtime.monotonic() + _SWEEP_SECONDS
         self._reader.watches.watch((TOKENS, POLICIES, ROLES)).on_fire(self._forget_found)
 
     def _start_watches(self, store: StateStore) -> None:
         while self._unstarted:
             next(iter(self._unstarted)).compare(store)
+        if self._sweep_at and runtime.monotonic() >= self._sweep_at:
+            # The entries hold deleted tokens and old policies. `on_change` still needs the tokens that the store does not have.
+            self._sweep_at = 0.0
+            if self._primary is None or self._options.replicate_tokens:
+                self._resolved = {secret: each for secret, each in self._resolved.items() if each.version is store.acl.version}
 
     async def resolve(self, secret: str) -> Identity:
         if not self.enabled:

@@ -6,7 +6,7 @@ from typing import Any, Final, Protocol
 from discovery.acl.identity import EVERYONE
 from discovery.base.errors import DiscoveryError, Moved, NoLeader
 from discovery.base.identifiers import Address
-from discovery.model.authors import build_author
+from discovery.model.authors import MAX_TEXT_LENGTH, build_author
 from discovery.model.commands import KV
 from discovery.model.records import DirEntry
 from discovery.model.rpc import methods
@@ -187,7 +187,8 @@ class ServerKeys:
             else:
                 identity = checked
             require_writable(store, request.op, request.dir_ent)
-            author = build_author(identity.accessor_id, identity.description, request.received_by, self._dispatcher.datacenter)
+            texts = identity.description[:MAX_TEXT_LENGTH], request.received_by[: 2 * MAX_TEXT_LENGTH]
+            author = build_author(identity.accessor_id, *texts, self._dispatcher.datacenter)
             return validate_kv(request, author)
         except DiscoveryError as error:
             # With its traceback, the error would refer to the list that contains it, and both would remain in memory.

@@ -7,43 +7,78 @@ the end of the session, so the delay survives a change of leader. Source: Consul
 The log does not contain the times at which sessions ended. So a server that replays its log after a restart, or that catches up,
 starts each delay again in full, however old the entry is. Consul does the same. Snapshots do not contain the delays, so a server
 that gets the end of a session only as part of a snapshot has no delay for it.
+
+The delays outlive their keys, and no caller can delete them. So each has a small, fixed size, and a replay keeps only the latest
+ones. A server that follows the log never drops a delay early, so that a caller cannot displace the delays of others.
 """
 
+import hashlib
+from collections.abc import Callable
+from itertools import chain
 from typing import Final
 
+from discovery.base.identifiers import prefix_end
 from discovery.state.store import StateStore
 from discovery.tasks import runtime
 
 MAX_DELAY: Final = 60.0
-_MAX_EXPIRED: Final = 10_000
-"""Number of stored lock-delays above which the expired ones are deleted."""
+REPLAYED_DELAYS: Final = 16_384
+"""Number of the latest delays that a replay keeps. It may keep twice as many, plus those of two log entries."""
+_HEAD_LENGTH: Final = 96
+_NAME_LENGTH: Final = 128
+
+
+def _shorten(key: str) -> str:
+    """Return the name of a key's delay: the key itself, or its start and its digest. The name of a name is that name."""
+    if len(key) <= _NAME_LENGTH:
+        return key
+    return key[:_HEAD_LENGTH] + hashlib.sha256(key.encode()).hexdigest()[: _NAME_LENGTH - _HEAD_LENGTH]
 
 
 class LockDelays:
-    """Keys that cannot currently be locked, because the session that held their lock has just ended."""
+    """Keys that cannot currently be locked, because the session that held their lock has just ended.
 
-    def __init__(self) -> None:
-        self._until: dict[str, float] = {}
-        self._max_size = _MAX_EXPIRED
+    The delays are in two generations, and the older one is dropped as a whole.
+    """
+
+    def __init__(self, is_replaying: Callable[[], bool] = bool) -> None:
+        self._is_replaying = is_replaying
+        self._recent: dict[str, float] = {}
+        self._older: dict[str, float] = {}
+        self._recent_until = self._older_until = 0.0
 
     def update(self, store: StateStore) -> None:
         """Start the delays of the locks that were released since the last call. Call it after each log entry."""
-        if not (released := store.take_released_locks()):
+        released = store.take_released_locks()
+        if not (released or self._recent or self._older):
             return
         now = runtime.monotonic()
+        if now >= self._older_until or (released and len(self._recent) >= REPLAYED_DELAYS and self._is_replaying()):
+            self._older = self._recent if now < self._recent_until else {}
+            self._older_until = self._recent_until
+            self._recent = {}
+            self._recent_until = 0.0
         for key, delay_ns in released:
-            delay = min(delay_ns / 1e9, MAX_DELAY)
-            if delay > 0:
-                self._until[key] = now + delay
-        if len(self._until) > self._max_size:
-            self._until = {key: until for key, until in self._until.items() if until > now}
-            # A replay can start many delays at once. They must not be searched again after each entry.
-            self._max_size = max(_MAX_EXPIRED, 2 * len(self._until))
+            self._recent[_shorten(key)] = until = now + min(delay_ns / 1e9, MAX_DELAY)
+            self._recent_until = max(self._recent_until, until)
 
-    def list_remaining(self) -> dict[str, int]:
-        """Return the remaining delay of each key in nanoseconds."""
+    def list_remaining(self, store: StateStore, start: str, end: str) -> dict[str, int]:
+        """Return the remaining delays in nanoseconds of the keys from `start` to `end`, for the `update` of another Raft group.
+
+        A long key is listed under its short name. It is also listed in full while it has an entry or a tombstone, because servers
+        of release 0.6.0 do not know the short names.
+        """
         now = runtime.monotonic()
-        return {key: int((until - now) * 1e9) for key, until in self._until.items() if until > now}
+        remaining = {
+            name: int((until - now) * 1e9)
+            for name, until in (self._older | self._recent).items()
+            if until > now and start[:_HEAD_LENGTH] <= name[:_HEAD_LENGTH] < end
+        }
+        for head in sorted({name[:_HEAD_LENGTH] for name in remaining if len(name) == _NAME_LENGTH}):
+            limits = max(head, start), min(prefix_end(head) or end, end)
+            keys = chain(store.kv.ordered.keys_between(*limits), store.kv.graveyard.keys.ordered.keys_between(*limits))
+            remaining |= {key: remaining[name] for key in keys if (name := _shorten(key)) in remaining}
+        return remaining
 
     def is_delayed(self, store: StateStore, key: str) -> bool:
         """Return whether a key has a lock-delay now. Raises `Moved` if this Raft group may not write the key.
@@ -53,12 +88,9 @@ class LockDelays:
         """
         if (owner := store.kv.owner) is not None:
             owner.check_write("unlock", key, None)
-        until = self._until.get(key)
-        if until is None:
+        name = _shorten(key)
+        if (self._recent.get(name) or self._older.get(name, 0.0)) <= runtime.monotonic():
             return False
-        if until > runtime.monotonic():
-            # A key with a holder was locked after its delay, which a replay has started again. The holder may repeat its lock.
-            entry = store.kv.rows.get(key)
-            return entry is None or not entry.session
-        del self._until[key]
-        return False
+        # A key with a holder was locked after its delay, which a replay has started again. The holder may repeat its lock.
+        entry = store.kv.rows.get(key)
+        return entry is None or not entry.session

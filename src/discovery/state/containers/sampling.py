@@ -4,6 +4,8 @@ from collections.abc import Collection, Mapping
 from itertools import islice
 from typing import Any, Final
 
+import msgspec
+
 from discovery.validation.sizes import measure_bytes
 
 from .large_dict import LargeDict
@@ -11,6 +13,19 @@ from .large_dict import LargeDict
 ROW_OVERHEAD_BYTES: Final = 300
 """Typical memory of a row besides its content, with its key and its index entries."""
 _SAMPLE_SIZE: Final = 32
+_encode_json: Final = msgspec.json.Encoder(enc_hook=repr).encode
+
+
+def estimate_texts(value: object) -> int:
+    """Return roughly the highest memory that the texts in a value can use, in bytes.
+
+    One emoji makes Python use four bytes for each character of a text, and a fifth for its UTF-8 copy.
+    """
+    try:
+        encoded = _encode_json(value)
+    except (TypeError, ValueError):
+        encoded = repr(value).encode()
+    return len(encoded) if encoded.isascii() else 5 * len(encoded)
 
 
 def estimate_items(items: Collection[object]) -> int:

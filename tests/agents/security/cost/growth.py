@@ -75,6 +75,12 @@ def grow(document: Any, place: Place, size: int, filler: str = "a") -> Any:
     return _put(document, place.path, grown if place.kind == "list" else {f"k{n}": item for n, item in enumerate(grown)})
 
 
+def append_text(document: Any, place: Place, text: str) -> Any:
+    """Return a copy of the document in which the text of one place continues with `text`."""
+    old = _get(document, place.path)
+    return _put(document, place.path, (old if isinstance(old, str) else "") + text)
+
+
 def to_document(value: object) -> Any:
     """Return a request as a document, with numbers for its durations."""
     return msgspec.to_builtins(value, builtin_types=(bytes,), enc_hook=int)

@@ -18,7 +18,7 @@ import msgspec
 from discovery.model import commands
 from discovery.transport import connection_types
 from discovery.wire import msgpack_rpc
-from tests.framework.agents import HTTP_PORT, SERVER_PORT, SHORT_TIMEOUTS, Cluster, current_back_end
+from tests.framework.agents import HTTP_PORT, SERVER_PORT, SHORT_TIMEOUTS, Agent, Cluster, current_back_end
 from tests.framework.waiting import until
 
 from .counting import Work, count_work
@@ -51,11 +51,12 @@ class Cost:
 
 
 class Target:
-    """Two servers with one object of each kind. Requests go to the leader."""
+    """Two servers with one object of each kind. Requests go to the leader, unless `encode` gets another agent."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, clients: int = 0) -> None:
         self._folder = folder
-        self._cluster = Cluster(folder / "running", 2, flags=[SHORT_TIMEOUTS, f"-hcl={_SETTINGS}"])
+        self._cluster = Cluster(folder / "running", 2, clients=clients, flags=[SHORT_TIMEOUTS, f"-hcl={_SETTINGS}"])
+        self.agents = self._cluster.agents
         self._is_changed = False
         self.is_interrupted = False
         """Whether a measurement has interrupted a server, which then needs a `reset`."""
@@ -68,9 +69,9 @@ class Target:
         self.manage("PUT", "/v1/acl/token", {"SecretID": OWNER, "Policies": [{"Name": "owner"}]})
         self.manage("PUT", "/v1/catalog/register", REGISTRATION)
         self.manage("PUT", "/v1/kv/k/1", b"v")
-        for server in self._cluster.servers:
+        for agent in self.agents:
             local = {"Name": "web", "Check": {"CheckID": "local", "TTL": "1h"}}
-            server.http("PUT", f"/v1/agent/service/register?token={MANAGEMENT}", local)
+            agent.http("PUT", f"/v1/agent/service/register?token={MANAGEMENT}", local)
         self.ids = {
             "session": self.manage("PUT", "/v1/session/create", {"Node": "n1", "TTL": "1h", "Checks": []})["ID"],
             "query": self.manage("POST", "/v1/query", QUERY)["ID"],
@@ -92,9 +93,14 @@ class Target:
         shutil.copytree(self._folder / "saved", self._folder / "running")
         self._start_again()
 
+    def restart(self) -> None:
+        """Kill all agents and start them again, so that the servers replay their logs."""
+        self.stop()
+        self._start_again()
+
     def _start_again(self) -> None:
-        for server in self._cluster.servers:
-            server.start()
+        for agent in self.agents:
+            agent.start()
         self.leader = self._cluster.leader()
         for server in self._cluster.servers:
             until(partial(server.http, "GET", f"/v1/kv/k/?keys&consistent&token={MANAGEMENT}"), "the replay")
@@ -102,7 +108,9 @@ class Target:
     def manage(self, verb: str, path: str, body: object = None) -> Any:
         return self.leader.http(verb, f"{path}{'&' if '?' in path else '?'}token={MANAGEMENT}", body)
 
-    def encode(self, operation: Operation, request: Any, token: str) -> tuple[int, Callable[[], tuple[int, bytes]]]:
+    def encode(
+        self, operation: Operation, request: Any, token: str, agent: Agent | None = None
+    ) -> tuple[int, Callable[[], tuple[int, bytes]]]:
         """Return the size of a request, and a function that sends it. Encoding is not a part of the measured work."""
 
         def fill_in(data: bytes) -> bytes:
@@ -116,7 +124,7 @@ class Target:
 
         if operation.method is not None:
             call = msgpack_rpc.encode_request(1, operation.method, operation.wrap(fill_in(msgspec.msgpack.encode(request))))
-            return len(call), lambda: self._send_rpc(bytes([connection_types.RPC]) + call)
+            return len(call), lambda: self._send_rpc(bytes([connection_types.RPC]) + call, agent)
         verb, path = operation.name.split()
         path = path.format_map({name: quote(value) for name, value in request["Path"].items()})
         body = request["Body"]
@@ -125,11 +133,11 @@ class Target:
         lines = [f"{verb} {path}?{urlencode(request['Query'], doseq=True)} HTTP/1.1"]
         lines += (f"{name}: {value}" for name, value in headers.items())
         data = fill_in("\r\n".join([*lines, "", ""]).encode()) + body
-        return len(data), lambda: self._send_http(data)
+        return len(data), lambda: self._send_http(data, agent)
 
-    def _send_rpc(self, data: bytes) -> tuple[int, bytes]:
+    def _send_rpc(self, data: bytes, agent: Agent | None = None) -> tuple[int, bytes]:
         parser = msgpack_rpc.MessageParser(1 << 30)
-        with socket.create_connection((self.leader.address, SERVER_PORT), _WAIT_SECONDS) as connection:
+        with socket.create_connection(((agent or self.leader).address, SERVER_PORT), _WAIT_SECONDS) as connection:
             connection.sendall(data)
             while received := connection.recv(1 << 20):
                 for message in parser.feed(received):
@@ -137,8 +145,8 @@ class Target:
                     return (header.status or 500, header.error.encode()) if header.error else (200, bytes(message.body))
         return 0, b""
 
-    def _send_http(self, data: bytes) -> tuple[int, bytes]:
-        with socket.create_connection((self.leader.address, HTTP_PORT), _WAIT_SECONDS) as connection:
+    def _send_http(self, data: bytes, agent: Agent | None = None) -> tuple[int, bytes]:
+        with socket.create_connection(((agent or self.leader).address, HTTP_PORT), _WAIT_SECONDS) as connection:
             # The agent may reply and close the connection before it has read the body.
             with suppress(ConnectionError):
                 connection.sendall(data)

@@ -4,6 +4,7 @@ A certificate identifies its owner by a URI in the format of SPIFFE, such as `sp
 host of that URI is the *trust domain*, which is the same in all datacenters of a cluster.
 """
 
+import inspect
 import re
 from typing import Final, TypeAlias
 from urllib.parse import quote, unquote, urlsplit
@@ -119,7 +120,8 @@ def server_uri(domain: str, datacenter: str) -> str:
 def parse_uri(uri: str) -> Identity | None:
     """Return the service, agent or mesh gateway that a URI names, or None."""
     try:
-        parts = urlsplit(uri)
+        # `urlsplit` caches its last arguments, whatever their size.
+        parts = inspect.unwrap(urlsplit)(uri)
     except ValueError:
         return None
     path = parts.path.split("/")

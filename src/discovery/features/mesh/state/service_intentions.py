@@ -21,11 +21,15 @@ from discovery.model.mesh.config_entries import CHAIN_KINDS, SERVICE_INTENTIONS,
 from discovery.model.query_results import QueryResult
 from discovery.model.rpc.requests import ConfigEntryRequest
 from discovery.state.config_entries import ConfigEntries, build_content, entry_topic, has_expected_index, kind_topic
+from discovery.state.containers.sampling import estimate_texts
 from discovery.state.containers.tables import Topics
+from discovery.state.growth import Mark
 
 from .intentions import INTENTIONS, Intentions, pair_key, read_sources, with_defaults
 
 _DELETIONS: Final = ("delete", "delete-cas")
+_DENIAL_BYTES: Final = 1024
+"""Growth that a denial may bring with it, such as a description."""
 
 
 class ServiceIntentions:
@@ -99,6 +103,32 @@ class ServiceIntentions:
             sources.pop(pair_key(intention), None)
         return _with_sources(self._entries.find(SERVICE_INTENTIONS, name) or {"Name": name}, list(sources.values()))
 
+    def find_mark(self, request: ConfigEntryRequest | IntentionRequest) -> Mark:
+        """Return the memory mark of a request that stores intentions. To replace intentions by denials is a revocation.
+
+        Growth is bounded, because each revocation that adds a description also removes an `allow`, and none can be added.
+        """
+        growth = 0
+        if isinstance(request, ConfigEntryRequest):
+            entry = {**(request.entry or {}), "Name": request.name}
+            old = [*self._intentions.with_id(request.name), *self._intentions.without_id(request.name)]
+            new = read_given_sources(entry)
+            growth = _measure_entry(entry) - _measure_entry(self._entries.find(SERVICE_INTENTIONS, request.name) or {})
+        else:
+            given = with_defaults(request.intention or Intention())
+            row = self._intentions.find_with_id(given) if request.is_by_name else self._intentions.table.rows.get(given.id)
+            sources = self._intentions.without_id(given.destination_name) if request.is_by_name else []
+            old = [row] if row else [each for each in sources if pair_key(each) == pair_key(given)]
+            new = [replace(given, id=row.id) if row else given]
+        allowed = {pair_key(each): _count_allows(each) for each in old}
+        if any(_count_allows(each) > allowed.get(pair_key(each), 0) for each in new):
+            return Mark.LAST
+        revoked = sum(allowed.values()) - sum(map(_count_allows, new))
+        growth += sum(map(_measure_intention, new)) - sum(map(_measure_intention, old))
+        if len(new) <= len(old) and growth <= _DENIAL_BYTES * revoked:
+            return Mark.NEVER
+        return Mark.RESERVE if growth <= 4 * _DENIAL_BYTES else Mark.LAST
+
     # --- Writes ---
 
     def apply_entry(self, request: ConfigEntryRequest) -> bool:
@@ -146,6 +176,22 @@ def read_given_sources(entry: ConfigEntry) -> list[Intention]:
         return read_sources(entry)
     except ValueError as error:
         raise InvalidRequest(f"malformed config entry: {error}") from None
+
+
+def _count_allows(intention: Intention) -> int:
+    """Return the number of an intention's rules that allow requests."""
+    return [intention.action, *(each.get("Action") for each in intention.permissions or ())].count("allow")
+
+
+def _measure_intention(intention: Intention) -> int:
+    """Return the size of the fields that a caller chooses, except the action. Without an ID, `meta` is that of the entry."""
+    meta = (intention.id and intention.meta) or None
+    texts = intention.description, meta, intention.permissions or None, intention.default_addr, intention.source_type
+    return estimate_texts((pair_key(intention), texts))
+
+
+def _measure_entry(entry: ConfigEntry) -> int:
+    return estimate_texts((entry.get("Meta") or None, entry.get("JWT") or None))
 
 
 def _require_shape(kind: str, entry: ConfigEntry) -> None:

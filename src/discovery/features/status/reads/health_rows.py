@@ -182,7 +182,7 @@ class RowCache(ABC):
 
     def read(self, store: StateStore, since: int) -> Steps[HealthRows]:
         """Return the rows that have changed after the index `since`, or all rows if these changes are not known."""
-        yield from self._drop_outdated(store)
+        yield from self.drop_outdated(store)
         changed = yield from self._find_changed(store, since)
         rows = []
         removed = []
@@ -205,7 +205,8 @@ class RowCache(ABC):
         reply = HealthRows(index=self._index, complete=changed is None, rows=rows, removed=removed, failed_nodes=failed_nodes)
         return replace(reply, is_partial=self._authorizer is not None)
 
-    def _drop_outdated(self, store: StateStore) -> Steps[None]:
+    def drop_outdated(self, store: StateStore) -> Steps[None]:
+        """Drop the rows that have changed since the last call."""
         index = store.index
         changed = yield from self._find_changed(store, self._index)
         for name in list(self._rows) if changed is None else changed:

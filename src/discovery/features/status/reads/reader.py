@@ -17,6 +17,7 @@ from discovery.model.records import DirEntry
 from discovery.model.rpc.requests import QueryMeta, QueryOptions
 from discovery.server.context import GroupContext
 from discovery.server.execution.store_reads import LongReadLimit
+from discovery.state.containers.sampling import estimate_texts
 from discovery.state.containers.tables import Steps
 from discovery.state.store import StateStore
 from discovery.tasks import get_scheduler, runtime
@@ -34,6 +35,8 @@ _RANGE_POLL_NS: Final = 2 * 10**9
 """Longest wait of a query for recent changes that includes ranges. Their changes do not wake it."""
 _RANGE_REPLY_SECONDS: Final = 3.0
 _REST_FACTOR: Final = 9
+_MAX_SHARED_BYTES: Final = 8 << 20
+_DROP_SECONDS: Final = 15.0
 _MAX_REST_SECONDS: Final = 2.0
 """Folding reads all recent changes. So a query is repeated only after a multiple of its duration, at most after this time."""
 _CONTEXT_CHARACTERS: Final = 40
@@ -45,6 +48,7 @@ class _SharedChanges(NamedTuple):
 
     reply: schema.RecentChanges
     rests_until: float
+    size: int
 
 
 def list_locks(store: StateStore, may_read: Callable[[str], bool]) -> Steps[HeldLocks]:
@@ -104,7 +108,7 @@ class StatusReader:
         self._caches: BoundedMap[tuple[type[RowCache], str | None], RowCache] = BoundedMap(_MAX_CACHES)
         """Caches by their type and the key of their authorizer."""
         self._changes_lock = asyncio.Lock()
-        self._shared_changes: BoundedMap[tuple[object, ...], _SharedChanges] = BoundedMap(_MAX_SHARED_REPLIES)
+        self._shared_changes: BoundedMap[tuple[object, ...], _SharedChanges] = BoundedMap(_MAX_SHARED_REPLIES, _MAX_SHARED_BYTES)
         """Latest replies by permissions and request. One change wakes all open pages, which need the same reply."""
 
     async def build_service_rows(self) -> None:
@@ -112,6 +116,14 @@ class StatusReader:
         cache = self._find_cache(ServiceRowCache, None)
         async with cache.lock:
             await self._run(QueryOptions(), lambda store: cache.read(store, 0))
+
+    async def drop_outdated_rows(self) -> None:
+        """Keep dropping the rows of changed and deleted objects, until cancelled. The next read may not come for a long time."""
+        while True:
+            await asyncio.sleep(_DROP_SECONDS)
+            for cache in list(self._caches.values()):
+                async with cache.lock:
+                    await self._reader.read_in_steps(cache.drop_outdated)
 
     async def list_services(self, request: schema.HealthRowsRequest) -> schema.HealthRows:
         return await self._list_rows(ServiceRowCache, request)
@@ -174,8 +186,9 @@ class StatusReader:
                 start = runtime.monotonic()
                 reply = await self._run(request, lambda store: read(store, request, may_read))
                 end = runtime.monotonic()
-                shared = _SharedChanges(reply, end + min(_REST_FACTOR * (end - start), _MAX_REST_SECONDS))
-            self._shared_changes.put(key, shared)
+                rests_until = end + min(_REST_FACTOR * (end - start), _MAX_REST_SECONDS)
+                shared = _SharedChanges(reply, rests_until, estimate_texts((key, reply)))
+            self._shared_changes.put(key, shared, shared.size)
         changes = list(shared.reply.changes)
         restore = await self._reader.read(describe_restore)
         return self._build_reply(schema.RecentChanges, request, shared.reply.index, changes=changes, restore=restore)
