@@ -191,6 +191,11 @@ class Links:
         links = self._select(source, target, True, port)
         return sum(link.delay_seconds if link.state == "open" else math.inf for link in links)
 
+    def can_connect(self, source: Agent, target: Agent, port: int) -> bool:
+        """Return whether one agent can open a connection to a port of another."""
+        link, back = self._find_link(source.address, target.address, port), self._find_link(target.address, source.address, port)
+        return link.state == "open" and link.is_accepting and back.state != "silent"
+
     def _select(self, sources: Agents, targets: Agents, both_ways: bool, port: int | None) -> Iterator[_Link]:
         for source, target in itertools.product(*([each] if isinstance(each, Agent) else each for each in (sources, targets))):
             if source.address != target.address:

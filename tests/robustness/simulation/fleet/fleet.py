@@ -281,6 +281,10 @@ class Fleet:
     def servers(self) -> list[Machine]:
         return [machine for machine in self.machines if machine.is_server]
 
+    @property
+    def clients(self) -> list[Machine]:
+        return [machine for machine in self.machines if not machine.is_server]
+
     def list_machines(self, datacenter: str) -> list[Machine]:
         return [machine for machine in self.machines if machine.datacenter == datacenter]
 
@@ -346,7 +350,7 @@ class Fleet:
             first = self.servers[0]
             self.retry(lambda: self.call(first, "GET", "/v1/acl/token/self"), 60)
             self.create_tokens(first)
-            for client in [machine for machine in self.machines if not machine.is_server]:
+            for client in self.clients:
                 self.start(client)
             yield
         finally:
@@ -405,7 +409,7 @@ class Fleet:
             return []
         return [machine for machine in self.machines if all(fault.machine is not machine for fault in self.faults)]
 
-    def _find_death_seconds(self) -> float:
+    def find_death_seconds(self) -> float:
         """Return the time in which lookups drop the instances of a machine that dies in a sound fleet.
 
         Each agent probes all others in a new random order in each round, so all have probed it within two rounds. Their
@@ -416,7 +420,7 @@ class Fleet:
 
     def add_fault(self, fault: Fault) -> None:
         if fault.is_total and self.is_sound_for_long:
-            self.excuse(self._find_death_seconds())
+            self.excuse(self.find_death_seconds())
             self.first_death = fault
         else:
             self.excuse()
@@ -503,7 +507,7 @@ class Fleet:
         chance, machine = rng.random(), rng.choice(self.servers)
         if chance < 0.3:
             return self.find_leader()
-        return machine if only_servers or chance < 0.8 else rng.choice([each for each in self.machines if not each.is_server])
+        return machine if only_servers or chance < 0.8 else rng.choice(self.clients)
 
     # --- Time and requests -------------------------------------------------------------------------------------------
 

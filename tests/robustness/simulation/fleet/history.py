@@ -33,6 +33,7 @@ from .federation.datacenters import Datacenters, Federation
 from .federation.peers import PeeredFleet, PeerOperators, Peers
 from .federation.permissions import Rights
 from .fleet import Fleet, Part
+from .invariants.current_answers import CurrentAnswers
 from .invariants.half_applied import HalfApplied
 from .invariants.live_instances import LiveInstances
 from .invariants.snapshots import Snapshots
@@ -87,7 +88,7 @@ FIRST_HALF_APPLIED_SEED: Final = 8_000_000
 PEERING_PARTS: Final = (PeerOperators, Faults, Peers)
 FIRST_PEERING_SEED: Final = 9_000_000
 """The fleets from this seed to `FIRST_OUTAGE_SEED` are two peered clusters."""
-OUTAGE_PARTS: Final = (Operators, Faults, Outages)
+OUTAGE_PARTS: Final = (Operators, Faults, Outages, CurrentAnswers)
 FIRST_OUTAGE_SEED: Final = 10_000_000
 """The fleets of this seed and all later ones have one datacenter, and long outages of discovery itself."""
 SCENARIO_WEIGHTS: Final = {
@@ -268,7 +269,7 @@ def _generate(seed: int, counts: Counter[str]) -> Iterator[Step]:
         yield draw(["lose_machine"])
     yield from (draw(operations) for _ in range(_CALM_OPERATIONS))
     while (missing := length.operations + count_faults(counts) - counts.total()) > 0 or count_faults(counts) < length.faults:
-        if is_short(seed):
+        if is_short(seed) or seed >= FIRST_OUTAGE_SEED:
             # Both kinds last until the end, whatever their weights are.
             is_operation = rng.random() * (max(0, missing) + max(1, length.faults - count_faults(counts))) < missing
             step = draw([*operations, "settle"] if is_operation else faults)

@@ -9,9 +9,11 @@ from unittest import mock
 from msgspec.structs import replace
 
 from discovery.base.errors import RequestFailed
+from discovery.client.reconnection import Recovery
 from discovery.daemon.agent import Agent
 from discovery.dns import cache as dns_cache
-from discovery.dns.cluster_tracker import ClusterTracker
+from discovery.dns.cluster_tracker import ClusterTracker, KnownCluster
+from discovery.dns.server import DnsServer
 from discovery.features.etcd.rpc.backend import ServerBackend
 from discovery.features.etcd.state.keyspace import Keyspace
 from discovery.features.etcd.state.pairs import Pair
@@ -26,7 +28,7 @@ from discovery.local.checks.ttl import TtlCheck
 from discovery.local.entries import Change
 from discovery.local.tag_overrides import TagOverrides
 from discovery.model.acl import TokenBatchReadRequest
-from discovery.model.records import CRITICAL
+from discovery.model.records import CRITICAL, SERF_CHECK_ID, CheckServiceNode
 from discovery.model.rpc.methods import ACL_TOKEN_BATCH_READ
 from discovery.model.server_members import Member
 from discovery.raft.core import Raft
@@ -36,6 +38,7 @@ from discovery.server.execution import lock_delays
 from discovery.server.leader.access import AccessDuty
 from discovery.server.leader.acl_replication import AclReplicator
 from discovery.server.leader.autopilot import Autopilot
+from discovery.server.leader.liveness import LivenessReports
 from discovery.server.leader.primary import Primary
 from discovery.server.leader.reconcile_members import Reconciler
 from discovery.server.leader.session_timers import SessionTimers
@@ -170,6 +173,14 @@ def _double_ttl(check: TtlCheck, ttl: float, *arguments: Any, **keywords: Any) -
     _CREATE_TTL_CHECK(check, 2 * ttl, *arguments, **keywords)
 
 
+def _distrust_until_answers_expire(tracker: ClusterTracker, known: KnownCluster) -> bool:
+    return runtime.time() < known.replaced_at + tracker.distrust_seconds
+
+
+def _has_failed_at_any_time(recovery: Recovery, instance: CheckServiceNode, **_: bool) -> bool:
+    return any(check.check_id == SERF_CHECK_ID and check.status == CRITICAL for check in instance.checks or ())
+
+
 LATE_BUGS: Final[dict[str, dict[tuple[object, str], object]]] = {
     "failed-check-reported-late": {(Syncer, "_on_change"): _report_failure_late},
     "dns-cache-waits-for-expiry": {(dns_cache.ResponseCache, "get"): _keep_response_until_it_expires},
@@ -231,7 +242,15 @@ OUTAGE_BUGS: Final[dict[str, dict[tuple[object, str], object]]] = {
     "new-cluster-replaces-answers": {(ClusterTracker, "check"): _agree},
 }
 """The same for bugs that drop a live instance during an outage."""
-ALL_BUGS: Final = BUGS | FEDERATION_BUGS | PEERING_BUGS | OUTAGE_BUGS
+OUTDATED_BUGS: Final[dict[str, dict[tuple[object, str], object]]] = {
+    "pause-extends-ttl-of-failed-node": {(TtlCheck, "revoke_extension"): lambda check: None},
+    "isolated-reporter-stays": {(LivenessReports, "_is_isolated"): lambda reports, **_: False},
+    "rebuilt-cluster-stays-distrusted": {(ClusterTracker, "_is_distrusted"): _distrust_until_answers_expire},
+    "answer-file-used-before-join": {(DnsServer, "_wait_for_servers"): _agree},
+    "old-failure-counts-after-restart": {(Recovery, "_has_failed_in_cut"): _has_failed_at_any_time},
+}
+"""The same for protections that keep a wrong answer although the agent can reach a leader."""
+ALL_BUGS: Final = BUGS | FEDERATION_BUGS | PEERING_BUGS | OUTAGE_BUGS | OUTDATED_BUGS
 DISK_BUGS: Final = ("bad-disk-keeps-leading", "slow-disk-keeps-leading")
 """Names in `BUGS` that show only while a bad disk is the only fault."""
 NEEDS: Final = {
@@ -266,6 +285,11 @@ NEEDS: Final = {
     "leader-trusts-own-gossip": "block_gossip_of_leader",
     "restart-not-announced": "announce_restart",
     "new-cluster-replaces-answers": "return_servers_empty",
+    "pause-extends-ttl-of-failed-node": "pause_primary",
+    "isolated-reporter-stays": "keep_only_rpc",
+    "rebuilt-cluster-stays-distrusted": "rebuild_cluster",
+    "answer-file-used-before-join": "restart_with_old_answers",
+    "old-failure-counts-after-restart": "restart_before_network",
 }
 """Parts and steps without which a bug hardly shows, for `rank_seeds`. Any seed can find the other bugs.
 

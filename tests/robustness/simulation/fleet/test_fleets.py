@@ -25,7 +25,7 @@ from .history import (
     simulate,
 )
 from .invariants.half_applied import pause_after_each_step, require_no_read_in_pauses
-from .planted_bugs import ALL_BUGS, DISK_BUGS, FEDERATION_BUGS, LATE_BUGS, NEEDS, OUTAGE_BUGS, PEERING_BUGS, plant
+from .planted_bugs import ALL_BUGS, DISK_BUGS, FEDERATION_BUGS, LATE_BUGS, NEEDS, OUTAGE_BUGS, OUTDATED_BUGS, PEERING_BUGS, plant
 
 
 @pytest.mark.exhaustive
@@ -118,7 +118,7 @@ def test_seeds_of_ci_find_the_planted_delay(bug: str) -> None:
 @pytest.mark.exhaustive
 @pytest.mark.long
 @pytest.mark.timeout(3600)
-@pytest.mark.parametrize("bug", [bug for bug in ALL_BUGS if bug not in LATE_BUGS | OUTAGE_BUGS])
+@pytest.mark.parametrize("bug", [bug for bug in ALL_BUGS if bug not in LATE_BUGS | OUTAGE_BUGS | OUTDATED_BUGS])
 def test_generated_histories_find_the_planted_bug(bug: str, cache: pytest.Cache) -> None:
     first = FIRST_FEDERATION_SEED if bug in FEDERATION_BUGS else FIRST_DISK_SEED if bug in DISK_BUGS else 0
     first = FIRST_PEERING_SEED if bug in PEERING_BUGS else first

@@ -56,7 +56,8 @@ class LiveInstances(Background):
         super().__init__(fleet)
         self.restarting: set[Machine] = set()
         """Agents that have announced a restart, and will return within the grace period."""
-        self._token = ""
+        self.token = ""
+        """Secret with which the instances are registered."""
         self._is_settled = False
         self._ports: dict[Machine, int] = {}
         """Ports of the registered instances, by which the answers identify them."""
@@ -68,7 +69,7 @@ class LiveInstances(Background):
         super().prepare()
         # A new cluster would accept the root token, and so would not stay empty.
         token = self.fleet.call(self.fleet.servers[0], "PUT", "/v1/acl/token", {"Policies": [{"Name": "register"}]})
-        self._token = token["SecretID"]
+        self.token = token["SecretID"]
 
     def rest(self) -> None:
         """Also give new and wiped machines their instance and their watcher."""
@@ -83,7 +84,7 @@ class LiveInstances(Background):
     def _register(self, machine: Machine) -> None:
         port = int(machine.name[1:])
         service = {"Name": _SERVICE, "Port": port, "Check": {"TTL": "100h"}}
-        self.fleet.call(machine, "PUT", "/v1/agent/service/register", service, token=self._token)
+        self.fleet.call(machine, "PUT", "/v1/agent/service/register", service, token=self.token)
         self.fleet.call(machine, "PUT", f"/v1/agent/check/pass/service:{_SERVICE}")
         self._ports[machine] = port
 
