@@ -45,9 +45,12 @@ _SMALL_POOL_MEMBERS: Final = 32
 
 
 class ContactHooks(NamedTuple):
-    """Callbacks into the agent. `is_suspect` and `may_be_alive` take a member's name, and `create_report` a server's ID."""
+    """Callbacks into the agent. `is_suspect`, `lacks_udp` and `may_be_alive` take a member's name, and `create_report`
+    a server's ID.
+    """
 
     is_suspect: Callable[[str], bool] = lambda _: False
+    lacks_udp: Callable[[str], bool] = lambda _: False
     may_be_alive: Callable[[str], bool] = lambda _: False
     count_members: Callable[[], int] = lambda: 0
     has_gossip: Callable[[], bool] = lambda: True
@@ -111,11 +114,11 @@ class ServerContact:
                 self.tasks.spawn(self._forget_replaced())
 
     def _send_reports(self) -> None:
-        answering = sum(each.is_accepted and self._is_lost(each.server) for each in self._contacts.values())
+        answering = sum(each.is_accepted and self._is_doubted(each.server) for each in self._contacts.values())
         is_small = self._hooks.count_members() <= _SMALL_POOL_MEMBERS
         reports_to_all = answering >= (1 if is_small else 2) or not self._hooks.has_gossip()
         for contact in self._contacts.values():
-            if not (reports_to_all or self._is_lost(contact.server) or runtime.monotonic() < contact.report_until):
+            if not (reports_to_all or self._is_doubted(contact.server) or runtime.monotonic() < contact.report_until):
                 contact.is_accepted = False
             elif contact.ping is None or contact.ping.done():
                 contact.ping = self.tasks.spawn(self._report(contact))
@@ -154,6 +157,10 @@ class ServerContact:
     def _is_lost(self, server: ServerMember) -> bool:
         return server.status == FAILED or self._hooks.is_suspect(server.name)
 
+    def _is_doubted(self, server: ServerMember) -> bool:
+        # A server whose outgoing gossip is blocked still answers pings over TCP, but all its own probes fail.
+        return self._is_lost(server) or self._hooks.lacks_udp(server.name)
+
     async def _report(self, contact: _Contact) -> None:
         server = contact.server
         request = PingRequest(report=self._hooks.create_report(server.id))
@@ -169,7 +176,7 @@ class ServerContact:
             self._hooks.request_sync()
         if reply.is_accepted != contact.is_accepted:
             contact.is_accepted = reply.is_accepted
-            if reply.is_accepted and self._is_lost(server):
+            if reply.is_accepted and self._is_doubted(server):
                 # The other servers may need reports now, and the next tick could be too late.
                 self._send_reports()
             self._update_cut_off()

@@ -416,6 +416,7 @@ class Agent:
             on_new_server=lambda: self.syncer.request_full_sync(),
             contact_hooks=ContactHooks(
                 is_suspect=self.gossip.lan.is_suspect,
+                lacks_udp=self.gossip.lan.lacks_udp,
                 may_be_alive=self.gossip.lan.may_be_alive,
                 count_members=self.gossip.lan.count_members,
                 has_gossip=lambda: not self.gossip.lan.is_cut_off(),

@@ -78,6 +78,7 @@ class ServerMode:
                 report_past_failure=lambda name: gossip.lan.report_past_failure(name),
                 is_suspect=lambda name: gossip.lan.is_suspect(name),
                 is_healthy=lambda: gossip.lan.is_healthy(),
+                has_udp=lambda: gossip.lan.has_udp(),
                 ping=lambda host, port, on_ack: gossip.lan.ping(host, port, on_ack),
                 set_tag=lambda name, value: gossip.lan.set_tag(name, value),
                 set_cluster_id=gossip.set_cluster_id,

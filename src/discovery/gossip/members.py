@@ -8,6 +8,7 @@ Incarnations are compared as serial numbers, so a higher one always exists. A me
 node fail for good nor make its later messages ineffective.
 """
 
+import math
 import random
 from collections.abc import Callable, Iterator
 from enum import Enum, auto
@@ -84,6 +85,7 @@ class Node(msgspec.Struct, eq=False):
     suspicion_timer: Timer | None = None
     round_trip: float = 0.0
     """Shortest time in seconds that a probe of the node has taken. 0 before the first ack."""
+    tcp_only_at: float = -math.inf
 
     @property
     def is_dead_or_left(self) -> bool:

@@ -120,7 +120,8 @@ _MIN_PUSH_PULL_NODES: Final = 10
 _RECENT_PUSH_PULLS: Final = 2
 """Number of push/pull intervals for which a change counts as recent. All recent changes are part of every push/pull."""
 _MAX_RELAYED_PINGS: Final = 1024
-_MAX_DIRECT_PINGS: Final = 128
+_MAX_DIRECT_PINGS: Final = 4096
+_RECENT_ACK_SECONDS: Final = 30.0
 _ADDRESS_PINGS: Final = 3
 """Number of pings to each address of a node that may have moved."""
 _MAX_META_BYTES: Final = 512
@@ -377,7 +378,6 @@ class Swim:
         self._direct_pings: BoundedMap[int, Callable[[], None]] = BoundedMap(_MAX_DIRECT_PINGS)
         self._acked_at = -math.inf
         self._heard_at = now
-        self._is_meta_unannounced = False
         self._moving: set[str] = set()
         """Names of the nodes that are being pinged at their old and their new address, to find out whether they have moved."""
         self._address_pings: dict[int, bool] = {}
@@ -445,9 +445,6 @@ class Swim:
         packet = self._codec.decode(data)
         if packet.messages:
             self._heard_at = now
-            if self._is_meta_unannounced and not self.is_leaving:
-                self._is_meta_unannounced = False
-                self._broadcast_alive(now)
         for message in packet.messages:
             try:
                 self._handle_message(message, source, now)
@@ -537,6 +534,15 @@ class Swim:
         """Return whether local health is perfect, and one of the last probes has received an ack over UDP."""
         return not self.awareness.score and now - self._acked_at <= 2 * self._timing.probe_interval
 
+    def has_udp(self, now: float) -> bool:
+        """Return whether a recent probe has received an ack over UDP."""
+        return now - self._acked_at <= _RECENT_ACK_SECONDS
+
+    def lacks_udp(self, name: str, now: float) -> bool:
+        """Return whether the latest probe of a node is recent, and has received an ack only over TCP."""
+        node = self.members.get(name)
+        return node is not None and now - node.tcp_only_at <= _RECENT_ACK_SECONDS
+
     def is_cut_off(self, now: float) -> bool:
         """Return whether there are other members, but none has sent a packet or an ack over TCP for several probe intervals."""
         return len(self.members) > 1 and now - self._heard_at > _CUT_OFF_PROBE_INTERVALS * self._timing.probe_interval
@@ -550,10 +556,7 @@ class Swim:
     def update_meta(self, meta: bytes, now: float) -> None:
         self.local_node.meta = meta
         self.local_node.incarnation = next_incarnation(self.local_node.incarnation)
-        # The message would undo the failure of a node that can only send.
-        self._is_meta_unannounced = self.is_cut_off(now)
-        if not self._is_meta_unannounced:
-            self._broadcast_alive(now)
+        self._broadcast_alive(now)
 
     def leave(self, on_finished: Callable[[float], None], now: float) -> None:
         """Announce that this node leaves.
@@ -703,6 +706,7 @@ class Swim:
         if probe.is_acked_over_tcp:
             self.warn("node responds over TCP but not over UDP", node=probe.node.name)
             self.probes_without_udp += 1
+            probe.node.tcp_only_at = now
             self._finish_probe(probe, -1, now)
             return
         missing_nacks = probe.expected_nacks - probe.nacks if probe.expected_nacks else 1
@@ -831,6 +835,7 @@ class Swim:
         self._finish_probe(probe, -1, now)
         self._acked_at = now
         self.probes_without_udp = 0
+        probe.node.tcp_only_at = -math.inf
         probe.node.round_trip = min(probe.node.round_trip or math.inf, now - probe.sent_at)
         if not probe.is_indirect and ack.payload:
             self._delegate.on_ping_completed(probe.node, now - probe.sent_at, ack.payload)

@@ -495,6 +495,12 @@ class GossipPool:
         """Return whether probes show no sign of trouble. See `Swim.is_healthy`."""
         return self._core is None or self._core.swim.is_healthy(runtime.monotonic())
 
+    def has_udp(self) -> bool:
+        return self._core is not None and self._core.swim.has_udp(runtime.monotonic())
+
+    def lacks_udp(self, name: str) -> bool:
+        return self._core is not None and self._core.swim.lacks_udp(name, runtime.monotonic())
+
     def is_cut_off(self) -> bool:
         """Return whether this node hears from no other member. See `Swim.is_cut_off`."""
         return self._core is not None and self._core.swim.is_cut_off(runtime.monotonic())

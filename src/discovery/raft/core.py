@@ -135,6 +135,8 @@ class Raft:
         self._leader: Leader | None = None
         self._earlier_quorum_contact = -math.inf
         self._votes: dict[ServerId, bool] = {}
+        self.unanswered_since = math.inf
+        """Time since which this follower's replies have not reached the leader, or infinity if they do."""
         self._timer = ElectionTimer(self._timings, rng, now=now, last_contact=self._initial_leader_contact())
         self._installing: SnapshotMeta | None = None
         self._install_announced = False
@@ -828,6 +830,7 @@ class Raft:
                 )
 
     def _on_heartbeat(self, message: Heartbeat) -> None:
+        self.unanswered_since = self._now - message.unanswered_ms / 1000 if message.unanswered_ms else math.inf
         if self._installing is None:
             if message.commit > self._log.committed:
                 self._commit_or_rebuild(message)

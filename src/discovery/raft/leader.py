@@ -320,7 +320,10 @@ class Leader:
         for peer, progress in self.progress.items():
             commit = min(progress.match, self.announced_commit)
             finished = progress.rebuild_id if self._is_rebuilt(peer) else 0
-            self._send(Heartbeat(self._server_id, peer, self._term, commit, number, self._log.term_at(commit) or 0, finished))
+            seconds = now - progress.last_contact
+            unanswered_ms = int(seconds * 1000) if seconds > self._timings.election_timeout else 0
+            commit_term = self._log.term_at(commit) or 0
+            self._send(Heartbeat(self._server_id, peer, self._term, commit, number, commit_term, finished, unanswered_ms))
         return number
 
     def _confirm_rounds(self) -> None:

@@ -156,13 +156,15 @@ class Heartbeat(Envelope, frozen=True, array_like=True, tag=3):
 
     `sequence` is the number of the heartbeat round. A reply with this number confirms that the follower knew no newer leader when
     the round was sent. `commit_term` is the term of the entry at `commit`, or 0 if the leader no longer has that entry.
-    `finished_rebuild_id` tells the receiver that its rebuild with this ID is finished.
+    `finished_rebuild_id` tells the receiver that its rebuild with this ID is finished. `unanswered_ms` is the time since the
+    receiver's last reply, if that exceeds the election timeout. Such a follower gets no entries.
     """
 
     commit: Number
     sequence: Number
     commit_term: Number = 0
     finished_rebuild_id: Number = 0
+    unanswered_ms: Number = 0
 
 
 class HeartbeatReply(Envelope, frozen=True, array_like=True, tag=4):

@@ -129,14 +129,15 @@ class Freshness:
     def last_contact(self) -> float:
         """Return the age of the state in seconds, usually the time since the last message from the leader.
 
-        On the leader, it is 0 until the lease expires. While the disk is full or hangs, or an entry cannot be applied, the age
-        keeps growing even if messages arrive.
+        On the leader, it is 0 until the lease expires. While the disk is full or hangs, an entry cannot be applied, or the leader
+        gets no replies, the age keeps growing even if messages arrive.
         """
         if self._raft.role is Role.LEADER and not self._is_stopped:
             return self._raft.measure_isolation(self._clock.monotonic())
         failed_seconds = self._clock.monotonic() - self._failed_at if self._failed_at is not None else 0.0
         # A former leader received no message from a leader during its term, but its state was current until it lost quorum.
-        isolated_seconds = min(self.measure_silence(), self._clock.monotonic() - self._raft.quorum_contact)
+        heard_at = max(min(self._raft.leader_contact, self._raft.unanswered_since), self._started_at)
+        isolated_seconds = self._clock.monotonic() - max(heard_at, self._raft.quorum_contact)
         return max(self._space.full_seconds, self._writer.hanging_seconds, failed_seconds, isolated_seconds)
 
     def measure_silence(self) -> float:

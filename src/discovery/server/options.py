@@ -99,6 +99,8 @@ class Gossip(msgspec.Struct, frozen=True):
     """Returns whether a member of the LAN pool has missed a probe, and has not refuted the suspicion yet."""
     is_healthy: Callable[[], bool] = lambda: True
     """Returns whether this server's probes in the LAN pool show no sign of trouble."""
+    has_udp: Callable[[], bool] = lambda: False
+    """Returns whether any member of the LAN pool has recently answered a probe over UDP."""
     ping: Callable[[str, int | None, Callable[[], None]], None] = lambda host, port, on_ack: None
     """Pings a LAN gossip port over UDP. None stands for the same port as this server's."""
     set_tag: Callable[[str, str], None] = lambda name, value: None

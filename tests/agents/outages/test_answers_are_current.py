@@ -11,7 +11,7 @@ import pytest
 
 from discovery.local.checks.ports import TcpProbe
 from discovery.local.checks.result import Result, critical, passing
-from tests.framework.agents import SEEDS, SERF_PORT, Agent, BackEnd, Cluster, current_back_end, running
+from tests.framework.agents import SEEDS, SERF_PORT, SERVER_PORT, Agent, BackEnd, Cluster, current_back_end, running
 from tests.framework.plugins.tiers import split_cases
 from tests.framework.virtual.agents import current_links, run_virtual_agents
 from tests.framework.waiting import until
@@ -142,7 +142,7 @@ def test_node_returns_only_with_results_from_after_its_pause(
 # --- Liveness reports --------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("direction", split_cases(short=["in"], long=["both", "out"]))
+@pytest.mark.parametrize("direction", split_cases(short=["in", "rejected"], long=["both", "out"]))
 @pytest.mark.parametrize("clients", split_cases(short=[3], long=[12]))
 def test_client_with_only_rpc_fails_and_stays_failed(tmp_path: Path, back_end: BackEnd, direction: str, clients: int) -> None:
     with run_cluster(tmp_path, servers=3, clients=clients) as cluster:
@@ -152,7 +152,8 @@ def test_client_with_only_rpc_fails_and_stays_failed(tmp_path: Path, back_end: B
         session = isolated.http("PUT", "/v1/session/create")["ID"]
         wait_for(isolated, "web", observer, isolated)
         ends = (isolated, cluster.agents) if direction == "out" else (cluster.agents, isolated)
-        current_links().silence(*ends, both_ways=direction == "both", port=SERF_PORT)
+        block = current_links().cut if direction == "rejected" else current_links().silence
+        block(*ends, both_ways=direction == "both", port=SERF_PORT)
         wait_for(observer, "web", observer, timeout=15)
         assert not observer.http("GET", f"/v1/session/info/{session}")
         observe(observer, "web", observer, seconds=130)
@@ -190,6 +191,23 @@ def test_dead_clients_do_not_make_the_last_reporter_isolated(tmp_path: Path, bac
             back_end.sleep(10.37)
         assert f"marking health critical: member={survivor.name}" not in cluster.servers[0].log()
         assert f"marking health critical: member={others[0].name}" in cluster.servers[0].log()
+
+
+def test_clients_report_to_servers_that_answer_only_over_tcp(tmp_path: Path, back_end: BackEnd) -> None:
+    with run_cluster(tmp_path, servers=3) as cluster:
+        current_links().cut(cluster.servers, cluster.clients, both_ways=False, port=SERF_PORT)
+        back_end.sleep(70)
+        assert [server.name for server in cluster.servers if "marking health critical" in server.log()] == []
+
+
+def test_follower_that_cannot_reply_reports_its_true_age(tmp_path: Path, back_end: BackEnd) -> None:
+    with run_cluster(tmp_path, servers=3, clients=0) as cluster:
+        follower = cluster.followers()[0]
+        current_links().cut(follower, cluster.servers, both_ways=False, port=SERVER_PORT)
+        back_end.sleep(20)
+        assert int(follower.status_of("GET", "/v1/catalog/nodes?stale")[1]["X-Consul-Lastcontact"]) > 19_000
+        current_links().heal_all()
+        until(lambda: int(follower.status_of("GET", "/v1/catalog/nodes?stale")[1]["X-Consul-Lastcontact"]) < 1000, "contact")
 
 
 @pytest.mark.parametrize(("clients", "blocked"), [(2, 1), (5, 2)])

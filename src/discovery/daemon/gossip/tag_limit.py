@@ -14,6 +14,7 @@ from discovery.model.server_members import (
     CLUSTER_TAG,
     GROUP_NAME,
     GROUPED_CAPABILITIES,
+    START_TAG,
     SYNCED_TAG,
 )
 
@@ -41,12 +42,14 @@ def reserve_later_tags(schema: Schema, options: Options) -> dict[str, str]:
 def fit_tags(tags: dict[str, str], later: dict[str, str]) -> dict[str, str]:
     """Return `tags` in a form that leaves space for `later`. Raises `StartFailed`.
 
-    If they are too large, `GROUP_NAME` replaces the names of `GROUPED_CAPABILITIES`.
+    If they are too large, `GROUP_NAME` replaces the names of `GROUPED_CAPABILITIES`, and if necessary `START_TAG` is left out.
     """
     if measure_tags(tags | later) <= MAX_META_BYTES:
         return tags
     names = [name for name in tags[CAPABILITIES_TAG].split() if name not in GROUPED_CAPABILITIES]
     tags = tags | {CAPABILITIES_TAG: " ".join([*names, GROUP_NAME])}
+    if measure_tags(tags | later) > MAX_META_BYTES:
+        tags.pop(START_TAG, None)
     size = measure_tags(tags | later)
     if size <= MAX_META_BYTES:
         return tags

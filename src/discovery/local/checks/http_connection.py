@@ -22,7 +22,6 @@ would fail or pass depending on timing.
 """
 
 import asyncio
-import errno
 import socket
 import ssl as tls
 from contextlib import suppress
@@ -100,7 +99,7 @@ class HttpConnection(asyncio.Protocol):
         except OSError as error:
             # A combination of different errors has no number. Only IPv4 shows whether the local ports are used up.
             ipv4 = [address for address in addresses if ":" not in address[0]]
-            if 0 < len(ipv4) < len(addresses) and f"[Errno {errno.EADDRNOTAVAIL}]" in str(error):
+            if 0 < len(ipv4) < len(addresses) and error.errno is None:
                 await self._connect(ipv4, context, name)
                 return
             raise

@@ -4,7 +4,7 @@
   wait if they have announced a restart.
 - Gossip alone does not fail a server that replies in Raft, or clients that send liveness reports (`liveness.py`).
 - If a failed member returns, the check stays critical until its agent has synced: its services may not have survived.
-  An agent that has not noticed its failure is told of it.
+  An agent that has not noticed its failure is told of it. It must also answer a ping, because one that can only send returns too.
 - A node that stays without a member counts as failed, unless it replies in Raft: a server after a restart of the others, or a
   node whose name belongs to a dead member with another ID.
 - Members that left are deregistered. So are failed members that were reaped, but only when they have no session that depends on
@@ -70,6 +70,7 @@ from discovery.raft.messages import Server
 from discovery.replication.known_servers import KnownServers
 from discovery.replication.replica import Replica
 from discovery.replication.timestamps import current_time
+from discovery.server.options import Gossip
 from discovery.state.containers.tables import Steps
 from discovery.state.growth import Mark
 from discovery.state.session import check_ids
@@ -125,7 +126,7 @@ class Reconciler:
     - `is_trusted` returns whether a server may move to the address of a member.
     - `keeps_server` returns whether a server with this gossip status stays in the Raft configuration although it is gone.
     - `is_needed` returns whether another Raft group would have no quorum without a server.
-    - `Gossip` describes `has_leave_intent`, `is_suspect` and `report_past_failure`, and `ServerOptions` `reconnect_timeout`.
+    - `reconnect_timeout` is described in `ServerOptions`.
     - `awaits_members` is described in `AutopilotHooks`.
     """
 
@@ -142,17 +143,14 @@ class Reconciler:
         is_trusted: Callable[[Member], bool],
         keeps_server: Callable[[int], bool],
         is_needed: Callable[[ServerId], bool],
-        has_leave_intent: Callable[[str], bool],
-        is_suspect: Callable[[str], bool],
-        report_past_failure: Callable[[str], None],
+        gossip: Gossip,
         reconnect_timeout: float,
         metrics: Metrics,
         log: logging.Logger,
         awaits_members: Callable[[], float] = lambda: 0.0,
     ) -> None:
         self._awaits_members = awaits_members
-        self._has_leave_intent = has_leave_intent
-        self._report_past_failure = report_past_failure
+        self._gossip = gossip
         self._reconnect_timeout = reconnect_timeout
         self.is_catalog_restored = False
         """Whether the nodes of a restored catalog have yet to be compared with the members."""
@@ -160,7 +158,7 @@ class Reconciler:
         """Time at which each node that gossip does not list is deregistered, in seconds since the epoch, by name."""
         self.queue = MemberQueue()
         """Members that have changed since the last pass."""
-        self.liveness = LivenessReports(replica, self.queue.recheck, is_suspect)
+        self.liveness = LivenessReports(replica, self.queue.recheck, gossip.is_suspect)
         self._replying_since: dict[str, tuple[int, float]] = {}
         """Like `_returned`, for failed servers that have returned only in Raft."""
         self._has_contact = has_contact
@@ -194,6 +192,8 @@ class Reconciler:
 
         Each value has the index at which `serfHealth` became critical, and the time since which the member has been alive again.
         """
+        self._acked: set[str] = set()
+        """The members of `_returned` that have answered a ping."""
         self._restarting_since: dict[str, float] = {}
         """Time at which each member failed after it had announced a restart, by name."""
         self._absent_since: dict[str, float] = {}
@@ -294,7 +294,7 @@ class Reconciler:
 
     async def reconcile_due(self) -> None:
         """Reconcile the queued members that are due, and deregister the unknown nodes that have left."""
-        for name in [name for name in self._unknown if self._has_leave_intent(name)]:
+        for name in [name for name in self._unknown if self._gossip.has_leave_intent(name)]:
             del self._unknown[name]
             if await self._reader.read(self._is_failed_client, name):
                 self._log.info("deregistering member", extra=fields(member=name, reason="left"))
@@ -395,7 +395,7 @@ class Reconciler:
         request = await self._reader.read(self._build_registration, member, server)
         if await self._reader.read(self._awaits_sync, member):
             if running_time.now() - self._returned[member.name][1] >= _UNPROMPTED_SYNC_WAIT:
-                self._report_past_failure(member.name)
+                self._gossip.report_past_failure(member.name)
             self.queue.postpone(member)
             return
         if await self._reader.read(self._is_registered, request):
@@ -465,14 +465,29 @@ class Reconciler:
         reports_sync = CAPABILITIES_TAG in member.tags
         # A later write does not show that a result is current: the agent may only have sent an output that it had deferred.
         is_stale = any(check.status != CRITICAL and (reports_sync or check.modify_index < failed_at) for check in checks)
-        if not (failed_at and is_stale) or member.tags.get(SYNCED_TAG) == str(failed_at):
+        is_synced = not is_stale or member.tags.get(SYNCED_TAG) == str(failed_at)
+        if not failed_at or (is_synced and not self._awaits_ack(member)):
             self._returned.pop(member.name, None)
+            self._acked.discard(member.name)
             return False
         now = running_time.now()
         if self._returned.get(member.name, (0, now))[0] != failed_at:
             self._returned[member.name] = failed_at, now
         limit = _MAX_SYNC_WAIT if reports_sync else _SILENT_SYNC_WAIT
         return now - self._returned[member.name][1] < limit
+
+    def _awaits_ack(self, member: Member) -> bool:
+        """Ping a member that has returned, unless it has answered or UDP does not work at all. Return whether to wait for it."""
+
+        def on_ack() -> None:
+            if member.name in self._returned:
+                self._acked.add(member.name)
+                self.queue.add(member)
+
+        if member.name in self._acked or not self._gossip.has_udp():
+            return False
+        self._gossip.ping(member.address, member.port, on_ack)
+        return True
 
     def _find_original(self, store: StateStore, member: Member) -> Member | None:
         """Return the live member whose node ID the new `member` has copied, or None.
@@ -562,6 +577,7 @@ class Reconciler:
 
     async def _mark_failed(self, member: Member) -> None:
         self._returned.pop(member.name, None)
+        self._acked.discard(member.name)
         if member.status == FAILED and await self._keep_if_reachable(member.name):
             return
         status = await self._reader.read(_find_serf_status, member.name)
@@ -599,6 +615,7 @@ class Reconciler:
     async def _remove(self, member: Member, reason: str) -> None:
         """Remove a member from the catalog and from Raft. If this server itself leaves, the next leader removes it."""
         self._returned.pop(member.name, None)
+        self._acked.discard(member.name)
         self._server_ids.pop(fold(member.name), None)
         self._differences.pop(member.name, None)
         if id_of(member) == self._replica.server_id.lower():
