@@ -95,7 +95,7 @@ from .leader.autopilot import Autopilot, AutopilotOptions
 from .leader.cluster_id import ClusterIdCreator
 from .leader.duties import LeaderDuties
 from .leader.primary import Primary
-from .leader.reconcile_members import Reconciler
+from .leader.reconcile_members import GossipCalls, Reconciler
 from .leader.restores import Restores
 from .members import Members
 from .network_watch import NetworkWatch
@@ -354,6 +354,7 @@ class Server:
         )
 
     def _create_leader_duties(self) -> LeaderDuties:
+        gossip = self._gossip
         reconciler = Reconciler(
             replica=self.replica,
             datacenter=self._options.datacenter,
@@ -365,7 +366,9 @@ class Server:
             is_trusted=self._proofs.is_trusted,
             keeps_server=self._keeps_server,
             is_needed=lambda server_id: bool(self.autopilot.other_groups.explain_need(server_id)),
-            gossip=self._gossip,
+            gossip=GossipCalls(
+                gossip.has_leave_intent, gossip.report_past_failure, gossip.is_suspect, gossip.has_udp, gossip.ping
+            ),
             reconnect_timeout=self._options.reconnect_timeout,
             awaits_members=lambda: self.autopilot.hooks.awaits_members(),
             metrics=self._metrics,

@@ -32,7 +32,7 @@ import logging
 import math
 from collections.abc import Awaitable, Callable, Iterable
 from datetime import datetime
-from typing import Final
+from typing import Final, NamedTuple
 
 from discovery.base.errors import DiscoveryError, NoLeader, OutcomeUnknown
 from discovery.base.identifiers import Address, ServerId, fold
@@ -70,7 +70,6 @@ from discovery.raft.messages import Server
 from discovery.replication.known_servers import KnownServers
 from discovery.replication.replica import Replica
 from discovery.replication.timestamps import current_time
-from discovery.server.options import Gossip
 from discovery.state.containers.tables import Steps
 from discovery.state.growth import Mark
 from discovery.state.session import check_ids
@@ -105,6 +104,16 @@ _LEAVE_POLL_INTERVAL: Final = 2.0
 _RAFT_VERSION_KEY: Final = "raft_version"
 _ALIVE_OUTPUT: Final = "Agent alive and reachable"
 _DEAD_OUTPUT: Final = "Agent not live or unreachable"
+
+
+class GossipCalls(NamedTuple):
+    """Functions of the LAN pool. `Gossip` describes them."""
+
+    has_leave_intent: Callable[[str], bool]
+    report_past_failure: Callable[[str], None]
+    is_suspect: Callable[[str], bool]
+    has_udp: Callable[[], bool]
+    ping: Callable[[str, int | None, Callable[[], None]], None]
 
 
 def has_ttl_session(store: StateStore, node: str) -> bool:
@@ -143,7 +152,7 @@ class Reconciler:
         is_trusted: Callable[[Member], bool],
         keeps_server: Callable[[int], bool],
         is_needed: Callable[[ServerId], bool],
-        gossip: Gossip,
+        gossip: GossipCalls,
         reconnect_timeout: float,
         metrics: Metrics,
         log: logging.Logger,
