@@ -131,7 +131,7 @@ async def connect(
     loop = asyncio.get_running_loop()
     deadline = loop.time() + timeout
     candidates = await resolve(address, timeout)
-    failures: list[tuple[str, OSError]] = []
+    failures: dict[str, OSError] = {}
     try:
         async with asyncio.timeout_at(deadline):
             for number, (ip, port) in enumerate(candidates, start=1):
@@ -141,11 +141,9 @@ async def connect(
                     async with asyncio.timeout(timeout / len(candidates)) if number < len(candidates) else nullcontext():
                         return (await loop.create_connection(protocol, ip, port, ssl=context, server_hostname=name))[0]
                 except OSError as error:
-                    failures.append((current, error))
-            # Without IPv6, its addresses fail as if the local ports were used up. That must not hide the other results.
-            usable = [each for each in failures if not (each[0][0] == "[" and each[1].errno == errno.EADDRNOTAVAIL)] or failures
-            current, failure = next((each for each in usable if is_exhaustion(each[1])), usable[-1])
-            raise failure
+                    failures[current] = error
+            current = _choose_failure(failures)
+            raise failures[current]
     except TimeoutError as error:
         raise ConnectTimeout(dial_error(current, error)) from None
     except tls.SSLError as error:
@@ -154,3 +152,13 @@ async def connect(
         raise DialError(dial_error(current, error)) from None
     except ValueError as error:
         raise DialError(f"tls: invalid server name {name!r}: {error}") from None
+    finally:
+        # Their tracebacks refer to this frame.
+        failures.clear()
+
+
+def _choose_failure(failures: dict[str, OSError]) -> str:
+    """Return the address whose error to report."""
+    # Without IPv6, its addresses fail as if the local ports were used up. That must not hide the other results.
+    usable = [key for key, error in failures.items() if not (key[0] == "[" and error.errno == errno.EADDRNOTAVAIL)] or [*failures]
+    return next((address for address in usable if is_exhaustion(failures[address])), usable[-1])
