@@ -20,7 +20,7 @@ from typing import Final, Protocol
 import msgspec
 from msgspec.structs import replace
 
-from discovery.acl.identity import EVERYONE
+from discovery.acl.identity import EVERYONE, UNKNOWN_ACCESSOR
 from discovery.acl.resolver import Identities
 from discovery.acl.settings import TokenSlots
 from discovery.base.bounded_map import BoundedMap
@@ -150,7 +150,9 @@ class FastPath(msgspec.Struct):
     def count_lookup(self, uses: dict[Use, bool], address: str, holds: ExitStack | None = None) -> None:
         """Count the request whose response `find_key` or `find_repeated` has just found. With `holds`, it is a blocking query."""
         assert self.lookups is not None
-        accessor = "" if self.permissions is None else self.permissions.latest.known_accessor
+        # This is `known_accessor`, without the cost of a call.
+        accessor = "" if self.permissions is None else self.permissions.latest.accessor_id
+        accessor = "" if accessor == UNKNOWN_ACCESSOR else accessor
         if holds is not None:
             hold_uses(self.lookups, uses, address, accessor, holds)
             return
