@@ -2,6 +2,7 @@
 
 from functools import cache
 
+from discovery.model.records import CheckServiceNode
 from discovery.model.rpc.requests import ServiceSpecificRequest
 
 from .authorizer import Authorizer
@@ -32,6 +33,16 @@ def _create_reader(*resources: str) -> Authorizer:
     return Authorizer(rules, allow_by_default=False, key=" ".join(("imported", *resources)))
 
 
+def reads_all_instances(authorizer: Authorizer) -> bool:
+    return authorizer.allows_all(NODE, Access.READ) and authorizer.allows_all(SERVICE, Access.READ)
+
+
+def may_read_instance(authorizer: Authorizer, instance: CheckServiceNode) -> bool:
+    return authorizer.allows(NODE, Access.READ, instance.node.node) and authorizer.allows(
+        SERVICE, Access.READ, instance.service.service
+    )
+
+
 def may_hide_instances(authorizer: Authorizer, request: ServiceSpecificRequest) -> bool | None:
     """Return the value of `X-Consul-Results-Filtered-By-ACLs` for a service query, if it must not depend on the data.
 
@@ -40,7 +51,7 @@ def may_hide_instances(authorizer: Authorizer, request: ServiceSpecificRequest) 
     instances were actually hidden.
     """
     if request.connect or request.ingress or request.service_address:
-        return not (authorizer.allows_all(NODE, Access.READ) and authorizer.allows_all(SERVICE, Access.READ))
+        return not reads_all_instances(authorizer)
     if not authorizer.allows(SERVICE, Access.READ, request.service_name):
         return True
     return not authorizer.allows_all(NODE, Access.READ) if request.tag_filter or request.node_meta_filters else None

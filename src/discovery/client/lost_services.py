@@ -24,7 +24,7 @@ class LostServices:
 
     async def check(self, request: ServiceSpecificRequest, reply: IndexedCheckServiceNodes) -> None:
         """Raise `DiscoveryError` if the reply is empty because the servers may have lost the service."""
-        if request.datacenter not in ("", self._datacenter):
+        if request.datacenter not in ("", self._datacenter) or (reply.nodes and not reply.is_confirmed):
             return
         # Without the token, the error would reveal a service's name to callers that may not read it.
         key = hash((request.token, request.service_name, request.peer_name, request.connect, *(request.service_tags or ())))

@@ -19,8 +19,7 @@ from discovery.dns.cluster_tracker import ClusterTracker
 from discovery.model.records import CRITICAL, SERF_CHECK_ID, CheckServiceNode
 from discovery.model.rpc.requests import IndexedCheckServiceNodes, PreparedQueryExecuteResponse, ServiceSpecificRequest
 from discovery.tasks import runtime
-
-from .service_views import SILENCE_SECONDS
+from discovery.transport.rpc.subscriptions import SILENCE_SECONDS
 
 RECOVERY_SECONDS: Final = 15.0
 """Time for the other clients to reconnect and sync. It covers the timeout of a connection attempt from before the repair."""

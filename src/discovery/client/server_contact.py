@@ -102,6 +102,11 @@ class ServerContact:
         """Return the addresses of the servers that accept reports."""
         return [each.server.rpc_address for each in self._contacts.values() if each.is_accepted]
 
+    def is_trusted(self, address: str) -> bool:
+        """Return whether gossip works, and has no doubt about the server at `ip:port`."""
+        servers = (each.server for each in self._contacts.values() if each.server.rpc_address == address)
+        return self._hooks.has_gossip() and not any(map(self._is_lost, servers))
+
     async def run(self) -> None:
         self._expects_servers_at = runtime.monotonic() + _JOIN_SECONDS
         while True:

@@ -12,33 +12,31 @@ Terms:
   it sends only the instances that change, and a heartbeat every 2 s.
 - A service is *watched* if it gets a blocking query, or a second stale read within 10 s. The agent then starts a view of the
   service. The view ends after five minutes without reads.
+- A view is *confirmed* while its subscription has delivered an update or a heartbeat within the last 3 s.
 
-The rule: a view answers only stale reads, and blocking queries in the default consistency mode. A request with `?consistent`
-always goes to a server, even if it is a blocking query, and so does one for a cluster peer. A view is *usable* for a request only
-if all of these conditions hold:
+The rule: **a slow server gets no more work than a healthy one.** So the view is the only source for the stale reads and blocking
+queries of a watched service. If it cannot answer, the read waits or fails at the agent. A request with `?consistent` always goes
+to a server, and so does one for a cluster peer.
 
-- The subscription is connected, and has delivered an update or a heartbeat within the last 3 s.
-- Unless the read is stale, the server's last message says that it had heard from the leader less than 2 s earlier.
-- The view is at least as new as every reply that this agent has returned for the service, so that callers do not see the index
-  decrease.
-- The caller's token has the permissions for which the server filters the view. Tokens share a view if both this agent and the
-  server find that their permissions are equal.
+- A blocking query in the default mode needs a confirmed view whose server has a leader.
+- A stale read also accepts an unconfirmed view, with its true age, but only for 30 s and while some server responds. The view is
+  then about to be confirmed, unless the servers are overloaded.
+- A read first waits for the view to be as new as every reply that this agent has returned, so that indexes do not decrease.
+- The caller's token must have the permissions by which the view is filtered. After a change of permissions or a restore, a new
+  view *inherits* the instances of the old one that its token may read, and resumes its subscription if they are still current.
 
-All other reads are forwarded to a server, so callers get the server's own errors. Before a blocking query is forwarded, it waits
-for its view to become usable: up to 0.5 s if the view is only too old, and up to `performance.rpc_hold_timeout` (7 s by default)
-if one of the first two conditions fails.
+Reads are forwarded if the server refuses the subscription, for example because it is Consul, so that callers get its own errors.
 
 An example:
 
 1. A proxy sends a blocking query for `web` with index 40. The agent subscribes, and receives 500 instances at index 40.
 2. Nine more proxies send such queries, with tokens that have the same permissions. All ten wait on the same view.
 3. One instance fails at index 41. The server sends only that instance, and the agent answers all ten queries from the view.
-4. The server fails. The view is no longer usable, and the next queries keep waiting at the agent.
-5. After a random delay, the agent subscribes at another server from index 41, and the view is usable again. If that takes longer
-   than `performance.rpc_hold_timeout`, the waiting queries are forwarded.
+4. The server fails. The queries keep waiting, and DNS keeps using the view, while the agent connects to another server.
+5. The agent subscribes there from index 41, and receives only the changes that it has missed.
 
-It would be simpler to forward the queries at once in step 4. But then all agents of the failed server would send all their
-queries to the remaining servers at the same moment.
+It would be simpler to forward the reads in step 4. But one full read costs a server as much as fifty changes, and it delays the
+subscriptions that would end these reads. A large fleet then stays overloaded long after the cause has gone.
 """
 
 import asyncio
@@ -50,18 +48,23 @@ from collections import OrderedDict
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import ExitStack, aclosing, suppress
 from contextvars import Context
+from copy import copy
+from enum import Enum, auto
+from itertools import compress
+from operator import attrgetter
 from typing import ClassVar, Final, NamedTuple
 
 from msgspec.structs import replace
 
 from discovery.acl.identity import Identity, is_refusal
-from discovery.acl.instances import may_hide_instances
+from discovery.acl.instances import may_hide_instances, may_read_instance, reads_all_instances
 from discovery.acl.permissions import SERVICE, Access
 from discovery.acl.resolver import Identities
 from discovery.acl.sharing import is_decided_locally
 from discovery.base.backoff import Backoff
 from discovery.base.bounded_map import BoundedMap
-from discovery.base.errors import DiscoveryError, ViewInvalid, is_unknown_method
+from discovery.base.error_kinds import ErrorKind
+from discovery.base.errors import DiscoveryError, NoLeader, RequestFailed, ViewInvalid, is_unknown_method
 from discovery.base.identifiers import fold
 from discovery.config.options import Options
 from discovery.model.query_results import Topic, ask_leader_at_once, draw_wait
@@ -73,7 +76,7 @@ from discovery.state.lookup import narrow_instances
 from discovery.state.watches import Watches
 from discovery.tasks import BackgroundTasks, cancel_task, get_scheduler, in_batches, runtime, start_task
 from discovery.telemetry import Metrics, fields
-from discovery.transport.rpc.subscriptions import HEARTBEAT_SECONDS
+from discovery.transport.rpc.subscriptions import SILENCE_SECONDS, has_leader
 
 _log = logging.getLogger(__name__)
 
@@ -91,11 +94,8 @@ REPEAT_SECONDS = 10.0
 A second stale read within this time starts a view. A view that was read within this time is not ended to make space for another
 view.
 """
-SNAPSHOT_SECONDS = 0.025
-"""Maximum time after the start of a view for which stale reads wait for its first instances.
-
-If these reads were forwarded at once, the server would send the same instances twice.
-"""
+UNCONFIRMED_SECONDS = 30.0
+"""Maximum time without a message from its subscription for which a view answers stale reads, or lets reads wait."""
 RETRY_SECONDS = 60.0
 """Pause before the agent tries to subscribe again after one of two failures.
 
@@ -103,25 +103,39 @@ If a server does not support subscriptions, the pause applies to all services. I
 applies only to that view's service.
 """
 SPREAD_SECONDS = 2.0
-"""Maximum random delay before a lost subscription is resumed.
+"""Maximum random delay before a subscription that has failed at once is tried again.
 
 The maximum doubles with each consecutive failure, up to eight times this value.
 """
-SILENCE_SECONDS = 1.5 * HEARTBEAT_SECONDS
-"""Time without an update or a heartbeat after which a view is not used."""
-MAX_CONTACT_SECONDS: Final = 2.0
-"""Maximum time since a server last heard from the leader. Beyond it, the views that this server feeds answer only stale reads."""
 _CATCH_UP_SECONDS: Final = 0.5
-"""Maximum time for which a read waits for data that is as new as an earlier reply of this agent."""
+"""Time for which reads wait for newer data that a healthy server would be about to send."""
+_MAX_LAG_SECONDS: Final = 10.0
+"""Maximum time for which reads wait for the view to reach an index that this agent has returned."""
+_POLL_SECONDS: Final = 0.1
+"""Time between two checks of the contact with the servers while a read waits for an unconfirmed view."""
+_BLOCKING_POLL_SECONDS: Final = 1.0
+_OVERLOAD_KINDS: Final = (ErrorKind.SERVER_UNREACHABLE, ErrorKind.REQUEST_LIMIT, ErrorKind.LEADER_REQUEST_LIMIT)
+"""Errors of a subscription after which a forwarded read would only add to the servers' work."""
 
 Forward = Callable[[ServiceSpecificRequest], Awaitable[IndexedCheckServiceNodes]]
-Subscribe = Callable[[ServiceSpecificRequest, str], AsyncGenerator[ServiceUpdate, None]]
+
+
+class Source(NamedTuple):
+    """Access to the servers. See `Forwarder.subscribe`, `is_responding` and `connection_error`."""
+
+    subscribe: Callable[[ServiceSpecificRequest, str], AsyncGenerator[ServiceUpdate, None]]
+    is_responding: Callable[[], bool]
+    get_error: Callable[[], DiscoveryError | None]
 
 
 class ViewReply(IndexedCheckServiceNodes, frozen=True, kw_only=True):
     """Reply from a view."""
 
     backend: ClassVar[bytes] = b"streaming"
+
+
+class _UnconfirmedReply(ViewReply, frozen=True, kw_only=True):
+    is_confirmed: ClassVar[bool] = False
 
 
 class _Key(NamedTuple):
@@ -141,15 +155,40 @@ class _Key(NamedTuple):
 class _Service:
     """What this agent remembers of a service, with or without a view. Times are those of the monotonic clock."""
 
-    __slots__ = ("found_at", "index", "retry_at", "topic")
+    __slots__ = ("index", "raised_at", "retry_at", "topic", "watched_until")
 
     def __init__(self, topic: Topic) -> None:
         self.topic = topic
         self.index = 0
-        """Highest index of the data that this agent has returned for the service. A view with a lower index must not answer."""
-        self.found_at = -math.inf
-        """Time of the last stale read for which a server returned instances."""
+        """Highest index of the data that this agent has returned for the service, since `raised_at`."""
+        self.raised_at = -math.inf
+        self.watched_until = -math.inf
+        """Time until which a stale read starts a view."""
         self.retry_at = -math.inf
+
+
+class _Step(Enum):
+    """What to do with a read after it has waited for a view."""
+
+    ANSWER = auto()
+    FORWARD = auto()
+    FIND_VIEW = auto()
+    """The permissions have changed, or the state was restored."""
+
+
+class _Read:
+    """Read that a view can answer. It is answered at `deadline` even without a change, which for a stale read is at once."""
+
+    __slots__ = ("deadline", "is_due", "is_urgent", "known_at", "known_index", "request")
+
+    def __init__(self, request: ServiceSpecificRequest, service: _Service, deadline: float, *, is_urgent: bool) -> None:
+        self.request = request
+        self.deadline = deadline
+        self.is_urgent = is_urgent
+        self.is_due = not request.min_query_index
+        """Whether to answer with any index."""
+        self.known_index = service.index
+        self.known_at = service.raised_at
 
 
 class _View:
@@ -164,15 +203,51 @@ class _View:
         self.instances: list[CheckServiceNode] = []
         self._keys: list[tuple[str, str]] = []
         self.status: ServiceUpdate | None = None
-        """Last update from the server, without its instances. It is None while the view has no working subscription."""
-        self.received_at = self.used_at = runtime.monotonic()
+        """Last update from the server, without its instances."""
+        self.is_confirmed = False
+        self.received_at = self.used_at = self.unconfirmed_since = runtime.monotonic()
         self.contact = LatestContact(-math.inf)
+        self.is_refused = False
+        """Whether the server cannot serve the subscription, although it may serve a forwarded read."""
+        self.resets = 0
+        """Number of times that the instances were replaced without a higher index, as after a restore."""
         self.waiting = 0
-        self.is_ended = False
+        self.is_retired = False
+        """Whether the subscription has ended for good. The view may remain for a while, so that others can inherit from it."""
         self.task: asyncio.Task[None] | None = None
+        self.timer: asyncio.TimerHandle | None = None
+
+    def may_pass_on_to(self, key: _Key, token: str) -> bool:
+        """Return whether this view has all the instances that a token could see so far, so that its next view may inherit."""
+        if not self.instances or self.status is None or key.datacenter or self.key[:3] != key[:3] or self.key.token != key.token:
+            return False
+        # Replies to the anonymous token never say that they are filtered.
+        is_complete = not self.status.results_filtered_by_acls and "anonymous" not in self.key.sharing_key
+        return is_complete or self.key == key or self.request.token == token
+
+    async def inherit(self, other: "_View", identity: Identity) -> None:
+        """Take over the instances of `other` that `identity` may read. Take none if none remains."""
+        # The other view may receive updates meanwhile. They replace its attributes, but do not change the objects.
+        other = copy(other)
+        status = other.status
+        assert status is not None
+        authorizer = identity.authorizer
+        if not reads_all_instances(authorizer):
+            readable = [may_read_instance(authorizer, each) async for batch in in_batches(other.instances) for each in batch]
+            if not all(readable):
+                other._keys = list(compress(other._keys, readable))
+                other.instances = list(compress(other.instances, readable))
+                status = replace(status, cursor="", results_filtered_by_acls=not identity.is_anonymous)
+        if other.instances:
+            self._keys = other._keys
+            self.instances = other.instances
+            self.received_at = other.received_at
+            self.index = status.index
+            self.cursor = status.cursor
+            self.status = replace(status, permissions=authorizer.key, changed_index=identity.changed_index)
 
     async def apply(self, update: ServiceUpdate) -> bool:
-        """Apply an update, and return whether the view now gives different replies. Raises `ViewInvalid`.
+        """Apply an update, and return whether the view now gives different replies.
 
         A reply that differs only in its age (`last_contact`) does not count as different. A large update is applied with pauses,
         and reads see the old instances until it is complete. Unchanged instances stay the same objects.
@@ -193,10 +268,12 @@ class _View:
         else:
             keys = self._keys
             instances = self.instances
+        before = self._describe()
         if update.index < self.index or (update.is_snapshot and update.index == self.index and instances != self.instances):
             # The state was restored, or the permissions have changed, while the view had no server.
-            raise ViewInvalid("the server cannot continue at the index of the view")
-        before = self._describe()
+            self.resets += 1
+        self.is_confirmed = True
+        self.is_refused = False
         self._keys = keys
         self.instances = instances
         self.index = update.index
@@ -219,12 +296,16 @@ class _View:
         return max(self.index, self.status.changed_index if self.status else 0)
 
     def has_leader(self) -> bool:
-        status = self.status
-        return status is not None and status.known_leader and status.last_contact < MAX_CONTACT_SECONDS * 1e9
+        return self.is_confirmed and self.status is not None and has_leader(self.status)
+
+    def measure_age_ns(self) -> int:
+        """Return the time since the instances were known to be those of the leader."""
+        return (self.status.last_contact if self.status else 0) + int((runtime.monotonic() - self.received_at) * 1e9)
 
     def _describe(self) -> tuple[object, ...]:
-        status = self.status
-        return self.index, self.reply_index, self.has_leader(), status and (status.known_leader, status.results_filtered_by_acls)
+        status = self.status if self.is_confirmed else None
+        flags = status and (status.known_leader, status.results_filtered_by_acls)
+        return self.index, self.reply_index, self.resets, self.has_leader(), flags
 
     def count_unused_seconds(self) -> float:
         return 0.0 if self.waiting else runtime.monotonic() - self.used_at
@@ -242,7 +323,7 @@ class Views:
     def __init__(
         self,
         options: Options,
-        subscribe: Subscribe,
+        source: Source,
         identities: Identities,
         *,
         admit: Callable[[], bool],
@@ -250,7 +331,7 @@ class Views:
         rng: random.Random,
     ) -> None:
         self._options = options
-        self._subscribe = subscribe
+        self._source = source
         self._identities = identities
         self._admit = admit
         self._metrics = metrics
@@ -277,21 +358,39 @@ class Views:
 
     # --- Reads -------------------------------------------------------------------------------------------------------
 
-    async def read(self, request: ServiceSpecificRequest, forward: Forward) -> WatchedReply[IndexedCheckServiceNodes]:
-        """Execute `Health.ServiceNodes` on a view if possible, else through `forward`. Raises `DiscoveryError`."""
+    async def read(
+        self, request: ServiceSpecificRequest, forward: Forward, *, is_urgent: bool = False
+    ) -> WatchedReply[IndexedCheckServiceNodes]:
+        """Execute `Health.ServiceNodes` on a view if possible, else through `forward`. Raises `DiscoveryError`.
+
+        With `is_urgent`, the read waits neither for unreachable servers, nor for an index that this agent has returned.
+        """
         length = len(request.service_name) + len(request.datacenter) + len(request.token)
         is_excluded = request.ingress or request.peer_name or length > MAX_KEY_LENGTH
         if is_excluded or not (self._options.use_streaming_backend and request.service_name):
             return WatchedReply(await forward(request))
-        if self._is_suitable(request) and (found := await self._find_view(request)):
+        service = self._find_service(request)
+        if not self._is_suitable(request):
+            return await self._forward(request, service, forward)
+        read = _Read(request, service, runtime.monotonic(), is_urgent=is_urgent)
+        if request.min_query_index:
+            options = self._options
+            read.deadline += draw_wait(
+                request.max_query_time / 1e9, self._rng, default=options.default_query_time, limit=options.max_query_time
+            )
+        while found := await self._find_view(request, service):
             view, identity = found
-            if request.min_query_index and (rest := await self._wait(view, request, identity)):
-                return await self._forward(rest, forward)
-            if not (request.min_query_index or view.index or await self._wait_for_snapshot(view, request, identity)):
-                return await self._forward(request, forward)
-            if self._can_answer(view, request, identity):
-                return self._answer(view, request, identity)
-        return await self._forward(request, forward)
+            if read.is_due and self._is_permitted(view, request, identity) and self._can_answer(view, read):
+                return self._answer(view, request, service, identity)
+            step = await self._wait(view, read, identity)
+            if step is _Step.ANSWER:
+                return self._answer(view, request, service, identity)
+            if step is _Step.FORWARD:
+                return await self._forward(_reduce_wait(read), service, forward)
+            # Like a server, reply at once after a restore or with other permissions: the result may differ at the same index.
+            read.is_due = True
+            read.known_index = min(read.known_index, service.index)
+        return await self._forward(_reduce_wait(read) if read.is_due else request, service, forward)
 
     def _is_remote(self, request: ServiceSpecificRequest) -> bool:
         return not is_decided_locally(HEALTH_SERVICE_NODES, request, self._options.datacenter)
@@ -302,11 +401,12 @@ class Views:
         # A subscription does not tell whether another datacenter still responds, so it only reports changes there.
         return request.min_query_index > 0 or (request.allow_stale and not self._is_remote(request))
 
-    async def _find_view(self, request: ServiceSpecificRequest) -> tuple[_View, Identity] | None:
+    async def _find_view(self, request: ServiceSpecificRequest, service: _Service) -> tuple[_View, Identity] | None:
         """Return the view for a request, and the identity of its token. Start the view if the service is watched."""
-        service = self._find_service(request)
         now = runtime.monotonic()
-        is_watched = request.min_query_index > 0 or now - service.found_at < REPEAT_SECONDS
+        is_watched = request.min_query_index > 0 or now < service.watched_until
+        # The first read need not have succeeded. Otherwise a slow server would get all reads until one does.
+        service.watched_until = max(service.watched_until, now + REPEAT_SECONDS)
         may_start = is_watched and now >= max(self._retry_at, service.retry_at)
         if not (may_start or self._views):
             return None
@@ -325,10 +425,13 @@ class Views:
             identity.sharing_key,
             request.token if is_remote or not self._identities.enabled else "",
         )
-        view = self._views.get(key) or (self._start(key, request.token, service.topic) if may_start else None)
+        view = self._views.get(key)
+        if view is None or view.is_retired:
+            view = self._start(key, request.token, identity, service.topic) if may_start else None
         if view is None:
             return None
         view.used_at = now
+        service.watched_until = now + UNUSED_SECONDS
         self._views.move_to_end(key)
         return view, identity
 
@@ -347,34 +450,41 @@ class Views:
     def _is_permitted(self, view: _View, request: ServiceSpecificRequest, identity: Identity) -> bool:
         """Return whether the request's token may see exactly the instances that the server sends to this view.
 
-        Return True while the view has no working subscription, because its permissions are unknown until the next update.
+        Return True before the first update, because the permissions are unknown until then.
         """
         if view.status is None or view.status.permissions == identity.authorizer.key:
             return True
         # The token of the view has just changed, or its permissions are those of another datacenter.
         return request.token == view.request.token and not _is_narrowed(request)
 
-    def _can_answer(self, view: _View, request: ServiceSpecificRequest, identity: Identity) -> bool:
-        return (
-            view.status is not None
-            and (request.allow_stale or view.has_leader())
-            and view.index >= self._find_service(request).index
-            and self._is_permitted(view, request, identity)
-        )
+    def _can_answer(self, view: _View, read: _Read) -> bool:
+        """Return whether the view is recent enough for the consistency mode of a read."""
+        request = read.request
+        if view.status is None:
+            return False
+        if not request.allow_stale:
+            return view.has_leader() and view.index >= read.known_index
+        # A view cannot promise less than that. For such a request, the caller repeats the read on the leader if necessary.
+        if SILENCE_SECONDS * 1e9 <= request.max_stale_duration < view.measure_age_ns():
+            return False
+        # Once the server has heard from the leader again, the view has all that it will get.
+        is_lagging = view.index < read.known_index and view.contact.at <= read.known_at
+        if is_lagging and not read.is_urgent and runtime.monotonic() < read.known_at + _MAX_LAG_SECONDS:
+            return False
+        if view.is_confirmed:
+            return True
+        now = runtime.monotonic()
+        is_in_time = view.unconfirmed_since + _CATCH_UP_SECONDS <= now < view.received_at + UNCONFIRMED_SECONDS
+        return is_in_time and self._source.is_responding()
 
-    async def _wait(self, view: _View, request: ServiceSpecificRequest, identity: Identity) -> ServiceSpecificRequest | None:
-        """Wait until the view can answer a blocking query, and return None.
-
-        If the view cannot answer, return the request to forward to a server, with a shortened wait time.
-        """
-        options = self._options
+    async def _wait(self, view: _View, read: _Read, identity: Identity) -> _Step:
+        """Wait until the view has the answer to a read, or cannot give it. Raises `DiscoveryError` if no server can either."""
+        request = read.request
         min_index = request.min_query_index
         first_index = view.index
-        wait = draw_wait(
-            request.max_query_time / 1e9, self._rng, default=options.default_query_time, limit=options.max_query_time
-        )
-        deadline = runtime.monotonic() + wait
+        resets = view.resets
         unusable_since = math.inf
+        has_waited = False
         woken = asyncio.Event()
         token_changed = asyncio.Event()
 
@@ -386,39 +496,60 @@ class Views:
             stack.callback(self._identities.on_change(request.token, on_token_changed))
             view.waiting += 1
             stack.callback(_stop_waiting, view)
-            while not (view.is_ended or token_changed.is_set()) and self._is_permitted(view, request, identity):
+            while not (view.is_retired or token_changed.is_set() or view.resets != resets):
+                if not self._is_permitted(view, request, identity):
+                    return _Step.FORWARD
                 now = runtime.monotonic()
-                until = deadline
                 first_index = first_index or view.index
-                reply_index = view.reply_index
-                # Only a server can tell whether a higher index is from before a restore.
-                if self._can_answer(view, request, identity) and reply_index >= min_index:
+                if self._can_answer(view, read) and (read.is_due or view.reply_index >= min_index):
                     unusable_since = math.inf
-                    is_over = now >= deadline and reply_index == min_index and not view.key.datacenter
-                    if reply_index > min_index or is_over:
-                        return None if self._is_still_valid(request.token, identity) else replace(request, max_query_time=1)
+                    if read.is_due or view.reply_index > min_index or (now >= read.deadline and not view.key.datacenter):
+                        is_valid = not has_waited or self._is_still_valid(request.token, identity)
+                        return _Step.ANSWER if is_valid else _Step.FIND_VIEW
+                    until = read.deadline if view.is_confirmed else min(read.deadline, now + _BLOCKING_POLL_SECONDS)
                 else:
-                    # To forward at once would send the queries of all agents of a lost server to the others.
                     unusable_since = min(unusable_since, now)
-                    patience = _CATCH_UP_SECONDS if view.has_leader() else options.performance.rpc_hold_timeout
-                    until = min(deadline, unusable_since + patience)
+                    until = self._find_next_check(view, read, unusable_since)
                 if now >= until:
-                    break
+                    if first_index < view.index and view.reply_index < min_index and view.has_leader():
+                        read.request = ask_leader_at_once(request)
+                    return _Step.FORWARD
                 await self._wait_for_change(view, woken, until - now)
-        # Like a server, reply at once after a restore or with other permissions: the result may differ at the same index.
-        if token_changed.is_set() or (view.is_ended and view.index):
-            return replace(request, max_query_time=1)
-        if first_index < view.index and view.reply_index < min_index and view.has_leader():
-            rest: ServiceSpecificRequest = ask_leader_at_once(request)
-            return rest
-        seconds = min(deadline - runtime.monotonic(), request.max_query_time / 1e9 or math.inf)
-        return replace(request, max_query_time=max(1, int(seconds * 1e9)))
+                has_waited = True
+        return _Step.FORWARD if view.is_refused and not (view.index or token_changed.is_set()) else _Step.FIND_VIEW
 
-    async def _wait_for_snapshot(self, view: _View, request: ServiceSpecificRequest, identity: Identity) -> bool:
-        """Wait briefly for the first update of a new view. Return whether the token still has the same permissions."""
-        if (seconds := view.received_at + SNAPSHOT_SECONDS - runtime.monotonic()) > 0:
-            await self._wait_for_change(view, asyncio.Event(), seconds)
-        return self._is_still_valid(request.token, identity)
+    def _find_next_check(self, view: _View, read: _Read, unusable_since: float) -> float:
+        """Return when to check again whether the view can answer. A time that has passed means that the read is forwarded.
+
+        Raises `DiscoveryError` if the read has waited long enough, and a server could not answer it either.
+        """
+        request = read.request
+        now = runtime.monotonic()
+        lag_limit = read.known_at + _MAX_LAG_SECONDS if view.index < read.known_index else -math.inf
+        if request.min_query_index and view.has_leader():
+            # Only a server can tell whether a higher index is from before a restore, unless this agent has just returned it.
+            patience = max(unusable_since + _CATCH_UP_SECONDS, lag_limit if request.min_query_index <= read.known_index else 0)
+            return patience if read.is_due else min(read.deadline, patience)
+        if view.is_refused and request.allow_stale and now >= view.unconfirmed_since + _CATCH_UP_SECONDS:
+            return now
+        error = self._source.get_error()
+        limit = max(unusable_since + self._options.performance.rpc_hold_timeout, lag_limit)
+        if error is not None and not self._source.is_responding():
+            if read.is_urgent or (error.kind is ErrorKind.NO_SERVERS and not request.min_query_index):
+                limit = now
+        elif not (view.is_confirmed or view.is_refused):
+            limit = max(limit, view.received_at + UNCONFIRMED_SECONDS)
+        if now < limit:
+            return min(limit, now + (_BLOCKING_POLL_SECONDS if request.min_query_index else _POLL_SECONDS))
+        if view.is_refused or view.key.datacenter:
+            return now
+        self._metrics.client_rpc_unavailable.inc()
+        if view.is_confirmed:
+            raise NoLeader
+        if error is not None:
+            raise RequestFailed(error.text, kind=error.kind)
+        text = f"no server has sent the instances of this service for {now - view.received_at:.0f} s, they may be overloaded"
+        raise RequestFailed(text, kind=ErrorKind.SERVER_UNREACHABLE)
 
     async def _wait_for_change(self, view: _View, woken: asyncio.Event, seconds: float) -> None:
         watch = self._watches.watch([view.topic])
@@ -444,20 +575,22 @@ class Views:
         except DiscoveryError:
             return False
 
-    def _answer(self, view: _View, request: ServiceSpecificRequest, identity: Identity) -> WatchedReply[IndexedCheckServiceNodes]:
+    def _answer(
+        self, view: _View, request: ServiceSpecificRequest, service: _Service, identity: Identity
+    ) -> WatchedReply[IndexedCheckServiceNodes]:
         status = view.status
         assert status is not None
         may_hide = may_hide_instances(identity.authorizer, request) if _is_narrowed(request) else None
         is_filtered = status.results_filtered_by_acls if may_hide is None else may_hide and not identity.is_anonymous
         found = narrow_instances(view.instances, request.list_required_tags(), request.node_meta_filters, connect=request.connect)
-        self._record_index(self._find_service(request), view.index)
+        self._record_index(service, view.index)
         self._metrics.client_view_reads.inc()
         reply_index = view.reply_index
-        reply = ViewReply(
+        reply = (ViewReply if view.is_confirmed else _UnconfirmedReply)(
             index=reply_index,
             data_index=view.index if view.index < reply_index else 0,
-            last_contact=status.last_contact + int((runtime.monotonic() - view.received_at) * 1e9) if request.allow_stale else 0,
-            known_leader=status.known_leader,
+            last_contact=view.measure_age_ns() if request.allow_stale else 0,
+            known_leader=status.known_leader and view.is_confirmed,
             consistency_level="stale" if request.allow_stale else "leader",
             results_filtered_by_acls=is_filtered,
             # Callers empty long lists (`release_in_steps`).
@@ -465,25 +598,28 @@ class Views:
         )
         return WatchedReply(reply, self._watches.watch([view.topic]), contact=view.contact)
 
-    async def _forward(self, request: ServiceSpecificRequest, forward: Forward) -> WatchedReply[IndexedCheckServiceNodes]:
-        returned = self._find_service(request).index
+    async def _forward(
+        self, request: ServiceSpecificRequest, service: _Service, forward: Forward
+    ) -> WatchedReply[IndexedCheckServiceNodes]:
+        returned = service.index
         reply = await forward(request)
         if request.allow_stale and reply.index < returned:
             # This server lags behind an earlier one, or the state was restored. Without a leader, its reply is all there is.
             with suppress(DiscoveryError, TimeoutError):
                 async with asyncio.timeout(_CATCH_UP_SECONDS):
                     reply = await forward(replace(request, allow_stale=False, min_query_index=0, max_stale_duration=0))
-        service = self._find_service(request)
         if reply.index < returned:
             service.index = 0
         self._record_index(service, reply.data_index or reply.index)
-        if request.allow_stale and reply.nodes:
-            service.found_at = runtime.monotonic()
+        if not reply.nodes and service.watched_until <= runtime.monotonic() + REPEAT_SECONDS:
+            # Resolvers try many names that do not exist.
+            service.watched_until = -math.inf
         return WatchedReply(reply)
 
     def _record_index(self, service: _Service, index: int) -> None:
         if index > service.index:
             service.index = index
+            service.raised_at = runtime.monotonic()
             # Cached responses have a lower index.
             self._notify(service.topic)
 
@@ -493,98 +629,132 @@ class Views:
 
     # --- Subscriptions -----------------------------------------------------------------------------------------------
 
-    def _start(self, key: _Key, token: str, topic: Topic) -> _View | None:
-        if (len(self._views) >= MAX_VIEWS and not self._end_unused()) or not self._admit():
+    def _start(self, key: _Key, token: str, identity: Identity, topic: Topic) -> _View | None:
+        views = self._views.values()
+        predecessor = max(
+            (each for each in views if each.may_pass_on_to(key, token)), key=attrgetter("received_at"), default=None
+        )
+        if (key not in self._views and len(views) >= MAX_VIEWS and not self._end_unused()) or not self._admit():
             return None
+        if key in self._views:
+            self._end(self._views[key])
+        if predecessor is not None and predecessor.request.token == token:
+            # An edit that changes no rule does not end the subscription, but gives its token another sharing key.
+            self._retire(predecessor)
         request = ServiceSpecificRequest(service_name=key.name, connect=key.connect, datacenter=key.datacenter, token=token)
         view = self._views[key] = _View(key, request, topic)
         # The task serves all readers, so it must not count as the work of the first one.
-        view.task = start_task(self._follow(view), context=Context())
+        view.task = start_task(self._follow(view, [predecessor] if predecessor else [], identity), context=Context())
         self._tasks.add(view.task)
+        self._check_later(view, UNCONFIRMED_SECONDS)
         return view
 
     def _end_unused(self) -> bool:
         """End the least recently used view, unless all are in use. Return whether one has ended."""
-        view = next((each for each in self._views.values() if each.count_unused_seconds() >= REPEAT_SECONDS), None)
+        views = self._views.values()
+        view = next((each for each in views if each.is_retired or each.count_unused_seconds() >= REPEAT_SECONDS), None)
         if view is not None:
             self._end(view)
         return view is not None
 
-    def _end(self, view: _View) -> None:
-        if view.is_ended:
-            return
-        del self._views[view.key]
-        self._instance_count -= len(view.instances)
-        view.is_ended = True
-        view.status = None
-        self._notify(view.topic)
-        if view.task is not asyncio.current_task():
-            cancel_task(view.task)
-        view.task = None
+    def _retire(self, view: _View) -> None:
+        """End a view's subscription. The next read starts a new view, with its own token."""
+        if not view.is_retired:
+            view.is_retired = True
+            self._suspend(view)
+            if view.task is not asyncio.current_task():
+                cancel_task(view.task)
+            view.task = None
 
-    async def _follow(self, view: _View) -> None:
-        stop_listening = self._identities.on_change(view.request.token, lambda: self._end(view))
+    def _end(self, view: _View) -> None:
+        if self._views.get(view.key) is view:
+            del self._views[view.key]
+            self._instance_count -= len(view.instances)
+            self._retire(view)
+            if view.timer is not None:
+                view.timer.cancel()
+                view.timer = None
+
+    def _suspend(self, view: _View) -> None:
+        """Mark a view as unconfirmed until its next update."""
+        if view.is_confirmed:
+            view.is_confirmed = False
+            view.unconfirmed_since = runtime.monotonic()
+        self._check_later(view, UNCONFIRMED_SECONDS)
+        self._notify(view.topic)
+
+    def _check_later(self, view: _View, seconds: float) -> None:
+        if view.timer is not None:
+            view.timer.cancel()
+        view.timer = asyncio.get_running_loop().call_later(seconds, self._on_silence, view)
+
+    def _on_silence(self, view: _View) -> None:
+        if view.is_retired or view.count_unused_seconds() >= UNUSED_SECONDS:
+            self._end(view)
+        else:
+            self._suspend(view)
+
+    async def _follow(self, view: _View, predecessors: list[_View], identity: Identity) -> None:
+        """Keep a view current. `predecessors` has at most one view, and is emptied so that this task does not keep it."""
+        stop_listening = self._identities.on_change(view.request.token, lambda: self._retire(view))
         try:
+            if predecessors:
+                await view.inherit(predecessors.pop(), identity)
+                self._instance_count += len(view.instances)
             backoff = Backoff(first_seconds=SPREAD_SECONDS, max_seconds=8 * SPREAD_SECONDS)
-            while True:
+            while not view.is_retired:
                 started = runtime.monotonic()
                 try:
                     await self._receive(view)
                 except DiscoveryError as error:
-                    if not self._may_resume(view, error):
-                        return
-                if view.is_ended or view.count_unused_seconds() >= UNUSED_SECONDS:
-                    return
-                if view.received_at > started:
+                    self._handle_error(view, error, has_received=view.received_at >= started and view.status is not None)
+                # After the loss of a server, `subscribe` waits for the next one. Its handshakes spread the agents over time.
+                if view.received_at > started + SPREAD_SECONDS:
                     backoff.reset()
-                else:
-                    backoff.advance()
-                self._suspend(view)
-                await asyncio.sleep(self._rng.uniform(0, backoff.seconds))
+                if not view.is_retired and (backoff.count or view.is_refused):
+                    await asyncio.sleep(self._rng.uniform(0, backoff.seconds))
+                backoff.advance()
         finally:
             stop_listening()
-            self._end(view)
+            self._retire(view)
 
-    def _suspend(self, view: _View) -> None:
-        """Stop using a view until its next update."""
-        view.status = None
-        self._notify(view.topic)
-
-    def _may_resume(self, view: _View, error: DiscoveryError) -> bool:
-        """Handle the error that has ended a subscription. Return whether to keep the view and subscribe again."""
+    def _handle_error(self, view: _View, error: DiscoveryError, *, has_received: bool) -> None:
+        """Handle the error that has ended a subscription, and retire the view unless it can subscribe again."""
         _log.debug("subscription ended", extra=fields(service=view.key.name, error=error))
+        service = self._find_service(view.request)
+        if isinstance(error, ViewInvalid) and has_received:
+            # A restore may have lowered the index.
+            service.index = 0
+            self._retire(view)
+            return
+        view.is_refused = error.kind not in _OVERLOAD_KINDS
         if is_unknown_method(error):
             self._retry_at = max(self._retry_at, runtime.monotonic() + RETRY_SECONDS)
-        elif isinstance(error, ViewInvalid) or is_refusal(error):
-            pass
-        elif view.index:
-            return True
+        elif view.is_refused and (not view.index or isinstance(error, ViewInvalid) or is_refusal(error)):
+            service.retry_at = runtime.monotonic() + self._rng.uniform(0, SPREAD_SECONDS)
         else:
-            self._find_service(view.request).retry_at = runtime.monotonic() + self._rng.uniform(0, SPREAD_SECONDS)
-        return False
+            self._suspend(view)
+            return
+        self._end(view)
 
     async def _receive(self, view: _View) -> None:
         """Apply the updates of one subscription, or end the view. Raises `DiscoveryError`."""
-        loop = asyncio.get_running_loop()
-        silence = None
-        try:
-            async with aclosing(self._subscribe(replace(view.request, min_query_index=view.index), view.cursor)) as updates:
-                async for update in updates:
-                    await self._apply(view, update)
-                    # A snapshot must not stay in memory until the next update.
-                    del update
-                    if view.is_ended:
-                        return
-                    if silence is not None:
-                        silence.cancel()
-                    silence = loop.call_later(SILENCE_SECONDS, self._suspend, view)
-        finally:
-            if silence is not None:
-                silence.cancel()
+        request = replace(view.request, min_query_index=view.index)
+        async with aclosing(self._source.subscribe(request, view.cursor)) as updates:
+            async for update in updates:
+                await self._apply(view, update)
+                # A snapshot must not stay in memory until the next update.
+                del update
+                if view.is_retired:
+                    return
+                self._check_later(view, SILENCE_SECONDS)
 
     async def _apply(self, view: _View, update: ServiceUpdate) -> None:
         size = len(view.instances)
+        resets = view.resets
         has_changed = await view.apply(update)
+        if view.resets != resets:
+            self._find_service(view.request).index = 0
         self._instance_count += len(view.instances) - size
         if update.is_snapshot:
             self._metrics.client_view_snapshots.inc()
@@ -613,6 +783,15 @@ class Views:
 
 def _is_narrowed(request: ServiceSpecificRequest) -> bool:
     return request.tag_filter or bool(request.node_meta_filters)
+
+
+def _reduce_wait(read: _Read) -> ServiceSpecificRequest:
+    """Return the request to forward, with the rest of its wait time."""
+    request = read.request
+    if not request.min_query_index:
+        return request
+    seconds = 0 if read.is_due else min(read.deadline - runtime.monotonic(), request.max_query_time / 1e9 or math.inf)
+    return replace(request, max_query_time=max(1, int(seconds * 1e9)))
 
 
 def _stop_waiting(view: _View) -> None:

@@ -19,7 +19,7 @@ from discovery.client.features import ClientFeatures
 from discovery.client.lost_services import LostServices
 from discovery.client.reconnection import Recovery
 from discovery.client.server_contact import ContactHooks, ServerContact
-from discovery.client.service_views import Views
+from discovery.client.service_views import Source, Views
 from discovery.client.shared_queries import SharedQueries
 from discovery.client.token_cache import ClientIdentityResolver
 from discovery.config.options import Options
@@ -111,10 +111,15 @@ class ClientMode:
             clock=runtime.monotonic,
             duration=metrics.acl_resolve_token,
         )
-        self._views = Views(options, self._forwarder.subscribe, self.identities, admit=self._admit_one, metrics=metrics, rng=rng)
-        self.cluster = track_cluster(self, lambda: self.dialer.connection_count)
-        self._lost_services = LostServices(self.cluster, options.datacenter)
+        source = Source(
+            self._forwarder.subscribe,
+            is_responding=lambda: self._forwarder.is_responding(self._contact.is_trusted),
+            get_error=lambda: self._forwarder.connection_error,
+        )
+        self._views = Views(options, source, self.identities, admit=self._admit_one, metrics=metrics, rng=rng)
         hooks = contact_hooks or ContactHooks()
+        self.cluster = track_cluster(self, lambda: self.dialer.connection_count, hooks.count_members)
+        self._lost_services = LostServices(self.cluster, options.datacenter)
         read_health = partial(self._forwarder.look_up, methods.HEALTH_SERVICE_NODES)
         self._recovery = Recovery(options.datacenter, read_health, self.cluster, hooks.may_be_alive)
         self._contact = ServerContact(self._pool, hooks, self._disconnect_if_unusable, self._recovery.set_cut_off)
@@ -247,10 +252,15 @@ class ClientMode:
         return watched
 
     async def _use_views(
-        self, forward: Callable[[Method[Any, Any], Any], Awaitable[Any]], method: Method[Any, Any], request: Any
+        self,
+        forward: Callable[[Method[Any, Any], Any], Awaitable[Any]],
+        method: Method[Any, Any],
+        request: Any,
+        *,
+        is_urgent: bool = False,
     ) -> WatchedReply[Any]:
         if method == methods.HEALTH_SERVICE_NODES:
-            watched = await self._views.read(request, partial(forward, method))
+            watched = await self._views.read(request, partial(forward, method), is_urgent=is_urgent)
         else:
             watched = WatchedReply(await forward(method, request))
         if method in _LOOKUPS:
@@ -290,11 +300,7 @@ class ClientMode:
             # DNS identifies the cluster right after a read, which may have used up the rate limit.
             return WatchedReply(await self._forwarder.look_up(method, request))
         forward = partial(self._execute, self._forwarder.look_up)
-        watched = limit_silence(await self._use_views(forward, method, request))
-        if watched is None:
-            watched = WatchedReply(await forward(method, request))
-            await self._recovery.check(request, watched.reply)
-        return watched
+        return limit_silence(await self._use_views(forward, method, request, is_urgent=True))
 
     async def _read_permissions(self, request: PermissionsRequest) -> Permissions:
         """Fetch a token's permissions from a server. Fail soon if no server can be reached, because a caller is waiting."""

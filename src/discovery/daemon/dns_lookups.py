@@ -37,6 +37,7 @@ TIMEOUT_SECONDS: Final = 1.2
 It allows a first TLS connection to a distant datacenter, but is shorter than any DNS client waits.
 """
 _MAX_TIMEOUT_SECONDS: Final = 4.5
+_MIN_CACHE_SECONDS: Final = 0.5
 _CONNECTIONS_PER_LOOKUP: Final = 3
 """Factor for the part of the timeout that depends on the distance to the servers.
 
@@ -45,9 +46,13 @@ the follower connects to the leader, and the reply travels back.
 """
 
 
+def _find_timeout(mode: AgentMode) -> float:
+    return min(TIMEOUT_SECONDS + _CONNECTIONS_PER_LOOKUP * mode.connect_seconds, _MAX_TIMEOUT_SECONDS)
+
+
 async def limit_wait(mode: AgentMode, call: Coroutine[Any, Any, Reply]) -> Reply:
     """Await a server call with the short timeout of lookups. Raises `RequestFailed` when it expires."""
-    seconds = min(TIMEOUT_SECONDS + _CONNECTIONS_PER_LOOKUP * mode.connect_seconds, _MAX_TIMEOUT_SECONDS)
+    seconds = _find_timeout(mode)
     try:
         return await finish_by(asyncio.get_running_loop().time() + seconds, call)
     except TimeoutError:
@@ -60,10 +65,11 @@ class _ExpiringWatch:
     def __init__(self, watch: NotifyingWatch, contact: LatestContact) -> None:
         self._watch = watch
         self._contact = contact
+        self._earliest = runtime.monotonic() + _MIN_CACHE_SECONDS
 
     @property
     def fired(self) -> bool:
-        return self._watch.fired or runtime.monotonic() - self._contact.at >= MAX_SILENCE_SECONDS
+        return self._watch.fired or runtime.monotonic() >= max(self._contact.at + MAX_SILENCE_SECONDS, self._earliest)
 
     def on_fire(self, callback: Callable[[], object]) -> None:
         self._watch.on_fire(callback)
@@ -72,16 +78,13 @@ class _ExpiringWatch:
         self._watch.cancel()
 
 
-def limit_silence(watched: WatchedReply[Any]) -> WatchedReply[Any] | None:
+def limit_silence(watched: WatchedReply[Any]) -> WatchedReply[Any]:
     """Return the reply with a watch that also fires `MAX_SILENCE_SECONDS` after the last contact with the leader.
 
-    Return None if that time has already passed. DNS needs this limit, which is stricter than that of a client agent's views,
-    because DNS clients cannot see how old a response is.
+    A view cannot tell cached responses when it may no longer answer, because that depends on the contact with all servers.
     """
     if watched.watch is None or watched.contact is None:
         return watched
-    if runtime.monotonic() - watched.contact.at >= MAX_SILENCE_SECONDS:
-        return None
     return WatchedReply(watched.reply, _ExpiringWatch(watched.watch, watched.contact))
 
 
@@ -109,11 +112,13 @@ class LookupDelegate:
         return self._mode.delegate.holds_lease()
 
 
-def track_cluster(mode: AgentMode, count_connections: Callable[[], int]) -> ClusterTracker:
+def track_cluster(
+    mode: AgentMode, count_connections: Callable[[], int], count_members: Callable[[], int] = int
+) -> ClusterTracker:
     async def fetch_stats() -> RaftStatsReply:
-        return (await limit_wait(mode, mode.look_up(methods.STATUS_RAFT_STATS, Empty()))).reply
+        return (await mode.look_up(methods.STATUS_RAFT_STATS, Empty())).reply
 
-    return ClusterTracker(fetch_stats, count_connections)
+    return ClusterTracker(fetch_stats, count_connections, count_members, partial(_find_timeout, mode))
 
 
 def describe_agent(options: Options, mode: AgentMode, local: LocalState, data_dir: Path | None) -> LocalAgent:

@@ -27,6 +27,9 @@ from discovery.tasks import runtime, start_task
 _log = logging.getLogger(__name__)
 
 _RECHECK_SECONDS: Final = 1.0
+_MAX_RECHECK_SECONDS: Final = 30.0
+_MEMBERS_PER_SECOND: Final = 32
+"""Pool size above which the agents ask a new cluster less often, so that it gets about the same load from any fleet."""
 SETTLE_SECONDS: Final = 600.0
 """Also the longest time for which a cluster counts as new if `serve_stale_for` is not set."""
 
@@ -50,11 +53,24 @@ class KnownCluster(msgspec.Struct, frozen=True):
 
 
 class ClusterTracker:
-    """Tracker of the servers' identity. `count_connections` returns how many connections the agent has opened to servers."""
+    """Tracker of the servers' identity.
 
-    def __init__(self, fetch: Callable[[], Awaitable[RaftStatsReply]] | None, count_connections: Callable[[], int]) -> None:
+    `count_connections` returns how many connections the agent has opened to servers, and `count_members` the size of its pool.
+    `find_timeout` returns the seconds for which a lookup may wait for a server.
+    """
+
+    def __init__(
+        self,
+        fetch: Callable[[], Awaitable[RaftStatsReply]] | None,
+        count_connections: Callable[[], int],
+        count_members: Callable[[], int] = int,
+        find_timeout: Callable[[], float] = float,
+    ) -> None:
         self._fetch = fetch
         self._count_connections = count_connections
+        self._count_members = count_members
+        self._find_timeout = find_timeout
+        self._wait_until = 0.0
         self._question: asyncio.Task[DiscoveryError | None] | None = None
         self._checked_connections = -1
         self._recheck_at = 0.0
@@ -80,8 +96,17 @@ class ClusterTracker:
             return
         if self._question is None or self._question.done():
             self._question = start_task(self._ask(self._fetch))
-        if error := await asyncio.shield(self._question):
+            self._wait_until = runtime.monotonic() + self._find_timeout()
+        # The question outlives its callers, because they would otherwise repeat it as long as the server is slow.
+        question = self._question
+        await asyncio.wait([question], timeout=max(0.0, self._wait_until - runtime.monotonic()))
+        error = question.result() if question.done() else DiscoveryError("no server has replied yet")
+        if error:
             raise DiscoveryError(f"cannot identify the servers' cluster: {error.text}", kind=error.kind)
+
+    def scale(self, seconds: float) -> float:
+        """Return the interval of a question to a new cluster, given the interval for a small pool."""
+        return seconds * max(1, self._count_members() / _MEMBERS_PER_SECOND)
 
     async def refresh(self) -> bool:
         """Return `is_new` after a `check`. If no server replies, the last known cluster decides."""
@@ -111,7 +136,9 @@ class ClusterTracker:
         self._record(reply)
         self._checked_connections = connections
         is_settled = not self.is_new and reply.cluster_hash != ""
-        self._recheck_at = math.inf if is_settled else runtime.monotonic() + _RECHECK_SECONDS
+        self._recheck_at = (
+            math.inf if is_settled else runtime.monotonic() + min(self.scale(_RECHECK_SECONDS), _MAX_RECHECK_SECONDS)
+        )
         return None
 
     def _is_due(self) -> bool:

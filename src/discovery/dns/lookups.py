@@ -364,7 +364,9 @@ class Resolver:
     async def _read_instances(
         self, lookup: ServiceLookup, search: _Search
     ) -> tuple[Sequence[CheckServiceNode], Watch | None, float]:
-        request = build_instances_request(lookup, **self._query_options(lookup.datacenter))
+        # A client agent then waits for its subscription, instead of asking the leader for each lookup.
+        max_stale_ns = int(self.options.max_stale * 1e9)
+        request = build_instances_request(lookup, max_stale_duration=max_stale_ns, **self._query_options(lookup.datacenter))
         reply, watch, valid_seconds = await self._read(methods.HEALTH_SERVICE_NODES, request)
         search.budget.count_instances(len(reply.nodes or ()))
         return reply.nodes or (), watch, valid_seconds

@@ -29,8 +29,10 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import replace
 
+from discovery.acl.authorizer import Authorizer
 from discovery.acl.identity import Identity, is_refusal
-from discovery.acl.permissions import NODE, SERVICE, Access
+from discovery.acl.instances import may_read_instance, reads_all_instances
+from discovery.acl.permissions import NODE, Access
 from discovery.base.bounded_map import BoundedMap
 from discovery.base.errors import DiscoveryError, NotFound, lacks_path
 from discovery.base.identifiers import fold
@@ -38,6 +40,7 @@ from discovery.model.records import CONSUL_SERVICE, CRITICAL, CheckServiceNode
 from discovery.model.rpc import methods
 from discovery.model.rpc.methods import Method, Reply
 from discovery.model.rpc.requests import (
+    IndexedCheckServiceNodes,
     IndexedNodeServices,
     NodeSpecificRequest,
     PreparedQueryExecuteRequest,
@@ -112,7 +115,7 @@ class _Entry(msgspec.Struct):
     """Cluster that has last replied."""
     inherited: frozenset[tuple[str, str]] = frozenset()
     """Nodes and IDs of the instances that come from an earlier cluster. While there are any, `read_at` is their time."""
-    reviewed_at: float = -math.inf
+    review_at: float | None = None
     saved_at: float = -math.inf
 
 
@@ -197,7 +200,7 @@ class StaleCache:
     # --- Permissions -------------------------------------------------------------------------------------------------
 
     async def apply_permissions(self, identity: Identity | None) -> None:
-        """Drop the replies if the DNS token has other permissions than when they were read. None means that it was rejected."""
+        """Drop the replies that the DNS token may no longer read in full. None means that it was rejected."""
         if identity is not None and identity.sharing_key == self._grant.sharing_key:
             return
         is_foreign = await self._is_token_foreign()
@@ -208,16 +211,27 @@ class StaleCache:
             self.clear()
             return
         grant = Grant(identity.sharing_key, identity.authorizer.key, self._cluster.current_hash)
-        if self._cluster.is_new or grant.cluster_hash != self._grant.cluster_hash:
-            # A sharing key contains an index, which has no meaning in another cluster.
-            reads_all = all(identity.authorizer.allows_all(resource, Access.READ) for resource in (SERVICE, NODE))
-            is_allowed = reads_all or grant.rules_key == self._grant.rules_key
-        else:
-            is_allowed = grant.sharing_key == self._grant.sharing_key
-        if not is_allowed:
-            self.clear()
+        # A sharing key contains an index, which has no meaning in another cluster.
+        is_other_cluster = self._cluster.is_new or grant.cluster_hash != self._grant.cluster_hash
+        if not (is_other_cluster and (reads_all_instances(identity.authorizer) or grant.rules_key == self._grant.rules_key)):
+            for key, entry in list(self._entries.items()):
+                if not await self._is_readable(entry.reply, identity.authorizer):
+                    self._drop(key)
         # The identity may still come from the previous cluster. Only a successful read shows that the new one has the token.
         self._set_grant(replace(grant, cluster_hash=self._grant.cluster_hash) if is_foreign else grant)
+
+    async def _is_readable(self, reply: Any, authorizer: Authorizer) -> bool:
+        """Return whether this agent can tell that a token may read a stored reply. Other clusters have their own permissions."""
+        if not has_content(reply):
+            return False
+        node = reply.node_services.node if isinstance(reply, IndexedNodeServices) else reply.nodes[0].node
+        if node.datacenter != self._agent.datacenter or node.peer_name:
+            return False
+        if isinstance(reply, IndexedNodeServices):
+            return authorizer.allows(NODE, Access.READ, node.node)
+        return reads_all_instances(authorizer) or all(
+            [all(may_read_instance(authorizer, each) for each in batch) async for batch in in_batches(reply.nodes)]
+        )
 
     def _set_grant(self, grant: Grant) -> None:
         if grant != self._grant:
@@ -269,6 +283,11 @@ class StaleCache:
                 if isinstance(error, NotFound):
                     self._drop(key)
             raise
+        if isinstance(result.reply, IndexedCheckServiceNodes) and not result.reply.is_confirmed:
+            # Its cluster is unknown. If it is the new one, the reply lacks the inherited instances.
+            if self._cluster.is_new:
+                raise UnknownToNewCluster
+            return result
         try:
             await self._cluster.check()
         except DiscoveryError:
@@ -388,9 +407,13 @@ class StaleCache:
 
     async def _review(self, entry: _Entry, request: QueryOptions) -> bool:
         """Stop inheriting instances that the new cluster omits for a good reason. Return whether there were any."""
-        if self._clock() - entry.reviewed_at < _REVIEW_SECONDS:
+        interval = self._cluster.scale(_REVIEW_SECONDS)
+        if entry.review_at is None:
+            # All agents notice the new cluster at the same time.
+            entry.review_at = self._clock() + runtime.current().rng.uniform(0, interval - _REVIEW_SECONDS)
+        if self._clock() < entry.review_at:
             return False
-        entry.reviewed_at = self._clock()
+        entry.review_at = self._clock() + interval
         sample = runtime.current().rng.sample(sorted(entry.inherited), min(len(entry.inherited), _REVIEWED_INSTANCES))
         results = await asyncio.gather(*(self._is_superseded(node, service_id, request) for node, service_id in sample))
         if not any(results):
@@ -430,7 +453,7 @@ def _key(method: Method[Any, Any], request: QueryOptions) -> bytes:
     """
     if isinstance(request, PreparedQueryExecuteRequest):
         request = replace(request, source=QuerySource())
-    return hashlib.sha256(lookup_key(method, replace(request, allow_stale=True))).digest()
+    return hashlib.sha256(lookup_key(method, replace(request, allow_stale=True, max_stale_duration=0))).digest()
 
 
 def _identify(instance: CheckServiceNode) -> tuple[str, str]:

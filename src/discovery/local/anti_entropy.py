@@ -84,7 +84,7 @@ _JOIN_STAGGER_SECONDS: Final = 3.0
 """Longest delay of the full sync after a server has joined."""
 _CONFIRMATION_SECONDS: Final = 5.0
 _CONFIRMATION_INTERVAL: Final = 0.5
-"""Seconds between the extra full syncs that `Syncer.confirm_registration` runs for `_CONFIRMATION_SECONDS`.
+"""Seconds between the extra full syncs that `Syncer.confirm_registration` runs for `_CONFIRMATION_SECONDS`, in a small pool.
 
 They run after other agents have wrongly considered this agent failed, for example. The servers may then be about to deregister
 it, which the agent must undo quickly.
@@ -338,7 +338,7 @@ class Syncer:
         now = asyncio.get_running_loop().time()
         delay = interval + self._rng.random() * interval * scale_factor(self._cluster_size())
         if now < self._confirm_until:
-            delay = min(delay, _CONFIRMATION_INTERVAL)
+            delay = min(delay, _CONFIRMATION_INTERVAL * scale_factor(self._cluster_size()))
         self._full_sync_at = min(self._full_sync_at, now + delay)
 
     async def _wait_until_due(self) -> bool:

@@ -25,6 +25,7 @@ _KEEPALIVE_IDLE_SECONDS: Final = 45
 """Longer than the interval of yamux pings, so that RPC connections need no further packets."""
 DIAL_TIMEOUT_SECONDS: Final = 10.0
 _MAX_MEASURED_SERVERS: Final = 16
+_REJECTION_SECONDS: Final = (4.0, 8.0)
 
 
 class TlsHandshakeFailed(OSError):
@@ -39,7 +40,8 @@ class Dialer:
     that RPC calls send to an address, or an empty text.
 
     With `back_off`, the dialer pauses before it connects again to a server whose TLS handshake has failed after a long wait.
-    Servers do not use `back_off`, because their handshakes skip the queue of the `Listener`.
+    After a rejected certificate, it repeats that error for a few seconds, unless its own certificates change. Servers do not use
+    `back_off`, because their handshakes skip the queue of the `Listener`.
     """
 
     def __init__(
@@ -60,7 +62,11 @@ class Dialer:
         self._fastest_seconds: BoundedMap[str, float] = BoundedMap(_MAX_MEASURED_SERVERS)
         self.connection_count = 0
         """Number of connections that were opened so far."""
+        self.handshakes: list[str] = []
+        """Addresses that have accepted a TCP connection whose TLS handshake is in progress."""
         self._back_off = back_off
+        self._rejections: BoundedMap[str, tuple[float, object, str]] = BoundedMap(_MAX_MEASURED_SERVERS)
+        """For each address: the time until which its error is repeated, the TLS context that has failed, and the error."""
         self._busy: BoundedMap[str, tuple[float, Backoff]] = BoundedMap(_MAX_MEASURED_SERVERS)
         """For each busy server, by address: the time at which the latest pause ends, and the backoff for the next one."""
 
@@ -82,6 +88,9 @@ class Dialer:
 
     async def dial(self, address: str, type_byte: int, connection: ConnectionT, *, timeout: float | None = None) -> ConnectionT:
         """Connect to `ip:port`, with `connection` as the protocol, and send the type byte. Raises `OSError`."""
+        until, context, text = self._rejections.get(address) or (0.0, None, "")
+        if text and self._tls and context is self._tls.outgoing and runtime.monotonic() < until:
+            raise TlsHandshakeFailed(text)
         await self._pause_if_busy(address)
         started = runtime.monotonic()
         await self._open(address, TLS, connection, self._timeout if timeout is None else timeout)
@@ -94,6 +103,12 @@ class Dialer:
         """Open a connection for the RPC methods that a server offers to clients without a certificate. Raises `OSError`."""
         await self._pause_if_busy(address)
         return await self._open(address, TLS_INSECURE, connection, self._timeout)
+
+    def record_rejection(self, address: str, text: str) -> None:
+        """Record that one side of a connection has rejected the other's certificate, as all agents may after a change of CA."""
+        if self._back_off is not None and self._tls is not None:
+            until = runtime.monotonic() + self._back_off.uniform(*_REJECTION_SECONDS)
+            self._rejections.put(address, (until, self._tls.outgoing, text))
 
     async def _pause_if_busy(self, address: str) -> None:
         if busy := self._busy.get(address):
@@ -112,6 +127,7 @@ class Dialer:
         async with asyncio.timeout(timeout):
             sock = await self._connect(address)
             connected_at = runtime.monotonic()
+            self.handshakes.append(address)
             try:
                 if context is None:
                     await loop.create_connection(lambda: connection, sock=sock)
@@ -122,12 +138,15 @@ class Dialer:
                 sock.close()
                 failure = describe_tls_error(error, verified_by="verify_outgoing", expected_name=name)
                 log_tls_failure(address, failure)
+                self.record_rejection(address, failure.describe(address))
                 raise TlsHandshakeFailed(failure.describe(address)) from None
             except BaseException:
                 sock.close()
                 if runtime.monotonic() - connected_at > timeout / 2:
                     self._record_busy(address)
                 raise
+            finally:
+                self.handshakes.remove(address)
         self._busy.pop(address)
         return connection
 

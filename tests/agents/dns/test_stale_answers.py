@@ -232,6 +232,25 @@ def test_restart_does_not_undo_a_revocation(tmp_path: Path, method: str) -> None
         assert site.resolve("web.service") == "SERVFAIL"
 
 
+@pytest.mark.parametrize(
+    ("rule", "dropped"),
+    [
+        ('key "unused" { policy = "read" }', []),
+        ('service "db" { policy = "deny" }', ["primary.db.service"]),
+        ('node "c1" { policy = "deny" }', ["web.service", "web.query"]),
+        ('node "c2" { policy = "deny" }', ["web.service", "web.query", "primary.db.service", "c2.node"]),
+    ],
+)
+def test_policy_edit_drops_only_the_answers_that_it_restricts(tmp_path: Path, rule: str, dropped: list[str]) -> None:
+    with run_site(tmp_path) as site:
+        policy = site.server.http("GET", "/v1/acl/policy/name/dns")
+        site.server.http("PUT", f"/v1/acl/policy/{policy['ID']}", {"Name": "dns", "Rules": f"{READ_ALL} {rule}"})
+        current_back_end().sleep(2)
+        site.server.kill()
+        site.restart_client()
+        assert site.resolve_all() == site.expected | dict.fromkeys(dropped, "SERVFAIL")
+
+
 @pytest.mark.parametrize("readable", ["node", "service", "key"])
 def test_token_that_reads_no_instance_gets_servfail(tmp_path: Path, readable: str) -> None:
     with run_site(tmp_path) as site:

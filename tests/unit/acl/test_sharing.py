@@ -12,7 +12,7 @@ import pytest
 from discovery.acl.authorizer_cache import AuthorizerCache
 from discovery.acl.decision_log import DecisionLog, ReportingAuthorizer
 from discovery.acl.identity import ANONYMOUS_ACCESSOR, Identity
-from discovery.client.service_views import Views
+from discovery.client.service_views import Source, Views
 from discovery.config.options import Options
 from discovery.http.options import HttpOptions
 from discovery.http.request.read_cache import ReadCache
@@ -73,13 +73,21 @@ async def count_reads_of_read_cache(*tokens: str) -> int:
 
 async def count_views(*tokens: str) -> int:
     async def subscribe(_request: r.ServiceSpecificRequest, _cursor: str) -> AsyncGenerator[r.ServiceUpdate, None]:
-        yield await asyncio.Future[r.ServiceUpdate]()
+        yield r.ServiceUpdate(index=5, is_snapshot=True, known_leader=True)
+        await asyncio.Future()
 
     async def forward(_request: r.ServiceSpecificRequest) -> r.IndexedCheckServiceNodes:
         return r.IndexedCheckServiceNodes(**META)
 
     admit = Mock(return_value=True)
-    views = Views(Options(), subscribe, Identities(), admit=admit, metrics=Metrics(node="client"), rng=random.Random(0))
+    views = Views(
+        Options(),
+        Source(subscribe, bool, lambda: None),
+        Identities(),
+        admit=admit,
+        metrics=Metrics(node="client"),
+        rng=random.Random(0),
+    )
     for token in tokens:
         await views.read(r.ServiceSpecificRequest(service_name="web", token=token, min_query_index=1, max_query_time=1), forward)
     await views.close()

@@ -28,6 +28,7 @@ from discovery.transport.tls import Tls, TlsOptions
 from tests.framework.plugins.tiers import split_cases
 from tests.framework.samples.archives import MemorySink, iterate
 from tests.framework.server_rig import TIMEOUT, Cluster, Node, start_cluster
+from tests.framework.virtual.event_loop import in_virtual_time
 from tests.framework.waiting import wait_until
 from tests.unit.http.identities import FakeIdentities
 from tests.unit.local.helpers import run_ready_tasks
@@ -320,13 +321,15 @@ async def test_view_without_a_server_is_not_used_and_resumes_on_another(tmp_path
             assert client.metrics.client_view_snapshots.total == 1
 
 
-async def test_silent_server_suspends_a_view(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_late_view_answers_with_its_age(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(service_views, "SILENCE_SECONDS", 0.05)
     async with start_cluster(tmp_path, 1) as cluster, start_client(cluster) as client:
         await (await cluster.wait_for_reconciliation()).register("a", "web")
         watch = (await client.read_view(STALE)).watch
         await wait_until(lambda: watch is not None and watch.fired, "the view to notice")
-        assert not isinstance(await client.read(STALE), ViewReply)
+        reply = await client.read(STALE)
+        assert (reply.is_confirmed, reply.known_leader, list_nodes(reply)) == (False, False, ["a"])
+        assert reply.last_contact >= 50 * MILLISECOND
 
 
 async def test_restore_ends_waiting_queries(tmp_path: Path) -> None:
@@ -386,6 +389,28 @@ async def test_token_does_not_read_the_view_of_one_that_has_just_got_more_permis
             assert list_nodes((await client.read_view(replace(WEB, token="first"))).reply) == ["a", "b"]
             assert list_nodes(await client.read(STALE, token="second")) == ["a"]
             assert list_nodes(await client.read(WEB, token="second", min_query_index=1)) == ["a"]
+
+
+@pytest.mark.parametrize("changed", ["owner", "other"])
+async def test_tokens_that_share_a_view_and_diverge_get_their_own_instances(tmp_path: Path, changed: str) -> None:
+    async with start_protected_cluster(tmp_path) as (cluster, tokens), start_client(cluster) as client:
+        for node in "ab":
+            await (await cluster.leader()).register(node, "web", token=ROOT)
+        for token in ("owner", "other"):
+            await client.read_view(replace(WEB, token=await tokens.grant(token, *PERMISSIONS[0])))
+        assert client.list_views() == ["web"]
+        unchanged = "other" if changed == "owner" else "owner"
+        # The first edit hides nothing, so it needs no snapshot.
+        for permissions, expected, snapshots in (
+            ((*PERMISSIONS[0], "key:read"), ["a", "b"], 1),
+            (PERMISSIONS[1], ["a"], 2),
+            (PERMISSIONS[2], ["a", "b"], 3),
+        ):
+            waiting = await client.start_waiting(replace(STALE, token=changed))
+            await tokens.grant(changed, *permissions)
+            assert list_nodes(await waiting) == list_nodes(await client.read(STALE, token=changed)) == expected
+            assert list_nodes(await client.read(STALE, token=unchanged)) == ["a", "b"]
+            assert client.metrics.client_view_snapshots.total == snapshots
 
 
 async def test_view_of_proxies_is_refused_once_their_service_is_hidden(tmp_path: Path) -> None:
@@ -451,8 +476,10 @@ class Scripted:
         self.identities = FakeIdentities(**{"": READER, "a": READER, "b": READER, "other": ""})
         self.identities.enabled = has_acls
         self.subscriptions: list[asyncio.Queue[r.ServiceUpdate]] = []
+        self.is_responding = True
+        source = service_views.Source(self._subscribe, lambda: self.is_responding, lambda: None)
         self.views = service_views.Views(
-            Options(), self._subscribe, self.identities, admit=lambda: True, metrics=Metrics(node="n"), rng=random.Random(0)
+            Options(), source, self.identities, admit=lambda: True, metrics=Metrics(node="n"), rng=random.Random(0)
         )
 
     async def _subscribe(self, _request: object, _cursor: str) -> Any:
@@ -461,9 +488,11 @@ class Scripted:
             yield await updates.get()
 
     async def send(self, index: int, nodes: str = "", **fields: Any) -> None:
-        instances = [CheckServiceNode(node=CatalogNode(node=node), service=NodeService(id="web"), checks=[]) for node in nodes]
+        """Send an update to the latest subscription."""
+        service = NodeService(id="web", service="web")
+        instances = [CheckServiceNode(node=CatalogNode(node=node), service=service, checks=[]) for node in nodes]
         defaults: Any = {"known_leader": True, "permissions": self.identities.find("a").authorizer.key}
-        self.subscriptions[0].put_nowait(r.ServiceUpdate(index=index, nodes=instances, **defaults | fields))
+        self.subscriptions[-1].put_nowait(r.ServiceUpdate(index=index, nodes=instances, **defaults | fields))
         await run_ready_tasks()
 
     async def read(self, **fields: Any) -> "asyncio.Task[WatchedReply[r.IndexedCheckServiceNodes]]":
@@ -525,8 +554,8 @@ async def test_scripted_view_answers_only_requests_with_the_same_result(first: A
         (6, "y", {"is_snapshot": True}, {}, "y"),
         (6, "", {"is_snapshot": True}, {}, ""),
         (5, "xz", {"is_snapshot": True}, {}, "xz"),
-        (5, "x", {"is_snapshot": True}, {}, None),
-        (4, "", {}, {}, None),
+        (5, "x", {"is_snapshot": True}, {}, "x"),
+        (4, "", {}, {}, "xz"),
         (5, "", {"known_leader": False}, {}, None),
         (5, "", {"last_contact": 1999 * MILLISECOND}, {}, "xz"),
         (5, "", {"last_contact": 2000 * MILLISECOND}, {}, None),
@@ -551,6 +580,9 @@ async def test_scripted_change_reaches_a_waiting_token_only_with_its_permissions
         waiting = await scripted.read(token="b", min_query_index=5)
         scripted.identities.rules = {"a": READER} if rules is None else {"a": READER, "b": rules}
         await scripted.send(6, "y")
+        if rules == "":
+            assert not waiting.done()
+            await scripted.send(6, is_snapshot=True, permissions=scripted.identities.find("b").authorizer.key)
         assert list_nodes((await waiting).reply) == (["x", "y", "z"] if rules else [])
 
 
@@ -566,26 +598,73 @@ async def test_scripted_view_confirms_no_guess(token: str, is_narrowed: bool, ex
 
 
 @pytest.mark.parametrize(("rules", "expected"), [(READER, ["x"]), ("", [])])
-async def test_scripted_read_that_starts_a_view_uses_its_snapshot(
-    monkeypatch: pytest.MonkeyPatch, rules: str, expected: list[str]
-) -> None:
-    monkeypatch.setattr(service_views, "SNAPSHOT_SECONDS", 3600.0)
+async def test_scripted_read_that_starts_a_view_waits_for_its_snapshot(rules: str, expected: list[str]) -> None:
     scripted = Scripted()
     await scripted.read_from_server()
     second = await scripted.read(token="b", min_query_index=0, allow_stale=True)
     scripted.identities.rules = {"a": READER, "b": rules}
     await scripted.send(5, "x", is_snapshot=True)
-    assert list_nodes((await second).reply) == expected
+    if not rules:
+        await scripted.send(5, is_snapshot=True, permissions=scripted.identities.find("b").authorizer.key)
+    assert (type((await second).reply), list_nodes((await second).reply)) == (ViewReply, expected)
     await scripted.views.close()
 
 
-async def test_scripted_read_goes_to_a_server_if_the_snapshot_is_late() -> None:
+@in_virtual_time
+async def test_scripted_read_fails_instead_of_asking_a_server_that_sends_no_snapshot() -> None:
     scripted = Scripted()
     await scripted.read_from_server()
-    async with asyncio.timeout(TIMEOUT):
+    with pytest.raises(RequestFailed, match="no server has sent the instances of this service for 30 s"):
         await scripted.read_from_server()
     assert len(scripted.subscriptions) == 1
     await scripted.views.close()
+
+
+@pytest.mark.parametrize(
+    ("seconds", "is_responding", "fields", "expected"),
+    [
+        (2.9, False, {}, "xz"),
+        (4, True, {}, "xz"),
+        (29, True, {}, "xz"),
+        (31, True, {}, None),
+        (4, False, {}, None),
+        (4, True, {"max_stale_duration": 5000 * MILLISECOND}, "xz"),
+        (6, True, {"max_stale_duration": 5000 * MILLISECOND}, None),
+        (4, True, {"allow_stale": False, "min_query_index": 1}, None),
+    ],
+)
+@in_virtual_time
+async def test_scripted_late_view_answers_stale_reads_for_a_while_if_a_server_responds(
+    seconds: float, is_responding: bool, fields: Any, expected: str | None
+) -> None:
+    async with start_scripted() as scripted:
+        scripted.is_responding = is_responding
+        await asyncio.sleep(seconds)
+        assert await scripted.find(**{"allow_stale": True, "min_query_index": 0} | fields) == expected
+        await scripted.send(5)
+        assert await scripted.find(**{"allow_stale": True, "min_query_index": 0} | fields) == "xz"
+
+
+@pytest.mark.parametrize(
+    ("rules", "expected"),
+    [
+        (f'{READER} node_prefix "" {{ policy = "read" }}', "xz"),
+        (f'{READER} node "z" {{ policy = "read" }}', "z"),
+        ('service "db" { policy = "read" } node_prefix "" { policy = "read" }', None),
+    ],
+)
+@in_virtual_time
+async def test_scripted_token_with_new_rules_inherits_only_what_it_may_read(rules: str, expected: str | None) -> None:
+    async with start_scripted() as scripted:
+        scripted.identities.rules = {"a": READER, "b": rules}
+        stale = {"allow_stale": True, "min_query_index": 0}
+        assert await scripted.find(token="b", **stale) is None
+        await asyncio.sleep(0.6)
+        assert await scripted.find(token="b", **stale) == expected
+        assert await scripted.find(token="a", **stale) == "xz"
+        await scripted.send(5, "wxz", is_snapshot=True, permissions=scripted.identities.find("b").authorizer.key)
+        assert await scripted.find(token="b", **stale) == "wxz"
+        assert await scripted.find(token="a", **stale) == "xz"
 
 
 async def test_scripted_updates_build_on_each_other() -> None:
@@ -606,7 +685,7 @@ async def test_scripted_view_waits_for_an_index_that_was_returned_for_its_servic
 
 
 @pytest.mark.parametrize("cause", ["own token", "token of the view", "restore"])
-async def test_scripted_wait_is_passed_to_a_server_when_the_view_no_longer_applies(cause: str) -> None:
+async def test_scripted_wait_ends_when_the_view_no_longer_applies(cause: str) -> None:
     async with start_scripted() as scripted:
         with mock.patch.object(scripted.identities, "on_change") as on_change:
             waiting = await scripted.read(token="b", min_query_index=5)
@@ -615,5 +694,5 @@ async def test_scripted_wait_is_passed_to_a_server_when_the_view_no_longer_appli
             await run_ready_tasks()
         else:
             await (scripted.send(4) if cause == "restore" else scripted.send(6, "y", permissions="new"))
-        assert not isinstance(waiting.result().reply, ViewReply)
+        assert isinstance(waiting.result().reply, ViewReply) is (cause != "token of the view")
         on_change.return_value.assert_called_once_with()

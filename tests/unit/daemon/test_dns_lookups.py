@@ -70,6 +70,9 @@ def test_reply_of_a_view_ends_with_a_change_or_with_silence(manual_clock: Manual
     renewed.at = 0.0
     for seconds, expected in ((1.0, [True, False, False]), (1.2, [True, True, False]), (3.2, [True, True, True])):
         manual_clock.seconds = seconds
-        assert [each and each.watch and each.watch.fired for each in replies] == expected
-    assert limit_silence(WatchedReply(QueryMeta(), FakeWatch(), contact=renewed)) is None
-    assert limit_silence(WatchedReply(QueryMeta(last_contact=4 * 10**9))) is not None
+        assert [each.watch and each.watch.fired for each in replies] == expected
+    old = limit_silence(WatchedReply(QueryMeta(), FakeWatch(), contact=renewed)).watch
+    for seconds, is_fired in ((3.6, False), (3.8, True)):
+        manual_clock.seconds = seconds
+        assert (old and old.fired) is is_fired
+    assert limit_silence(WatchedReply(QueryMeta(last_contact=4 * 10**9))).watch is None

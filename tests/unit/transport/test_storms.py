@@ -8,6 +8,7 @@ import ssl
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from contextlib import ExitStack, asynccontextmanager, closing, suppress
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -232,6 +233,25 @@ def test_no_back_off_after_a_quick_failure_or_between_servers(run: Run, tls: Tls
         assert await measure_pauses(Dialer(tls), 60) == [0] * 4
 
     run(check())
+
+
+@pytest.mark.parametrize("rejected", ["server", "client"])
+def test_rejected_certificate_costs_one_handshake_in_several_seconds(
+    run: Run, certificates: Certificates, tls: Tls, monkeypatch: pytest.MonkeyPatch, rejected: str
+) -> None:
+    foreign = certificates.tls(certificates.server_of_other_authority, verify_incoming=True, verify_outgoing=True)
+    dialer = Dialer(foreign if rejected == "client" else tls, back_off=random.Random(1))
+    monkeypatch.setattr(dialer, "_connect", connect := Mock(wraps=dialer._connect))
+
+    async def check() -> None:
+        async with start_tls_server(foreign if rejected == "server" else tls) as address, open_pool(dialer) as pool:
+            for _ in range(85):
+                with pytest.raises(NoReply, match="certificate"):
+                    await pool.call(address, helpers.STATUS_PEERS, v.Empty())
+                await asyncio.sleep(0.1)
+
+    run(check())
+    assert 2 <= connect.call_count <= 3
 
 
 def test_back_off_applies_to_one_server_and_ends_with_a_success(run: Run, tls: Tls) -> None:

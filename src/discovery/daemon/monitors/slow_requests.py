@@ -10,6 +10,7 @@ from collections.abc import Iterable, Sequence
 from typing import Final
 
 from discovery.base.errors import DiscoveryError
+from discovery.base.rate_limit import TokenBucket
 from discovery.model.rpc import methods
 from discovery.model.rpc.delegate import Delegate
 from discovery.model.rpc.requests import DelaysReply, Empty
@@ -22,6 +23,9 @@ _log = logging.getLogger(__name__)
 _COLLECTION_SECONDS: Final = 0.25
 """Time in which slow requests are collected, so that they share one call to the leader."""
 _CALL_TIMEOUT_SECONDS: Final = 2.0
+_EXPLAINED_BATCHES: Final = 5
+_EXPLAINED_PER_SECOND: Final = 1 / 60
+"""Rate of calls to the leader after the first `_EXPLAINED_BATCHES`. A slow leader makes the requests of all agents slow."""
 _MAX_WAITING: Final = 250
 """Maximum number of slow requests that wait to be logged. An overloaded agent must not spend its time on logging."""
 
@@ -36,6 +40,7 @@ class SlowRequestLog:
         self._waiting: list[tuple[SlowRequest, float]] = []
         """Slow requests that have not been logged yet, each with the time at which it ended."""
         self._suppressed = 0
+        self._calls = TokenBucket(_EXPLAINED_PER_SECOND, _EXPLAINED_BATCHES, runtime.monotonic())
 
     def report(self, request: SlowRequest) -> None:
         """Log a request soon, without delaying its response."""
@@ -52,7 +57,8 @@ class SlowRequestLog:
         self._waiting = []
         suppressed = self._suppressed
         self._suppressed = 0
-        leader = await self._fetch_delays()
+        needs_leader = any(request.kind != "other" for request, _ in waiting)
+        leader = await self._fetch_delays() if needs_leader and self._calls.try_acquire(runtime.monotonic()) else None
         now = runtime.monotonic()
         pauses = Pauses()
         blocked = self._loop_delays.relative_to(now)

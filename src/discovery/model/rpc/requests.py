@@ -387,6 +387,9 @@ class IndexedHealthChecks(QueryMeta, frozen=True, kw_only=True):
 
 
 class IndexedCheckServiceNodes(QueryMeta, frozen=True, kw_only=True):
+    is_confirmed: ClassVar[bool] = True
+    """False if a client agent has kept the instances from an earlier connection, and so possibly from another cluster."""
+
     nodes: list[CheckServiceNode] = always(new_list)
 
 
@@ -397,6 +400,13 @@ class SubscribeRequest(Request, frozen=True, kw_only=True):
     connect: bool = False
     min_query_index: int = 0
     cursor: str = ""
+    can_move: bool = False
+    """Whether the subscriber leaves a server without a leader by itself. If not, that server ends the subscription."""
+
+
+class HeartbeatRequest(Record, frozen=True, kw_only=True):
+    can_move: bool = False
+    """See `SubscribeRequest`."""
 
 
 class ServiceUpdate(QueryMeta, frozen=True, kw_only=True):

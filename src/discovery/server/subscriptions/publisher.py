@@ -8,7 +8,8 @@ For example:
 2. An instance fails at index 11. The change is added to the history, and the client gets only that change.
 3. The client stops reading for minutes. The history no longer reaches back to index 11, so it gets a new snapshot.
 
-A subscription is a stale read. To limit the age of its data, a server that has lost the leader ends its subscriptions.
+A subscription is a stale read, so it continues without a leader. Our agents then move to a server that has one, if there is any.
+Consul's agents and 0.6.0 do not, so their subscriptions end.
 """
 
 import asyncio
@@ -37,6 +38,7 @@ from .topics import Format, Topic, Update, Visibility
 CONTACT_SECONDS = 5.0
 """Time between two checks of the contact with the leader. Contact that is older than this counts as lost."""
 _MIN_RECHECK_SECONDS: Final = 0.1
+_START_POLL_SECONDS: Final = 0.5
 _MAX_RECHECK_SECONDS: Final = 300.0
 _MAX_TEXT_LENGTH: Final = 16 * 1024
 """Maximum length of each text in a request. A subscription keeps several copies of it, and hashes the name for each change."""
@@ -182,6 +184,9 @@ class Subscription:
         updates = topic.list_changes(index)
         missed = None
         digest = (updates[0].former_digest or 0) if updates else topic.digest
+        if not updates and cursor in (cursors.create(digest, has_hidden=False), cursors.create(digest, has_hidden=True)):
+            # The instances are the same, even if a restore has changed their index.
+            index = topic.index
         if not updates and index != topic.index:
             if index > topic.index or request.connect or not cursors.is_complete(cursor):
                 return
@@ -218,7 +223,10 @@ class Subscription:
             raise _copy_error(error)
 
     def _invalidate(self) -> None:
-        self._error = ViewInvalid("the token has other permissions or is no longer valid, subscribe again")
+        self._end(ViewInvalid("the token has other permissions or is no longer valid, subscribe again"))
+
+    def _end(self, error: DiscoveryError) -> None:
+        self._error = error
         self._wakeup.set()
         for interrupt in self._interrupts:
             interrupt()
@@ -239,6 +247,7 @@ class Publisher:
     def __init__(self, server: ServerContext) -> None:
         self._server = server
         self._topics: dict[_TopicKey, tuple[Topic, asyncio.Task[None]]] = {}
+        self._unable_to_move: OrderedSet[Subscription] = OrderedSet()
         self._monitor: asyncio.Task[None] | None = None
         self._is_primary = server.options.access.primary_datacenter in ("", server.options.datacenter)
 
@@ -246,12 +255,14 @@ class Publisher:
         return sum(len(topic.subscribers) for topic, _ in self._topics.values())
 
     @asynccontextmanager
-    async def subscribe(self, request: ServiceSpecificRequest, cursor: str | None = None) -> AsyncIterator[Subscription]:
+    async def subscribe(
+        self, request: ServiceSpecificRequest, cursor: str | None = None, *, can_move: bool = False
+    ) -> AsyncIterator[Subscription]:
         """Subscribe to the instances that `Health.ServiceNodes` returns for a datacenter, peer, name, token and `connect`.
 
         The subscription resumes at `min_query_index` if it can. Otherwise its first update is a snapshot. `cursor` is the cursor
-        that the subscriber received with that index, or None if its protocol has no cursors. Raises `InvalidRequest`, `NoLeader`,
-        `TokenUnknown` and the errors of another datacenter.
+        that the subscriber received with that index, or None if its protocol has no cursors. `SubscribeRequest` explains
+        `can_move`. Raises `InvalidRequest`, `NoLeader`, `TokenUnknown` and the errors of another datacenter.
         """
         texts = {"ServiceName": request.service_name, "Token": request.token, "Datacenter": request.datacenter, "Cursor": cursor}
         for field, text in (*texts.items(), ("PeerName", request.peer_name)):
@@ -259,7 +270,12 @@ class Publisher:
                 raise InvalidRequest(f"{field} of a subscription has {len(text)} characters, expected at most {_MAX_TEXT_LENGTH}")
         with ExitStack() as stack:
             if request.datacenter in ("", self._server.options.datacenter):
-                yield await self._subscribe_locally(request, cursor, stack)
+                await self._require_state(request.min_query_index, can_move=can_move)
+                subscription = await self._subscribe_locally(request, cursor, stack)
+                if not can_move:
+                    self._unable_to_move.add(subscription)
+                    stack.callback(self._unable_to_move.discard, subscription)
+                yield subscription
             else:
                 key = (request.service_name, request.connect, request.datacenter, request.token, request.peer_name)
                 yield self._add(key, request, None, stack)
@@ -267,7 +283,6 @@ class Publisher:
     async def _subscribe_locally(self, request: ServiceSpecificRequest, cursor: str | None, stack: ExitStack) -> Subscription:
         server = self._server
         index = request.min_query_index
-        await self._require_state(index)
         identity = await server.identities.resolve(request.token)
         call = Call(identity, request, server.reader, server.access.requires_key_list, server.members.list_all)
         key = (fold(request.service_name), request.connect, "", "", request.peer_name)
@@ -290,24 +305,31 @@ class Publisher:
             subscription.index = index
         return subscription
 
-    def require_contact(self) -> None:
-        """Raise `NoLeader` if this server has lost the leader."""
-        if self._is_cut_off():
+    def require_contact(self, *, can_move: bool) -> None:
+        """Raise `NoLeader` if a subscriber has to use another server."""
+        if self._is_cut_off(can_move=can_move):
             raise NoLeader(_CUT_OFF)
 
-    async def _require_state(self, index: int) -> None:
+    async def _require_state(self, index: int, *, can_move: bool) -> None:
         """Wait until this server's store has reached `index`, which a subscriber already has. Raises `NoLeader`."""
+        # After a restart of all servers, an error would make each subscriber try the next one during the election.
+        deadline = runtime.monotonic() + (CONTACT_SECONDS if can_move and index else 0)
+        while not await self._has_state(index, can_move=can_move):
+            if runtime.monotonic() >= deadline or self._is_cut_off(can_move=can_move):
+                raise NoLeader(_CUT_OFF)
+            await asyncio.sleep(_START_POLL_SECONDS)
+
+    async def _has_state(self, index: int, *, can_move: bool) -> bool:
         server = self._server
         await server.replica.finish_replay()
         # Without a leader, a subscriber that has no instances still gets those of a stale read.
-        if not server.dispatcher.may_read("stale") or (index and self._is_cut_off()):
-            raise NoLeader(_CUT_OFF)
-        if await server.reader.read(lambda store: index > store.index) and not await server.dispatcher.confirm_consistency():
-            raise NoLeader(_CUT_OFF)
+        if not server.dispatcher.may_read("stale") or (index and self._is_cut_off(can_move=can_move)):
+            return False
+        return await server.reader.read(lambda store: index <= store.index) or await server.dispatcher.confirm_consistency()
 
-    def _is_cut_off(self) -> bool:
-        replica = self._server.replica
-        return replica.freshness.condition.is_frozen or replica.freshness.last_contact() > CONTACT_SECONDS
+    def _is_cut_off(self, *, can_move: bool) -> bool:
+        freshness = self._server.replica.freshness
+        return freshness.condition.is_frozen or (not can_move and freshness.last_contact() > CONTACT_SECONDS)
 
     # --- Permissions ---
 
@@ -368,18 +390,20 @@ class Publisher:
             topic.fail(RequestFailed("the server no longer follows this service, see its log"))
 
     async def _monitor_topics(self) -> None:
-        """Regularly drop old changes, and end the subscriptions to local services if there is no leader at two checks in a row.
+        """Regularly drop old changes, and end the subscriptions for which this server is cut off at two checks in a row.
 
         A normal election takes less time than that.
         """
         was_cut_off = False
         while True:
             await asyncio.sleep(CONTACT_SECONDS)
-            is_cut_off = self._is_cut_off()
+            is_cut_off = self._is_cut_off(can_move=False)
             for (_, _, datacenter, _, _), (topic, _) in self._topics.items():
                 topic.drop_expired_changes()
-                if was_cut_off and is_cut_off and not datacenter:
+                if was_cut_off and not datacenter and self._is_cut_off(can_move=True):
                     topic.fail(NoLeader(_CUT_OFF))
+            for subscription in self._unable_to_move if was_cut_off and is_cut_off else ():
+                subscription._end(NoLeader(_CUT_OFF))
             was_cut_off = is_cut_off
 
 

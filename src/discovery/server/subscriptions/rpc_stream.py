@@ -11,7 +11,7 @@ import msgspec
 from discovery.base.errors import InvalidRequest
 from discovery.base.identifiers import fold
 from discovery.model.records import CheckServiceNode
-from discovery.model.rpc.requests import Empty, QueryMeta, ServiceSpecificRequest, ServiceUpdate, SubscribeRequest
+from discovery.model.rpc.requests import HeartbeatRequest, QueryMeta, ServiceSpecificRequest, ServiceUpdate, SubscribeRequest
 from discovery.replication.replica import Replica
 from discovery.tasks import get_scheduler, interrupted_by
 from discovery.transport.rpc import subscriptions
@@ -72,10 +72,10 @@ class RpcSubscriptions:
         """Marker of the newest heartbeat stream on each connection. An older stream ends when it finds a different marker here.
         """
 
-    async def send_heartbeats(self, _request: Empty, stream: ReplyStream) -> None:
+    async def send_heartbeats(self, request: HeartbeatRequest, stream: ReplyStream) -> None:
         """Periodically tell a client agent how recently this server has heard from the leader.
 
-        Raises `NoLeader` if contact is lost.
+        Raises `NoLeader` if the agent has to use another server.
         """
         identity = self._heartbeats[stream.backlog] = object()
         while self._heartbeats[stream.backlog] is identity:
@@ -83,7 +83,7 @@ class RpcSubscriptions:
             stream.send(go_msgpack.encode(QueryMeta(known_leader=replica.known_leader, last_contact=self._get_last_contact())))
             await asyncio.sleep(subscriptions.HEARTBEAT_SECONDS)
             await stream.drain()
-            self._publisher.require_contact()
+            self._publisher.require_contact(can_move=request.can_move)
 
     async def send_updates(self, request: SubscribeRequest, stream: ReplyStream) -> None:
         """Send the instances of a service, and then their changes. Raises `DiscoveryError`."""
@@ -97,7 +97,7 @@ class RpcSubscriptions:
             connect=request.connect,
             min_query_index=request.min_query_index,
         )
-        async with self._publisher.subscribe(query, request.cursor) as subscription:
+        async with self._publisher.subscribe(query, request.cursor, can_move=request.can_move) as subscription:
             if subscription.index and not subscription.is_behind():
                 self._complete(subscription, stream, is_snapshot=False)
             while True:

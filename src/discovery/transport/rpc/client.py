@@ -11,6 +11,7 @@ connection, because a handshake is expensive for a busy server.
 import asyncio
 import itertools
 import logging
+import math
 import ssl
 from collections import Counter, deque
 from collections.abc import Callable
@@ -297,6 +298,21 @@ class RpcPool:
         connection = self._connections.get(address)
         return -1 if connection is None else connection.received_bytes
 
+    def count_silent_seconds(self, address: str) -> float:
+        """Return the time since a server last sent data, or infinity if no open connection has received any."""
+        connection = self._connections.get(address)
+        return math.inf if connection is None else asyncio.get_running_loop().time() - connection.received_at
+
+    def is_handshaking(self, address: str) -> bool:
+        """Return whether a server's machine has accepted a connection that still waits for the TLS handshake."""
+        return address in self._dialer.handshakes
+
+    def cancel_unused_dials(self) -> None:
+        """Cancel the attempts to connect for which no caller waits any more, now or when their last caller gives up."""
+        for dial in self._dials.values():
+            dial.is_overtaken = True
+        self._cancel_needless_dials()
+
     async def _is_consul(self, connection: "ServerConnection") -> bool:
         """Return whether the server is Consul.
 
@@ -406,9 +422,7 @@ class RpcPool:
         if (dial := self._dials.get(task.get_name())) and dial.task is task:
             del self._dials[task.get_name()]
         if not task.cancelled() and task.exception() is None:
-            for other in self._dials.values():
-                other.is_overtaken = True
-            self._cancel_needless_dials()
+            self.cancel_unused_dials()
 
     def _cancel_needless_dials(self) -> None:
         for address, dial in list(self._dials.items()):
@@ -419,6 +433,7 @@ class RpcPool:
 
     async def _dial(self, address: str) -> "ServerConnection":
         connection = ServerConnection(address, self._keep_alive, self._remove, self._dialer.choose_cluster_id)
+        connection.on_rejected = self._dialer.record_rejection
         await self._dialer.dial(address, RPC_MULTIPLEXED, connection)
         self._connections[address] = connection
         if connection.closing:
@@ -531,8 +546,12 @@ class ServerConnection(MultiplexedConnection):
         Later subscriptions on this connection fail with this error without calling the server.
         """
         self.received_bytes = 0
+        self.received_at = -math.inf
+        """Time of the event loop at which data last arrived."""
+        self._clock = asyncio.get_running_loop().time
         self.abort_reason = ""
         """Why this agent has ended the connection."""
+        self.on_rejected: Callable[[str, str], None] = lambda address, reason: None
         self._readers: dict[int, ReplyReader[Any]] = {}
         self._on_unusable = on_unusable
         self._choose_cluster_id = choose_cluster_id
@@ -679,6 +698,7 @@ class ServerConnection(MultiplexedConnection):
     def data_received(self, data: bytes) -> None:
         self._refusal_hint = ""
         self.received_bytes += len(data)
+        self.received_at = self._clock()
         super().data_received(data)
 
     def stream_ended(self, stream_id: int) -> None:
@@ -703,6 +723,8 @@ class ServerConnection(MultiplexedConnection):
             reason = describe_tls_error(exc, verified_by="verify_outgoing").describe(self.address)
             # In TLS 1.3, the client sends before the server has checked its certificate (RFC 8446, section 4.4.2.4).
             sent = not (self._refusal_hint and any(word in exc.reason for word in ("CERTIFICATE", "UNKNOWN_CA")))
+            if not sent:
+                self.on_rejected(self.address, reason)
         for stream_id in list(self._streams):
             self._fail_call(stream_id, reason, sent=sent)
         super().connection_lost(exc)

@@ -27,9 +27,10 @@ Source: Consul's documented client behaviour (server rotation, RPC hold time).
 
 import asyncio
 import logging
+import math
 import random
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Sequence
-from contextlib import aclosing, suppress
+from contextlib import aclosing
 from contextvars import Context
 from functools import partial
 from typing import Any, Final, TypeVar
@@ -52,25 +53,23 @@ from discovery.base.errors import (
 )
 from discovery.model.query_results import RECOVERY_WAIT_NS, get_wait_seconds, is_blocking, reduce_wait
 from discovery.model.records import Record
-from discovery.model.rpc.methods import OPERATOR_TRANSFER_LEADER, Method, Reply, Request
-from discovery.model.rpc.requests import ServiceSpecificRequest, ServiceUpdate, SubscribeRequest
+from discovery.model.rpc.methods import OPERATOR_TRANSFER_LEADER, STATUS_LEADER, STATUS_PING, Method, Reply, Request
+from discovery.model.rpc.requests import DCSpecificRequest, PingRequest, ServiceSpecificRequest, ServiceUpdate, SubscribeRequest
 from discovery.tasks import (
     LARGE_GROUP,
-    BackgroundTasks,
-    OrderedSet,
     cancel_task,
     interrupted_by,
     replace_outcomes,
     runtime,
     start_task,
 )
-from discovery.telemetry import fields
 
 from .batches import BatchClient, SendAlone
 from .client import NoReply, RpcError, RpcPool
+from .server_monitor import ServerMonitor
 from .server_selection import LeaderLookup, ServerList, watch_silent_servers
 from .silent_servers import SilentServers
-from .subscriptions import HEARTBEAT_SECONDS, SubscriptionClient
+from .subscriptions import HEARTBEAT_SECONDS, SILENCE_SECONDS, SubscriptionClient
 
 T = TypeVar("T")
 
@@ -79,7 +78,9 @@ _CALL_TIMEOUT_SECONDS: Final = 60.0
 _BLOCKING_QUERY_MARGIN_SECONDS: Final = 10.0
 """Time that a blocking query may take in addition to its wait time."""
 LOOKUP_ATTEMPT_SECONDS: Final = 0.4
-"""Time after which `Forwarder.look_up` also sends its read to the next server, if no reply has arrived."""
+"""Time without any data from a server after which `Forwarder.look_up` also sends its read to the next one."""
+_RECONNECT_SECONDS: Final = 0.5
+"""Average pause between two attempts of an agent with subscriptions to reach any server."""
 MOVE_SECONDS = 300.0
 """Minimum age at which a subscription moves to the server that the agent's other requests currently use.
 
@@ -88,72 +89,6 @@ In this way, a server that has restarted gets subscriptions again.
 
 _CALL_ERRORS: Final = (RpcError, NoReply)
 log = logging.getLogger(__name__)
-
-
-class _StaleWatchers:
-    """Monitor that moves stale blocking queries away from a server that is silent or has lost its leader.
-
-    Such a server returns no error, so the queries would wait there and miss changes. They move only to a server that is in
-    contact with a leader. If there is no such server, all servers have old data, and the queries stay where they are.
-    """
-
-    def __init__(self, subscriptions: SubscriptionClient, servers: ServerList, rng: random.Random) -> None:
-        self._subscriptions = subscriptions
-        self._servers = servers
-        self._rng = rng
-        self._callbacks: dict[str, OrderedSet[Callable[[], None]]] = {}
-        self.tasks = BackgroundTasks()
-
-    def on_replaced(self, address: str, callback: Callable[[], None]) -> Callable[[], None]:
-        """Call `callback` when the stale queries at `address` must move to another server.
-
-        Return a function that unregisters the callback.
-        """
-        if address not in self._callbacks:
-            self._callbacks[address] = OrderedSet()
-            # The task serves all queries, so it must not count as the work of the first one.
-            self.tasks.add(start_task(self._monitor(address), context=Context()))
-        self._callbacks[address].add(callback)
-        return partial(self._callbacks[address].discard, callback)
-
-    async def _monitor(self, address: str) -> None:
-        callbacks = self._callbacks[address]
-        try:
-            while callbacks:
-                await asyncio.sleep(HEARTBEAT_SECONDS * self._rng.uniform(0.5, 1))
-                if callbacks and await self._wait_for_failure(address) and (successor := await self._find_successor(address)):
-                    log.info(
-                        "server is silent or has no leader, stale queries move to another one",
-                        extra=fields(server=address, successor=successor),
-                    )
-                    self._servers.demote(address)
-                    self._servers.prefer(successor)
-                    for callback in list(callbacks):
-                        callback()
-        finally:
-            del self._callbacks[address]
-
-    async def _wait_for_failure(self, address: str) -> bool:
-        """Wait until the server is silent or has lost its leader, and return True.
-
-        Return False if all its stale queries end first, or if the server does not support heartbeats.
-        """
-        try:
-            await self._subscriptions.require_heartbeats(address, lambda: bool(self._callbacks[address]))
-        except RpcError as error:
-            return error.kind is ErrorKind.NO_LEADER
-        except NoReply:
-            return True
-        return False
-
-    async def _find_successor(self, failed: str) -> str | None:
-        for address in [each for each in self._servers.in_order() if each != failed]:
-            with suppress(RpcError, NoReply, TimeoutError):
-                async with asyncio.timeout(HEARTBEAT_SECONDS):
-                    contact = await self._subscriptions.read_contact(address)
-                if contact.known_leader and contact.last_contact < HEARTBEAT_SECONDS * 1e9:
-                    return address
-        return None
 
 
 class _Sender:
@@ -203,11 +138,27 @@ class Forwarder(_Sender):
         self._hold_time = hold_time
         self._leader = LeaderLookup(pool, servers, datacenter)
         self._subscriptions = SubscriptionClient(pool)
-        self._stale_watchers = _StaleWatchers(self._subscriptions, servers, rng)
+        self._monitor = ServerMonitor(pool, self._subscriptions, servers, rng)
+        self._probes: dict[str, asyncio.Task[str]] = {}
+        self._reconnection: asyncio.Task[None] | None = None
+        self.connection_error: DiscoveryError | None = None
+        """Why the last attempt to reach any server has failed, while subscriptions wait for one."""
         watch_silent_servers(pool, servers, datacenter, self._avoid)
 
     async def close(self) -> None:
-        await self._stale_watchers.tasks.cancel_all()
+        await self._monitor.tasks.cancel_all()
+
+    def is_responding(self, is_trusted: Callable[[str], bool]) -> bool:
+        """Return whether any server sends data, or is about to. The time allows for a move away from a silent server.
+
+        After a failure, thousands of handshakes wait at the other servers. But the machine of a paused server accepts connections
+        too, so a handshake counts only if `is_trusted` accepts the address.
+        """
+        return any(
+            self._pool.count_silent_seconds(address) < SILENCE_SECONDS + HEARTBEAT_SECONDS
+            or (self._pool.is_handshaking(address) and is_trusted(address))
+            for address in self._servers.in_order()
+        )
 
     def on_server_failed(self, address: str) -> None:
         """Fail the calls to a server that gossip reports as failed, so that they are retried on other servers at once."""
@@ -267,6 +218,7 @@ class Forwarder(_Sender):
         deadline = loop.time() + hold_time
         request = _set_datacenter(request, self._datacenter)
         tried: set[str] = set()
+        pause_seconds = self._hold_time / 16
         while True:
             address = self._servers.first()
             if address is None:
@@ -288,7 +240,9 @@ class Forwarder(_Sender):
                         raise retry.error from None
                     if is_blocking(request):
                         request = _limit_wait(request)
-                    await asyncio.sleep(self._hold_time / 16 * self._rng.uniform(0.05, 1))
+                    await asyncio.sleep(pause_seconds * self._rng.uniform(0.05, 1))
+                    # Servers that have just started reject all stale queries at once, and need their CPU for the election.
+                    pause_seconds = min(2 * pause_seconds, self._hold_time / 4)
 
     async def subscribe(self, request: ServiceSpecificRequest, cursor: str = "") -> AsyncGenerator[ServiceUpdate, None]:
         """Yield the instances of a service, and then their changes. Close the generator to end the subscription.
@@ -300,17 +254,20 @@ class Forwarder(_Sender):
 
         Raises `DiscoveryError` when it ends: an unknown method if the server is Consul, `ViewInvalid`, or status 403 for
         a rejected token. The first update of the next subscription makes the instances valid again, so resuming is safe after
-        each error. If the server has failed, the next subscription uses another server. The caller must pause between its
-        attempts.
+        each error. If the server has failed, the next subscription uses another server, and waits as long as none is reachable.
+        The caller must pause between attempts that fail at once.
         """
         message = SubscribeRequest(
             datacenter=request.datacenter or self._datacenter,
             token=request.token,
             service_name=request.service_name,
             connect=request.connect,
+            can_move=True,
         )
         index = request.min_query_index
-        while address := self._servers.first():
+        while True:
+            address = await self._wait_for_server(is_resuming=bool(index))
+            stop_monitoring = self._monitor.on_replaced(address, lambda: None)
             move_at = runtime.monotonic() + MOVE_SECONDS
             message = msgspec.structs.replace(message, min_query_index=index, cursor=cursor)
             try:
@@ -331,26 +288,62 @@ class Forwarder(_Sender):
             except NoReply as error:
                 self._servers.demote(address)
                 raise RequestFailed(f"rpc error getting client: {error}", kind=ErrorKind.SERVER_UNREACHABLE) from None
-        raise NoServers
+            finally:
+                stop_monitoring()
 
-    async def look_up(self, method: Method[Request, Reply], request: Request) -> Reply:
+    async def _wait_for_server(self, *, is_resuming: bool) -> str:
+        """Return the address of the preferred server once it has sent data. All subscriptions share the attempts to connect."""
+        while (address := self._find_connected()) is None:
+            if self._reconnection is None or self._reconnection.done():
+                # If a server has failed, the others are busy with the handshakes of its clients.
+                reconnect = self._reconnect(SILENCE_SECONDS if is_resuming else LOOKUP_ATTEMPT_SECONDS)
+                self._reconnection = start_task(reconnect, context=Context())
+                self._monitor.tasks.add(self._reconnection)
+            await asyncio.wait([self._reconnection])
+        return address
+
+    def _find_connected(self) -> str | None:
+        address = self._servers.first()
+        return address if address is not None and self._pool.count_silent_seconds(address) < math.inf else None
+
+    async def _reconnect(self, attempt_seconds: float) -> None:
+        while self._find_connected() is None:
+            try:
+                await self.look_up(STATUS_PING, PingRequest(), attempt_seconds)
+            except DiscoveryError as error:
+                self.connection_error = RequestFailed(error.text, kind=error.kind)
+            if self._find_connected() is None:
+                await asyncio.sleep(_RECONNECT_SECONDS * self._rng.uniform(0.5, 1.5))
+        self.connection_error = None
+
+    async def look_up(
+        self, method: Method[Request, Reply], request: Request, attempt_seconds: float = LOOKUP_ATTEMPT_SECONDS
+    ) -> Reply:
         """Send a read to one server after another, and return the first reply. Raises `DiscoveryError` if no server replies.
 
-        Each server is tried at most once, and the hold time does not apply. If a server has not replied after
-        `LOOKUP_ATTEMPT_SECONDS`, the read is also sent to the next server, so that a suspended server causes only a short delay.
+        Each server is tried at most once, and the hold time does not apply. The read is also sent to the next server if this one
+        is silent for `attempt_seconds`, or has no leader although the read needs one. So a suspended server causes only a short
+        delay, but a server that is merely slow causes no extra work.
         """
         request = _set_datacenter(request, self._datacenter)
         untried = self._servers.in_order()
         attempts: dict[asyncio.Task[Reply], str] = {}
         failure: DiscoveryError = NoServers()
+        needs_leader = not getattr(request, "allow_stale", True)
         try:
             while untried or attempts:
                 if untried:
                     address = untried.pop(0)
                     attempt = start_task(self._call(address, method, request), expected=(DiscoveryError, _Retry))
                     attempts[attempt] = address
-                timeout = LOOKUP_ATTEMPT_SECONDS if untried else None
-                await asyncio.wait(attempts, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
+                timeout = attempt_seconds / 2 if untried else None
+                while not (await asyncio.wait(attempts, timeout=timeout, return_when=asyncio.FIRST_COMPLETED))[0]:
+                    probe = self._probe(address)
+                    if (await asyncio.wait(attempts, timeout=timeout, return_when=asyncio.FIRST_COMPLETED))[0]:
+                        break
+                    lacks_leader = needs_leader and probe.done() and not probe.result()
+                    if lacks_leader or self._pool.count_silent_seconds(address) > attempt_seconds * 0.9:
+                        break
                 for attempt in [each for each in attempts if each.done()]:
                     address = attempts.pop(attempt)
                     try:
@@ -362,13 +355,33 @@ class Forwarder(_Sender):
         finally:
             for attempt, address in attempts.items():
                 cancel_task(attempt)
-                self._servers.demote(address)
+                # Another server would be no faster, and needs a handshake. But it may have a better connection to the leader.
+                if needs_leader or self._pool.count_silent_seconds(address) > attempt_seconds * 0.9:
+                    self._servers.demote(address)
+
+    def _probe(self, address: str) -> asyncio.Task[str]:
+        """Ask a server for its leader, so that it has something to send. All slow reads share one question at a time."""
+
+        async def ask() -> str:
+            request = DCSpecificRequest(datacenter=self._datacenter, allow_stale=True)
+            try:
+                is_connected = self._pool.count_received_bytes(address) >= 0
+                return await self._pool.call(address, STATUS_LEADER, request, _CALL_TIMEOUT_SECONDS) if is_connected else ""
+            except _CALL_ERRORS:
+                return ""
+            finally:
+                asyncio.get_running_loop().call_later(LOOKUP_ATTEMPT_SECONDS / 2, self._probes.pop, address)
+
+        if address not in self._probes:
+            self._probes[address] = start_task(ask(), context=Context())
+            self._monitor.tasks.add(self._probes[address])
+        return self._probes[address]
 
     async def _call(self, address: str, method: Method[Request, Reply], request: Request) -> Reply:
         try:
             if not (is_blocking(request) and getattr(request, "allow_stale", False)):
                 return await self._send(address, method, request)
-            async with interrupted_by(partial(self._stale_watchers.on_replaced, address)):
+            async with interrupted_by(partial(self._monitor.on_replaced, address)):
                 return await self._send(address, method, request)
         except _CALL_ERRORS as error:
             raise _convert_failure(error, method) from None

@@ -11,13 +11,16 @@ It must extend the window of the stream as it reads. Consul's servers reply with
 - The first update comes at once. It is a snapshot, unless the server can resume at `MinQueryIndex` and `Cursor`.
 - An error with `Status` 409 is `ViewInvalid`.
 
-`Health.Heartbeat` takes an empty map. It replies at once, and then every `HEARTBEAT_SECONDS`, with `KnownLeader` and
-`LastContact`. It ends with an error when the server has lost the leader. A connection needs one for all its subscriptions
-and stale blocking queries.
+`Health.Heartbeat` takes a `HeartbeatRequest`. It replies at once, and then every `HEARTBEAT_SECONDS`, with `KnownLeader` and
+`LastContact`. A connection needs one for all its subscriptions and stale blocking queries.
+
+Both calls end with "No cluster leader" if the server's state is frozen. Without `CanMove`, or at a 0.6.0 server, they also end
+when the server has lost the leader.
 """
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator, Callable
+import math
+from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import asynccontextmanager, closing
 from contextvars import Context
 from typing import Final
@@ -27,21 +30,29 @@ from msgspec.structs import replace
 from discovery.base.error_kinds import ErrorKind
 from discovery.model.records import CheckServiceNode
 from discovery.model.rpc.methods import Method
-from discovery.model.rpc.requests import Empty, QueryMeta, ServiceUpdate, SubscribeRequest
+from discovery.model.rpc.requests import HeartbeatRequest, QueryMeta, ServiceUpdate, SubscribeRequest
 from discovery.tasks import OrderedSet, cancel_task, get_scheduler, start_task
 
 from .client import NoReply, ReplyReader, RpcError, RpcPool, ServerConnection
 
 SUBSCRIBE: Final = Method("Health.Subscribe", SubscribeRequest, ServiceUpdate)
-HEARTBEAT: Final = Method("Health.Heartbeat", Empty, QueryMeta)
+HEARTBEAT: Final = Method("Health.Heartbeat", HeartbeatRequest, QueryMeta)
 
 HEARTBEAT_SECONDS = 2.0
-SILENCE_SECONDS = 5.0
-"""Time without any data from a server after which its subscriptions end."""
+SILENCE_SECONDS = 1.5 * HEARTBEAT_SECONDS
+"""Time without any data after which a server counts as silent. On a slow link, a heartbeat may wait behind other data."""
+MAX_CONTACT_SECONDS: Final = 2.0
+"""Time since its last contact with the leader after which a server counts as having none."""
+_ELECTION_SECONDS: Final = 3.0
+"""Time for which a server may report that it has no leader before it counts as failing."""
 
 
-class _Heartbeat:
-    """The `Health.Heartbeat` call of one connection, which shows that the server is alive and has a leader.
+def has_leader(status: QueryMeta) -> bool:
+    return status.known_leader and status.last_contact < MAX_CONTACT_SECONDS * 1e9
+
+
+class Heartbeat:
+    """The `Health.Heartbeat` call of one connection, which shows whether the server is alive and has a leader.
 
     The call runs while a subscription or a stale query uses it. If it fails, all subscriptions on the connection end.
     """
@@ -54,41 +65,35 @@ class _Heartbeat:
         self.started = asyncio.Event()
         """Event that is set when the first heartbeat has arrived or the call has failed."""
         self.users = 0
+        self._clock = asyncio.get_running_loop().time
+        self._started_at = self._clock()
+        self._leaderless_since = math.inf
         self.task = start_task(self._receive(connection), context=Context())
+
+    def count_seconds_until_failing(self) -> float:
+        """Return the time until the server is silent, or has been without a leader for longer than an election takes."""
+        silent_at = max(self.connection.received_at, self._started_at) + SILENCE_SECONDS
+        return min(silent_at, self._leaderless_since + _ELECTION_SECONDS) - self._clock()
+
+    def fail(self, error: RpcError | NoReply) -> None:
+        self.error = error.copy()
+        self.started.set()
+        for reader in self.readers:
+            reader.fail(self.error)
 
     async def _receive(self, connection: ServerConnection) -> None:
         try:
-            with closing(connection.open_call(HEARTBEAT, Empty())) as replies:
+            with closing(connection.open_call(HEARTBEAT, HeartbeatRequest(can_move=True))) as replies:
                 while True:
-                    self.latest = await _receive_unless_silent(replies, connection)
+                    self.latest = await replies.receive() or self.latest
+                    self._leaderless_since = math.inf if has_leader(self.latest) else min(self._leaderless_since, self._clock())
                     self.started.set()
                     for reader in self.readers:
                         reader.wake()
         except (RpcError, NoReply) as error:
-            self.error = error.copy()
             if isinstance(error, RpcError) and error.kind is ErrorKind.UNKNOWN_METHOD:
                 connection.subscription_refusal = error.copy()
-            self.started.set()
-            for reader in self.readers:
-                reader.fail(self.error)
-
-
-async def _receive_unless_silent(replies: ReplyReader[QueryMeta], connection: ServerConnection) -> QueryMeta:
-    """Return the next heartbeat. Raise `NoReply` if the connection receives no data at all for `SILENCE_SECONDS`.
-
-    On a slow link, the heartbeat may wait behind other data, which also shows that the server is alive.
-    """
-    # In two halves, so that data which arrived while this process was suspended is read before the decision.
-    silent_halves = 0
-    while silent_halves < 2:
-        received_bytes = connection.received_bytes
-        try:
-            async with asyncio.timeout(SILENCE_SECONDS / 2):
-                if (reply := await replies.receive()) is not None:
-                    return reply
-        except TimeoutError:
-            silent_halves = silent_halves + 1 if connection.received_bytes == received_bytes else 0
-    raise NoReply(connection.address, sent=True, reason=f"no heartbeat within {SILENCE_SECONDS:g} s")
+            self.fail(error)
 
 
 class SubscriptionClient:
@@ -96,14 +101,16 @@ class SubscriptionClient:
 
     def __init__(self, pool: RpcPool) -> None:
         self._pool = pool
-        self._heartbeats: dict[ServerConnection, _Heartbeat] = {}
+        self._heartbeats: dict[ServerConnection, Heartbeat] = {}
 
     async def subscribe(self, address: str, request: SubscribeRequest) -> AsyncGenerator[ServiceUpdate, None]:
         """Yield the updates from the server at `ip:port`, and one without changes for each heartbeat.
 
         Raises `RpcError` and `NoReply`.
         """
-        async with self._use_heartbeat(address) as heartbeat:
+        async with self.use_heartbeat(address) as heartbeat:
+            # Consul logs each call of an unknown method, so it gets only the one for the heartbeat.
+            await _wait_for_start(heartbeat)
             with closing(heartbeat.connection.open_call(SUBSCRIBE, request)) as replies:
                 heartbeat.readers.add(replies)
                 try:
@@ -118,38 +125,21 @@ class SubscriptionClient:
 
     async def read_contact(self, address: str) -> QueryMeta:
         """Return whether a server knows a leader, and the time since their last contact. Raises `RpcError` and `NoReply`."""
-        async with self._use_heartbeat(address) as heartbeat:
+        async with self.use_heartbeat(address) as heartbeat:
+            await _wait_for_start(heartbeat)
             return heartbeat.latest
 
-    async def require_heartbeats(self, address: str, is_needed: Callable[[], bool]) -> None:
-        """Watch a server's heartbeats until `is_needed` returns False.
-
-        Raises `RpcError` if the server loses its leader meanwhile, and `NoReply` if it is silent or unreachable.
-        """
-        async with self._use_heartbeat(address) as heartbeat:
-            while is_needed():
-                await asyncio.wait([heartbeat.task], timeout=HEARTBEAT_SECONDS)
-                if heartbeat.error:
-                    raise heartbeat.error.copy()
-
     @asynccontextmanager
-    async def _use_heartbeat(self, address: str) -> AsyncIterator[_Heartbeat]:
-        """Start or share the heartbeat call to a server for a `with` block. The block begins after the first heartbeat.
-
-        Raises `RpcError` and `NoReply`.
-        """
+    async def use_heartbeat(self, address: str) -> AsyncIterator[Heartbeat]:
+        """Start or share the heartbeat call to a server for a `with` block. Raises `RpcError` and `NoReply`."""
         connection = await self._pool.get_connection(address)
         if connection.subscription_refusal:
             raise connection.subscription_refusal.copy()
         heartbeat = self._heartbeats.get(connection)
         if heartbeat is None or heartbeat.error:
-            heartbeat = self._heartbeats[connection] = _Heartbeat(connection)
+            heartbeat = self._heartbeats[connection] = Heartbeat(connection)
         heartbeat.users += 1
         try:
-            # Consul logs each call of an unknown method, so it gets only the one for the heartbeat.
-            await heartbeat.started.wait()
-            if heartbeat.error:
-                raise heartbeat.error.copy()
             yield heartbeat
         finally:
             heartbeat.users -= 1
@@ -159,8 +149,14 @@ class SubscriptionClient:
                     del self._heartbeats[connection]
 
 
+async def _wait_for_start(heartbeat: Heartbeat) -> None:
+    await heartbeat.started.wait()
+    if heartbeat.error:
+        raise heartbeat.error.copy()
+
+
 async def _receive_update(
-    replies: ReplyReader[ServiceUpdate], unchanged: ServiceUpdate | None, heartbeat: _Heartbeat
+    replies: ReplyReader[ServiceUpdate], unchanged: ServiceUpdate | None, heartbeat: Heartbeat
 ) -> ServiceUpdate:
     """Return the next update, or `unchanged` with the server's latest leader contact if a heartbeat arrives first.
 

@@ -16,6 +16,7 @@ from discovery.base.identifiers import fold
 from discovery.model.records import CheckServiceNode, HealthCheck
 from discovery.model.rpc import methods
 from discovery.model.rpc import requests as r
+from discovery.model.rpc.methods import STATUS_PING
 from discovery.model.settings import sections
 from discovery.server.subscriptions import publisher, rpc_stream, topics
 from discovery.transport.dialer import Dialer
@@ -243,7 +244,7 @@ async def test_snapshots_wait_for_each_other(tmp_path: Path, monkeypatch: pytest
 async def test_older_server_gets_one_call_for_all_subscriptions(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with start_cluster(tmp_path, 1) as cluster, connect((server := await cluster.leader()).address) as client:
         rpc = server.server._rpc
-        monkeypatch.setattr(rpc, "_methods", {})
+        monkeypatch.setattr(rpc, "_methods", {STATUS_PING: STATUS_PING})
         with mock.patch.object(rpc, "_describe_unknown", wraps=rpc._describe_unknown) as refuse:
             for _ in range(2):
                 errors = await asyncio.gather(*(View().subscribe(client) for _ in range(3)), return_exceptions=True)

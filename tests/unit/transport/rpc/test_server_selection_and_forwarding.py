@@ -17,7 +17,8 @@ from discovery.transport.rpc.server_selection import ServerList
 from discovery.transport.tls import Tls, TlsOptions
 from tests.framework.certificates import Authority
 from tests.framework.samples.archives import MemorySink
-from tests.unit.transport.rpc.fake_servers import REPLY, WRITE, Cluster, never_reply, raise_error, stop_on_request
+from tests.framework.virtual.event_loop import in_virtual_time
+from tests.unit.transport.rpc.fake_servers import REPLY, WRITE, Cluster, Server, never_reply, raise_error, stop_on_request
 
 pytestmark = pytest.mark.usefixtures("steady_clock")
 
@@ -170,8 +171,29 @@ async def test_lookup_uses_next_server_if_one_does_not_reply(cluster: Cluster) -
     async with asyncio.timeout(10):
         assert await client.look_up(methods.KVS_GET, READ) == REPLY
         assert await client.look_up(methods.KVS_GET, READ) == REPLY
-    assert len(silent.requests) == 1, "the server is used again although it did not reply"
+    assert [name for name, _ in silent.requests].count("KVS.Get") == 1, "the server is used again although it did not reply"
     assert running.requests[0][1].datacenter == "dc1"
+
+
+@pytest.mark.parametrize(
+    ("leader", "allow_stale", "is_repeated"), [("a:1", True, False), ("a:1", False, False), ("", True, False), ("", False, True)]
+)
+@in_virtual_time
+async def test_lookup_is_repeated_only_if_a_slow_server_has_no_leader_for_it(
+    leader: str, allow_stale: bool, is_repeated: bool
+) -> None:
+    async def reply_slowly(server: Server, request: object) -> object:
+        if isinstance(request, r.DCSpecificRequest):
+            return leader
+        await asyncio.sleep(3)
+        return REPLY
+
+    async with AsyncExitStack() as stack:
+        cluster = Cluster(stack)
+        slow, other = await cluster.server(reply_slowly), await cluster.server()
+        reply = await cluster.client(slow, other).look_up(methods.KVS_GET, r.KeyRequest(key="a", allow_stale=allow_stale))
+        assert reply.entries == REPLY.entries
+        assert bool(other.requests) is is_repeated
 
 
 async def test_lookup_returns_error_of_server_without_retry(cluster: Cluster) -> None:
