@@ -80,11 +80,13 @@ class KeyResult:
         self.messages: dict[str, str] = {}
         self.keys: dict[str, int] = {}
         self.primary_keys: dict[str, int] = {}
+        self._decoded: dict[bytes, KeyResponse] = {}
+        """Responses by payload. Thousands of members send the same one, and all are added in one step."""
 
     def add(self, node: str, payload: bytes) -> None:
         self.responses += 1
         try:
-            response = self._decode(payload)
+            response = self._decoded[payload] = self._decoded.get(payload) or self._decode(payload)
         except MalformedMessage as error:
             self.errors += 1
             self.messages[node] = f"Invalid key query response: {error}"

@@ -6,9 +6,11 @@ import pytest
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from discovery.gossip.codec import encode
+from discovery.gossip.keys import KeyResult
 from discovery.gossip.messages import Nack, Ping
 from discovery.gossip.packets import MAX_PACKET_BYTES, PacketCodec
 from discovery.gossip.security import ENCRYPTION_OVERHEAD, CannotDecrypt, KeyRefused, Keyring, Protection, encode_stream_header
+from discovery.gossip.serf_messages import KeyResponse
 from discovery.gossip.streams import StreamError, StreamParser
 
 RNG = random.Random(5)
@@ -133,3 +135,13 @@ def test_plaintext_packet_has_no_encryption_overhead() -> None:
     assert PacketCodec(protection).encode([encode(Nack(1))], crc=False) == encode(Nack(1))
     assert PacketCodec(protection).capacity == MAX_PACKET_BYTES
     assert PacketCodec(Protection(RNG, Keyring(KEYS))).capacity == MAX_PACKET_BYTES - ENCRYPTION_OVERHEAD
+
+
+def test_equal_key_responses_are_decoded_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    decoded: list[bytes] = []
+    response = KeyResponse(result=True, keys=["a"])
+    monkeypatch.setattr(KeyResult, "_decode", lambda _, payload: decoded.append(payload) or response)  # type: ignore[func-returns-value]
+    result = KeyResult(5000)
+    for number in range(5000):
+        result.add(f"n{number}", b"payload")
+    assert (len(decoded), result.responses, result.keys) == (1, 5000, {"a": 5000})
