@@ -26,6 +26,7 @@ from .timers import Timer
 Address = tuple[str, int]
 """IP address as text, and port."""
 
+IP_SIZES: Final = (4, 16)
 VSN_SIZE: Final = 6
 MAX_INCARNATION: Final = 0xFFFF_FFFF
 _HALF_RANGE: Final = 1 << 31
@@ -53,7 +54,7 @@ def is_valid_name(name: str) -> bool:
 @lru_cache(maxsize=4096)
 def format_ip(addr: bytes) -> str:
     """Return an IP address of 4 or 16 bytes as text. An IPv4-mapped IPv6 address becomes IPv4. Raises `MalformedMessage`."""
-    if len(addr) not in (4, 16):
+    if len(addr) not in IP_SIZES:
         raise MalformedMessage(f"IP address has {len(addr)} bytes, expected 4 or 16")
     address = ip_address(addr)
     if isinstance(address, IPv6Address) and address.ipv4_mapped is not None:
@@ -197,6 +198,12 @@ class Members:
 
     def get(self, name: str) -> Node | None:
         return self._nodes.get(name)
+
+    def find_same(self, record: NodeRecord) -> Node | None:
+        """Return the node that has the name and the address of a record, or None."""
+        node = self._nodes.get(record.name)
+        is_valid = len(record.addr) in IP_SIZES
+        return node if node is not None and is_valid and node.address == (format_ip(record.addr), record.port) else None
 
     def add(self, node: Node) -> None:
         """Insert a node at a random position of the probe order, so that new nodes are not all probed in a row."""

@@ -35,6 +35,7 @@ from typing import Final, TypeVar
 
 import msgspec
 
+from discovery.base.identifiers import fold
 from discovery.model.server_members import CLUSTER_TAG, RECONNECT_TIMEOUT_TAG
 from discovery.syntax.duration import Duration, InvalidDuration
 
@@ -238,6 +239,8 @@ class Serf:
         self._vivaldi = Vivaldi(rng)
         self._ack_payload: bytes | None = None
         self._members: dict[str, _MemberState] = {}
+        self._spellings: dict[str, list[_MemberState]] = {}
+        """Members by their case-folded name."""
         self._identities: dict[str, str] = {}
         """Map from each value of the identity tag (`SerfOptions.identity_tag`) to the name of the member that has this value."""
         self._clusters: dict[str, str] = {}
@@ -327,6 +330,10 @@ class Serf:
     def member(self, name: str) -> Member | None:
         member = self._members.get(name)
         return member.export() if member is not None else None
+
+    def find_members(self, name: str) -> list[Member]:
+        """Return the members that have this name, in any letter case."""
+        return [member.export() for member in self._spellings.get(fold(name), ())]
 
     def local_member(self) -> Member:
         return self._members[self._options.name].export()
@@ -484,6 +491,7 @@ class Serf:
         if member is None:
             member = _MemberState(node.name, node.address, {}, node.vsn, MemberStatus.ALIVE)
             self._members[node.name] = member
+            self._spellings.setdefault(fold(node.name), []).append(member)
             member.status = self._apply_recent_intent(member)
         else:
             member.status = MemberStatus.ALIVE
@@ -973,6 +981,9 @@ class Serf:
     def _erase(self, member: _MemberState) -> None:
         if self._members.get(member.name) is member:
             del self._members[member.name]
+            self._spellings[fold(member.name)].remove(member)
+            if not self._spellings[fold(member.name)]:
+                del self._spellings[fold(member.name)]
             self._forget_identity(member)
             self._clusters.pop(member.name, None)
             self._vivaldi.forget(member.name)

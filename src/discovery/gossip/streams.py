@@ -81,6 +81,11 @@ class PushPull(msgspec.Struct, frozen=True):
     nodes: list[NodeRecord]
     user_state: bytes
 
+    @property
+    def is_short(self) -> bool:
+        """Whether this request has only the sender's record, and possibly the receiver's. Others always have a user state."""
+        return not self.join and not self.user_state and 1 <= len(self.nodes) <= 2
+
 
 class UserMessage(msgspec.Struct, frozen=True):
     data: bytes

@@ -29,6 +29,8 @@ Further rules:
 - Failures often come in groups, so healthy nodes probe faster while a suspicion is recent. This is our addition to SWIM.
 - Periodic push/pulls contain only recent changes and a sample of the other nodes, so that their cost does not grow with the
   cluster. memberlist sends the full state.
+- A node that has only lost some members asks for them with a *short push/pull*, which has just the records of both sides. If
+  the receiver does not know the sender, they are in different pools, and need a join.
 - Every host that reaches the port of an unencrypted pool can send wrong messages about a live node. The receiver of a dead
   message therefore also sends it to the node itself, which refutes it within a round trip. Only if the node does not, a node at
   another address may take over its name.
@@ -55,6 +57,7 @@ from discovery.base.bounded_map import BoundedMap
 from .broadcasts import BroadcastQueue
 from .codec import COMPOUND_OVERHEAD, MalformedMessage, encode, unpack
 from .members import (
+    IP_SIZES,
     MAX_NAME_BYTES,
     VSN_SIZE,
     Address,
@@ -119,6 +122,8 @@ _MIN_PUSH_PULL_NODES: Final = 10
 """Minimum number of nodes whose state a periodic push/pull contains. If the cluster has fewer nodes, it contains them all."""
 _RECENT_PUSH_PULLS: Final = 2
 """Number of push/pull intervals for which a change counts as recent. All recent changes are part of every push/pull."""
+_SUSPICION_BASE_NODES: Final = 100
+"""Pool size above which a longer suspicion timeout counts as extra time, which liveness reports may use."""
 _MAX_RELAYED_PINGS: Final = 1024
 _MAX_DIRECT_PINGS: Final = 4096
 _RECENT_ACK_SECONDS: Final = 30.0
@@ -234,6 +239,8 @@ class OutboundStream:
         self.is_push_pull = False
         self.is_finished = False
         self.error: str | None = None
+        self.needs_join = False
+        """Whether the peer of a short push/pull does not know this node."""
         self.repeat_after: float | None = None
         """Seconds to wait before repeating this join if it has failed, or None if no retry is suggested."""
         self.parser = StreamParser(protection, limits)
@@ -285,6 +292,12 @@ class InboundStream:
         """
         if self._has_data and not self.is_finished:
             self._reject("stream was closed before the message was complete", now)
+        self.is_finished = True
+
+    def drop(self, now: float) -> None:
+        """Finish a stream without processing its data, because the peer no longer waits for the response."""
+        if not self.is_finished:
+            self._reject("stream was closed before this node could respond", now)
         self.is_finished = True
 
     def receive(self, data: bytes, now: float) -> bytes:
@@ -378,6 +391,8 @@ class Swim:
         self._direct_pings: BoundedMap[int, Callable[[], None]] = BoundedMap(_MAX_DIRECT_PINGS)
         self._acked_at = -math.inf
         self._heard_at = now
+        self._return_join: OutboundStream | None = None
+        """Latest join to the unknown sender of a short push/pull."""
         self._moving: set[str] = set()
         """Names of the nodes that are being pinged at their old and their new address, to find out whether they have moved."""
         self._address_pings: dict[int, bool] = {}
@@ -480,6 +495,25 @@ class Swim:
         """
         return self._open_push_pull(destination, self._encode_full_state(), partial(self._merge_response, True, skip_events))
 
+    def exchange_records(self, destination: Address) -> OutboundStream:
+        """Return a short push/pull stream. The caller runs it, and then joins if the stream has `needs_join`.
+
+        Consul and 0.6.0 respond as to a periodic push/pull.
+        """
+
+        def on_response(response: StreamMessage, now: float) -> None:
+            if isinstance(response, PushPull) and not any(self.members.find_same(each) is local for each in response.nodes):
+                stream.needs_join = True
+            else:
+                self._merge_response(False, False, response, now)
+
+        local = self.local_node
+        # The peer refutes its failure only if it learns of it.
+        failed = [node.to_record() for node in self.members if node.address == destination and node.state is NodeState.DEAD]
+        request = encode_push_pull(PushPull(False, [local.to_record(), *failed[:1]], b""))
+        stream = self._open_push_pull(destination, request, on_response)
+        return stream
+
     def reconnect(self, destination: Address, name: str = "") -> None:
         """Open a push/pull stream to a failed node.
 
@@ -546,6 +580,13 @@ class Swim:
     def is_cut_off(self, now: float) -> bool:
         """Return whether there are other members, but none has sent a packet or an ack over TCP for several probe intervals."""
         return len(self.members) > 1 and now - self._heard_at > _CUT_OFF_PROBE_INTERVALS * self._timing.probe_interval
+
+    def extra_suspicion_seconds(self) -> float:
+        """Return how much longer than in a pool of 100 nodes it takes at least to declare a suspect dead. Never negative."""
+        timeout = partial(suspicion_timeout, self._timing.suspicion_mult, probe_interval=self._timing.probe_interval)
+        if len(self.members) <= _SUSPICION_BASE_NODES:
+            return 0.0
+        return timeout(len(self.members)) - timeout(_SUSPICION_BASE_NODES)
 
     def ping(self, destination: Address, on_ack: Callable[[], None]) -> None:
         """Ping an address over UDP, even if it has no live member. Unlike a probe, this ping never causes a suspicion."""
@@ -1078,11 +1119,10 @@ class Swim:
                 # Consul and older releases would merge the usual response.
                 self._reject("push/pull", source, reason, now)
                 return self._protection.encode_stream(encode_error(reason))
+            if message.is_short:
+                return self._protection.encode_stream(self._respond_with_records(source, message, now))
             response = self._encode_full_state() if message.join else self._encode_recent_state(now)
-            try:
-                self._merge(message, now, join=message.join)
-            except StreamError as error:
-                self._reject("push/pull", source, str(error), now)
+            self._merge_request(source, message, now)
             return self._protection.encode_stream(response)
         if isinstance(message, Ping) and message.node in ("", self.local_node.name):
             return self._protection.encode_stream(encode(Ack(message.seq_no)))
@@ -1092,6 +1132,30 @@ class Swim:
             except MalformedMessage as error:
                 self._reject("stream", source, str(error), now)
         return b""
+
+    def _merge_request(self, source: Address, request: PushPull, now: float) -> None:
+        try:
+            self._merge(request, now, join=request.join)
+        except StreamError as error:
+            self._reject("push/pull", source, str(error), now)
+
+    def _respond_with_records(self, source: Address, request: PushPull, now: float) -> bytes:
+        """Return the response to a short push/pull.
+
+        If the sender is unknown, also join it: its own join fails if its pool is much larger than this one (`StreamLimits`).
+        That join makes all members of its pool known, so they need none of their own.
+        """
+        record = request.nodes[0]
+        sender = self.members.find_same(record)
+        if sender is not None:
+            self._merge_request(source, request, now)
+            return encode_push_pull(PushPull(False, [self.local_node.to_record(), sender.to_record()], b""))
+        if self._return_join is not None and not self._return_join.is_finished:
+            return encode_error("this node is still fetching the member list, try again")
+        if not self.is_leaving and len(record.addr) in IP_SIZES:
+            self._return_join = self.join((format_ip(record.addr), record.port))
+            self._streams.append(self._return_join)
+        return encode_push_pull(PushPull(False, [], b""))
 
     def _merge_response(self, join: bool, skip_events: bool, response: StreamMessage, now: float) -> None:
         if isinstance(response, ErrorResponse):

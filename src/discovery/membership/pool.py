@@ -11,6 +11,7 @@ import random
 import socket
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from functools import partial
 from ipaddress import ip_address
 from pathlib import Path
 from typing import Final
@@ -55,6 +56,9 @@ _REJOIN_INTERVAL_SECONDS: Final = 30.0
 _JOIN_DELAY_SECONDS: Final = 0.3
 """Time for which a join waits for one address before it also contacts the next one."""
 _MAX_RECONNECTS: Final = 16
+_RECONNECT_PAUSE_SECONDS: Final = 1.0
+_SMALL_POOL_MEMBERS: Final = 32
+"""Number of live members up to which a rejoin is a full join. They are too few to overload a server, and may be cut off."""
 _WARNINGS_INTERVAL_SECONDS: Final = 10.0
 _WARNINGS_PER_INTERVAL: Final = 20
 
@@ -296,12 +300,17 @@ class GossipPool:
 
     # --- Join ---
 
-    async def join(self, addresses: Sequence[str]) -> int:
+    async def join(self, addresses: Sequence[str], *, is_rejoin: bool = False) -> int:
         """Join the cluster at `host`, `host:port` or `[v6]:port`. Return the number of contacted nodes. Raises `JoinFailed`.
 
         The addresses are contacted in the given order. If they belong to different clusters, this node therefore joins the
         cluster that responds at the earliest address.
+
+        `is_rejoin` says that this node has only lost some members. In a large pool, it then exchanges the member list only with
+        nodes that do not know it.
         """
+        is_short = is_rejoin and self._require_core().alive_count() > _SMALL_POOL_MEMBERS
+        join_node = self._exchange_records if is_short else partial(self._join_node, self._require_core().join)
         joins: list[asyncio.Task[str]] = []
         async with asyncio.TaskGroup() as group:
             lookups = [group.create_task(self._try_resolve(address)) for address in addresses]
@@ -309,7 +318,7 @@ class GossipPool:
                 await asyncio.wait(lookups, timeout=_JOIN_DELAY_SECONDS)
             for lookup in sorted(lookups, key=lambda lookup: not lookup.done()):
                 for destination in (await lookup)[0]:
-                    joins.append(group.create_task(self._join_node(self._require_core().join, destination)))
+                    joins.append(group.create_task(join_node(destination)))
                     await asyncio.wait(joins[-1:], timeout=_JOIN_DELAY_SECONDS)
         errors = [join.result() for join in joins]
         contacted = errors.count("")
@@ -319,6 +328,14 @@ class GossipPool:
         for failure in failures:
             self._log.warning("cannot join a node", extra=fields(error=failure))
         return contacted
+
+    async def _exchange_records(self, destination: Address) -> str:
+        """Run a short push/pull with one node, and join it if necessary. Return the error, or an empty text."""
+        core = self._require_core()
+        stream = await self._run_stream(core.swim.exchange_records(destination), None)
+        if stream.needs_join:
+            return await self._join_node(core.join, destination)
+        return "" if stream.error is None else f"Failed to join {destination[0]}: {stream.error}"
 
     async def _join_node(self, open_stream: Callable[[Address], OutboundStream], destination: Address) -> str:
         """Exchange the state with one node. Return the error, or an empty text."""
@@ -380,8 +397,12 @@ class GossipPool:
         while True:
             missing = [member for member in former if core.member(member[0]) is None]
             for name, address in self._rng.sample(missing, min(len(missing), _MAX_RECONNECTS)):
-                core.reconnect(name, address)
-            self._process_output()
+                if core.member(name) is None:
+                    core.reconnect(name, address)
+                    self._process_output()
+                    if len(former) > _SMALL_POOL_MEMBERS:
+                        # Each reconnect exchanges the whole member list, and the first one usually finds all members.
+                        await asyncio.sleep(_RECONNECT_PAUSE_SECONDS)
             await asyncio.sleep(_REJOIN_INTERVAL_SECONDS)
             if core.alive_count() > 1:
                 return
@@ -406,6 +427,14 @@ class GossipPool:
 
     def member(self, name: str) -> Member | None:
         return self._require_core().member(name)
+
+    def find_members(self, name: str) -> list[Member]:
+        """Return the members that have this name, in any letter case."""
+        return self._require_core().find_members(name)
+
+    def extra_suspicion_seconds(self) -> float:
+        """Return the time by which the size of the pool delays a failure. See `Swim.extra_suspicion_seconds`."""
+        return self._core.swim.extra_suspicion_seconds() if self._core is not None else 0.0
 
     def is_suspect(self, name: str) -> bool:
         """Return whether a member has missed a probe, and has not refuted the suspicion yet."""

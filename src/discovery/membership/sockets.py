@@ -5,6 +5,7 @@ import errno
 import ipaddress
 import logging
 import os
+import select
 import socket
 from collections.abc import Callable, Iterator
 from typing import Final, cast
@@ -195,7 +196,13 @@ class InboundConnection(asyncio.Protocol):
         self._timeout_handle = asyncio.get_running_loop().call_later(self._timeout, transport.abort)
 
     def data_received(self, data: bytes) -> None:
-        if self._stream is None or self._is_working:
+        if self._stream is None or self._transport is None or self._is_working:
+            return
+        if _is_closed_by_peer(self._transport):
+            # A node that is behind would otherwise work only for peers that have given up, and that all try again.
+            self._stream.drop(runtime.monotonic())
+            self._transport.abort()
+            self._on_received()
             return
         self.received_bytes += len(data)
         if sum(connection.received_bytes for connection in self._connections) > _MAX_BUFFERED_BYTES:
@@ -242,6 +249,14 @@ class InboundConnection(asyncio.Protocol):
     def abort(self) -> None:
         if self._transport is not None:
             self._transport.abort()
+
+
+def _is_closed_by_peer(transport: asyncio.Transport) -> bool:
+    """Return whether the peer has closed the connection, even if the socket still has unread data."""
+    poll = select.poll()
+    # Only Linux has this event. Errors and resets are reported in any case.
+    poll.register(transport.get_extra_info("socket").fileno(), getattr(select, "POLLRDHUP", select.POLLHUP))
+    return bool(poll.poll(0))
 
 
 class _OutboundConnection(asyncio.Protocol):

@@ -236,10 +236,10 @@ class GossipPools:
     async def _stay_joined(
         self, cluster: str, pool: GossipPool, goal: Goal, addresses: Sequence[str], interval: float, max_attempts: int
     ) -> None:
-        async def join(entries: Sequence[str]) -> int:
+        async def join(entries: Sequence[str], is_rejoin: bool) -> int:
             addresses = await resolve_cloud_entries(entries, self.cloud_providers, cluster)
             try:
-                return await pool.join(addresses)
+                return await pool.join(addresses, is_rejoin=is_rejoin)
             finally:
                 if pool is self.lan:
                     self._first_join_ended.set()
@@ -280,7 +280,7 @@ class GossipPools:
                 self._confirm_keys(member, self._options.node_name)
                 self._mode.on_member_changed(member)
                 self._flood_join_wan(member)
-                self._remove_clients_from_wan()
+                self._remove_client_from_wan(member.name)
                 if parse_server(member) is not None:
                     self._lan_goal.changed.set()
                     self._sync_if_server_returns(event, member.name)
@@ -336,14 +336,15 @@ class GossipPools:
                 error=error.text,
             )
 
-    def _remove_clients_from_wan(self) -> None:
+    def _remove_client_from_wan(self, name: str) -> None:
         """Mark a failed server in the WAN pool as left if it has returned to the LAN pool as a client agent."""
-        suffix = f".{self._options.datacenter}"
-        failed = {each.name for each in self.wan_members() if each.status == FAILED and each.name.endswith(suffix)}
-        for member in self.members() if failed else ():
-            if member.name + suffix in failed and member.status == ALIVE and parse_server(member) is None:
-                # The pool may be in the middle of reporting its events.
-                self._tasks.spawn(self._force_leave_wan(member.name + suffix))
+        if self.wan is None or self.wan not in self._started:
+            return
+        server = self.wan.member(f"{name}.{self._options.datacenter}")
+        member = self.lan.member(name) if server is not None and server.status == FAILED else None
+        if server is not None and member is not None and member.status == ALIVE and parse_server(member) is None:
+            # The pool may be in the middle of reporting its events.
+            self._tasks.spawn(self._force_leave_wan(server.name))
 
     async def _force_leave_wan(self, name: str) -> None:
         if self.wan is not None and any(each.name == name and each.status == FAILED for each in self.wan_members()):
@@ -358,7 +359,7 @@ class GossipPools:
                 self._confirm_keys(member, f"{self._options.node_name}.{self._options.datacenter}")
                 self._mode.on_wan_changed()
                 self._wan_goal.changed.set()
-                self._remove_clients_from_wan()
+                self._remove_client_from_wan(member.name.removesuffix(f".{self._options.datacenter}"))
             case MemberMoved():
                 _log_move(event, "WAN")
             case MemberUpdated() | MemberReaped():
@@ -375,6 +376,10 @@ class GossipPools:
     def members(self) -> Sequence[Member]:
         """Return the members of the LAN pool, including this agent. Empty before the pool has started."""
         return self.lan.members() if self.lan in self._started else ()
+
+    def find_members(self, name: str) -> Sequence[Member]:
+        """Return the members of the LAN pool that have this name, in any letter case."""
+        return self.lan.find_members(name) if self.lan in self._started else ()
 
     def wan_members(self) -> Sequence[Member]:
         """Return the members of the WAN pool. Empty before the pool has started, and on clients."""

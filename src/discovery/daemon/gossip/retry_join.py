@@ -18,8 +18,11 @@ from discovery.telemetry import fields
 
 _log = logging.getLogger(__name__)
 
-Join = Callable[[Sequence[str]], Awaitable[int]]
-"""Function that joins addresses and returns how many were contacted. Raises `DiscoveryError` if none was."""
+Join = Callable[[Sequence[str], bool], Awaitable[int]]
+"""Function that joins addresses and returns how many were contacted. Raises `DiscoveryError` if none was.
+
+Its second argument is true if the agent has been in the cluster, and has only lost its servers.
+"""
 
 FindAddresses = Callable[[Mapping[str, str]], Awaitable[list[str]]]
 """Function that returns the addresses for the parameters of a cloud entry. Raises `DiscoveryError`."""
@@ -59,15 +62,15 @@ async def stay_joined(
     limit applies only until the goal is reached for the first time, so that an outage of the servers does not stop the client
     agents.
     """
+    await _join_until_reached(join, addresses, goal, cluster, interval, max_attempts, jitter, is_rejoin=False)
     while True:
-        await _join_until_reached(join, addresses, goal, cluster, interval, max_attempts, jitter)
-        max_attempts = 0
         while not goal.missing():
             goal.changed.clear()
             await goal.changed.wait()
         _log.warning("servers are missing, joining again", extra=fields(cluster=cluster, reason=goal.missing()))
         # All clients notice the loss at the same time.
         await asyncio.sleep(min(interval, _FIRST_PAUSE_SECONDS) * jitter())
+        await _join_until_reached(join, addresses, goal, cluster, interval, 0, jitter, is_rejoin=True)
 
 
 async def _join_until_reached(
@@ -78,19 +81,22 @@ async def _join_until_reached(
     interval: float,
     max_attempts: int,
     jitter: Callable[[], float],
+    *,
+    is_rejoin: bool,
 ) -> None:
-    """Repeat the join until the goal is reached and one of `addresses` has responded.
+    """Repeat the join until the goal is reached.
 
-    The goal alone is not enough, because the agent may have found the servers of a different cluster than the configured one.
+    At the start, one of `addresses` must also respond, because the agent may have found the servers of a different cluster than
+    the configured one.
     """
     failures = 0
     failed_seconds = 0.0
     has_contacted = False
     # The first pauses are short, so that agents that start together do not wait for a whole interval.
     backoff = Backoff(first_seconds=_FIRST_PAUSE_SECONDS, max_seconds=interval)
-    while True:
+    while goal.missing() or not (has_contacted or is_rejoin):
         try:
-            contacted = await join(addresses)
+            contacted = await join(addresses, is_rejoin)
             if goal.missing() and goal.is_alone():
                 raise RequestFailed(f"no other agent responded, {goal.missing()}")
         except DiscoveryError as error:
@@ -111,11 +117,9 @@ async def _join_until_reached(
                 if reason := goal.missing():
                     _log.info("servers are missing, joining continues", extra=fields(cluster=cluster, reason=reason))
             has_contacted = True
-        if goal.missing() or not has_contacted:
+        if goal.missing() or not (has_contacted or is_rejoin):
             await asyncio.sleep(backoff.advance() * jitter())
         if not goal.missing():
-            if has_contacted:
-                return
             max_attempts = 0
 
 

@@ -14,11 +14,13 @@ class Pool:
 
     def __init__(self, *outcomes: str) -> None:
         self.outcomes = list(outcomes)
+        self.rejoins = 0
         self.found: set[str] = set()
         self.attempts: list[Sequence[str]] = []
         self.goal = Goal(lambda: "" if "server" in self.found else "no server", lambda: self.found <= {"itself"}, asyncio.Event())
 
-    async def join(self, addresses: Sequence[str]) -> int:
+    async def join(self, addresses: Sequence[str], is_rejoin: bool) -> int:
+        self.rejoins += is_rejoin
         self.attempts.append(addresses)
         outcome = self.outcomes.pop(0) if len(self.outcomes) > 1 else self.outcomes[0]
         if outcome == "refused":
@@ -72,6 +74,21 @@ async def test_retry_join_begins_again_without_limit_when_server_is_lost() -> No
     pool.goal.changed.set()
     await settle()
     assert (len(pool.attempts), pool.found) == (7, {"server"})
+    assert pool.rejoins == 6
+    assert task.cancel()
+
+
+async def test_retry_join_stops_when_gossip_finds_the_lost_server() -> None:
+    pool = Pool("server", "refused")
+    task = pool.start()
+    await settle()
+    pool.found.clear()
+    pool.goal.changed.set()
+    await settle()
+    pool.found.add("server")
+    attempts = len(pool.attempts)
+    await settle()
+    assert len(pool.attempts) == attempts > 1
     assert task.cancel()
 
 
