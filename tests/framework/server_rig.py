@@ -69,6 +69,7 @@ class FakePool:
     def gossip(self) -> Gossip:
         return Gossip(
             members=lambda: list(self.members.values()),
+            find_members=lambda name: [each for each in self.members.values() if each.name.lower() == name.lower()],
             fire=lambda name, payload: self.fired.append((name, payload)),
         )
 

@@ -13,6 +13,10 @@ A client that hears from no member at all also reports to all servers, because i
 2. The leader's gossip declares the clients failed. Their nodes stay healthy, because the leader has their reports.
 3. A client's machine dies. Its last report expires, and the leader marks the node as failed.
 
+Above 100 members, gossip needs longer to declare a failure. Clients use this extra time: they wait for a random part of it before
+the first report and after a failed one, and the server tells them how long to pause after an accepted one. A server that is only
+slow has often refuted the suspicion by then.
+
 The leader cannot probe the clients instead, because they have no RPC port, and waiting for a probe would delay real failures.
 """
 
@@ -38,6 +42,7 @@ _TIMEOUT_SECONDS: Final = 2.0
 _JOIN_SECONDS: Final = 3.0
 """Time after which a starting agent that knows no server assumes a cut."""
 _PEERS_INTERVAL_SECONDS: Final = 10.0
+_PEERS_DELAY_FACTOR: Final = 10
 _LINGER_SECONDS: Final = 30.0
 """Time for which reports continue after they were last needed. A server that has lost gossip in only one direction flaps."""
 _SMALL_POOL_MEMBERS: Final = 32
@@ -53,6 +58,7 @@ class ContactHooks(NamedTuple):
     lacks_udp: Callable[[str], bool] = lambda _: False
     may_be_alive: Callable[[str], bool] = lambda _: False
     count_members: Callable[[], int] = lambda: 0
+    extra_suspicion_seconds: Callable[[], float] = lambda: 0.0
     has_gossip: Callable[[], bool] = lambda: True
     create_report: Callable[[str], LivenessReport | None] = lambda _: None
     request_sync: Callable[[], None] = lambda: None
@@ -65,6 +71,8 @@ class _Contact:
     is_accepted: bool = False
     """Whether the server has accepted the latest report. Consul never does."""
     report_until: float = -math.inf
+    report_at: float | None = None
+    """Earliest time of the next report, or None while the server needs none."""
     ping: asyncio.Task[None] | None = None
 
 
@@ -83,7 +91,7 @@ class ServerContact:
         self._on_changed = on_changed
         self._set_cut_off = set_cut_off
         self._contacts: dict[str, _Contact] = {}
-        self._ask_peers_at = 0.0
+        self._ask_peers_at: float | None = None
         self._expects_servers_at = math.inf
         self.tasks = BackgroundTasks()
 
@@ -114,18 +122,40 @@ class ServerContact:
             self._send_reports()
             self._update_cut_off()
             # A single replaced server cannot turn a lost minority into a majority.
-            if len(self._list_failed()) > 1 and runtime.monotonic() >= self._ask_peers_at:
-                self._ask_peers_at = runtime.monotonic() + _PEERS_INTERVAL_SECONDS
-                self.tasks.spawn(self._forget_replaced())
+            if len(self._list_failed()) > 1 and not all(self._is_lost(each.server) for each in self._contacts.values()):
+                self._ask_peers_if_due()
+            else:
+                self._ask_peers_at = None
+
+    def _choose_delay(self) -> float:
+        """Return a random part of the extra time that gossip needs in a large pool, in seconds."""
+        seconds = self._hooks.extra_suspicion_seconds()
+        return seconds and runtime.current().rng.uniform(seconds / 3, seconds)
+
+    def _ask_peers_if_due(self) -> None:
+        # After a restart of all servers, the others usually return within the delay.
+        now = runtime.monotonic()
+        if self._ask_peers_at is None:
+            self._ask_peers_at = now + _PEERS_DELAY_FACTOR * self._choose_delay()
+        if now >= self._ask_peers_at:
+            self._ask_peers_at = now + _PEERS_INTERVAL_SECONDS + _PEERS_DELAY_FACTOR * self._choose_delay()
+            self.tasks.spawn(self._forget_replaced())
 
     def _send_reports(self) -> None:
         answering = sum(each.is_accepted and self._is_doubted(each.server) for each in self._contacts.values())
         is_small = self._hooks.count_members() <= _SMALL_POOL_MEMBERS
-        reports_to_all = answering >= (1 if is_small else 2) or not self._hooks.has_gossip()
+        is_widespread = answering >= (1 if is_small else 2)
+        reports_to_all = is_widespread or not self._hooks.has_gossip()
+        now = runtime.monotonic()
         for contact in self._contacts.values():
-            if not (reports_to_all or self._is_doubted(contact.server) or runtime.monotonic() < contact.report_until):
+            if not (reports_to_all or self._is_doubted(contact.server) or now < contact.report_until):
                 contact.is_accepted = False
-            elif contact.ping is None or contact.ping.done():
+                contact.report_at = None
+                continue
+            if contact.report_at is None:
+                # The reports that revealed a widespread fault have used up the extra time.
+                contact.report_at = now if is_widespread else now + self._choose_delay()
+            if now >= contact.report_at and (contact.ping is None or contact.ping.done()):
                 contact.ping = self.tasks.spawn(self._report(contact))
 
     def _list_failed(self) -> list[ServerMember]:
@@ -169,11 +199,14 @@ class ServerContact:
     async def _report(self, contact: _Contact) -> None:
         server = contact.server
         request = PingRequest(report=self._hooks.create_report(server.id))
+        sent_at = runtime.monotonic()
         try:
             reply = await self._pool.call(server.rpc_address, STATUS_PING, request, _TIMEOUT_SECONDS + self._pool.connect_seconds)
         except (RpcError, NoReply) as error:
             _log.debug("liveness report failed, will retry", extra=fields(server=server.name, error=error))
             reply = PingReply()
+        if contact.report_at is not None:
+            contact.report_at = sent_at + reply.pause_seconds if reply.is_accepted else runtime.monotonic() + self._choose_delay()
         # A single report may follow a wrong suspicion. More of them would hide from the servers that its source is isolated.
         if reply.needs_reports or (reply.is_accepted and contact.is_accepted and self._is_lost(server)):
             contact.report_until = runtime.monotonic() + _LINGER_SECONDS

@@ -419,6 +419,7 @@ class Agent:
                 lacks_udp=self.gossip.lan.lacks_udp,
                 may_be_alive=self.gossip.lan.may_be_alive,
                 count_members=self.gossip.lan.count_members,
+                extra_suspicion_seconds=self.gossip.lan.extra_suspicion_seconds,
                 has_gossip=lambda: not self.gossip.lan.is_cut_off(),
                 create_report=self._create_liveness_report,
                 request_sync=lambda: self.syncer.request_full_sync(),

@@ -68,6 +68,7 @@ class ServerMode:
             agent_options=options,
             gossip=Gossip(
                 members=gossip.members,
+                find_members=gossip.find_members,
                 fire=gossip.fire_event,
                 announce_restore=gossip.announce_restore,
                 keyring=gossip.execute_keyring_request,
@@ -77,6 +78,7 @@ class ServerMode:
                 has_leave_intent=lambda name: gossip.lan.has_leave_intent(name),
                 report_past_failure=lambda name: gossip.lan.report_past_failure(name),
                 is_suspect=lambda name: gossip.lan.is_suspect(name),
+                extra_suspicion_seconds=lambda: gossip.lan.extra_suspicion_seconds(),
                 is_healthy=lambda: gossip.lan.is_healthy(),
                 has_udp=lambda: gossip.lan.has_udp(),
                 ping=lambda host, port, on_ack: gossip.lan.ping(host, port, on_ack),

@@ -81,6 +81,8 @@ class Gossip(msgspec.Struct, frozen=True):
 
     members: Callable[[], Iterable[Member]]
     """Returns the members of the LAN pool."""
+    find_members: Callable[[str], Iterable[Member]]
+    """Returns the members of the LAN pool that have a name, in any letter case."""
     fire: Callable[[str, bytes], None]
     """Broadcasts a user event, given its name and payload."""
     keyring: Callable[[KeyringRequest], Awaitable[list[KeyringResponse]]] = _no_keyrings
@@ -97,6 +99,8 @@ class Gossip(msgspec.Struct, frozen=True):
     """Tells a live member of the LAN pool that it had been declared failed, so that its agent syncs."""
     is_suspect: Callable[[str], bool] = lambda name: False
     """Returns whether a member of the LAN pool has missed a probe, and has not refuted the suspicion yet."""
+    extra_suspicion_seconds: Callable[[], float] = lambda: 0.0
+    """Returns how much longer than a pool of 100 members the LAN pool needs to declare a failure."""
     is_healthy: Callable[[], bool] = lambda: True
     """Returns whether this server's probes in the LAN pool show no sign of trouble."""
     has_udp: Callable[[], bool] = lambda: False

@@ -367,7 +367,13 @@ class Server:
             keeps_server=self._keeps_server,
             is_needed=lambda server_id: bool(self.autopilot.other_groups.explain_need(server_id)),
             gossip=GossipCalls(
-                gossip.has_leave_intent, gossip.report_past_failure, gossip.is_suspect, gossip.has_udp, gossip.ping
+                gossip.find_members,
+                gossip.has_leave_intent,
+                gossip.report_past_failure,
+                gossip.is_suspect,
+                gossip.extra_suspicion_seconds,
+                gossip.has_udp,
+                gossip.ping,
             ),
             reconnect_timeout=self._options.reconnect_timeout,
             awaits_members=lambda: self.autopilot.hooks.awaits_members(),
@@ -739,7 +745,8 @@ class Server:
         if server is not None and server.status == FAILED and not self.raft_node.has_contact(server.id):
             # Calls to this server fail now, and not only at their timeout.
             self._pool.disconnect(server.rpc_address)
-        self._start_bootstrap()
+        if parse_server(member) is not None:
+            self._start_bootstrap()
         if self.replica.leader_ready:
             self.duties.member_changed(member)
 

@@ -1,6 +1,7 @@
 """Which servers get a client's liveness reports."""
 
 import asyncio
+from collections import Counter
 from collections.abc import Collection
 from typing import Any, cast
 
@@ -9,7 +10,7 @@ import pytest
 from discovery.base.identifiers import ServerId
 from discovery.client.server_contact import ContactHooks, ServerContact
 from discovery.model.rpc.requests import PingReply
-from discovery.model.server_members import ALIVE, ServerMember
+from discovery.model.server_members import ALIVE, FAILED, ServerMember
 from discovery.transport.rpc.client import NoReply, RpcPool
 from tests.unit.local.helpers import simulate
 
@@ -63,6 +64,72 @@ def test_all_servers_get_reports_once_enough_lost_ones_answer(members: int, susp
         pool.called.clear()
         await asyncio.sleep(3)
         assert pool.called == set()
+        await contact.tasks.cancel_all()
+
+    simulate(scenario())
+
+
+EXTRA_SECONDS = 6.8
+"""Extra suspicion time in a pool of 5,000 members."""
+
+
+@pytest.mark.parametrize(
+    ("suspect_seconds", "reply", "fewest", "most"),
+    [
+        (2, PingReply(is_accepted=True, pause_seconds=EXTRA_SECONDS / 2), 0, 0),
+        (30, PingReply(is_accepted=True, pause_seconds=EXTRA_SECONDS / 2), 6, 16),
+        (30, None, 3, 10),
+        # A 0.6.0 server asks for no pause, and keeps a report for only three seconds.
+        (30, PingReply(is_accepted=True), 50, 60),
+    ],
+)
+def test_reports_are_late_and_rare_in_a_large_pool(suspect_seconds: int, reply: PingReply | None, fewest: int, most: int) -> None:
+    times: list[float] = []
+
+    class SlowPool(Pool):
+        async def call(self, address: str, *_: Any) -> PingReply:
+            times.append(asyncio.get_running_loop().time())
+            if reply is None:
+                raise NoReply(address, sent=True, reason="timed out")
+            return reply
+
+    async def scenario() -> None:
+        suspects, started = {"a"}, asyncio.get_running_loop().time()
+        contact = start_in_large_pool(SlowPool(""), suspects, failed="")
+        await asyncio.sleep(suspect_seconds)
+        suspects.clear()
+        await asyncio.sleep(90)
+        await contact.tasks.cancel_all()
+        assert fewest <= len(times) <= most
+        assert all(first - started <= EXTRA_SECONDS + 2 for first in times[:1])
+
+    simulate(scenario())
+
+
+def start_in_large_pool(pool: Pool, suspects: set[str], failed: str) -> ServerContact:
+    hooks = ContactHooks(suspects.__contains__, count_members=lambda: 5000, extra_suspicion_seconds=lambda: EXTRA_SECONDS)
+    contact = ServerContact(cast(RpcPool, pool), hooks, lambda _: None, lambda _: None)
+    for name in "abc":
+        status = FAILED if name in failed else ALIVE
+        contact.update(ServerMember(name, ServerId(name), "dc1", name, 8300, 5, False, True, build="", status=status))
+    contact.tasks.spawn(contact.run())
+    return contact
+
+
+def test_first_server_that_returns_to_a_large_pool_is_rarely_asked_for_its_peers() -> None:
+    calls: Counter[str] = Counter()
+
+    class CountingPool(Pool):
+        async def call(self, address: str, *_: Any) -> PingReply:
+            calls[address] += 1
+            raise NoReply(address, sent=True, reason="timed out")
+
+    async def scenario() -> None:
+        contact = start_in_large_pool(CountingPool(""), set(), failed="bc")
+        await asyncio.sleep(20)
+        assert calls["a:8300"] == 0
+        await asyncio.sleep(60)
+        assert 1 <= calls["a:8300"] <= 2
         await contact.tasks.cancel_all()
 
     simulate(scenario())

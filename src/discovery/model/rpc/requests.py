@@ -126,6 +126,8 @@ class PingReply(Record, frozen=True, kw_only=True):
     """Whether the server's gossip has lost the agent."""
     needs_sync: bool = False
     """Whether the node was marked as failed, and the agent has not synced since."""
+    pause_seconds: float = 0.0
+    """Time that the agent may add to the usual second between two reports."""
 
 
 class TxnError(Record, frozen=True):

@@ -3,11 +3,11 @@
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Final
 
-from discovery.base.errors import NoLeader, OutcomeUnknown
+from discovery.base.errors import DiscoveryError, NoLeader, OutcomeUnknown
 from discovery.model import commands as c
 from discovery.model.records import Session
 from discovery.model.rpc import requests as r
@@ -15,7 +15,7 @@ from discovery.model.server_members import Member
 from discovery.replication.replica import Replica
 from discovery.state.growth import Mark
 from discovery.state.store import StateStore
-from discovery.tasks import BackgroundTasks, keep_running, runtime
+from discovery.tasks import BackgroundTasks, Pauses, keep_running, runtime
 from discovery.telemetry import Metrics
 
 from . import propose
@@ -141,7 +141,7 @@ class LeaderDuties(LeaderTasks):
         super().__init__(replica=replica, metrics=metrics, log=log)
         self._reconciler = reconciler
         self.liveness = reconciler.liveness
-        self.sessions = SessionTimers(replica.reader, self._destroy_session, log)
+        self.sessions = SessionTimers(replica.reader, self._destroy_sessions, log)
         metrics.session_ttl_active.read = lambda: float(self.sessions.active)
         self._duties += [
             cluster_id.run,
@@ -156,6 +156,7 @@ class LeaderDuties(LeaderTasks):
     def stop(self) -> None:
         super().stop()
         self._reconciler.queue.clear()
+        self._reconciler.batch.clear()
         self._reconciler.is_catalog_restored = False
         self.sessions.stop()
 
@@ -191,11 +192,16 @@ class LeaderDuties(LeaderTasks):
     async def _watch_sessions(self) -> None:
         """Start the session timers, and update them whenever sessions change."""
         while True:
-            await self._reader.read(self.sessions.update)
+            pauses = Pauses()
+            while await self._reader.read(self.sessions.update):
+                await pauses.pause_if_due()
             await self._reader.wait_for_change([("sessions",)])
             await asyncio.sleep(SESSION_PAUSE)
 
-    async def _destroy_session(self, session_id: str) -> None:
+    async def _destroy_sessions(self, ids: Sequence[str]) -> None:
         started = runtime.monotonic()
-        await propose(self._replica, c.SessionChange(r.SessionRequest(op="destroy", session=Session(id=session_id))))
-        self._metrics.session_ttl_invalidate.observe(runtime.monotonic() - started)
+        commands = [c.SessionChange(r.SessionRequest(op="destroy", session=Session(id=each))) for each in ids]
+        for result in await self._replica.propose_group(commands):
+            if isinstance(result, DiscoveryError):
+                raise result
+            self._metrics.session_ttl_invalidate.observe(runtime.monotonic() - started)

@@ -30,16 +30,19 @@ from discovery.telemetry.rate_limited_log import RateLimitedLog
 _limited_log = RateLimitedLog(logging.getLogger(__name__))
 
 _VALID_SECONDS: Final = 3.0
-"""Lifetime of a report. Gossip needs longer to declare a failure, so a dead machine's last report delays nothing."""
+"""Lifetime of a report. Gossip needs longer to declare a failure, so a dead machine's last report delays nothing.
+
+In a large pool, the lifetime grows by as much as gossip's suspicion timeout, so that clients can report less often.
+"""
 _MIN_CLIENTS: Final = 3
 _CLIENTS_PER_REPORTER: Final = 10
 
 
 class _Reporter(NamedTuple):
-    """Latest report of a node, with the running times of that report and of the first one in its uninterrupted series."""
+    """Latest report of a node, with the running times of its expiry and of the first report in its uninterrupted series."""
 
     report: LivenessReport
-    last_at: float
+    expires_at: float
     first_at: float
 
 
@@ -52,7 +55,14 @@ def find_failure_index(store: StateStore, node: str) -> int:
 class LivenessReports:
     """Latest report of each node. On the leader, `on_return` is called with the name of a failed node that reports."""
 
-    def __init__(self, replica: Replica, on_return: Callable[[str], None], is_suspect: Callable[[str], bool]) -> None:
+    def __init__(
+        self,
+        replica: Replica,
+        on_return: Callable[[str], None],
+        is_suspect: Callable[[str], bool],
+        extra_suspicion_seconds: Callable[[], float],
+    ) -> None:
+        self._extra_suspicion_seconds = extra_suspicion_seconds
         self._replica = replica
         self._on_return = on_return
         self._is_suspect = is_suspect
@@ -91,8 +101,8 @@ class LivenessReports:
         return clients >= _MIN_CLIENTS - has_failed and (reporters <= 1 or reporters * _CLIENTS_PER_REPORTER < clients)
 
     def _drop_expired(self) -> None:
-        expired_at = running_time.now() - _VALID_SECONDS
-        while self._reporters and next(iter(self._reporters.values())).last_at <= expired_at:
+        now = running_time.now()
+        while self._reporters and next(iter(self._reporters.values())).expires_at <= now:
             name, _ = self._reporters.popitem(last=False)
             self._lasting.discard(name)
             if name in self._alive_clients:
@@ -112,13 +122,17 @@ class LivenessReports:
         self._drop_expired()
         now = running_time.now()
         first_at = self._reporters.pop(node.node).first_at if node.node in self._reporters else now
-        self._reporters[node.node] = _Reporter(report, now, first_at)
+        extra_seconds = self._extra_suspicion_seconds()
+        self._reporters[node.node] = _Reporter(report, now + _VALID_SECONDS + extra_seconds, first_at)
         self._quiet_clients.discard(node.node)
-        if now - first_at >= _VALID_SECONDS:
+        if now - first_at >= _VALID_SECONDS + extra_seconds:
             self._lasting.add(node.node)
         failed_at = 0 if self._is_isolated(has_failed=True) else find_failure_index(store, node.node)
         if failed_at and self._replica.leader_ready:
             self._on_return(node.node)
         return PingReply(
-            is_accepted=True, needs_reports=node.node not in self._alive_clients, needs_sync=failed_at not in (0, report.synced)
+            is_accepted=True,
+            needs_reports=node.node not in self._alive_clients,
+            needs_sync=failed_at not in (0, report.synced),
+            pause_seconds=extra_seconds / 2,
         )

@@ -58,6 +58,10 @@ class MemberQueue:
             self._reaped.setdefault(member.name, member)
         self._set_due(member.name, seconds)
 
+    def is_gone(self, name: str) -> bool:
+        """Return whether a member is queued, and was not alive at that time."""
+        return name in self._gone
+
     def recheck(self, name: str) -> None:
         """Queue a node, which need not be a member, for the next whole second. Thousands of nodes can then share one pass."""
         if name not in self._due:

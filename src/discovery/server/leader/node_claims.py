@@ -37,11 +37,14 @@ from discovery.state.store import StateStore
 class NodeClaims:
     """Decides whether a gossip member may change the catalog nodes that have its name or ID.
 
+    `find_members` returns the members with a name, in any letter case.
     `find_replying` returns the address at which a server replies in Raft, or None.
     """
 
-    def __init__(self, members: Callable[[], Iterable[Member]], find_replying: Callable[[ServerId], Address | None]) -> None:
-        self._members = members
+    def __init__(
+        self, find_members: Callable[[str], Iterable[Member]], find_replying: Callable[[ServerId], Address | None]
+    ) -> None:
+        self._find_members = find_members
         self._find_replying = find_replying
 
     def find_refused(self, store: StateStore, member: Member) -> Node | None:
@@ -67,7 +70,7 @@ class NodeClaims:
             return False
         if node.node == member.name:
             return True
-        owner = next((each for each in self._members() if each.name == node.node and each.status == ALIVE), None)
+        owner = next((each for each in self._find_members(node.node) if each.name == node.node and each.status == ALIVE), None)
         # After a quick restart under a new name, gossip lists the old name as alive for a few more seconds.
         return owner is None or (not is_registered and _locate(owner) == _locate(member))
 

@@ -30,11 +30,11 @@ Source: Consul's documented behaviour.
 import asyncio
 import logging
 import math
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from datetime import datetime
 from typing import Final, NamedTuple
 
-from discovery.base.errors import DiscoveryError, NoLeader, OutcomeUnknown
+from discovery.base.errors import DiscoveryError
 from discovery.base.identifiers import Address, ServerId, fold
 from discovery.model import commands as c
 from discovery.model.acl import AclPolicy
@@ -71,7 +71,6 @@ from discovery.replication.known_servers import KnownServers
 from discovery.replication.replica import Replica
 from discovery.replication.timestamps import current_time
 from discovery.state.containers.tables import Steps
-from discovery.state.growth import Mark
 from discovery.state.session import check_ids
 from discovery.state.store import StateStore
 from discovery.tasks import Pauses, running_time, runtime
@@ -81,10 +80,10 @@ from discovery.validation.session_ttl import read_session_ttl
 
 from . import propose
 from .liveness import LivenessReports, find_failure_index
+from .member_batch import Change, MemberBatch
 from .member_queue import DRAIN_TIME, MemberQueue
 from .node_claims import NodeClaims
 
-_BATCH_SIZE: Final = 50
 _MAX_SYNC_WAIT: Final = 30.0
 """Maximum seconds for which a member that returns from a failure stays critical while its agent has not reported a sync."""
 _UNPROMPTED_SYNC_WAIT: Final = 3.0
@@ -109,9 +108,11 @@ _DEAD_OUTPUT: Final = "Agent not live or unreachable"
 class GossipCalls(NamedTuple):
     """Functions of the LAN pool. `Gossip` describes them."""
 
+    find_members: Callable[[str], Iterable[Member]]
     has_leave_intent: Callable[[str], bool]
     report_past_failure: Callable[[str], None]
     is_suspect: Callable[[str], bool]
+    extra_suspicion_seconds: Callable[[], float]
     has_udp: Callable[[], bool]
     ping: Callable[[str, int | None, Callable[[], None]], None]
 
@@ -167,7 +168,8 @@ class Reconciler:
         """Time at which each node that gossip does not list is deregistered, in seconds since the epoch, by name."""
         self.queue = MemberQueue()
         """Members that have changed since the last pass."""
-        self.liveness = LivenessReports(replica, self.queue.recheck, gossip.is_suspect)
+        self.liveness = LivenessReports(replica, self.queue.recheck, gossip.is_suspect, gossip.extra_suspicion_seconds)
+        self.batch = MemberBatch(replica, gossip.find_members, self.queue.recheck, log)
         self._replying_since: dict[str, tuple[int, float]] = {}
         """Like `_returned`, for failed servers that have returned only in Raft."""
         self._has_contact = has_contact
@@ -185,7 +187,7 @@ class Reconciler:
         self._log = log
         self._ignored_reports: dict[str, str] = {}
         """Last logged gossip report about each server that was ignored because the server still replies in Raft, by server id."""
-        self._claims = NodeClaims(members, self._find_replying)
+        self._claims = NodeClaims(gossip.find_members, self._find_replying)
         self._differences: dict[str, tuple[tuple[str, str], float]] = {}
         """Live members whose ID or address differs from their node in the catalog, by name.
 
@@ -215,15 +217,12 @@ class Reconciler:
         Also mark the nodes that gossip does not list as failed, and deregister them when their time is up.
         """
         started = runtime.monotonic()
+        current = self._find_current([member.name for member in self._members()])
+        await self.reconcile_members(member for member in current if member.status == ALIVE)
         members = list(self._members())
-        for number, member in enumerate(members):
-            if member.status == ALIVE:
-                await self.reconcile_member(member)
-            else:
+        for member in members:
+            if member.status != ALIVE:
                 self.queue.add(member)
-            if number % _BATCH_SIZE == 0:
-                # Most members need no change, so that nothing above has yielded to the event loop.
-                await asyncio.sleep(0)
         names = {fold(member.name) for member in members}
         pauses = Pauses()
         nodes = await self._reader.read_in_steps(_list_nodes)
@@ -234,8 +233,7 @@ class Reconciler:
         self._unknown = {}
         for node in [node for node in nodes if not join_seconds and fold(node.node) not in names and node.id not in server_ids]:
             await pauses.pause_if_due()
-            if await self._reader.read(_find_agent_node, node.node) is not None:
-                await self._log_refusal(node.node, self._reconcile_unknown_node(node, deadlines.get(node.node)))
+            await self._decide(node.node, self._reconcile_unknown_node(node.node, deadlines.get(node.node)))
         self.is_catalog_restored &= bool(join_seconds)
         servers = {server.name for server in self._servers.list_all()}
         accepted = (each for each in members if each.status != ALIVE or each.name in servers or parse_server(each) is None)
@@ -246,19 +244,23 @@ class Reconciler:
             if (fold(node.node) in names or node.id in server_ids)
             and owners.isdisjoint((node.node, each) for each in ("", node.id.lower()))
         ]
-        wait_seconds = await self._fail_absent_nodes(absent)
+        wait_seconds = await self._fail_absent_nodes(absent, {member.name: member for member in members})
+        await self.batch.commit()
         self._metrics.leader_reconcile.observe(runtime.monotonic() - started)
         return min(wait_seconds, join_seconds or math.inf)
 
-    async def _reconcile_unknown_node(self, node: Node, known_deadline: float | None) -> None:
+    async def _reconcile_unknown_node(self, name: str, known_deadline: float | None) -> Change | None:
         """Mark a node that gossip does not list as failed, or deregister it if its time is up.
 
         A node stays while it has a session with a TTL, because its applications may still run and rely on that session.
         `known_deadline` is the node's entry of `_unknown` from the previous pass.
         """
+        node = await self._reader.read(_find_agent_node, name)
+        if node is None or any(self._gossip.find_members(name)):
+            return None
         if await self._keep_if_reachable(node.node):
             self._unknown[node.node] = runtime.time() + self._reconnect_timeout
-            return
+            return None
         now = runtime.time()
         check = await self._reader.read(_get_timed_serf_check, node.node)
         # Another output shows that an application has registered the check, for a node that never was a member.
@@ -269,20 +271,17 @@ class Reconciler:
         else:
             deadline = now + self._reconnect_timeout if known_deadline is None else known_deadline
         if now >= deadline and not await self._reader.read(has_ttl_session, node.node):
-            self._log.info("deregistering node that is not a member", extra=fields(node=node.node))
-            await self._deregister_node(node.node)
-            return
+            return self._create_removal(node.node, "deregistering node that is not a member", {"node": node.node})
         self._unknown[node.node] = deadline
         if known_deadline is None:
             self._log.info("keeping node that is not a member as failed; force-leave removes it", extra=fields(node=node.node))
-        if check.status != CRITICAL:
-            await self._register_failure(node.node, node.id, node.address)
         await self._deregister_consul_service(node.node)
+        return self._create_failure(node.node, node.id, node.address) if check.status != CRITICAL else None
 
-    async def _fail_absent_nodes(self, nodes: list[Node]) -> float:
+    async def _fail_absent_nodes(self, nodes: list[Node], listed: Mapping[str, Member]) -> float:
         """Mark nodes critical that gossip has not listed for a while, because gossip will never report their failure.
 
-        Return the seconds after which another call is needed, or infinity.
+        `listed` has the members from which `nodes` was derived. Return the seconds until another call is needed, or infinity.
         """
         nodes = await self._reader.read(lambda store: [node for node in nodes if _find_serf_status(store, node.node) == PASSING])
         now = running_time.now()
@@ -291,8 +290,9 @@ class Reconciler:
             node.node: now if self._has_contact(ServerId(node.id)) else self._absent_since.get(node.node, now) for node in nodes
         }
         for node in nodes:
-            if now >= self._absent_since[node.node] + _JOIN_WAIT:
-                await self._log_refusal(node.node, self._register_failure(node.node, node.id, node.address))
+            seen = list(self._gossip.find_members(node.node))
+            if now >= self._absent_since[node.node] + _JOIN_WAIT and all(listed.get(each.name) == each for each in seen):
+                await self.batch.add(self._create_failure(node.node, node.id, node.address), seen)
         waits = (since + _JOIN_WAIT - now for since in self._absent_since.values())
         return min((seconds for seconds in waits if seconds > 0), default=math.inf)
 
@@ -303,69 +303,86 @@ class Reconciler:
 
     async def reconcile_due(self) -> None:
         """Reconcile the queued members that are due, and deregister the unknown nodes that have left."""
+        pauses = Pauses()
         for name in [name for name in self._unknown if self._gossip.has_leave_intent(name)]:
             del self._unknown[name]
             if await self._reader.read(self._is_failed_client, name):
-                self._log.info("deregistering member", extra=fields(member=name, reason="left"))
-                await self._log_refusal(name, self._deregister_node(name))
+                await self.batch.add(self._create_removal(name, "deregistering member", {"member": name, "reason": "left"}), [])
+            await pauses.pause_if_due()
+        await self.batch.commit()
         due = self.queue.take_due()
-        if not due:
-            return
-        members = {member.name: member for member in self._members() if member.name in due}
+        # A member that fails again during this pass first gets its time to refute that.
+        await self.reconcile_members(each for each in self._find_current(due) if not self.queue.is_gone(each.name))
+        removed = []
         for name, reaped in due.items():
-            if name in members:
-                await self.reconcile_member(members[name])
-            elif reaped is not None:
-                await self._log_refusal(name, self._remove(reaped, "reaped"))
-                if await self._reader.read(_find_node, name) is not None:
-                    # Its time is up, which may be shorter than `reconnect_timeout`.
-                    self._unknown[name] = 0.0
-            elif name in self._unknown and (node := await self._reader.read(_find_agent_node, name)) is not None:
-                await self._log_refusal(name, self._reconcile_unknown_node(node, self._unknown.pop(name)))
+            await pauses.pause_if_due()
+            if reaped is not None and not any(self._find_current([name])):
+                await self._decide(name, self._remove(reaped, "reaped"))
+                removed.append(name)
+            elif reaped is None and name in self._unknown:
+                await self._decide(name, self._reconcile_unknown_node(name, self._unknown.pop(name)))
+        await self.batch.commit()
+        for name in removed:
+            if await self._reader.read(_find_node, name) is not None:
+                # Its time is up, which may be shorter than `reconnect_timeout`.
+                self._unknown[name] = 0.0
 
-    async def reconcile_member(self, member: Member) -> None:
-        """Reconcile one member. If a change is rejected, log the error: the next full reconciliation tries again."""
-        started = runtime.monotonic()
-        await self._log_refusal(member.name, self._reconcile(member))
-        self._metrics.leader_reconcile_member.observe(runtime.monotonic() - started)
+    def _find_current(self, names: Iterable[str]) -> Iterator[Member]:
+        """Yield the members with these names. Each is read from gossip only when its turn comes."""
+        return (member for name in names for member in self._gossip.find_members(name) if member.name == name)
 
-    async def _log_refusal(self, name: str, work: Awaitable[None]) -> None:
-        """Await `work`. Log expected errors, except those that mean a loss of leadership."""
+    async def reconcile_members(self, members: Iterable[Member]) -> None:
+        """Reconcile members, and commit their changes together."""
+        pauses = Pauses()
+        for member in members:
+            started = runtime.monotonic()
+            if self.batch.has_conflict(member):
+                self.queue.postpone(member, 0.0)
+                continue
+            await self._decide(member.name, self._reconcile(member))
+            self._metrics.leader_reconcile_member.observe(runtime.monotonic() - started)
+            await pauses.pause_if_due()
+        await self.batch.commit()
+
+    async def _decide(self, name: str, decision: Awaitable[Change | None]) -> None:
+        """Await a decision about a member or node, and add its change to the batch."""
+        seen = list(self._gossip.find_members(name))
         try:
-            await work
-        except (NoLeader, OutcomeUnknown):
-            raise
+            change = await decision
         except DiscoveryError as error:
-            self._log.error("failed to reconcile member", extra=fields(member=name, error=error))
-
-    async def _reconcile(self, member: Member) -> None:
-        if member.tags.get("dc", self._datacenter) != self._datacenter:
+            self.batch.log_refusal(name, error)
             return
+        if change is not None:
+            await self.batch.add(change, seen)
+
+    async def _reconcile(self, member: Member) -> Change | None:
+        if member.tags.get("dc", self._datacenter) != self._datacenter:
+            return None
         if (server := parse_server(member)) is not None:
             if self._servers.check(member):
                 self._server_ids[fold(member.name)] = server.id
             elif member.status == ALIVE:
                 # The member is queued again when it has been confirmed as a server.
-                return
+                return None
         if member.status != FAILED:
             self._restarting_since.pop(member.name, None)
         if member.status != ALIVE:
             self._differences.pop(member.name, None)
         if member.status == ALIVE:
-            await self._register_alive(member)
-        elif member.status == FAILED:
-            await self._mark_failed(member)
+            return await self._register_alive(member)
+        if member.status == FAILED:
+            change = await self._mark_failed(member)
             if server is not None and self._replica.configuration.get(server.id) is not None:
                 # Gossip does not report its removal from the Raft configuration.
                 self.queue.postpone(member)
             elif server is not None and await self._reader.read(self._owns_node, member):
                 await self._deregister_consul_service(member.name)
-        elif member.status == LEFT:
-            await self._remove(member, "left")
+            return change
+        return await self._remove(member, "left") if member.status == LEFT else None
 
     # --- Catalog ---
 
-    async def _register_alive(self, member: Member) -> None:
+    async def _register_alive(self, member: Member) -> Change | None:
         if (policy := await self._reader.read(_find_retirement_policy, id_of(member))) is not None:
             self._limited_log.warning(
                 "member was retired, and is not registered; stop its agent, or delete the ACL policy to admit it again",
@@ -373,7 +390,7 @@ class Reconciler:
                 address=member.address,
                 policy=policy.name,
             )
-            return
+            return None
         original = await self._reader.read(self._find_original, member)
         if original is not None:
             self._limited_log.error(
@@ -389,31 +406,29 @@ class Reconciler:
         # A new ID means a new machine, which loses the services of the old one. A live member refutes a forged ID in this time.
         if original is not None or (has_new_id and seconds < CONFIRMATION_TIME):
             self.queue.postpone(member)
-            return
+            return None
         server = parse_server(member)
         if server is not None and not await self._add_to_raft(server, member):
             self.queue.postpone(member)
         if (refused := await self._reader.read(self._claims.find_refused, member)) is not None:
             # The catalog reserves the name of a healthy node, so a new machine can register only if the old one has failed.
-            await self._refuse_claim(member, refused, has_failed=has_new_id or seconds >= _MAX_SYNC_WAIT)
-            return
+            return await self._refuse_claim(member, refused, has_failed=has_new_id or seconds >= _MAX_SYNC_WAIT)
         if server is None and not await self._remove_former_server(member):
             self.queue.postpone(member)
-            return
+            return None
         await self._remove_replaced_node(member)
         request = await self._reader.read(self._build_registration, member, server)
         if await self._reader.read(self._awaits_sync, member):
             if running_time.now() - self._returned[member.name][1] >= _UNPROMPTED_SYNC_WAIT:
                 self._gossip.report_past_failure(member.name)
             self.queue.postpone(member)
-            return
+            return None
         if await self._reader.read(self._is_registered, request):
-            return
-        self._log.info("member joined, marking health alive", extra=fields(member=member.name))
-        # Gossip limits the number of members, and a node without this check would never fail.
-        await propose(self._replica, c.Register(request, current_time(), is_admitted=True), Mark.NEVER)
+            return None
+        command = c.Register(request, current_time(), is_admitted=True)
+        return Change(member.name, command, "member joined, marking health alive", {"member": member.name})
 
-    async def _refuse_claim(self, member: Member, node: Node, *, has_failed: bool) -> None:
+    async def _refuse_claim(self, member: Member, node: Node, *, has_failed: bool) -> Change | None:
         """Do not register a `member` that has no right to `node`, and check again later whether its agent has registered.
 
         `has_failed` says that the node's own agent is assumed to be gone, because gossip shows a different ID or address under
@@ -430,7 +445,8 @@ class Reconciler:
         )
         is_healthy = await self._reader.read(_find_serf_status, node.node) == PASSING
         if has_failed and is_healthy and node.node == member.name and self._find_replying(ServerId(node.id)) is None:
-            await self._register_failure(node.node, node.id, node.address)
+            return self._create_failure(node.node, node.id, node.address)
+        return None
 
     async def _remove_former_server(self, client: Member) -> bool:
         """Clean up after a server that has returned as a client: remove its service `consul`, and remove it from Raft.
@@ -507,9 +523,8 @@ class Reconciler:
         stored = store.catalog.nodes.find_by_id(member_id) if member_id else None
         if stored is None or _find_node(store, member.name) is not None:
             return None
-        name = fold(stored.node)
         address = (member.address, member.port)
-        owners = (other for other in self._members() if fold(other.name) == name and other.status == ALIVE)
+        owners = (other for other in self._gossip.find_members(stored.node) if other.status == ALIVE)
         return next((owner for owner in owners if (owner.address, owner.port) != address), None)
 
     def _measure_difference(self, member: Member, node: Node | None) -> float:
@@ -530,7 +545,7 @@ class Reconciler:
             return
         if not self._is_alive(node.id):
             self._log.info("node was replaced by a new one with the same name", extra=fields(node=node.node, old_id=node.id))
-            await self._deregister_node(node.node)
+            await propose(self._replica, c.Deregister(r.DeregisterRequest(datacenter=self._datacenter, node=node.node)))
 
     def _build_registration(self, store: StateStore, member: Member, server: ServerMember | None) -> r.RegisterRequest:
         node = _find_node(store, member.name)
@@ -580,55 +595,44 @@ class Reconciler:
         self.queue.recheck(name)
         self._limited_log.warning("gossip has lost a member that is still reachable, check the gossip ports", member=name)
         if failed_at and has_synced:
-            self._log.info("member is reachable, marking health alive", extra=fields(member=name))
-            await self._register_check(node.id, node.address, _serf_check(node.node, PASSING, _ALIVE_OUTPUT))
+            command = self._create_check_update(node.id, node.address, _serf_check(node.node, PASSING, _ALIVE_OUTPUT))
+            change = Change(name, command, "member is reachable, marking health alive", {"member": name})
+            await self.batch.add(change, list(self._gossip.find_members(name)))
         return True
 
-    async def _mark_failed(self, member: Member) -> None:
+    async def _mark_failed(self, member: Member) -> Change | None:
         self._returned.pop(member.name, None)
         self._acked.discard(member.name)
         if member.status == FAILED and await self._keep_if_reachable(member.name):
-            return
+            return None
         status = await self._reader.read(_find_serf_status, member.name)
         if status == CRITICAL or not await self._reader.read(self._owns_node, member):
-            return
+            return None
         now = running_time.now()
         if RESTART_TAG in member.tags and now < self._restarting_since.setdefault(member.name, now) + _RESTART_WAIT:
             self.queue.postpone(member)
-            return
+            return None
         self._restarting_since.pop(member.name, None)
-        await self._register_failure(member.name, member.tags.get("id", ""), member.address)
+        return self._create_failure(member.name, member.tags.get("id", ""), member.address)
 
-    async def _register_failure(self, name: str, node_id: str, address: str) -> None:
-        self._log.info("member failed, marking health critical", extra=fields(member=name))
-        await self._register_check(node_id, address, _serf_check(name, CRITICAL, _DEAD_OUTPUT))
+    def _create_failure(self, name: str, node_id: str, address: str) -> Change:
+        command = self._create_check_update(node_id, address, _serf_check(name, CRITICAL, _DEAD_OUTPUT))
+        return Change(name, command, "member failed, marking health critical", {"member": name})
 
-    async def _register_check(self, node_id: str, address: str, check: HealthCheck) -> None:
-        await propose(
-            self._replica,
-            c.Register(
-                r.RegisterRequest(
-                    datacenter=self._datacenter,
-                    node=check.node,
-                    id=node_id,
-                    address=address,
-                    skip_node_update=True,
-                    checks=[check],
-                ),
-                current_time(),
-                is_admitted=True,
-            ),
-            Mark.NEVER,
+    def _create_check_update(self, node_id: str, address: str, check: HealthCheck) -> c.Register:
+        request = r.RegisterRequest(
+            datacenter=self._datacenter, node=check.node, id=node_id, address=address, skip_node_update=True, checks=[check]
         )
+        return c.Register(request, current_time(), is_admitted=True)
 
-    async def _remove(self, member: Member, reason: str) -> None:
+    async def _remove(self, member: Member, reason: str) -> Change | None:
         """Remove a member from the catalog and from Raft. If this server itself leaves, the next leader removes it."""
         self._returned.pop(member.name, None)
         self._acked.discard(member.name)
         self._server_ids.pop(fold(member.name), None)
         self._differences.pop(member.name, None)
         if id_of(member) == self._replica.server_id.lower():
-            return
+            return None
         server = parse_server(member)
         is_kept = self._keeps_server(member.status) or (server is not None and self._is_copy(server))
         if server is not None and not is_kept and not self._is_alive(server.id) and not await self._remove_from_raft(server):
@@ -637,21 +641,21 @@ class Reconciler:
         if owns_node and self._find_replying(ServerId(member.tags.get("id", ""))) is not None:
             self.queue.postpone(member)
         elif member.status == FAILED and await self._keep_if_reachable(member.name):
-            return
+            return None
         elif await self._reader.read(self._must_keep_node, member):
             # `reconcile_all` deregisters the node when gossip has forgotten the member, and these sessions have ended.
-            await self._mark_failed(member)
+            return await self._mark_failed(member)
         elif owns_node:
-            self._log.info("deregistering member", extra=fields(member=member.name, reason=reason))
-            await self._deregister_node(member.name)
             self.queue.postpone(member, DRAIN_TIME)
+            return self._create_removal(member.name, "deregistering member", {"member": member.name, "reason": reason})
+        return None
 
     def _must_keep_node(self, store: StateStore, member: Member) -> bool:
         is_refused = self._claims.find_refused(store, member) is not None
         return is_refused or (member.status == FAILED and has_ttl_session(store, member.name))
 
-    async def _deregister_node(self, name: str) -> None:
-        await propose(self._replica, c.Deregister(r.DeregisterRequest(datacenter=self._datacenter, node=name)))
+    def _create_removal(self, name: str, text: str, values: dict[str, object]) -> Change:
+        return Change(name, c.Deregister(r.DeregisterRequest(datacenter=self._datacenter, node=name)), text, values)
 
     def _find_replying(self, server_id: ServerId) -> Address | None:
         """Return the address of a Raft server if it is this server or still replies to this one. Otherwise return None."""
@@ -668,8 +672,7 @@ class Reconciler:
         node = _find_node(store, member.name)
         if node is None or node.node != member.name or node.id.lower() not in ("", id_of(member)):
             return False
-        name = fold(member.name)
-        twins = (other for other in self._members() if other.name != member.name and fold(other.name) == name)
+        twins = (other for other in self._gossip.find_members(member.name) if other.name != member.name)
         has_successor = any(twin.status == ALIVE and self._claims.find_refused(store, twin) is None for twin in twins)
         return self._claims.has_agent(store, node) and not has_successor
 
@@ -678,7 +681,7 @@ class Reconciler:
         node = _find_node(store, name)
         if node is None or node.id in self._replica.configuration.ids() or _find_serf_status(store, name) != CRITICAL:
             return False
-        return all(fold(member.name) != fold(name) for member in self._members())
+        return not any(self._gossip.find_members(name))
 
     def _is_alive(self, node_id: str) -> bool:
         return any(member.status == ALIVE and id_of(member) == node_id.lower() for member in self._members())

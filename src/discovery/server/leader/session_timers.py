@@ -6,30 +6,38 @@ early. As in Consul, a session expires after twice its TTL. Source: Consul docum
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 
 from discovery.base.errors import NoLeader
 from discovery.model.records import Session
+from discovery.replication.proposals import MAX_BLOCK_COMMANDS
 from discovery.replication.store_reader import StoreReader
 from discovery.state.store import StateStore
-from discovery.tasks import BackgroundTasks, running_time
+from discovery.tasks import BackgroundTasks, Pauses, running_time
 from discovery.telemetry import fields
 from discovery.validation.session_ttl import read_session_ttl
 
 _TTL_MULTIPLIER = 2
+_GRANULARITY_SECONDS = 0.1
+"""Deadlines are rounded up to a multiple of this, so that sessions that expire together share a log entry."""
+_UPDATES_PER_STEP = 100
 
 
 class SessionTimers:
-    """Timers of all sessions with a TTL. `destroy` deletes a session by its id, through the log."""
+    """Timers of all sessions with a TTL. `destroy` deletes sessions by their ids, in one log entry."""
 
-    def __init__(self, reader: StoreReader, destroy: Callable[[str], Awaitable[None]], log: logging.Logger) -> None:
+    def __init__(self, reader: StoreReader, destroy: Callable[[Sequence[str]], Awaitable[None]], log: logging.Logger) -> None:
         self._reader = reader
         self._destroy = destroy
         self._log = log
         self._timers: dict[str, running_time.Timer] = {}
         self._tasks = BackgroundTasks()
         self._expiries: dict[str, asyncio.Task[None]] = {}
+        self._expired: list[str] = []
+        """Sessions whose task in `_expiries` has not started yet."""
+        self._changed: dict[str, None] | None = None
+        """IDs of the sessions that `update` has yet to look at, or None while the timers are stopped."""
 
     @property
     def active(self) -> int:
@@ -40,15 +48,28 @@ class SessionTimers:
         for timer in self._timers.values():
             timer.cancel()
         self._timers.clear()
+        self._changed = None
 
-    def update(self, store: StateStore) -> None:
-        """Start timers for new sessions, and cancel those of deleted sessions."""
-        current = {session.id: session for session in store.sessions.list_with_ttl()}
-        for deleted in self._timers.keys() - current.keys():
-            self._timers.pop(deleted).cancel()
-        for session_id, session in current.items():
-            if session_id not in self._timers:
+    def update(self, store: StateStore) -> bool:
+        """Start timers for some new sessions, and cancel those of some deleted sessions. Return whether more are left."""
+        table = store.sessions.table
+        if self._record_change not in table.observers:
+            table.observers.append(self._record_change)
+            self._changed = None
+        if self._changed is None:
+            self._changed = dict.fromkeys([*self._timers, *table.with_ttl[True]])
+        for _ in range(min(len(self._changed), _UPDATES_PER_STEP)):
+            session_id, _ = self._changed.popitem()
+            session = table.rows.get(session_id)
+            if session is None and session_id in self._timers:
+                self._timers.pop(session_id).cancel()
+            elif session is not None and session.ttl and session_id not in self._timers:
                 self.renew(session)
+        return bool(self._changed)
+
+    def _record_change(self, session_id: str, _old: Session | None, _new: Session | None) -> None:
+        if self._changed is not None:
+            self._changed[session_id] = None
 
     def renew(self, session: Session) -> None:
         """Start the timer of a session, or restart it."""
@@ -58,7 +79,9 @@ class SessionTimers:
         running = self._timers.pop(session.id, None)
         if running is not None:
             running.cancel()
-        self._timers[session.id] = running_time.Timer(ttl * _TTL_MULTIPLIER, partial(self._expire, session.id))
+        seconds = ttl * _TTL_MULTIPLIER
+        seconds += -(running_time.now() + seconds) % _GRANULARITY_SECONDS
+        self._timers[session.id] = running_time.Timer(seconds, partial(self._expire, session.id))
 
     def find_expiry(self, session_id: str) -> asyncio.Task[None] | None:
         """Return the task that is destroying an expired session, or None.
@@ -69,17 +92,35 @@ class SessionTimers:
 
     def _expire(self, session_id: str) -> None:
         self._timers.pop(session_id, None)
-        if session_id not in self._expiries:
-            self._expiries[session_id] = self._tasks.spawn(self._destroy_expired(session_id), expected=(NoLeader,))
+        if session_id in self._expiries:
+            return
+        if self._expired:
+            self._expiries[session_id] = self._expiries[self._expired[0]]
+        else:
+            self._expiries[session_id] = self._tasks.spawn(self._destroy_expired(), expected=(NoLeader,))
+        self._expired.append(session_id)
 
-    async def _destroy_expired(self, session_id: str) -> None:
+    async def _destroy_expired(self) -> None:
+        expired = self._expired
+        self._expired = []
         try:
-            await self._destroy(session_id)
-            self._log.info("session expired", extra=fields(session=session_id))
-        except Exception as error:
-            self._log.warning("failed to destroy expired session, will retry", extra=fields(session=session_id, error=error))
-            session = await self._reader.read(lambda store: store.sessions.get(session_id).value)
-            if session is not None:
-                self.renew(session)
+            for start in range(0, len(expired), MAX_BLOCK_COMMANDS):
+                await self._destroy_together(expired[start : start + MAX_BLOCK_COMMANDS])
         finally:
-            del self._expiries[session_id]
+            for session_id in expired:
+                del self._expiries[session_id]
+
+    async def _destroy_together(self, ids: Sequence[str]) -> None:
+        try:
+            await self._destroy(ids)
+        except Exception as error:
+            values = fields(session=ids[0], count=len(ids), error=error)
+            self._log.warning("failed to destroy expired session, will retry", extra=values)
+            for session in await self._reader.read(lambda store: [store.sessions.get(each).value for each in ids]):
+                if session is not None:
+                    self.renew(session)
+            return
+        pauses = Pauses()
+        for session_id in ids:
+            self._log.info("session expired", extra=fields(session=session_id))
+            await pauses.pause_if_due()

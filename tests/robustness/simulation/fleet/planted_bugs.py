@@ -161,12 +161,12 @@ async def _publish_late(subscription: Subscription) -> None:
     await asyncio.sleep(3)
 
 
-async def _mark_failed_late(reconciler: Reconciler, member: Member) -> None:
+async def _mark_failed_late(reconciler: Reconciler, member: Member) -> Any:
     noticed = vars(reconciler).setdefault("noticed", {})
     if runtime.monotonic() < noticed.setdefault(member.name, runtime.monotonic()) + 20:
         reconciler.queue.postpone(member)
-    else:
-        await _MARK_FAILED(reconciler, member)
+        return None
+    return await _MARK_FAILED(reconciler, member)
 
 
 def _double_ttl(check: TtlCheck, ttl: float, *arguments: Any, **keywords: Any) -> None:

@@ -32,7 +32,7 @@ async def assert_copies_change_nothing(leader: Node, members: dict[str, FakeMemb
         for status in (ALIVE, ALIVE, FAILED, LEFT):
             copy = replace(client_member(copy_name, node_id=copy_id, address=address, **tags), status=status)
             members[copy_name] = copy
-            await reconciler.reconcile_member(copy)
+            await reconciler.reconcile_members([copy])
             assert reads.node_services(name).value == before, copy
         del members[copy_name]
         members.update({name: original} if original is not None else {})
@@ -93,7 +93,7 @@ async def test_gossip_does_not_change_the_letter_case_of_a_registered_node(tmp_p
     async with start_cluster(tmp_path, 1) as cluster:
         (only,) = cluster.nodes
         await only.register_as_agent(VICTIM, "pay")
-        await only.server.duties._reconciler.reconcile_member(replace(VICTIM, name="VICTIM"))
+        await only.server.duties._reconciler.reconcile_members([replace(VICTIM, name="VICTIM")])
         assert [each.node for each in only.server.store.catalog_reads.service_nodes("pay").value] == [VICTIM.name]
 
 

@@ -177,7 +177,7 @@ async def test_node_name_of_live_member_is_not_replaced(tmp_path: Path) -> None:
         await wait_for_status(only, "box", "passing")
         cluster.pool.members["other"] = client_member("other", node_id=node_id(50))
         cluster.pool.members["box"] = client_member("box", node_id=node_id(51))
-        await only.server.duties._reconciler.reconcile_member(cluster.pool.members["box"])
+        await only.server.duties._reconciler.reconcile_members([cluster.pool.members["box"]])
         assert registered_id(only, "box") == node_id(50)
 
 

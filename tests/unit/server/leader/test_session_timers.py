@@ -12,7 +12,7 @@ from discovery.model import commands as c
 from discovery.model.records import DirEntry, Session
 from discovery.model.rpc import methods
 from discovery.model.rpc import requests as r
-from tests.framework.server_rig import Node, start_cluster
+from tests.framework.server_rig import Node, node_id, start_cluster
 from tests.framework.waiting import wait_until
 from tests.unit.server.calls import count_timers, create_session, destroy_session, exists, renew
 
@@ -59,6 +59,8 @@ async def test_stale_renewal_is_executed_by_the_leader(tmp_path: Path) -> None:
         session = await create_session(follower, ttl="1h")
         await wait_until(lambda: count_timers(leader) == 1, "the timer")
         (before,) = leader.server.duties.sessions._timers.values()
+        # Deadlines are rounded.
+        await asyncio.sleep(0.2)
         await renew(follower, session, allow_stale=True)
         (after,) = leader.server.duties.sessions._timers.values()
         assert after.when() > before.when()
@@ -71,6 +73,45 @@ async def test_renewal_is_not_acknowledged_while_the_expiry_is_in_the_log(tmp_pa
         session = await create_session(only, ttl="1h")
         only.server.duties.sessions._expire(session)
         assert await renew(only, session) == []
+
+
+async def create_many(node: Node, count: int, ttl: Callable[[int], str]) -> None:
+    await node.register("worker")
+    sessions = [Session(id=node_id(n), node="worker", ttl=ttl(n)) for n in range(count)]
+    await node.server.replica.propose_group([c.SessionChange(r.SessionRequest(op="create", session=each)) for each in sessions])
+
+
+async def test_sessions_that_expire_together_share_log_entries(tmp_path: Path) -> None:
+    async with start_cluster(tmp_path, 1) as cluster:
+        only = await cluster.wait_for_reconciliation()
+        await create_many(only, 500, lambda n: f"{500 + n}ms")
+        counts: set[int] = set()
+        only.server.replica.reader.follow(lambda store: counts.add(len(store.sessions.table.rows)))
+        await wait_until(lambda: 0 in counts, "the sessions to expire")
+        assert len(counts) <= 25
+
+
+async def test_change_of_one_session_does_not_read_the_others(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    class CountingRows(dict[str, Session]):
+        reads = 0
+
+        def __getitem__(self, key: str) -> Session:
+            self.reads += 1
+            return super().__getitem__(key)
+
+        def get(self, *arguments: Any) -> Any:
+            self.reads += 1
+            return super().get(*arguments)
+
+    async with start_cluster(tmp_path, 1) as cluster:
+        (only,) = cluster.nodes
+        await create_many(only, 500, lambda _: "1h")
+        await wait_until(lambda: count_timers(only) == 500, "the timers")
+        table = only.server.store.sessions.table
+        monkeypatch.setattr(table, "rows", rows := CountingRows(table.rows))
+        await destroy_session(only, node_id(7))
+        await wait_until(lambda: count_timers(only) == 499, "the timer to be cancelled")
+        assert rows.reads < 20
 
 
 async def test_session_without_ttl_has_no_timer(tmp_path: Path) -> None:
