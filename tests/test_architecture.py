@@ -414,9 +414,9 @@ def test_read_by_capitalized_key_is_found(source: str) -> None:
 APPLY_AWARE = ("replication", "server.execution.dispatch", "http.fastpath")
 """Modules that check for a half-applied entry themselves. All others use `StoreReader`."""
 STORE_READERS = [module for module in MODULES if not is_below(module, [*APPLY_AWARE, "state"])]
-STORE_TYPE = re.compile(r"'?(\w+\.)*StateStore( \| None)?'?")
+STORE_TYPE = re.compile(r"'?(\w+\.)*(StateStore|CatalogState)( \| None)?'?")
 LIVE_STATE = re.compile(
-    r"store(\.(kv|sessions|acl|origin|catalog|catalog_reads|coordinates|queries|config_entries|autopilot|feed|used_capabilities)"
+    r"store(\.(kv|sessions|acl|origin|catalog|catalog_reads|catalog_state|coordinates|queries|config_entries|autopilot|feed|used_capabilities)"
     r"|\.(feature|reads_of)\([\w.]+\)"
     r"|\.(catalog\.(nodes|services|checks)|acl\.(tokens|policies|roles)|\w+\.table)"
     r"|\..*\.(rows|by_\w+)(\.(keys|values|items)\(\))?)?"
@@ -520,6 +520,7 @@ def test_no_read_returns_the_store_or_a_table() -> None:
         (list_coroutines_with_store, "async def f(store: StateStore): pass"),
         (list_coroutines_with_store, "async def f(*, state: 'StateStore | None'): pass"),
         (list_classes_with_store, "class A:\n store: StateStore"),
+        (list_classes_with_store, "class A:\n store: CatalogState"),
         (list_classes_with_store, "class A:\n def __init__(self, state: StateStore): self._state = state"),
         (list_classes_with_store, "class A:\n def update(self, store: StateStore): self._kv: Final = store.kv"),
         (list_reads_of_live_state, "reader.read(lambda state: state)"),

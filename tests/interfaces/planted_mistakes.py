@@ -21,10 +21,12 @@ from discovery.model.records import CheckServiceNode
 from discovery.model.rpc import methods
 from discovery.model.rpc import requests as r
 from discovery.replication.replica import Replica
-from discovery.server.access.call import OPEN, READ, Call, Rule, requires
+from discovery.server.access.call import OPEN, READ, Call, CatalogRule, Rule, requires
 from discovery.server.access.entries import check_entry_read
+from discovery.server.access.keys import check_get
 from discovery.server.context import ServerContext
 from discovery.server.endpoints.acl_base import AclService
+from discovery.server.execution.store_reads import LongCatalogRead
 from discovery.server.leader import propose
 from discovery.state.store import StateStore
 from discovery.wire.protobuf import decode
@@ -98,6 +100,21 @@ async def misuse_reads(server: ServerContext) -> None:
     print((await server.reader.read(lambda store: store.catalog.find_node("a"))).address)  # type: ignore[union-attr]
     print(await server.reader.read(lambda store: store.kv.get("a")) is None)  # type: ignore[comparison-overlap]
     server.reader.try_read(lambda store: store.index).bit_length()  # type: ignore[union-attr]
+
+
+async def read_keys_with_the_catalog(server: ServerContext, rule: CatalogRule[r.KeyRequest, r.IndexedDirEntries]) -> None:
+    await server.reader.catalog.read(lambda store: store.kv.get("a"))  # type: ignore[attr-defined]
+    await server.reader.catalog.read(lambda store: store.sessions.get("a"))  # type: ignore[attr-defined]
+    await server.reader.catalog.read(lambda store: store.feed.list_keys_after(1))  # type: ignore[attr-defined]
+    await server.reader.catalog.read(StateStore.has_tombstones, 1)  # type: ignore[arg-type]
+    CatalogRule[r.KeyRequest, r.IndexedDirEntries](check=check_get)  # type: ignore[arg-type]
+    LongCatalogRead[r.KeyRequest](lambda store, request: store.kv.list_in_chunks(request.key))  # type: ignore[attr-defined]
+    server.add_catalog_read(
+        methods.KVS_LIST,
+        lambda reply: reply.entries,
+        lambda store, request: store.kv.list_under(request.key),  # type: ignore[attr-defined]
+        rule=rule,
+    )
 
 
 def misuse_protobuf_messages(data: bytes) -> None:

@@ -18,6 +18,7 @@ from discovery.raft.messages import (
     decode_configuration,
 )
 from discovery.replication.timestamps import current_time
+from discovery.state.catalog_state import changes_only_keys
 from discovery.state.store import ReadChunk, Result, StateLost, StateStore
 from discovery.storage.force_configuration import is_forced
 from discovery.storage.log import LogStore
@@ -35,7 +36,29 @@ READ_BYTES: Final = 1 << 20
 """Maximum bytes of log entries that are read from the disk at once, to send them to a follower or to apply them."""
 
 
-class Applier:
+class Progress:
+    """Flag that says whether a part of the state is half applied, with the reads that wait for that part."""
+
+    def __init__(self) -> None:
+        self.is_applying = False
+        self._waiters: list[asyncio.Future[None]] = []
+        self._is_stopped = False
+
+    async def finish_entry(self) -> None:
+        """Wait until nothing is half applied. Raises `DiscoveryError` if the replica stops first."""
+        while self.is_applying:
+            if self._is_stopped:
+                raise NoLeader("this server has stopped")
+            self._waiters.append(asyncio.get_running_loop().create_future())
+            await self._waiters[-1]
+
+    def stop(self, error: DiscoveryError) -> None:
+        self._is_stopped = True
+        for waiter in self._waiters:
+            fail_future(waiter, error)
+
+
+class Applier(Progress):
     """Queue of committed entries, and the only writer of the store apart from snapshots.
 
     `may_be_old` returns whether the entry at an index may have been written before this server started. `on_applied` gets each
@@ -54,6 +77,7 @@ class Applier:
         on_failure: Callable[[Entry, Exception], None],
         schedule: Callable[[], None],
     ) -> None:
+        super().__init__()
         self._raft = raft
         self._store = store
         self._log_store = log_store
@@ -62,18 +86,16 @@ class Applier:
         self._on_applied = on_applied
         self._on_failure = on_failure
         self._schedule = schedule
-        self.reader = StoreReader(store, self)
+        self.catalog = Progress()
+        """Progress of the store's `CatalogState`, which is whole during an entry that changes only keys."""
+        self.reader = StoreReader(store, self, self.catalog)
         self.received_blocks = ReceivedBlocks(store.schema)
         self.queue: deque[Entry] = deque()
-        self.is_applying = False
-        """Whether an entry or a snapshot is half applied."""
         self.has_failed = False
         """Whether an entry has raised an exception. No entry may be queued until a snapshot has replaced the state."""
         self._steps: Iterator[None] | None = None
         """Remaining work for the first entry of the queue, or None if that entry has not been started."""
         self._results: list[Result] = []
-        self._waiters: list[asyncio.Future[None]] = []
-        self._is_stopped = False
         self._restore_reader = ReadAhead(RAFT_THREADS)
         store.keep_chunk = self._locate_chunk
         store.read_ahead = self._restore_reader.read
@@ -84,28 +106,19 @@ class Applier:
         raft = self._raft
         return raft.applied_index < raft.commit_index and raft.applied_index < raft.persisted_index and not self.has_failed
 
-    async def finish_entry(self) -> None:
-        """Wait until nothing is half applied. Raises `DiscoveryError` if the replica stops first."""
-        while self.is_applying:
-            if self._is_stopped:
-                raise NoLeader("this server has stopped")
-            self._waiters.append(asyncio.get_running_loop().create_future())
-            await self._waiters[-1]
-
     def stop(self, error: DiscoveryError) -> None:
-        self._is_stopped = True
-        for waiter in self._waiters:
-            fail_future(waiter, error)
+        super().stop(error)
+        self.catalog.stop(error)
 
     def begin_snapshot(self) -> None:
         """Drop the queued entries, because the snapshot that is about to be installed covers them."""
         assert self._steps is None, "a snapshot is only received between two entries"
         self.queue.clear()
         self.received_blocks.clear()
-        self.is_applying = True
+        self.is_applying = self.catalog.is_applying = True
 
     def finish_snapshot(self) -> None:
-        self.is_applying = False
+        self.is_applying = self.catalog.is_applying = False
         self.has_failed = False
         self._notify_readers()
 
@@ -135,7 +148,7 @@ class Applier:
                 raise
             except Exception as error:
                 self._steps = None
-                self.is_applying = False
+                self.is_applying = self.catalog.is_applying = False
                 self._results = []
                 self.queue.clear()
                 self.has_failed = True
@@ -143,7 +156,7 @@ class Applier:
                 self._notify_readers()
                 break
             self._steps = None
-            self.is_applying = False
+            self.is_applying = self.catalog.is_applying = False
             self.queue.popleft()
             self._raft.applied(entry.index)
             self._on_applied(entry, self._results)
@@ -166,8 +179,11 @@ class Applier:
         """Begin or continue to apply an entry, and return whether it is finished."""
         if self._steps is None:
             if entry.kind is EntryKind.COMMAND:
-                self._steps = self._store.apply_in_steps(self.received_blocks.take(entry), self._results)
+                commands = self.received_blocks.take(entry)
+                self.catalog.is_applying = not changes_only_keys(commands)
+                self._steps = self._store.apply_in_steps(commands, self._results)
             elif entry.kind is EntryKind.CONFIGURATION and is_forced(entry, self._raft.term_at(entry.index - 1) or 0):
+                self.catalog.is_applying = True
                 self._steps = self._store.recover(decode_configuration(entry.data).ids())
             else:
                 return True
@@ -184,10 +200,11 @@ class Applier:
     def _notify_readers(self) -> None:
         for notify in self.reader.on_applied:
             notify(self._store)
-        for waiter in self._waiters:
-            if not waiter.done():
-                waiter.set_result(None)
-        self._waiters = []
+        for progress in (self, self.catalog):
+            for waiter in progress._waiters:
+                if not waiter.done():
+                    waiter.set_result(None)
+            progress._waiters = []
 
     def _locate_chunk(self, _chunk: bytes) -> ReadChunk:
         """Return a function that reads the restore chunk that is currently being applied, by fetching it from the log again.

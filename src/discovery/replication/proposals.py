@@ -3,6 +3,9 @@
 Each command is encoded when it arrives. A command that cannot be encoded thus fails only its own caller, and the size of a block
 is known. While `MAX_BLOCKS_IN_FLIGHT` blocks are not applied yet, new commands wait for the next block: blocks grow with the
 load. Only a block that cannot grow any more is proposed at once.
+
+The deletion of a large tree gets a block of its own, and no block follows until it is applied. Service lookups continue during a
+block that changes only keys, but in the default consistency mode only while no later block is committed (`read_barriers`).
 """
 
 import asyncio
@@ -51,6 +54,7 @@ class _Proposal(msgspec.Struct):
     commands: list[bytes]
     size: int
     is_group: bool
+    is_alone: bool
     future: asyncio.Future[Any]
 
 
@@ -63,9 +67,19 @@ class _Block(msgspec.Struct):
 
 
 class Proposals:
-    """Commands that are not applied yet. All methods must be called on the event loop."""
+    """Commands that are not applied yet. All methods must be called on the event loop.
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, metrics: Metrics, on_added: Sequence[Callable[[int], None]]) -> None:
+    `is_large_tree` returns whether there are many keys under a prefix.
+    """
+
+    def __init__(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        metrics: Metrics,
+        on_added: Sequence[Callable[[int], None]],
+        is_large_tree: Callable[[str], bool],
+    ) -> None:
+        self._is_large_tree = is_large_tree
         self._loop = loop
         self._metrics = metrics
         self._on_added = on_added
@@ -97,7 +111,14 @@ class Proposals:
     def _add(self, commands: Sequence[c.Command[object]], *, is_group: bool) -> asyncio.Future[Any]:
         encoded, size = encode_proposal(commands)
         future = self._loop.create_future()
-        self._waiting.append(_Proposal(encoded, size, is_group, future))
+        is_alone = False
+        for command in commands:
+            if type(command) is c.KV:
+                is_alone = is_alone or (command.op == "delete-tree" and self._is_large_tree(command.key))
+            elif type(command) is c.Txn:
+                trees = [op.kv.dir_ent.key for op in command.request.ops if op.kv is not None and op.kv.verb == "delete-tree"]
+                is_alone = is_alone or any(map(self._is_large_tree, trees))
+        self._waiting.append(_Proposal(encoded, size, is_group, is_alone, future))
         self._waiting_bytes += size
         for record in self._on_added:
             record(size)
@@ -112,6 +133,8 @@ class Proposals:
         while self._waiting and not self._is_paused:
             is_full = self._waiting_bytes >= MAX_BLOCK_BYTES
             if len(self._blocks) >= (MAX_FULL_BLOCKS_IN_FLIGHT if is_full else MAX_BLOCKS_IN_FLIGHT):
+                return
+            if self._blocks and next(reversed(self._blocks.values())).proposals[0].is_alone:
                 return
             count, commands = self._next_block()
             try:
@@ -142,7 +165,8 @@ class Proposals:
         size = 0
         for count, proposal in enumerate(self._waiting):
             size += proposal.size
-            if count and (size > MAX_BLOCK_BYTES or len(commands) + len(proposal.commands) > MAX_BLOCK_COMMANDS):
+            is_full = size > MAX_BLOCK_BYTES or len(commands) + len(proposal.commands) > MAX_BLOCK_COMMANDS
+            if count and (is_full or proposal.is_alone or self._waiting[0].is_alone):
                 return count, commands
             commands += proposal.commands
         return len(self._waiting), commands

@@ -193,7 +193,9 @@ class Replica:
         )
         self.compaction = Compaction(raft=raft, log_store=log_store, writer=self._writer, space=space, guard=self._guarded)
         self.delays = LeaderDelays(metrics.loop_delays)
-        self._proposals = Proposals(self._loop, metrics, (space.record_proposal, self.watermark.record_proposal))
+        self._proposals = Proposals(
+            self._loop, metrics, (space.record_proposal, self.watermark.record_proposal), self._is_large_tree
+        )
         self.barriers = ReadBarriers(raft, metrics, self._schedule)
         space.measure_proposals = self._proposals.measure_bytes
         self._reads = BackgroundTasks()
@@ -371,6 +373,10 @@ class Replica:
             commands = [self.watermark.admit(command, mark) for command in commands]
         return self._proposals.add_group(commands)
 
+    def _is_large_tree(self, prefix: str) -> bool:
+        # The size is unknown while an entry is half applied.
+        return self.reader.try_read(StateStore.kv_is_large, prefix) is not False
+
     def check_proposal(self, command: c.Command[object], mark: Mark | None = None) -> None:
         """Raise what `propose` would raise for the size or encoding of a command, or for a lack of disk space or memory."""
         self._check_space(command)
@@ -400,7 +406,7 @@ class Replica:
         return self._proposals.measure_bytes() > 0
 
     async def finish_replay(self) -> None:
-        """Wait until a restarted server has applied its log as far as it can, and no entry is half applied.
+        """Wait until a restarted server has applied its log as far as it can, and the catalog is not half applied.
 
         Raises `NoLeader` if the server has stopped or makes no progress. The wait could otherwise be endless: the disk may hang,
         or a non-voter may keep waiting for a leader that cannot commit.
@@ -417,7 +423,7 @@ class Replica:
             await self.leadership.wait_for_change(_REPLAY_CHECK_SECONDS)
         if self._stopped:
             raise NoLeader("this server has stopped")
-        await self.applier.finish_entry()
+        await self.applier.catalog.finish_entry()
 
     def _has_unapplied_old_entries(self) -> bool:
         return self._raft.applied_index <= self.freshness.recovered_index and self.applier.has_work and not self._stopped
@@ -577,7 +583,7 @@ class Replica:
             self._process_ready()
             self._update_delays()
             self._apply()
-            self.barriers.release_applied()
+            self.barriers.release_applied(is_changing_keys=self.applier.is_applying and not self.applier.catalog.is_applying)
             self.leadership.update(is_ready=self.leader_ready)
             self.freshness.update()
         except Exception as error:

@@ -22,6 +22,7 @@ from discovery.model.rpc.requests import QueryOptions
 from discovery.replication.memory import MemoryMonitor
 from discovery.replication.replica import Replica
 from discovery.replication.store_reader import StoreReader
+from discovery.state.catalog_state import CatalogState
 from discovery.state.growth import Mark
 from discovery.state.store import StateStore
 from discovery.tasks import BackgroundTasks, authors, runtime
@@ -30,7 +31,7 @@ from discovery.telemetry.instruments import Sample
 from discovery.transport.dialer import Dialer
 from discovery.transport.tls import Tls
 
-from .access.call import ReplyT, Rule
+from .access.call import CatalogRule, ReplyT, Rule
 from .access.port import Protections
 from .access.resolver import ServerIdentityResolver
 from .comparisons import Comparisons
@@ -40,7 +41,7 @@ from .execution.dispatch import Dispatcher, Endpoint, LeaderLink
 from .execution.lock_delays import LockDelays
 from .execution.selection import Selection
 from .execution.sizes import RepeatedData
-from .execution.store_reads import LongRead, StoreRead
+from .execution.store_reads import LongCatalogRead, LongRead, StoreRead
 from .hooks import FeatureHooks
 from .leader.access import AccessDuty
 from .leader.acl_replication import AclReplicator
@@ -92,6 +93,20 @@ class GroupContext:
         read = StoreRead(field, long=query) if isinstance(query, LongRead) else StoreRead(field, query, long)
         self.dispatcher.add(method, Endpoint(rule, read=replace(read, selection=selection), allow_stale=True))
 
+    def add_catalog_read(
+        self,
+        method: Method[Request, Reply],
+        get_field: Callable[[Reply], object],
+        query: Callable[[CatalogState, Request], QueryResult[Any]] | LongCatalogRead[Request],
+        *,
+        rule: CatalogRule[Request, Reply],
+        long: LongCatalogRead[Request] | None = None,
+        selection: Selection[Request, Reply] | None = None,
+    ) -> None:
+        """Add a method like `add_read` that gets only a `CatalogState`, and does not wait for an entry that changes only keys."""
+        self.add_read(method, get_field, query, rule=rule, long=long, selection=selection)
+        self.dispatcher.endpoints[method] = replace(self.dispatcher.endpoints[method], for_catalog=True)
+
     def add_write(
         self,
         method: Method[Request, R],
@@ -120,16 +135,21 @@ class GroupContext:
         any_server: bool = False,
         allow_stale: bool = False,
         is_write: bool = False,
+        for_catalog: bool = False,
         duration: Sample | None = None,
     ) -> None:
         """Add an RPC method with its own handler. By default the leader executes it.
 
         With `any_server`, the server that receives a request executes it. With `allow_stale`, that server does so if the request
         allows stale data. `is_write` says that the reply is the result of a log command, so the leader need not confirm its
-        leadership first. `duration` records how long the handler takes.
+        leadership first. With `for_catalog`, the handler starts during an entry that changes only keys. It should then use
+        `reader.catalog`, because `reader` still waits. `duration` records how long the handler takes.
         """
         timed = handler if duration is None else partial(_measure, handler, duration)
-        self.dispatcher.add(method, Endpoint(rule, timed, any_server=any_server, allow_stale=allow_stale, is_write=is_write))
+        endpoint = Endpoint(
+            rule, timed, any_server=any_server, allow_stale=allow_stale, is_write=is_write, for_catalog=for_catalog
+        )
+        self.dispatcher.add(method, endpoint)
 
     async def propose(self, command: Command[R], duration: Sample | None = None, *, mark: Mark | None = None) -> R:
         """Execute a command on the leader, and return its result. Raises `NoLeader`, `OutcomeUnknown` and the command's error."""

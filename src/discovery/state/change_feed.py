@@ -375,6 +375,10 @@ class ChangeFeed:
         """Iterate over the recorded changes after `index`, newest first. Later changes do not affect the iterator."""
         return _take_after(index, self._list_after(index))
 
+    def list_catalog_after(self, index: int) -> list[ChangeRecord]:
+        """Return the changes of nodes, instances and checks after `index`, newest first."""
+        return [record for record in self._list_after(index) if isinstance(record, ChangeRecord)]
+
     def list_keys_after(self, index: int) -> list[_KeyRecord]:
         """Return the index and the key of each change of a key after `index`, newest first."""
         return [record for record in self._list_after(index) if type(record) is tuple] if self._key_times else []

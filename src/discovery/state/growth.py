@@ -37,8 +37,9 @@ from discovery.model.semaphores import SEMAPHORE_FLAGS
 from discovery.validation.sizes import measure_bytes
 
 from .catalog.services import with_defaults
+from .catalog_state import LONG_LIST
 from .containers.tables import with_indexes
-from .store import LONG_LIST, StateStore
+from .store import StateStore
 
 _Row = TypeVar("_Row", Node, NodeService, HealthCheck)
 

@@ -31,6 +31,7 @@ The store is not thread-safe, except where a method says so. Where to find what:
 
 - `database.py` creates all tables. `containers/tables.py` has rows, secondary indexes and undo, and `containers/ordered_map.py`
   the ordered KV keys.
+- `catalog_state.py` has the parts that may be read during a block that changes only keys.
 - `watches.py` notifies readers of changes. `change_feed.py` has the latest changes in order.
 - `snapshot.py` defines the format of a snapshot. `database.py` fills a snapshot from the tables, and loads one.
 - `features.py` has the base class for the state of a feature, which `StateStore.feature` returns.
@@ -45,7 +46,6 @@ from typing import Any, Final, TypeVar, cast
 import msgspec
 
 from discovery.base.errors import RequestFailed
-from discovery.base.identifiers import fold
 from discovery.model import commands as c
 from discovery.model.feature import Schema
 from discovery.model.mesh.peers import MeshPeer
@@ -62,8 +62,8 @@ from discovery.model.rpc.requests import (
 from discovery.model.snapshot_rows import RestoreRow, ScopeRow
 
 from .catalog.peer_catalogs import TRUST_BUNDLES
-from .catalog.reads import CatalogReads
 from .catalog.writes import CHECKS, NODES, SERVICES, Catalog
+from .catalog_state import LONG_LIST, CatalogState
 from .change_feed import BATCH_SIZE, OBJECTS, ChangeBatch, ChangeFeed, Restore, to_change, watched_topics
 from .containers.tables import START, Changes, Steps, Table
 from .containers.utf8_copies import allocate_utf8_copies
@@ -82,10 +82,6 @@ Result = object
 
 ReadChunk = Callable[[], bytes]
 
-LONG_LIST: Final = 4096
-"""Minimum number of rows for which a list counts as long, and is read in chunks."""
-_LONG_LIST_WITH_TIMES: Final = 1024
-"""Lower value of `LONG_LIST` for reads that add status times to checks. They are slower, because they copy each check."""
 _KV_STEP_MASK: Final = 0x7F
 """Bit mask that lets a block pause after every 128th state index, while it applies commands without a journal.
 
@@ -169,7 +165,7 @@ class Usage(msgspec.Struct, frozen=True):
     """Total size of all KV keys and values, plus the large data that features report."""
 
 
-class StateStore:
+class StateStore(CatalogState):
     """All replicated data, with its watches and snapshots.
 
     Read the tables through attributes such as `kv`, `sessions`, `catalog_reads` and `acl`, and write only through `apply`. Do not
@@ -178,18 +174,17 @@ class StateStore:
 
     def __init__(self, schema: Schema, prepare: Callable[[Database], object] | None = None) -> None:
         """Create an empty store. `prepare` is called with its tables, and again whenever a snapshot replaces them."""
+        self.feed = ChangeFeed(0)
+        super().__init__(Watches(), self.feed)
+        self.catalog_state = CatalogState(self.watches, self.feed)
         self.schema = schema
         self._prepare = prepare
-        self.index = 0
-        """State index: the number of commands applied so far, or higher after a restore."""
         self.drops = 0
         """Number of times that the state was dropped to load a snapshot.
 
         A long read checks this number and gives up if it has changed, because its view would keep the old state in memory.
         """
-        self.watches = Watches()
         self._changes = Changes()
-        self.feed = ChangeFeed(0)
         self.tracked_results: dict[int, list[Any]] = {}
         """Lists that collect the results of commands without a journal. The key is the command's `tracker_id`.
 
@@ -215,16 +210,12 @@ class StateStore:
     def _set_database(self, database: Database) -> None:
         if self._prepare is not None:
             self._prepare(database)
-        self._database = database
+        super()._set_database(database)
+        self.catalog_state._set_database(database)
         self.kv = database.kv
         self.sessions = database.sessions
-        self.acl = database.acl
         self.origin = database.origin
-        self.catalog = database.catalog
-        self.catalog_reads = database.reads
-        self.coordinates = database.coordinates
         self.queries = database.queries
-        self.config_entries = database.config_entries
         self.autopilot = database.autopilot
         self._apply_kv = database.kv.apply
         self.used_capabilities = database.used_capabilities
@@ -397,6 +388,7 @@ class StateStore:
 
     def _fire_watches(self) -> Iterator[None]:
         """Notify the blocking queries that wait for the changes of this block."""
+        self.catalog_state.index = self.index
         changes = self._changes
         topics = changes.topics
         changes.topics = []
@@ -528,10 +520,6 @@ class StateStore:
 
     # --- Reads --------------------------------------------------------------------------------------------------------
 
-    def reads_of(self, peer_name: str) -> CatalogReads:
-        """Return the reads of a cluster peer's catalog, or of the local one for an empty name. Do not keep the object."""
-        return self._database.read_peer(fold(peer_name)) if peer_name else self.catalog_reads
-
     def list_mesh_peers(self, *, with_exports: bool) -> QueryResult[list[MeshPeer]]:
         """Return the cluster peers that have sent their roots. With `with_exports`, each has the mesh services that it gets."""
         results = (state.list_mesh_peers(with_exports=with_exports) for state in self._database.features.values())
@@ -540,10 +528,6 @@ class StateStore:
     def list_imported_names(self) -> dict[str, list[str]]:
         """Return the services that each cluster peer exports to us."""
         return {peer: names for state in self._database.features.values() for peer, names in state.list_imported_names().items()}
-
-    def find_last_contact(self, peer_name: str) -> str:
-        """Return the time (RFC 3339) of the last contact with a cluster peer that is now silent, or else an empty text."""
-        return max((state.find_last_contact(fold(peer_name)) for state in self._database.features.values()), default="")
 
     def kv_is_large(self, prefix: str) -> bool:
         """Return whether `kv.list_under` and `kv.keys` would block the event loop for long. If so, read them in chunks."""
@@ -564,11 +548,6 @@ class StateStore:
 
     def txn_read_in_chunks(self, ops: Sequence[TxnOp]) -> c.TxnOutcome:
         return Txn(self.kv, self.catalog).read(ops)
-
-    def service_is_large(self, name: str, *, with_times: bool = False, peer_name: str = "") -> bool:
-        """Return whether a service has so many instances that they should be read in chunks."""
-        catalog = self.reads_of(peer_name).catalog if peer_name else self.catalog
-        return len(catalog.services.by_name[fold(name)]) >= (_LONG_LIST_WITH_TIMES if with_times else LONG_LIST)
 
     # --- Snapshots ----------------------------------------------------------------------------------------------------
 
@@ -620,6 +599,7 @@ class StateStore:
         """Switch to `database` immediately, and return steps that notify the blocking queries and free the old database."""
         replaced = self._database
         self._set_database(database)
+        self.catalog_state.index = self.index
         self.feed.reset(self.index, restore)
         return _notify_and_release(self.watches.fire_all(), replaced)
 

@@ -20,6 +20,7 @@ class Rig:
         self.core = as_leader(raft(term=1))
         self.barriers = ReadBarriers(self.core, Metrics(), lambda: None)
         self._sent = Outcome()
+        self.is_changing_keys = False
         self._receive(AppendReply(S2, S1, self.core.term, True, 1))
         if is_applied:
             self.core.applied(1)
@@ -33,10 +34,17 @@ class Rig:
             self._sent.add(ready)
             self.barriers.process(ready)
 
+    def commit(self) -> None:
+        index, _ = self.core.propose(b"")
+        while self.core.has_ready() and (ready := self.core.ready()):
+            if ready.write_id is not None:
+                self.core.persisted(ready.write_id)
+        self._receive(AppendReply(S2, S1, self.core.term, True, index))
+
     async def iterate(self) -> None:
         self.barriers.start_round()
         self._process_ready()
-        self.barriers.release_applied()
+        self.barriers.release_applied(is_changing_keys=self.is_changing_keys)
         await asyncio.sleep(0.001)
 
     async def acknowledge_heartbeat(self) -> None:
@@ -72,6 +80,22 @@ async def test_follower_read_waits_until_committed_entries_are_applied() -> None
     rig.core.applied(1)
     await rig.iterate()
     assert read.result() == 1
+
+
+@pytest.mark.parametrize(("entries", "is_changing_keys", "may_read"), [(1, True, True), (1, False, False), (2, True, False)])
+@in_virtual_time
+async def test_catalog_read_skips_only_the_entry_of_keys(entries: int, is_changing_keys: bool, may_read: bool) -> None:
+    rig = Rig()
+    for _ in range(entries):
+        rig.commit()
+    rig.is_changing_keys = is_changing_keys
+    catalog = rig.barriers.confirm_leadership(for_catalog=True)
+    other = rig.barriers.confirm_leadership()
+    await rig.iterate()
+    await rig.acknowledge_heartbeat()
+    assert catalog.done() == rig.barriers.has_valid_lease(for_catalog=True) == may_read
+    assert not other.done()
+    assert not rig.barriers.has_valid_lease()
 
 
 @in_virtual_time

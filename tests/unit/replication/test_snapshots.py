@@ -21,8 +21,9 @@ from discovery.model.rpc.requests import KeyRequest
 from discovery.raft.messages import InstallSnapshot
 from discovery.replication import applier, compaction, log_retention, replica, snapshots
 from discovery.replication.snapshots import SnapshotPolicy
+from discovery.state.catalog_state import LONG_LIST
 from discovery.state.snapshot import InvalidSnapshot, Snapshot
-from discovery.state.store import LONG_LIST, StateLost
+from discovery.state.store import StateLost
 from discovery.storage.log import LogStore
 from discovery.storage.snapshots import SnapshotStore
 from discovery.tasks import MinimumRate

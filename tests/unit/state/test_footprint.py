@@ -10,8 +10,9 @@ from discovery.model import commands as c
 from discovery.model.acl import AuthMethod, TokenRow
 from discovery.model.records import CRITICAL
 from discovery.model.rpc.requests import ChangesRequest, TxnRequest
+from discovery.state.catalog_state import LONG_LIST
 from discovery.state.snapshot import SortedCopy
-from discovery.state.store import LONG_LIST, StateStore
+from discovery.state.store import StateStore
 from tests.framework.heap import freeze_heap, read_traced_bytes
 
 from .store_helpers import StoreHarness, check, deregistration, encode_snapshot, kv_op, registration, service, session, uuid

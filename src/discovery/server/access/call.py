@@ -15,6 +15,7 @@ from discovery.base.structs import name_field
 from discovery.model.rpc.requests import QueryMeta, QueryOptions, QuerySource
 from discovery.model.server_members import Member
 from discovery.replication.store_reader import StoreReader
+from discovery.state.catalog_state import CatalogState
 from discovery.state.containers.tables import Steps
 from discovery.state.store import StateStore
 from discovery.tasks import in_batches
@@ -96,7 +97,7 @@ class Call(msgspec.Struct, Generic[Request_co], frozen=True):
         return reply if reply.results_filtered_by_acls == is_reported else replace(reply, results_filtered_by_acls=is_reported)
 
 
-def _allow(_store: StateStore, _call: Call[object]) -> None:
+def _allow(_store: CatalogState, _call: Call[object]) -> None:
     """Accept every request with a valid token."""
 
 
@@ -140,6 +141,13 @@ class Rule(msgspec.Struct, Generic[Request_contra, Reply_co], frozen=True, kw_on
             raise ValueError("a rule must either check or filter, or be one of ANY_TOKEN, OPEN, SERVERS_ONLY and SELF_CHECKED")
 
 
+class CatalogRule(Rule[Request_contra, Reply_co], frozen=True, kw_only=True):
+    """Rule whose `check` and `may_hide` need no keys or sessions, and so do not wait for an entry that changes only keys."""
+
+    check: Callable[[CatalogState, Call[Request_contra]], None] = _allow
+    may_hide: Callable[[CatalogState, Call[Request_contra]], bool | None] | None = None
+
+
 def requires(
     resource: str, access: Access, name_of: Callable[[Request_contra], str] = lambda request: ""
 ) -> Callable[[StateStore, Call[Request_contra]], None]:
@@ -164,7 +172,7 @@ OPERATOR_WRITE: Final[CommonRule] = Rule(check=requires(OPERATOR, WRITE))
 
 def when_selecting(
     has_selector: Callable[[Request_contra], object], *resources: str
-) -> Callable[[StateStore, Call[Request_contra]], bool | None]:
+) -> Callable[[CatalogState, Call[Request_contra]], bool | None]:
     """Return a function for `Rule.may_hide`, for a method that lists objects of the types `resources`.
 
     `has_selector` returns whether a request asks for only a part of the list, for example by node metadata. For such a request,

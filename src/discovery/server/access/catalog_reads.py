@@ -11,9 +11,9 @@ from discovery.base.structs import replace
 from discovery.model.records import CheckServiceNode, HealthCheck, Node, NodeCoordinate, NodeService, ServiceNode, ServiceSummary
 from discovery.model.rpc import requests as r
 from discovery.model.service_summaries import SummaryBuilder
+from discovery.state.catalog_state import CatalogState
 from discovery.state.containers.chunks import Chunks
 from discovery.state.containers.tables import Steps
-from discovery.state.store import StateStore
 from discovery.tasks import Pauses
 
 from .call import READ, Call, T, select
@@ -39,7 +39,7 @@ def sees_check(call: Call[object], check: HealthCheck) -> bool:
     return call.allows(NODE, READ, check.node) and (not check.service_name or call.allows(SERVICE, READ, check.service_name))
 
 
-def check_instances(_store: StateStore, call: Call[r.ServiceSpecificRequest]) -> None:
+def check_instances(_store: CatalogState, call: Call[r.ServiceSpecificRequest]) -> None:
     """Raise `PermissionDenied` for a health query for the proxies or gateways of a service that the token may not read.
 
     Returning an empty list instead would look like an outage.
@@ -72,7 +72,7 @@ async def _select_instances(
     return [] if through_proxy and not sees_service(call, request.service_name) else await select(call, rows, is_visible)
 
 
-def may_hide_instances(_store: StateStore, call: Call[r.ServiceSpecificRequest]) -> bool | None:
+def may_hide_instances(_store: CatalogState, call: Call[r.ServiceSpecificRequest]) -> bool | None:
     """Return whether the token's rules could hide instances or checks of the requested service (see `Rule.may_hide`)."""
     return instances.may_hide_instances(call.identity.authorizer, call.request)
 
@@ -80,7 +80,7 @@ def may_hide_instances(_store: StateStore, call: Call[r.ServiceSpecificRequest])
 # --- Nodes with their services ----------------------------------------------------------------------------------------
 
 
-def may_hide_on_node(store: StateStore, call: Call[r.NodeSpecificRequest]) -> bool | None:
+def may_hide_on_node(store: CatalogState, call: Call[r.NodeSpecificRequest]) -> bool | None:
     """Return the value of `results_filtered_by_acls` for a query about one node, without revealing whether a hidden node exists.
 
     The request may name the node by a prefix of its ID. Return None if it is safe to report whether the filter has really removed
@@ -190,7 +190,7 @@ async def filter_summaries(call: Call[object], reply: r.IndexedServiceSummaries)
     return call.mark_filtered(replace(reply, services=list(visible.values())))
 
 
-def _list_instances(store: StateStore) -> Steps[Chunks[CheckServiceNode]]:
+def _list_instances(store: CatalogState) -> Steps[Chunks[CheckServiceNode]]:
     yield from store.catalog.node_rows.build_outdated()
     return store.catalog_reads.service_dump(None).value
 
@@ -198,7 +198,7 @@ def _list_instances(store: StateStore) -> Steps[Chunks[CheckServiceNode]]:
 async def _add_instances(call: Call[object], summaries: dict[str, SummaryBuilder]) -> None:
     """Add the visible instances to the summaries of their services."""
     pauses = Pauses()
-    for chunk in await call.reader.read_in_steps(_list_instances):
+    for chunk in await call.reader.catalog.read_in_steps(_list_instances):
         await pauses.pause_if_due()
         for row in chunk:
             summary = summaries.get(row.service.service)

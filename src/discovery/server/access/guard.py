@@ -17,11 +17,11 @@ from discovery.model.rpc.delegate import ROW_BYTES, SharedResult, WatchedReply
 from discovery.model.rpc.methods import PEER_READS, Method
 from discovery.model.rpc.requests import IndexedCheckServiceNodes, QueryOptions, ServiceSpecificRequest
 from discovery.model.server_members import Member
-from discovery.replication.store_reader import StoreReader
+from discovery.replication.store_reader import Reader, StoreReader
 from discovery.state.store import StateStore
 from discovery.tasks import authors, interrupted_by, release_in_steps
 
-from .call import Call, Rule, identify_query, select
+from .call import Call, CatalogRule, Rule, identify_query, select
 from .catalog_reads import sees_instance
 from .keys import sees_key
 
@@ -113,7 +113,8 @@ class Guard:
             filtered, shared = await _filter_once(rule.filter, call, watched.reply, watched.shared)
         if filtered is not watched.reply:
             await release_in_steps(watched.reply, keep=filtered)
-        if rule.may_hide is not None and (may_hide := await self._reader.read(rule.may_hide, call)) is not None:
+        reader: Reader[Any] = self._reader.catalog if type(rule) is CatalogRule else self._reader
+        if rule.may_hide is not None and (may_hide := await reader.read(rule.may_hide, call)) is not None:
             filtered = call.report_filtering(filtered, may_hide)
         if lowest_index and lowest_index > filtered.index:
             filtered = replace(filtered, index=lowest_index, data_index=filtered.index or 1)
@@ -165,7 +166,8 @@ class Guard:
         call = await self._identify(getattr(request, "token", ""), request)
         if method in PEER_READS and request.peer_name:
             call = call.for_imports()
-        await self._reader.read(rule.check, call)
+        reader: Reader[Any] = self._reader.catalog if type(rule) is CatalogRule else self._reader
+        await reader.read(rule.check, call)
         return call
 
     async def _identify(self, token: str, request: Any = None) -> Call[Any]:

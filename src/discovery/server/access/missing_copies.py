@@ -28,7 +28,7 @@ from discovery.model import acl as a
 from discovery.model.rpc import methods
 from discovery.model.rpc.methods import Method, Reply, Request
 from discovery.replication.store_reader import StoreReader
-from discovery.state.store import StateStore
+from discovery.state.catalog_state import CatalogState
 
 from .sources import NO_ORIGINALS, Originals
 
@@ -42,7 +42,7 @@ class MissingCopies:
     """
 
     def __init__(self, reader: StoreReader, call_primary: Callable[[Method[Any, Any], Any], Awaitable[Any]]) -> None:
-        self._reader = reader
+        self._reader = reader.catalog
         self._call_primary = call_primary
         self._originals: BoundedMap[str, Originals] = BoundedMap(_CAPACITY)
         self._version: object = None
@@ -61,7 +61,7 @@ class MissingCopies:
             await self._fetch_originals(a.build_token_row(reply.token))
         return reply
 
-    def _drop_copied(self, store: StateStore) -> None:
+    def _drop_copied(self, store: CatalogState) -> None:
         """Forget the fetched policies and roles that now have a copy, so that a deletion of the copy takes effect."""
         acl = store.acl
         if acl.version is not self._version:
@@ -80,7 +80,7 @@ class MissingCopies:
             request = a.PolicyBatchRequest(token=token.secret, policy_ids=ids)
             return (await self._call_primary(methods.ACL_POLICY_RESOLVE, request)).policies or ()
 
-        def list_missing_policies(store: StateStore) -> list[str]:
+        def list_missing_policies(store: CatalogState) -> list[str]:
             all_roles = [*roles.values(), *store.acl.linked(token.roles, store.acl.roles)]
             linked = {*token.policies, *(link.id for role in all_roles for link in role.policies or ())}
             return sorted(key for key in linked if key not in store.acl.policies.rows)

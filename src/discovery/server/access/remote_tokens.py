@@ -34,9 +34,9 @@ from discovery.model import acl as a
 from discovery.model.acl import TokenRow
 from discovery.model.rpc import methods
 from discovery.model.rpc.methods import Method, Reply, Request
-from discovery.replication.store_reader import StoreReader
+from discovery.replication.store_reader import Reader
 from discovery.state.acl import ANONYMOUS_SECRET, GLOBAL_MANAGEMENT_ID
-from discovery.state.store import StateStore
+from discovery.state.catalog_state import CatalogState
 from discovery.tasks import runtime, start_task
 
 from .sources import list_sources
@@ -109,7 +109,7 @@ class RemoteTokens:
         known = self._compared.get(secret)
         return known is not None and self._is_fresh(known)
 
-    async def require_current_copies(self, token: TokenRow, reader: StoreReader) -> None:
+    async def require_current_copies(self, token: TokenRow, reader: Reader[CatalogState]) -> None:
         """Raise `PermissionDenied` unless a token, its roles and its stored policies equal those of the primary datacenter."""
         if self.has_current_copies(token.secret):
             return
@@ -125,7 +125,7 @@ class RemoteTokens:
             )
         self._compared.put(token.secret, _Known(token, started))
 
-    async def _compare(self, token: TokenRow, reader: StoreReader) -> bool:
+    async def _compare(self, token: TokenRow, reader: Reader[CatalogState]) -> bool:
         primary = self._options.primary_datacenter
         secret = self._options.tokens.replication
         original = (await self._fetch(token.secret)).token if self._options.replicate_tokens and not token.local else token
@@ -178,7 +178,7 @@ class RemoteTokens:
             return _Known(TokenRow(ANONYMOUS_ACCESSOR, ANONYMOUS_SECRET), self._clock())
         raise error
 
-    def _list_grants(self, store: StateStore, token: TokenRow) -> set[str]:
+    def _list_grants(self, store: CatalogState, token: TokenRow) -> set[str]:
         """Return the texts of all rules that a token has, so that a replicated token can be compared with its original.
 
         Comparing their links would not work, because a copy keeps its links to deleted policies and roles.

@@ -22,9 +22,9 @@ from discovery.acl.settings import AccessOptions
 from discovery.base.errors import DiscoveryError, NoLeader
 from discovery.model.acl import Permissions, TokenRow
 from discovery.replication import condition
-from discovery.replication.store_reader import StoreReader
+from discovery.replication.store_reader import Reader, StoreReader
 from discovery.state.acl import ANONYMOUS_SECRET, POLICIES, ROLES, TOKENS, AccessControl
-from discovery.state.store import StateStore
+from discovery.state.catalog_state import CatalogState
 from discovery.state.watches import Watch
 from discovery.tasks import OrderedSet, runtime
 from discovery.telemetry import Sample
@@ -57,7 +57,7 @@ def is_expired(token: TokenRow, now: float) -> bool:
     return bool(token.expires) and token.expires <= now * 1e9
 
 
-def find_token(store: StateStore, secret: str) -> TokenRow | None:
+def find_token(store: CatalogState, secret: str) -> TokenRow | None:
     return store.acl.find_token(secret)
 
 
@@ -99,7 +99,7 @@ class ServerIdentityResolver:
         self._trusts_copies = options.replicate_tokens and not options.denies_in_outage
         self._find_source = find_source
         self._ask_leader = ask_leader
-        self._reader = reader
+        self._reader = reader.catalog
         self._options = options
         self._datacenter = datacenter
         self._wait_for_state = wait_for_state
@@ -120,7 +120,7 @@ class ServerIdentityResolver:
         self._sweep_at = self._sweep_at or runtime.monotonic() + _SWEEP_SECONDS
         self._reader.watches.watch((TOKENS, POLICIES, ROLES)).on_fire(self._forget_found)
 
-    def _start_watches(self, store: StateStore) -> None:
+    def _start_watches(self, store: CatalogState) -> None:
         while self._unstarted:
             next(iter(self._unstarted)).compare(store)
         if self._sweep_at and runtime.monotonic() >= self._sweep_at:
@@ -220,7 +220,7 @@ class ServerIdentityResolver:
         if primary and not (self._trusts_copies or (self._options.replicate_tokens and primary.has_current_copies(secret))):
             raise TokenUnknown
 
-    def _find_stored(self, store: StateStore, secret: str) -> Identity:
+    def _find_stored(self, store: CatalogState, secret: str) -> Identity:
         # A permissions watch can run before `_forget_found`, and its callback must not find the old identity.
         self._found.pop(secret, None)
         identity = self._identify_valid(store, secret, store.acl.find_token(secret))
@@ -228,7 +228,7 @@ class ServerIdentityResolver:
             self._found[secret] = self._resolved[secret]
         return identity
 
-    def _identify_valid(self, store: StateStore, secret: str, token: TokenRow | None) -> Identity:
+    def _identify_valid(self, store: CatalogState, secret: str, token: TokenRow | None) -> Identity:
         """Return the identity of a stored or fetched token. Raises `TokenUnknown` if it is None or has expired."""
         acl = store.acl
         now = self._clock()
@@ -264,7 +264,7 @@ class ServerIdentityResolver:
             watch.start_after_entry(None if known is None else known.identity.authorizer.key)
         return watch.cancel
 
-    def _find_key(self, secret: str, fetched: TokenRow | None, store: StateStore) -> str | None:
+    def _find_key(self, secret: str, fetched: TokenRow | None, store: CatalogState) -> str | None:
         """Return the key of a token's permissions, or None if this server cannot resolve the token."""
         with suppress(DiscoveryError):
             if fetched is not None:
@@ -273,7 +273,7 @@ class ServerIdentityResolver:
             return self._find_stored(store, secret).authorizer.key
         return None
 
-    def _needs_bootstrap(self, store: StateStore) -> bool:
+    def _needs_bootstrap(self, store: CatalogState) -> bool:
         """Return whether the ACLs still need a bootstrap. A secondary datacenter cannot tell, and returns False."""
         return self._options.primary_datacenter in ("", self._datacenter) and not store.acl.bootstrap_index
 
@@ -300,8 +300,8 @@ class _PermissionsWatch:
     It is a class because a closure would refer to itself, and so form a reference cycle.
     """
 
-    reader: StoreReader
-    find_key: Callable[[StateStore], str | None]
+    reader: Reader[CatalogState]
+    find_key: Callable[[CatalogState], str | None]
     secret: str
     callback: Callable[[], None]
     unstarted: "OrderedSet[_PermissionsWatch]"
@@ -313,7 +313,7 @@ class _PermissionsWatch:
         if self._watch is not None:
             self._watch.cancel()
 
-    def start(self, store: StateStore) -> Watch:
+    def start(self, store: CatalogState) -> Watch:
         self._key = self.find_key(store)
         self._watch = self.reader.read_on_change(store.acl.permissions_topics(find_token(store, self.secret)), self.compare)
         return self._watch
@@ -322,7 +322,7 @@ class _PermissionsWatch:
         self._key = last_key
         self.unstarted.add(self)
 
-    def compare(self, store: StateStore) -> None:
+    def compare(self, store: CatalogState) -> None:
         self.unstarted.discard(self)
         former = self._key
         self.start(store)

@@ -61,6 +61,7 @@ class AclService:
         handler: Callable[["AclService", RequestT], Awaitable[Reply]],
         *,
         allow_stale: bool = False,
+        for_catalog: bool = False,
     ) -> None:
         """Add a method whose handler checks the permissions."""
 
@@ -69,7 +70,7 @@ class AclService:
                 raise AclDisabled
             return await handler(self, request)
 
-        self.server.add_endpoint(method, handle, rule=SELF_CHECKED, allow_stale=allow_stale)
+        self.server.add_endpoint(method, handle, rule=SELF_CHECKED, allow_stale=allow_stale, for_catalog=for_catalog)
 
     def add_read(
         self,
@@ -102,7 +103,7 @@ class AclService:
 
     async def read(self, function: Callable[[AccessControl, *Arguments], T], *arguments: *Arguments) -> T:
         """Return `function(acl, *arguments)`, like `StoreReader.read`."""
-        return await self.server.reader.read(lambda store: function(store.acl, *arguments))
+        return await self.server.reader.catalog.read(lambda store: function(store.acl, *arguments))
 
     async def show_written(self, show: Callable[[AccessControl, Row], T], row: Row) -> T:
         """Return the reply to the request that has written `row`."""
@@ -207,7 +208,9 @@ class AclService:
             identity = None if access is None else await self.authorize(request, access)
             return await self.read(read, identity)
 
-        return await self.server.blocking_queries.run_long(run, request.min_query_index, request.max_query_time / 1e9)
+        return await self.server.blocking_queries.run_long(
+            run, request.min_query_index, request.max_query_time / 1e9, for_catalog=True
+        )
 
 
 def summarize(stub_type: type[StubT], row: object) -> StubT:

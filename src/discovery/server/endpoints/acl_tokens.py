@@ -33,7 +33,7 @@ def install(service: AclService) -> None:
     service.add(methods.ACL_TOKEN_READ, _read, allow_stale=True)
     service.add(methods.ACL_TOKEN_LIST, _list, allow_stale=True)
     service.add(methods.ACL_TOKEN_BATCH_READ, _read_batch, allow_stale=True)
-    service.add(methods.ACL_PERMISSIONS, _read_permissions, allow_stale=True)
+    service.add(methods.ACL_PERMISSIONS, _read_permissions, allow_stale=True, for_catalog=True)
     service.add(methods.ACL_TOKEN_SET, _set)
     service.add(methods.ACL_TOKEN_CLONE, _clone)
     service.add(methods.ACL_TOKEN_DELETE, _delete)

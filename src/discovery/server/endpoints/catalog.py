@@ -41,15 +41,16 @@ from discovery.model.rpc import requests as r
 from discovery.model.rpc.requests import RegisterManyRequest, RegisterManyResponse, RegisterRequest, TxnError
 from discovery.replication.timestamps import current_time
 from discovery.server.access import catalog_reads, catalog_writes, entries
-from discovery.server.access.call import OPERATOR_READ, WRITE, Rule, keep, when_selecting
+from discovery.server.access.call import OPERATOR_READ, WRITE, CatalogRule, Rule, keep, when_selecting
 from discovery.server.context import GroupContext, ServerContext
 from discovery.server.execution.selection import Selection, filter_instances, filter_rows
-from discovery.server.execution.store_reads import LongRead, as_list
+from discovery.server.execution.store_reads import LongCatalogRead, LongRead, as_list
 from discovery.server.leader.admission import judge_registration
 from discovery.state.catalog.central_settings import CentralSettings
 from discovery.state.catalog.reads import CatalogReads, read_usage
 from discovery.state.catalog.services import connect_name, with_defaults
 from discovery.state.catalog.writes import CHECKS, NODES, SERVICES
+from discovery.state.catalog_state import CatalogState
 from discovery.state.containers.chunks import Chunks
 from discovery.state.containers.tables import Steps
 from discovery.state.growth import Mark, find_registration_mark
@@ -86,101 +87,101 @@ def install(server: ServerContext) -> None:
         rule=Rule(check=catalog_writes.check_deregistration),
         is_write=True,
     )
-    server.add_read(
+    server.add_catalog_read(
         methods.CATALOG_LIST_NODES,
         lambda reply: reply.nodes,
-        LongRead(lambda s, q: s.reads_of(q.peer_name).nodes(q.node_meta_filters, q.node_suffix)),
-        rule=Rule(
+        LongCatalogRead(lambda s, q: s.reads_of(q.peer_name).nodes(q.node_meta_filters, q.node_suffix)),
+        rule=CatalogRule(
             filter=keep(lambda reply: reply.nodes, catalog_reads.sees_node, NODE),
             may_hide=when_selecting(lambda request: request.node_meta_filters or request.node_suffix, NODE),
         ),
         selection=Selection(filter_rows(lambda reply: reply.nodes, Node), _NODE_OF_ROW),
     )
-    server.add_read(
+    server.add_catalog_read(
         methods.CATALOG_LIST_SERVICES,
         lambda reply: reply.services,
-        LongRead(_services, _prepare_services, convert=itemgetter(0)),
-        rule=Rule(
+        LongCatalogRead(_services, _prepare_services, convert=itemgetter(0)),
+        rule=CatalogRule(
             filter=catalog_reads.filter_service_names, may_hide=when_selecting(lambda request: request.node_meta_filters, SERVICE)
         ),
         selection=Selection(filter_services, find_source=request_all_instances),
     )
-    server.add_read(
+    server.add_catalog_read(
         methods.CATALOG_SERVICE_NODES,
         lambda reply: reply.service_nodes,
         _service_nodes,
         long=_catalog_read(lambda reads, q: reads.large_service_nodes(q.service_name), _is_large_service),
-        rule=Rule(filter=catalog_reads.filter_service_nodes, may_hide=catalog_reads.may_hide_instances),
+        rule=CatalogRule(filter=catalog_reads.filter_service_nodes, may_hide=catalog_reads.may_hide_instances),
         selection=Selection(filter_rows(lambda reply: reply.service_nodes, ServiceNode), _NODE_OF_ROW),
     )
-    server.add_read(
+    server.add_catalog_read(
         methods.CATALOG_NODE_SERVICES,
         lambda reply: reply.node_services,
         _node_services,
-        rule=Rule(filter=catalog_reads.filter_node_services, may_hide=catalog_reads.may_hide_on_node),
+        rule=CatalogRule(filter=catalog_reads.filter_node_services, may_hide=catalog_reads.may_hide_on_node),
         selection=Selection(lambda request, reply: filter_node_services(request.filter, reply)),
     )
-    server.add_read(
+    server.add_catalog_read(
         methods.CATALOG_NODE_SERVICE_LIST,
         lambda reply: reply.node_services,
         _node_service_list,
-        rule=Rule(filter=catalog_reads.filter_node_service_list, may_hide=catalog_reads.may_hide_on_node),
+        rule=CatalogRule(filter=catalog_reads.filter_node_service_list, may_hide=catalog_reads.may_hide_on_node),
         selection=Selection(lambda request, reply: filter_node_service_list(request.filter, reply)),
     )
-    server.add_read(
+    server.add_catalog_read(
         methods.HEALTH_CHECKS_IN_STATE,
         lambda reply: reply.health_checks,
         _catalog_read(lambda reads, q: reads.checks_in_state(q.state, q.node_meta_filters, with_times=q.with_times)),
-        rule=Rule(
+        rule=CatalogRule(
             filter=keep(lambda reply: reply.health_checks, catalog_reads.sees_check, NODE, SERVICE),
             may_hide=when_selecting(lambda request: request.node_meta_filters or request.state != ANY, NODE, SERVICE),
         ),
         selection=_CHECK_SELECTION,
     )
-    server.add_read(
+    server.add_catalog_read(
         methods.HEALTH_NODE_CHECKS,
         lambda reply: reply.health_checks,
         _node_checks,
-        rule=Rule(
+        rule=CatalogRule(
             filter=keep(lambda reply: reply.health_checks, catalog_reads.sees_check, NODE, SERVICE),
             may_hide=catalog_reads.may_hide_on_node,
         ),
         selection=_CHECK_SELECTION,
     )
-    server.add_read(
+    server.add_catalog_read(
         methods.HEALTH_SERVICE_CHECKS,
         lambda reply: reply.health_checks,
         lambda s, q: s.reads_of(q.peer_name).service_checks(q.service_name, q.node_meta_filters),
-        rule=Rule(
+        rule=CatalogRule(
             filter=keep(lambda reply: reply.health_checks, catalog_reads.sees_check, NODE, SERVICE),
             may_hide=catalog_reads.may_hide_instances,
         ),
         selection=_CHECK_SELECTION,
     )
-    server.add_read(
+    server.add_catalog_read(
         methods.HEALTH_SERVICE_NODES,
         lambda reply: reply.nodes,
         _check_service_nodes,
         long=_catalog_read(lambda reads, q: reads.large_service(q.service_name, with_times=q.with_times), _is_large_service),
-        rule=Rule(
+        rule=CatalogRule(
             check=catalog_reads.check_instances, filter=catalog_reads.filter_instances, may_hide=catalog_reads.may_hide_instances
         ),
         selection=Selection(filter_instances, attrgetter("node.node")),
     )
-    server.add_read(
+    server.add_catalog_read(
         methods.INTERNAL_NODE_INFO,
         lambda reply: reply.dump,
         lambda s, q: s.reads_of(q.peer_name).node_info(q.node),
-        rule=Rule(filter=catalog_reads.filter_node_dump, may_hide=catalog_reads.may_hide_on_node),
+        rule=CatalogRule(filter=catalog_reads.filter_node_dump, may_hide=catalog_reads.may_hide_on_node),
     )
-    server.add_read(
+    server.add_catalog_read(
         methods.INTERNAL_NODE_DUMP,
         lambda reply: reply.dump,
         _catalog_read(lambda reads, q: reads.node_dump()),
-        rule=Rule(filter=catalog_reads.filter_node_dump),
+        rule=CatalogRule(filter=catalog_reads.filter_node_dump),
         selection=Selection(filter_rows(lambda reply: reply.dump, r.NodeInfo)),
     )
-    server.add_read(
+    server.add_catalog_read(
         methods.INTERNAL_SERVICE_DUMP,
         lambda reply: reply.nodes,
         lambda s, q: s.reads_of(q.peer_name).gateways(q.service_kind),
@@ -188,17 +189,17 @@ def install(server: ServerContext) -> None:
             lambda reads, q: reads.service_dump(q.service_kind if q.use_service_kind else None, with_times=q.with_times),
             lambda s, q: q.with_times or not (q.use_service_kind and q.service_kind in GATEWAYS),
         ),
-        rule=Rule(
+        rule=CatalogRule(
             filter=keep(lambda reply: reply.nodes, catalog_reads.sees_instance, NODE, SERVICE),
             may_hide=when_selecting(lambda request: request.use_service_kind, NODE, SERVICE),
         ),
         selection=Selection(filter_rows(lambda reply: reply.nodes, CheckServiceNode)),
     )
-    server.add_read(
+    server.add_catalog_read(
         methods.INTERNAL_SERVICE_SUMMARIES,
         lambda reply: reply.services,
-        LongRead(lambda s, q: s.catalog_reads.service_summaries(), lambda s, q: s.catalog.summaries.build_outdated()),
-        rule=Rule(filter=catalog_reads.filter_summaries),
+        LongCatalogRead(lambda s, q: s.catalog_reads.service_summaries(), lambda s, q: s.catalog.summaries.build_outdated()),
+        rule=CatalogRule(filter=catalog_reads.filter_summaries),
     )
     server.add_read(
         methods.INTERNAL_USAGE,
@@ -482,7 +483,7 @@ def _compare(store: StateStore, registrations: Sequence[RegisterRequest]) -> Ste
 # --- Reads ---
 
 
-def _service_nodes(store: StateStore, q: r.ServiceSpecificRequest) -> QueryResult[list[ServiceNode]]:
+def _service_nodes(store: CatalogState, q: r.ServiceSpecificRequest) -> QueryResult[list[ServiceNode]]:
     _require(q.service_name or q.service_address, "Must provide service name")
     result = store.reads_of(q.peer_name).service_nodes(
         q.service_name,
@@ -495,7 +496,7 @@ def _service_nodes(store: StateStore, q: r.ServiceSpecificRequest) -> QueryResul
     return CentralSettings(store.config_entries).merge_instances(result) if q.merge_central_config and not q.peer_name else result
 
 
-def _check_service_nodes(store: StateStore, q: r.ServiceSpecificRequest) -> QueryResult[list[CheckServiceNode]]:
+def _check_service_nodes(store: CatalogState, q: r.ServiceSpecificRequest) -> QueryResult[list[CheckServiceNode]]:
     _require(q.service_name, "Must provide service name")
     result = store.reads_of(q.peer_name).check_service_nodes(
         q.service_name, tags=q.list_required_tags(), connect=q.connect, ingress=q.ingress, meta=q.node_meta_filters
@@ -509,7 +510,7 @@ def _check_service_nodes(store: StateStore, q: r.ServiceSpecificRequest) -> Quer
     return QueryResult(result.index, instances, result.topics)
 
 
-def _node_checks(store: StateStore, q: r.NodeSpecificRequest) -> QueryResult[list[HealthCheck]]:
+def _node_checks(store: CatalogState, q: r.NodeSpecificRequest) -> QueryResult[list[HealthCheck]]:
     result = store.reads_of(q.peer_name).node_checks(q.node)
     if not q.with_times:
         return result
@@ -521,12 +522,12 @@ def _require(value: object, text: str) -> None:
         raise InvalidRequest(text)
 
 
-def _node_services(store: StateStore, q: r.NodeSpecificRequest) -> QueryResult[r.NodeServices | None]:
+def _node_services(store: CatalogState, q: r.NodeSpecificRequest) -> QueryResult[r.NodeServices | None]:
     _require(q.node, "Must provide node")
     return store.reads_of(q.peer_name).node_services(q.node)
 
 
-def _node_service_list(store: StateStore, q: r.NodeSpecificRequest) -> QueryResult[r.NodeServiceList]:
+def _node_service_list(store: CatalogState, q: r.NodeSpecificRequest) -> QueryResult[r.NodeServiceList]:
     _require(q.node, "Must provide node")
     result = store.reads_of(q.peer_name).node_service_list(q.node)
     return CentralSettings(store.config_entries).merge_node(result) if q.merge_central_config and not q.peer_name else result
@@ -534,17 +535,17 @@ def _node_service_list(store: StateStore, q: r.NodeSpecificRequest) -> QueryResu
 
 def _catalog_read(
     query: Callable[[CatalogReads, _PeerQuery], QueryResult[Chunks[Any]]],
-    is_long: Callable[[StateStore, _PeerQuery], bool] = lambda store, request: True,
-) -> LongRead[_PeerQuery]:
+    is_long: Callable[[CatalogState, _PeerQuery], bool] = lambda store, request: True,
+) -> LongCatalogRead[_PeerQuery]:
     """Return the definition of a read that covers all nodes, and whose result may be too long to build in one step."""
-    return LongRead(
+    return LongCatalogRead(
         lambda s, q: query(s.reads_of(q.peer_name), q),
         lambda s, q: s.reads_of(q.peer_name).catalog.node_rows.build_outdated(),
         is_long,
     )
 
 
-def _services(store: StateStore, q: r.DCSpecificRequest) -> QueryResult[Chunks[dict[str, list[str]]]]:
+def _services(store: CatalogState, q: r.DCSpecificRequest) -> QueryResult[Chunks[dict[str, list[str]]]]:
     """Return the names of the services with their tags, as one dictionary that is the only item of the result's chunks."""
     if q.node_meta_filters:
         return store.reads_of(q.peer_name).services_on_nodes(q.node_meta_filters)
@@ -552,11 +553,11 @@ def _services(store: StateStore, q: r.DCSpecificRequest) -> QueryResult[Chunks[d
     return QueryResult(result.index, iter(([result.value],)), result.topics)
 
 
-def _prepare_services(store: StateStore, q: r.DCSpecificRequest) -> Steps[None]:
+def _prepare_services(store: CatalogState, q: r.DCSpecificRequest) -> Steps[None]:
     catalog = store.reads_of(q.peer_name).catalog
     return catalog.node_rows.build_outdated() if q.node_meta_filters else catalog.summaries.build_tags()
 
 
-def _is_large_service(store: StateStore, q: r.ServiceSpecificRequest) -> bool:
+def _is_large_service(store: CatalogState, q: r.ServiceSpecificRequest) -> bool:
     is_plain = not (q.connect or q.ingress or q.tag_filter or q.node_meta_filters or q.service_address or q.merge_central_config)
     return is_plain and store.service_is_large(q.service_name, with_times=q.with_times, peer_name=q.peer_name)

@@ -14,10 +14,10 @@ from discovery.model.records import AutopilotConfig, Coordinate, RaftServer
 from discovery.model.rpc import methods
 from discovery.model.rpc import requests as r
 from discovery.server.access import catalog_reads
-from discovery.server.access.call import OPEN, OPERATOR_READ, OPERATOR_WRITE, READ, WRITE, Call, Rule, keep, requires
+from discovery.server.access.call import OPEN, OPERATOR_READ, OPERATOR_WRITE, READ, WRITE, Call, CatalogRule, Rule, keep, requires
 from discovery.server.access.catalog_writes import require_on_node
 from discovery.server.context import ServerContext, answer
-from discovery.server.execution.store_reads import LongRead
+from discovery.server.execution.store_reads import LongCatalogRead
 from discovery.state.store import StateStore
 from discovery.tasks import keep_running
 
@@ -57,11 +57,11 @@ def install(server: ServerContext, describe_progress: Callable[[ServerId], str])
     server.add_endpoint(
         methods.COORDINATE_LIST_DATACENTERS, answer(server.datacenters.list_coordinates), rule=OPEN, any_server=True
     )
-    server.add_read(
+    server.add_catalog_read(
         methods.COORDINATE_LIST_NODES,
         lambda reply: reply.coordinates,
-        LongRead(lambda s, q: s.coordinates.list_all()),
-        rule=Rule(filter=keep(lambda reply: reply.coordinates, catalog_reads.sees_node, NODE)),
+        LongCatalogRead(lambda s, q: s.coordinates.list_all()),
+        rule=CatalogRule(filter=keep(lambda reply: reply.coordinates, catalog_reads.sees_node, NODE)),
     )
     server.add_read(
         methods.COORDINATE_NODE,

@@ -22,6 +22,7 @@ from typing import Final, TypeVar
 from discovery.model.query_results import QueryResult, draw_wait
 from discovery.model.rpc.requests import QueryOptions
 from discovery.replication.store_reader import StoreReader
+from discovery.state.catalog_state import CatalogState
 from discovery.state.store import StateStore
 from discovery.state.watches import Watch
 from discovery.tasks import get_scheduler
@@ -34,12 +35,7 @@ _FROZEN_SECONDS: Final = 2.0
 """Maximum wait of a blocking query on a server whose state cannot follow the log. The client's next query may reach a leader."""
 
 
-def _is_replaced(store: StateStore, index: int) -> bool:
-    # A restore of ranged keys is a transfer, which keeps the indexes of the entries.
-    return index <= max(store.feed.started_at, store.kv.transferred_at)
-
-
-def _is_ahead(store: StateStore, index: int) -> bool:
+def _is_ahead(store: CatalogState, index: int) -> bool:
     return index > store.index
 
 
@@ -92,18 +88,23 @@ class BlockingQueries:
         min_index: int,
         wait: float,
         confirm: Callable[[], Awaitable[None]] | None = None,
+        *,
+        for_catalog: bool = False,
     ) -> QueryResult[T]:
         """Run a blocking query like `run`, but with an asynchronous `query`.
 
-        `query` may `await` before it reads from the store. It must not do so afterwards, or a change could be missed.
+        `query` may `await` before it reads from the store. It must not do so afterwards, or a change could be missed. With
+        `for_catalog`, it reads only a `CatalogState`.
         """
         result = await query()
         if min_index == 0 or result.index > min_index:
             return result
         loop = asyncio.get_running_loop()
         deadline = self.deadline(loop.time(), wait)
-        is_ahead = result.index < min_index and await self._reader.read(_is_ahead, min_index)
-        if result.index < min_index and await self._reader.read(_is_replaced, min_index):
+        # The catalog is whole after any query, so these reads do not wait, and no change precedes the watch.
+        catalog = self._reader.catalog
+        is_ahead = result.index < min_index and await catalog.read(_is_ahead, min_index)
+        if result.index < min_index and await catalog.read(CatalogState.is_replaced, min_index):
             deadline = min(deadline, loop.time() + _REPLACED_INDEX_SECONDS)
         if self._is_frozen():
             deadline = min(deadline, loop.time() + _FROZEN_SECONDS)
@@ -123,7 +124,7 @@ class BlockingQueries:
                 if index <= min_index:
                     await self._wait_for_change(watch, loop, deadline)
                 # A long entry wakes queries before its end. If they passed the scheduler now, they would all run at that end.
-                is_ahead = await self._reader.read(_is_ahead, min_index)
+                is_ahead = await (catalog if for_catalog else self._reader).read(_is_ahead, min_index)
                 scheduler = get_scheduler()
                 if not scheduler.has_time():
                     # One write may wake thousands of queries.

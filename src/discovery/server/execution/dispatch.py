@@ -55,6 +55,7 @@ from discovery.model.rpc.delegate import KeyRouter, LeaderContact, WatchedReply
 from discovery.model.rpc.methods import Method, Reply, Request
 from discovery.replication.condition import Condition
 from discovery.replication.replica import Replica
+from discovery.replication.store_reader import Reader
 from discovery.server.access.call import Rule
 from discovery.server.access.guard import Guard
 from discovery.state.containers.chunks import Chunks
@@ -89,6 +90,7 @@ class Endpoint(msgspec.Struct, frozen=True):
     any_server: bool = False
     allow_stale: bool = False
     is_write: bool = False
+    for_catalog: bool = False
 
 
 class LeaderLink(Protocol):
@@ -130,6 +132,7 @@ class Dispatcher:
         self.datacenter = datacenter
         self._replica = replica
         self._store = store
+        self._catalog = store.catalog_state
         self._load_method = load_method
         self._blocking_queries = blocking_queries
         self._leader_link = leader_link
@@ -160,21 +163,21 @@ class Dispatcher:
         if self.endpoints.setdefault(method, endpoint) is not endpoint:
             raise ValueError(f"RPC method {method} is added twice")
 
-    def may_read(self, consistency: Consistency) -> bool:
+    def may_read(self, consistency: Consistency, *, for_catalog: bool = False) -> bool:
         """Return whether this server may answer a read with this consistency from its own state now.
 
         All code that reads the store for clients decides by this method. A consistent read also needs `confirm_consistency`,
-        which must be called after the read has arrived.
+        which must be called after the read has arrived. With `for_catalog`, the result holds only for a `CatalogState`.
         """
         if consistency == "leader":
-            return self._replica.barriers.has_valid_lease()
+            return self._replica.barriers.has_valid_lease(for_catalog=for_catalog)
         condition = self._replica.freshness.condition
         return condition.stale_reads == "own" if consistency == "stale" else condition is not Condition.STOPPED
 
-    async def wait_until_readable(self) -> None:
+    async def wait_until_readable(self, *, for_catalog: bool = False) -> None:
         """Wait until the leader may read in the default mode. Raises `NoLeader`."""
-        if not self.may_read("leader"):
-            await self._replica.barriers.confirm_leadership()
+        if not self.may_read("leader", for_catalog=for_catalog):
+            await self._replica.barriers.confirm_leadership(for_catalog=for_catalog)
 
     # --- Delegate (`model.rpc.delegate.Delegate`) ---
 
@@ -230,8 +233,8 @@ class Dispatcher:
         secret = getattr(request, "token", "") if self._guard is not None else ""
         # A snapshot can take minutes to install, and replaces all tokens in one step.
         if secret and not self._replica.installing:
-            await self._replica.applier.finish_entry()
-        if secret and (token := self._store.acl.find_token(secret)) is not None and token.local:
+            await self._replica.applier.catalog.finish_entry()
+        if secret and (token := self._catalog.acl.find_token(secret)) is not None and token.local:
             request = replace(request, token="")
         return await self._forward_to_datacenter(datacenter, method, request)
 
@@ -426,7 +429,7 @@ class Dispatcher:
         while replica.freshness.condition is not Condition.STOPPED:
             with suppress(NoLeader):
                 if is_leader := replica.leader_ready:
-                    await self.wait_until_readable()
+                    await self.wait_until_readable(for_catalog=self.endpoints[method].for_catalog)
                 if is_leader or await self._follower_reads.catch_up():
                     async with interrupted_by(self._follower_reads.on_behind):
                         return await self._execute(self._read, method, limit_request(), "leader")
@@ -481,7 +484,7 @@ class Dispatcher:
                 if (forwarded := await self._forward_while_frozen(method, request)) is not None:
                     return forwarded
             # Only this server's state is left, but a client that has seen newer data must not get older data.
-            is_older = getattr(request, "min_query_index", 0) > self._store.index
+            is_older = getattr(request, "min_query_index", 0) > self._catalog.index
             # A rejection of the token would make client agents drop the permissions and replies that they keep for an outage.
             if is_older or (self._guard is not None and replica.freshness.find_token_source() == "leader"):
                 raise NoLeader(self._no_leader_reason())
@@ -511,53 +514,64 @@ class Dispatcher:
             if self._replica.applier.is_applying:
                 await self._replica.applier.finish_entry()
             return await self._execute_locally(method, request)
+        for_catalog = endpoint.for_catalog
         if getattr(request, "require_consistent", False):
-            await self._confirm_leadership()
+            await self._confirm_leadership(for_catalog=for_catalog)
             return await self._read(method, request, "consistent")
-        if not self.may_read("leader"):
-            await self._replica.barriers.confirm_leadership()
+        if not self.may_read("leader", for_catalog=for_catalog):
+            await self._replica.barriers.confirm_leadership(for_catalog=for_catalog)
             return await self._read(method, request, "leader")
         reply = await self._read(method, request, "leader")
-        if self.may_read("leader") or endpoint.read is None or request.min_query_index:
+        if self.may_read("leader", for_catalog=for_catalog) or endpoint.read is None or request.min_query_index:
             return reply
         # The lease expired during the read, because the process was suspended. There may be a new leader with newer data.
-        await self._replica.barriers.confirm_leadership()
+        await self._replica.barriers.confirm_leadership(for_catalog=for_catalog)
         return await self._read(method, request, "leader")
 
-    async def _confirm_leadership(self) -> None:
+    async def _confirm_leadership(self, *, for_catalog: bool = False) -> None:
         """Wait until a quorum confirms that this server leads. Raises `NoLeader`."""
         started = runtime.monotonic()
-        await self._replica.barriers.confirm_leadership()
+        await self._replica.barriers.confirm_leadership(for_catalog=for_catalog)
         self._metrics.rpc_consistent_read.observe(runtime.monotonic() - started)
 
     # --- Reads ---
 
     async def _read(self, method: Method[Any, Reply], request: Any, consistency_level: Consistency) -> WatchedReply[Reply]:
-        read = self.endpoints[method].read
+        endpoint = self.endpoints[method]
+        read = endpoint.read
+        for_catalog = endpoint.for_catalog
+        progress = self._replica.applier.catalog if for_catalog else self._replica.applier
+        if progress.is_applying:
+            await progress.finish_entry()
         if read is None:
-            await self._replica.applier.finish_entry()
             return await self._execute_locally(method, request)
         self._metrics.rpc_query.inc()
-        confirm = self._confirm_leadership if consistency_level == "consistent" else None
-        store = self._store
-        if self._replica.applier.is_applying:
-            await self._replica.applier.finish_entry()
+        confirm = partial(self._confirm_leadership, for_catalog=for_catalog) if consistency_level == "consistent" else None
+        store: Any = self._catalog if for_catalog else self._store
         shared = SharedQuery(self._shared, method, read.field, request) if request.min_query_index > 0 else None
         if read.long is not None and read.long.is_long(store, request):
-            reading = await self._read_long(read.long, request, confirm, shared)
+            reading = await self._read_long(read.long, request, confirm, shared, for_catalog=for_catalog)
         elif shared is not None:
-            reading = await self._read_blocking(read, request, confirm, shared)
+            reading = await self._read_blocking(read, request, confirm, shared, for_catalog=for_catalog)
         else:
             return self._read_store(read, method, request, consistency_level)
         reading = reading.copy()
         if method in methods.PEER_READS and request.peer_name:
             # The reply includes the stored time of the last contact with the peer.
-            await self._replica.applier.finish_entry()
+            await self._replica.applier.catalog.finish_entry()
         return WatchedReply(self._reply(read, method, request, reading.result, consistency_level), reading.watch, reading.shared)
 
     async def _read_blocking(
-        self, read: StoreRead[Any], request: Any, confirm: Callable[[], Awaitable[None]] | None, shared: SharedQuery
+        self,
+        read: StoreRead[Any],
+        request: Any,
+        confirm: Callable[[], Awaitable[None]] | None,
+        shared: SharedQuery,
+        *,
+        for_catalog: bool,
     ) -> Reading:
+        reader: Reader[Any] = self._replica.reader.catalog if for_catalog else self._replica.reader
+
         def query(store: StateStore) -> QueryResult[Reading]:
             reading = shared.find()
             if reading is None:
@@ -565,7 +579,10 @@ class Dispatcher:
                 reading = shared.add(result, store.watches.watch(result.topics), self._shared.count())
             return QueryResult(reading.result.index, reading, reading.result.topics)
 
-        return (await self._blocking_queries.run(query, request.min_query_index, request.max_query_time / 1e9, confirm)).value
+        result = await self._blocking_queries.run_long(
+            partial(reader.read, query), request.min_query_index, request.max_query_time / 1e9, confirm, for_catalog=for_catalog
+        )
+        return result.value
 
     def _read_store(
         self,
@@ -576,29 +593,35 @@ class Dispatcher:
         *,
         watched: bool = True,
     ) -> WatchedReply[Reply]:
-        """Read from the store as it is. No entry may be half applied."""
-        result = read.query(self._store, request)
+        """Read from the store as it is. The part that the method reads must not be half applied."""
+        store: Any = self._catalog if self.endpoints[method].for_catalog else self._store
+        result = read.query(store, request)
         if method in self._lookups:
             self._count_lookup(method, request.service_name, found=bool(result.value))
         watch = self._store.watches.watch(result.topics) if watched else None
         return WatchedReply(self._reply(read, method, request, result, consistency_level), watch)
 
     async def _read_long(
-        self, read: LongRead[Any], request: Any, confirm: Callable[[], Awaitable[None]] | None, shared: SharedQuery | None
+        self,
+        read: LongRead[Any],
+        request: Any,
+        confirm: Callable[[], Awaitable[None]] | None,
+        shared: SharedQuery | None,
+        *,
+        for_catalog: bool,
     ) -> Reading:
         """Read a long list in steps, so that other tasks can run. The list shows the state at one moment.
 
         Writes after that moment fire the watch of the result.
         """
-        reader = self._replica.reader
+        reader: Reader[Any] = self._replica.reader.catalog if for_catalog else self._replica.reader
 
         def query(store: StateStore) -> Steps[QueryResult[Chunks[Any]]]:
             yield from read.prepare(store, request)
             return read.query(store, request)
 
         async def find_shared() -> Reading | None:
-            await self._replica.applier.finish_entry()
-            return None if shared is None else shared.find()
+            return await reader.read(lambda _: None if shared is None else shared.find())
 
         async def query_within_limit() -> QueryResult[Any]:
             if (reading := await find_shared()) is not None:
@@ -619,7 +642,7 @@ class Dispatcher:
         if request.min_query_index:
             # The result is dropped: thousands of reads may wait for the limit, and each result holds a view of the store.
             await self._blocking_queries.run_long(
-                query_within_limit, request.min_query_index, request.max_query_time / 1e9, confirm
+                query_within_limit, request.min_query_index, request.max_query_time / 1e9, confirm, for_catalog=for_catalog
             )
         share = response_share.get()
         while True:
@@ -653,7 +676,7 @@ class Dispatcher:
             last_contact=int(replica.freshness.last_contact() * 1e9) if consistency_level == "stale" else 0,
             known_leader=is_confirmed or replica.known_leader,
             consistency_level=consistency_level,
-            peer_last_contact=self._store.find_last_contact(request.peer_name) if is_imported else "",
+            peer_last_contact=self._catalog.find_last_contact(request.peer_name) if is_imported else "",
             **{read.field: result.value},
         )
 

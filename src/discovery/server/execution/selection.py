@@ -23,7 +23,7 @@ from discovery.model.rpc.requests import IndexedCheckServiceNodes, QueryOptions,
 from discovery.model.selection.distance import measure_from
 from discovery.replication.store_reader import StoreReader
 from discovery.server.access.call import ReplyT, Request_contra
-from discovery.state.store import StateStore
+from discovery.state.catalog_state import CatalogState
 from discovery.tasks import in_batches, release_in_steps, sort_in_steps
 from discovery.transport.filtering import apply_filter
 
@@ -120,15 +120,15 @@ async def read_selected(
     return WatchedReply(reply, None if origin else watched.watch)
 
 
-def _list_coordinates(store: StateStore, nodes: Iterable[str]) -> list[NodeCoordinate]:
+def _list_coordinates(store: CatalogState, nodes: Iterable[str]) -> list[NodeCoordinate]:
     return [each for node in nodes for each in store.coordinates.list_for_node(node).value]
 
 
 async def _sort(rows: list[Any], node_of: Callable[[Any], str], origin: str, reader: StoreReader) -> list[Any]:
-    known = await reader.read(_list_coordinates, [origin])
+    known = await reader.catalog.read(_list_coordinates, [origin])
     if not known:
         return rows
     async for batch in in_batches(rows):
-        known += await reader.read(_list_coordinates, map(node_of, batch))
+        known += await reader.catalog.read(_list_coordinates, map(node_of, batch))
     distance_to = measure_from(origin, known)
     return rows if distance_to is None else await sort_in_steps(rows, lambda row: distance_to(node_of(row)))

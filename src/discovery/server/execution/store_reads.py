@@ -10,6 +10,7 @@ import msgspec
 
 from discovery.model.query_results import QueryResult
 from discovery.model.rpc.methods import Request
+from discovery.state.catalog_state import CatalogState
 from discovery.state.containers.chunks import Chunks
 from discovery.state.containers.tables import Steps
 from discovery.state.store import StateStore
@@ -28,7 +29,7 @@ _LARGE_ROWS: Final = 4096
 """Length above which a list counts as a large response before it is encoded."""
 
 
-def _no_steps(_store: StateStore, _request: object) -> Steps[None]:
+def _no_steps(_store: CatalogState, _request: object) -> Steps[None]:
     """Do nothing. This is the default for a long read that needs no preparation."""
     yield from ()
 
@@ -44,6 +45,14 @@ class LongRead(msgspec.Struct, Generic[Request], frozen=True):
     prepare: Callable[[StateStore, Request], Steps[None]] = _no_steps
     is_long: Callable[[StateStore, Request], bool] = lambda store, request: True
     convert: Callable[[list[Any]], Any] = lambda items: items
+
+
+class LongCatalogRead(LongRead[Request], frozen=True):
+    """Long read that needs no keys or sessions."""
+
+    query: Callable[[CatalogState, Request], QueryResult[Chunks[Any]]]
+    prepare: Callable[[CatalogState, Request], Steps[None]] = _no_steps
+    is_long: Callable[[CatalogState, Request], bool] = lambda store, request: True
 
 
 def _no_short_read(_store: StateStore, _request: object) -> QueryResult[Any]:

@@ -190,7 +190,7 @@ class Subscription:
         if not updates and index != topic.index:
             if index > topic.index or request.connect or not cursors.is_complete(cursor):
                 return
-            missed = await call.reader.read(find_missed, topic, request.service_name, index, partial(sees_service, call))
+            missed = await call.reader.catalog.read(find_missed, topic, request.service_name, index, partial(sees_service, call))
             if missed is None:
                 return
         hidden_count = 0
@@ -291,9 +291,9 @@ class Publisher:
         can_resume = index > 1
         if server.identities.enabled:
             stack.callback(server.identities.on_change(request.token, subscription._invalidate))
-            token = await server.reader.read(find_token, request.token or ANONYMOUS_SECRET)
+            token = await server.reader.catalog.read(find_token, request.token or ANONYMOUS_SECRET)
             # The subscriber's instances may have been filtered by other permissions.
-            changed_at = await server.reader.read(lambda store: store.acl.permissions_index(token))
+            changed_at = await server.reader.catalog.read(lambda store: store.acl.permissions_index(token))
             can_resume = can_resume and token is not None and changed_at <= index
             if not self._is_primary or (token is not None and token.expires):
                 stack.callback(cancel_task, start_task(self._recheck_token(request, identity.authorizer.key, subscription)))
@@ -325,7 +325,9 @@ class Publisher:
         # Without a leader, a subscriber that has no instances still gets those of a stale read.
         if not server.dispatcher.may_read("stale") or (index and self._is_cut_off(can_move=can_move)):
             return False
-        return await server.reader.read(lambda store: index <= store.index) or await server.dispatcher.confirm_consistency()
+        return (
+            await server.reader.catalog.read(lambda store: index <= store.index) or await server.dispatcher.confirm_consistency()
+        )
 
     def _is_cut_off(self, *, can_move: bool) -> bool:
         freshness = self._server.replica.freshness

@@ -16,8 +16,8 @@ from discovery.model.rpc.requests import ServiceSpecificRequest
 from discovery.server.context import ServerContext
 from discovery.state.catalog.tables import Key
 from discovery.state.catalog.virtual_ips import may_have_virtual_ips
-from discovery.state.change_feed import CHECK, NODE, SERVICE
-from discovery.state.store import StateStore
+from discovery.state.catalog_state import CatalogState
+from discovery.state.change_feed import CHECK, NODE, SERVICE, ChangeRecord
 from discovery.tasks import Pacing, follow, get_scheduler, in_batches
 
 from .topics import Entry, Topic, Update, create_entry
@@ -34,7 +34,7 @@ _Changes = dict[Key, Entry | None]
 
 async def follow_store(server: ServerContext, topic: Topic, request: ServiceSpecificRequest) -> None:
     """Publish the instances of a service in the own store. Raises `ViewInvalid` after a restore."""
-    differences = await server.reader.read(_Differences, topic, request)
+    differences = await server.reader.catalog.read(_Differences, topic, request)
     changed = asyncio.Event()
 
     def notice_change() -> None:
@@ -45,7 +45,7 @@ async def follow_store(server: ServerContext, topic: Topic, request: ServiceSpec
         # One write may wake thousands of topics.
         if not get_scheduler().has_time():
             await get_scheduler().wait()
-        if (result := await server.reader.read(differences.read_step)) is None:
+        if (result := await server.reader.catalog.read(differences.read_step)) is None:
             await get_scheduler().wait()
             continue
         topic.publish(result.index, result.value)
@@ -65,7 +65,7 @@ class _Differences:
     read.
     """
 
-    def __init__(self, store: StateStore, topic: Topic, request: ServiceSpecificRequest) -> None:
+    def __init__(self, store: CatalogState, topic: Topic, request: ServiceSpecificRequest) -> None:
         self._topic = topic
         self._request = request
         self._restores = store.watches.restores
@@ -74,7 +74,7 @@ class _Differences:
         self._unread: set[Key] = set()
         self._changes: _Changes = {}
 
-    def read_step(self, store: StateStore) -> QueryResult[_Changes] | None:
+    def read_step(self, store: CatalogState) -> QueryResult[_Changes] | None:
         """Read some more instances. Return the changed instances when all are read, or None if another call is needed.
 
         The store may change between calls. Raises `ViewInvalid` after a restore.
@@ -85,10 +85,11 @@ class _Differences:
             raise ViewInvalid(_RESTORED)
         reads = store.reads_of(request.peer_name)
         # Comparing a few instances is faster than searching a long part of the feed.
-        uses_feed = store.index - self._store_index < len(self._selected) and store.feed.is_complete_after(self._store_index)
+        uses_feed = store.index - self._store_index < len(self._selected)
         uses_feed = uses_feed and not store.catalog.virtual_ips.has_changed_tags(self._store_index)
+        records = store.list_catalog_changes(self._store_index) if uses_feed else None
         selection: QueryResult[Any]
-        if uses_feed and not (request.connect or request.peer_name or _has_changed_layout(store, self._store_index)):
+        if records is not None and not (request.connect or request.peer_name or _has_changed_layout(records)):
             selection = reads.instance_index(request.service_name)
             selected = self._selected
         else:
@@ -98,7 +99,7 @@ class _Differences:
         if request.peer_name:
             unread |= selected if selection.index > self._store_index else set()
         else:
-            unread |= selected.intersection(_list_touched(store, self._store_index)) if uses_feed else selected
+            unread |= selected if records is None else selected.intersection(_list_touched(store, records))
         self._selected = selected
         self._store_index = store.index
         for _ in range(min(len(unread), INSTANCES_PER_STEP)):
@@ -115,21 +116,18 @@ class _Differences:
         return QueryResult(selection.index, changes, selection.topics)
 
 
-def _has_changed_layout(store: StateStore, index: int) -> bool:
-    """Return whether an instance, a node or a node's check has changed after `index`.
+def _has_changed_layout(records: list[ChangeRecord]) -> bool:
+    """Return whether the records have a change of an instance, a node or a node's check.
 
     If not, each service still has the same instances, and the same size of repeated node data.
     """
-    return any(
-        record.item[0] in (SERVICE, NODE) or (record.item[0] == CHECK and "" in record.service_ids)
-        for record in store.feed.iterate_after(index)
-    )
+    return any(record.item[0] in (SERVICE, NODE) or (record.item[0] == CHECK and "" in record.service_ids) for record in records)
 
 
-def _list_touched(store: StateStore, index: int) -> Iterator[Key]:
-    """Yield the instances of all services whose row, node or checks have changed after `index`."""
+def _list_touched(store: CatalogState, records: list[ChangeRecord]) -> Iterator[Key]:
+    """Yield the instances of all services whose row, node or checks the records name."""
     nodes = set()
-    for record in store.feed.iterate_after(index):
+    for record in records:
         kind, node = record.item[:2]
         if kind == SERVICE:
             yield node, record.item[2]
@@ -140,17 +138,17 @@ def _list_touched(store: StateStore, index: int) -> Iterator[Key]:
         yield from store.catalog.services.by_node[node]
 
 
-def find_missed(store: StateStore, topic: Topic, name: str, index: int, may_read: Callable[[str], bool]) -> Update | None:
+def find_missed(store: CatalogState, topic: Topic, name: str, index: int, may_read: Callable[[str], bool]) -> Update | None:
     """Return the changes of a service since `index` as one update, or None if the change feed cannot provide them.
 
     The topic must be one without `connect`. The subscriber must be allowed to see all nodes, because the feed has only their
     case-folded names. `may_read` returns whether the subscriber may read the service with a given name.
     """
-    if store.index - index > _MAX_MISSED_COMMANDS or not store.feed.is_complete_after(index):
+    if store.index - index > _MAX_MISSED_COMMANDS or (records := store.list_catalog_changes(index)) is None:
         return None
     folded = fold(name)
     removed = set()
-    for record in store.feed.iterate_after(index):
+    for record in records:
         if record.item[0] == SERVICE and (names := [each for each in record.services if fold(each) == folded]):
             if not all(map(may_read, names)):
                 return None
@@ -159,7 +157,7 @@ def find_missed(store: StateStore, topic: Topic, name: str, index: int, may_read
         Entry(CheckServiceNode(node=Node(node=node), service=NodeService(id=service_id, service=name), checks=[]), growth=-1)
         for node, service_id in removed.difference(topic.entries)
     ]
-    touched = set(_list_touched(store, index))
+    touched = set(_list_touched(store, records))
     if store.catalog.virtual_ips.has_changed_tags(index):
         touched.update(key for key, entry in topic.entries.items() if may_have_virtual_ips(entry.instance.service))
     entries += [topic.entries[key] for key in touched if key in topic.entries]

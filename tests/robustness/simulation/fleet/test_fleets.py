@@ -106,6 +106,15 @@ def test_planted_read_of_a_half_applied_state_is_found() -> None:
 
 @pytest.mark.exhaustive
 @pytest.mark.long
+@pytest.mark.timeout(600)
+def test_planted_read_of_a_half_applied_catalog_is_found() -> None:
+    with mock.patch("discovery.replication.applier.changes_only_keys", return_value=True):
+        result = simulate(FIRST_HALF_APPLIED_SEED + 1, [Step("read_callers_during_failing_write", 0)])
+    assert "a half-applied state was read" in result.failure, result.describe()
+
+
+@pytest.mark.exhaustive
+@pytest.mark.long
 @pytest.mark.timeout(2400)
 @pytest.mark.parametrize("bug", LATE_BUGS)
 def test_seeds_of_ci_find_the_planted_delay(bug: str) -> None:

@@ -62,7 +62,7 @@ async def test_immediate_read_needs_same_conditions(tmp_path: Path, monkeypatch:
             assert read_now(old, **options) is None
         valid = iter([True, False])
         with monkeypatch.context() as patch:
-            patch.setattr(old.server.replica.barriers, "has_valid_lease", lambda: next(valid))
+            patch.setattr(old.server.replica.barriers, "has_valid_lease", lambda **_: next(valid))
             assert read_now(old) is None
         with old.isolated():
             new = await cluster.leader(other_than=old)
@@ -92,11 +92,11 @@ async def test_lease_expired_during_read_requires_quorum(tmp_path: Path, monkeyp
         barriers = []
         read_barrier = replica.barriers.confirm_leadership
 
-        def count_read_barrier() -> "asyncio.Future[None]":
+        def count_read_barrier(**options: bool) -> "asyncio.Future[None]":
             barriers.append(1)
-            return read_barrier()
+            return read_barrier(**options)
 
-        monkeypatch.setattr(replica.barriers, "has_valid_lease", lambda: next(valid))
+        monkeypatch.setattr(replica.barriers, "has_valid_lease", lambda **_: next(valid))
         monkeypatch.setattr(replica.barriers, "confirm_leadership", count_read_barrier)
         assert await leader.get("a") == b"v"
         assert barriers == [1]

@@ -103,6 +103,7 @@ async def test_write_during_long_list_fires_its_watch(tmp_path: Path, monkeypatc
 
 async def test_blocking_query_for_a_long_list_returns_the_next_change(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(state_store, "LONG_LIST", 2)
+    monkeypatch.setattr("discovery.state.catalog_state.LONG_LIST", 2)
     async with start_cluster(tmp_path, 1) as cluster:
         leader = await cluster.leader()
         await leader.register("n1", "web")

@@ -18,7 +18,6 @@ from discovery.model.rpc import methods
 from discovery.model.rpc import requests as r
 from discovery.model.rpc.methods import Method
 from discovery.server.execution import shared_results
-from discovery.state import store as state_store
 from discovery.state.watches import Watches
 from discovery.transport.dialer import Dialer
 from discovery.transport.rpc.client import RpcError, RpcPool
@@ -86,7 +85,7 @@ async def fleet(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterato
 @pytest.mark.parametrize("is_long", [False, True])
 async def test_agents_share_one_encoding(fleet: Fleet, monkeypatch: pytest.MonkeyPatch, is_long: bool) -> None:
     if is_long:
-        monkeypatch.setattr(state_store, "LONG_LIST", 2)
+        monkeypatch.setattr("discovery.state.catalog_state.LONG_LIST", 2)
     secrets = [await fleet.tokens.grant(f"t{n}", "node:read", "service:read:web", f"node:write:own{n}") for n in range(6)]
     requests = [
         replace(WEB, token=secret, allow_stale=n % 2 == 0, source=r.QuerySource(node=f"own{n}"))

@@ -6,6 +6,8 @@ failing transaction is about to undo, or a node without its services. So it must
 With this part, each replica pauses after every step. During a pause, the store has the class `_PausedStore`, which records each
 function that uses one of its attributes. Any use fails the history. Watch callbacks run within a step, after the commands, so
 they may read. Code that has taken a table from the store before the pause is not found: `tests/test_architecture.py` checks that.
+
+The store's `CatalogState` is watched in the same way, except during a block whose commands are all for keys.
 """
 
 import asyncio
@@ -17,7 +19,9 @@ from types import FrameType
 from typing import Any, ClassVar, Final
 from unittest import mock
 
+from discovery.model import commands as c
 from discovery.replication import applier
+from discovery.state.catalog_state import CatalogState
 from discovery.state.store import StateStore
 from tests.robustness.simulation.fleet.fleet import Fleet, Machine, Part
 from tests.robustness.simulation.fleet.steps import operation
@@ -34,25 +38,43 @@ def _list_callers(frame: FrameType | None) -> Iterator[str]:
         frame = frame.f_back
 
 
+def _record_read(name: str) -> None:
+    # Only methods of the store use its private attributes, and the access to such a method has been checked.
+    if name not in _NOT_STATE and not name.startswith("_") and (callers := " < ".join(list(_list_callers(sys._getframe(2)))[:6])):
+        _PausedStore.readers.setdefault(callers, f"store.{name} in {callers}")
+
+
 class _PausedStore(StateStore):
     readers: ClassVar[dict[str, str]] = {}
     """Description of the first read by each function."""
 
     def __getattribute__(self, name: str) -> Any:
-        # Only methods of the store use its private attributes, and the access to such a method has been checked.
-        if name not in _NOT_STATE and not name.startswith("_"):
-            callers = list(_list_callers(sys._getframe(1)))
-            if callers:
-                _PausedStore.readers.setdefault(" < ".join(callers[:6]), f"store.{name} in {' < '.join(callers[:6])}")
+        _record_read(name)
         return super().__getattribute__(name)
 
 
+class _PausedCatalog(CatalogState):
+    def __getattribute__(self, name: str) -> Any:
+        _record_read(name)
+        return super().__getattribute__(name)
+
+
+def _is_for_keys(command: object) -> bool:
+    if isinstance(command, c.Txn):
+        return not any(op.node or op.service or op.check for op in command.request.ops)
+    return isinstance(command, c.KV)
+
+
 def _watch_pauses(method: Callable[..., Iterator[None]]) -> Callable[..., Iterator[None]]:
-    def run(store: StateStore, *arguments: object) -> Iterator[None]:
+    def run(store: StateStore, *arguments: Any) -> Iterator[None]:
+        catalog = store.catalog_state
+        is_for_keys = method.__name__ == "apply_in_steps" and all(map(_is_for_keys, arguments[0]))
         for _ in method(store, *arguments):
             store.__class__ = _PausedStore
+            catalog.__class__ = CatalogState if is_for_keys else _PausedCatalog
             yield
             store.__class__ = StateStore
+            catalog.__class__ = CatalogState
 
     return run
 
@@ -103,6 +125,18 @@ class HalfApplied(Part):
 
         write = machine.send("PUT", "/v1/catalog/register/bulk", [*valid, invalid])
         await asyncio.gather(write, *(read(number * 0.001) for number in range(20)))
+
+    @operation(3)
+    def look_up_during_deletion(self, rng: random.Random) -> None:
+        self.fleet.run(self._look_up_during_deletion(self.fleet.pick(rng)))
+
+    async def _look_up_during_deletion(self, machine: Machine) -> None:
+        async def read(number: int) -> None:
+            await asyncio.sleep(number * 0.001)
+            await machine.send("GET", "/v1/health/service/consul" + ("", "?stale", "?consistent", "?index=1")[number % 4])
+
+        operations = [{"KV": {"Verb": verb, "Key": "deleted/key"}} for verb in ("set", "delete-tree") * 30]
+        await asyncio.gather(machine.send("PUT", "/v1/txn", operations), *map(read, range(20)))
 
     def close(self) -> None:
         self._patches.close()
