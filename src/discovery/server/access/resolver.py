@@ -315,6 +315,9 @@ class _PermissionsWatch:
 
     def start(self, store: CatalogState) -> Watch:
         self._key = self.find_key(store)
+        return self._watch_again(store)
+
+    def _watch_again(self, store: CatalogState) -> Watch:
         self._watch = self.reader.read_on_change(store.acl.permissions_topics(find_token(store, self.secret)), self.compare)
         return self._watch
 
@@ -324,8 +327,9 @@ class _PermissionsWatch:
 
     def compare(self, store: CatalogState) -> None:
         self.unstarted.discard(self)
-        former = self._key
-        self.start(store)
-        if self._key != former:
+        # A replica that freezes calls this even during an entry. It then finds no key, and the store is not read.
+        if self.find_key(store) == self._key:
+            self._watch_again(store)
+        else:
             self.cancel()
             self.callback()
