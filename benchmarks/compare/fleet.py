@@ -8,14 +8,11 @@ Steps:
   deploy   a rolling deploy of that service, ten changes a second, with the same watchers spread over the three servers
   pool     the gossip pool grows to 1,000 and to --members members: idle cost, a changed member, a push/pull, a join
   idle     all members connect to the servers and make the calls of an idle agent; then SIGKILL of the leader
-  start    (only if named; not Consul) --members agents start as fast as one process can, register their nodes and subscribe
   views    (only if named; not Consul) --deploy-agents agents start and subscribe to that service; ten changes a
            second; --members agents; single changes
-  loss     (only if named; not Consul) with --members subscribed agents: SIGKILL of a follower
-  storms   (only if named; not Consul) the step loss, then the return of the follower and SIGKILL of the leader
   scale    (only if named) --nodes nodes with 17.2 instances each: load, then a rolling deploy of one service, while the real
            client agent is queried all the time
-Needs three open files for each member. With --pin, the servers share one core, and everything else runs on the others.
+Needs three open files for each member.
 """
 
 import asyncio
@@ -23,21 +20,19 @@ import contextlib
 import http.server
 import itertools
 import math
-import os
 import resource
 import statistics
 import sys
 import threading
 import time
 import uuid
-from collections.abc import Callable, Coroutine, Iterator, Sequence
+from collections.abc import Coroutine, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 
 import uvloop
 from tests.framework.agents import Agent
 
 from benchmarks.support.measuring import read_proc_figure
-from discovery.transport.rpc.subscriptions import HEARTBEAT_SECONDS
 
 from . import large_catalog
 from .comparison import Run, add_steps, compare, create_parser
@@ -56,7 +51,7 @@ from .servers import (
 )
 from .simulated_gossip import NAME_PREFIX, SimulatedPool
 from .simulated_rpc import IdleAgents, Watchers
-from .subscribers import STARTING_AGENTS, Security, Subscribers
+from .subscribers import Security, Subscribers
 from .varied_load import GET, build_key_operation
 from .writers import Writers, start_loop
 
@@ -328,44 +323,13 @@ class Steps:
             behind = sum(each < index for each in agents.indexes)
             raise TimeoutError(f"{behind} agents do not have index {index}, and {agents.unregistered} are not registered")
 
-    def _measure_storm(self, label: str, cause: Callable[[], object]) -> None:
-        """Report the time from `cause` until all simulated agents have a later change."""
-        agents, failure = self._subscribers, None
-        snapshots, lost, failed = agents.snapshots, agents.lost_subscriptions, agents.failed_queries
-        dials, own_seconds = agents.dials.copy(), time.process_time()
-        with self._observe(label):
-            started, meters = time.monotonic(), {server: CpuMeter(server) for server in self._servers.running}
-            cause()
-            self._count_failed_attempts(self._build_change())
-            try:
-                self._wait_for_subscribers()
-                self._add(f"{label}: s until all are subscribed", time.monotonic() - started)
-            except TimeoutError as error:
-                self._add(f"{label}: s until all are subscribed", math.inf)
-                failure = error
-            self._add(f"{label}: simulation, CPU s", time.process_time() - own_seconds)
-            self._add(f"{label}: busiest server, CPU s", max(meter.read_ms() for meter in meters.values()) / 1e3)
-        self._add(f"{label}: snapshots", agents.snapshots - snapshots)
-        self._add(f"{label}: lost subscriptions", agents.lost_subscriptions - lost)
-        self._add(f"{label}: failed blocking queries", agents.failed_queries - failed)
-        for outcome in ("completed", "given up"):
-            self._add(f"{label}: connections {outcome}", agents.dials[outcome] - dials[outcome])
-        if failure:
-            raise failure
-
-    def _start_subscribers(self, count: int, at_once: int = STARTING_AGENTS) -> None:
+    def _start_subscribers(self, count: int) -> None:
         agents = self._subscribers
         self._register_instances()
         if not agents.indexes:
             self._cleanup.callback(lambda: self._start(agents.close()).result())
-        if count > len(agents.indexes):
-            label = f"start of {count - len(agents.indexes)}"
-            self._measure_storm(label, lambda: self._start(agents.grow(count, at_once)).result(300))
-
-    def measure_start(self) -> None:
-        # The others resume at the index of the first agent: one process cannot decode thousands of snapshots.
-        self._start_subscribers(1)
-        self._start_subscribers(self._options.members, at_once=self._options.members)
+        self._start(agents.grow(count)).result(300)
+        self._wait_for_subscribers()
 
     def measure_views(self) -> None:
         servers, members = self._servers.all, self._options.members
@@ -405,23 +369,6 @@ class Steps:
             "KiB per agent": (count_written_bytes() - written) / 1024 / len(agents.indexes),
         }
 
-    def measure_loss(self) -> None:
-        self._start_subscribers(self._options.members)
-        self._measure_storm("follower killed", self._servers.find_follower().kill)
-
-    def measure_storms(self) -> None:
-        if "loss" not in self._options.only:
-            self.measure_loss()
-        follower = next(server for server in self._servers.all if not server.process)
-
-        def bring_back() -> None:
-            self._servers.time_catch_up(follower.start(), self._options.timeout)
-            self._start(self._subscribers.rebalance(self._options.seconds)).result()
-            time.sleep(self._options.seconds + HEARTBEAT_SECONDS)
-
-        self._measure_storm("follower returns", bring_back)
-        self._measure_storm("leader killed", self._servers.find_leader().kill)
-
     def measure_scale(self) -> None:
         servers, nodes = self._servers, self._options.nodes
         self._leader = servers.find_leader()
@@ -458,29 +405,17 @@ STEPS = {
     "pool": Steps.measure_pool,
     "idle": Steps.measure_idle,
 }
-SUBSCRIBER_STEPS = {
-    "start": Steps.measure_start,
-    "views": Steps.measure_views,
-    "loss": Steps.measure_loss,
-    "storms": Steps.measure_storms,
-}
-LARGE_STEPS = SUBSCRIBER_STEPS | {"scale": Steps.measure_scale}
+LARGE_STEPS = {"views": Steps.measure_views, "scale": Steps.measure_scale}
 
 
 def measure(run: Run) -> None:
     security = Security(run.folder) if run.options.secure else None
     settings = f"{format_snapshot_settings()} {security.settings if security else ''}"
     with Servers(run.system, run.program, run.folder, settings=settings) as servers, contextlib.ExitStack() as cleanup:
-        if run.options.pin:
-            first, *others = sorted(cores := os.sched_getaffinity(0))
-            for server in servers.all:
-                server.prefix = ["taskset", "--cpu-list", str(first)]
-            os.sched_setaffinity(0, others)
-            cleanup.callback(os.sched_setaffinity, 0, cores)
         servers.start()
         steps = Steps(run, servers, cleanup, security)
         for name, step in (STEPS | LARGE_STEPS).items():
-            if name in run.options.only and (run.system == "discovery" or name not in SUBSCRIBER_STEPS):
+            if name in run.options.only and (run.system == "discovery" or name != "views"):
                 step(steps)
 
 
@@ -492,7 +427,6 @@ def main() -> None:
     parser.add_argument("--watchers", type=int, default=300, help="Number of blocking queries.")
     parser.add_argument("--deploy-agents", type=int, default=1000, help="Number of subscribed agents during the deploy.")
     parser.add_argument("--secure", action="store_true", help="TLS and ACLs, for the steps that run only if named.")
-    parser.add_argument("--pin", action="store_true", help="Give the servers a core of their own.")
     parser.add_argument("--nodes", type=int, default=10_000, help="Number of nodes of the step scale.")
     parser.add_argument("--timeout", type=int, default=90, help="Seconds for a step.")
     _, limit = resource.getrlimit(resource.RLIMIT_NOFILE)

@@ -81,7 +81,15 @@ class Servers:
     """Cluster of one system. As a context manager, it kills its agents at the end. `settings` is HCL for the servers."""
 
     def __init__(
-        self, system: str, program: list[str], folder: Path, *, size: int = 3, settings: str = "", etcd_api: bool = False
+        self,
+        system: str,
+        program: list[str],
+        folder: Path,
+        *,
+        size: int = 3,
+        read_replicas: int = 0,
+        settings: str = "",
+        etcd_api: bool = False,
     ) -> None:
         self.is_etcd = system == "etcd"
         self.uses_etcd_api = etcd_api or self.is_etcd
@@ -90,6 +98,8 @@ class Servers:
             settings += f" etcd {{ enabled = true quota_backend_bytes = {ETCD_QUOTA_BYTES} }}"
         flags = () if self.is_etcd else ("-server", f"-bootstrap-expect={size}", f"-hcl={SETTINGS} {settings}")
         self.all = [(EtcdServer if self.is_etcd else Agent)(folder, f"s{number + 1}", *flags) for number in range(size)]
+        for number in range(read_replicas):
+            self.all.append(Agent(folder, f"r{number + 1}", "-server", f"-hcl={SETTINGS} {settings} read_replica = true"))
         self._clients: list[Agent] = []
 
     def __enter__(self) -> Self:

@@ -1,12 +1,12 @@
 """Simulated client agents that subscribe to a service. They use the agent's own code for connections, retries and decoding.
 
-They store no instances and do not gossip. Their calls and pauses follow those of `client/` and `local/anti_entropy.py`.
+They store no instances, make no lookups and do not gossip, so one process can run thousands. That is enough to measure the cost
+of a change. `simulated_agents.py` has agents that also react to failures as real ones do.
 """
 
 import asyncio
 import gc
 import random
-from collections import Counter
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -21,13 +21,13 @@ from discovery.model.acl import PermissionsRequest
 from discovery.model.rpc import methods
 from discovery.model.rpc.requests import KeyRequest, NodeSpecificRequest, RegisterRequest, ServiceSpecificRequest
 from discovery.tasks import Pacing, follow
-from discovery.transport.dialer import ConnectionT, Dialer
-from discovery.transport.rpc import forwarder as forwarding
+from discovery.transport.dialer import Dialer
 from discovery.transport.rpc.client import RpcPool
 from discovery.transport.rpc.forwarder import Forwarder
 from discovery.transport.rpc.server_selection import ServerList
 from discovery.transport.tls import Tls, TlsOptions
 
+from .simulated_agents import ignore_error
 from .simulated_gossip import NAME_PREFIX, get_address
 
 STARTING_AGENTS = 32
@@ -57,21 +57,6 @@ class Security:
         server.http("PUT", "/v1/acl/token", {"SecretID": READER_TOKEN, "Policies": [{"Name": "reader"}]})
 
 
-class CountingDialer(Dialer):
-    """Dialer that counts the outcomes of its attempts in `dials`, except those at a closed port."""
-
-    dials: Counter[str]
-
-    async def dial(self, address: str, type_byte: int, connection: ConnectionT, *, timeout: float | None = None) -> ConnectionT:
-        try:
-            await super().dial(address, type_byte, connection, timeout=timeout)
-        except BaseException as error:
-            self.dials["given up"] += not isinstance(error, ConnectionRefusedError)
-            raise
-        self.dials["completed"] += 1
-        return connection
-
-
 class Subscribers:
     """Agents that register and subscribe to `web`. Each also watches a key, and with `security` the permissions of its token."""
 
@@ -79,22 +64,18 @@ class Subscribers:
         self._addresses = [f"{server.address}:{SERVER_PORT}" for server in servers]
         self._tls = security.tls if security else None
         self._token = READER_TOKEN if security else ""
-        self._server_lists: list[ServerList] = []
         self._tasks: list[asyncio.Task[None]] = []
         self._latest = 0, ""
         self.indexes: list[int] = []
         """Index of each agent. 0: it has no subscription."""
-        self.snapshots = self.changes = self.lost_subscriptions = self.failed_queries = self.unregistered = 0
-        self.dials: Counter[str] = Counter()
+        self.unregistered = 0
 
-    async def grow(self, count: int, at_once: int) -> None:
-        """Start agents, `at_once` at a time. Once an agent has the instances, later ones resume without a snapshot."""
+    async def grow(self, count: int) -> None:
+        """Start agents. Once an agent has the instances, later ones resume without a snapshot."""
         # A full collection would pause all agents of this process for seconds.
         gc.disable()
-        # A real subscription moves to a newly selected server only after minutes.
-        forwarding.MOVE_SECONDS = 0
         for number in range(len(self.indexes), count):
-            while self.indexes.count(0) >= at_once:  # noqa: ASYNC110 - polling keeps the agents free of signals
+            while self.indexes.count(0) >= STARTING_AGENTS:  # noqa: ASYNC110 - polling keeps the agents free of signals
                 await asyncio.sleep(0.02)
             # Thousands of handshakes in one iteration would make this process miss the deadlines of its agents.
             await asyncio.sleep(0)
@@ -108,30 +89,21 @@ class Subscribers:
         await asyncio.wait(self._tasks)
         gc.enable()
 
-    async def rebalance(self, seconds: float) -> None:
-        """Let each agent select a server again within `seconds`. Real agents do that every two to three minutes."""
-        for servers in self._server_lists:
-            asyncio.get_running_loop().call_later(random.uniform(0, seconds), servers.rebalance)
-
     async def _run_agent(self, number: int, index: int, cursor: str) -> None:
         rng = random.Random(number)
-        dialer = CountingDialer(self._tls, bind_address=get_address(number), back_off=rng)
-        dialer.dials, pool = self.dials, RpcPool(dialer)
-        self._server_lists.append(servers := ServerList(rng))
+        pool = RpcPool(Dialer(self._tls, bind_address=get_address(number), back_off=rng))
+        servers = ServerList(rng)
         servers.update(self._addresses)
         forwarder = Forwarder(pool, servers, rng, datacenter="dc1", hold_time=7)
         try:
             async with asyncio.TaskGroup() as tasks:
-                tasks.create_task(follow(partial(self._register, forwarder, number), SYNC_PACING, self._count_failure))
+                tasks.create_task(follow(partial(self._register, forwarder, number), SYNC_PACING, ignore_error))
                 tasks.create_task(self._subscribe(forwarder, number, index, cursor))
                 tasks.create_task(self._watch_key(forwarder, number))
                 if self._token:
                     tasks.create_task(self._watch_permissions(forwarder))
         finally:
             await pool.close()
-
-    def _count_failure(self, _error: DiscoveryError, _pause: float) -> None:
-        self.failed_queries += 1
 
     async def _register(self, forwarder: Forwarder, number: int, _index: int) -> None:
         node, token = f"{NAME_PREFIX}{number}", MANAGEMENT_TOKEN if self._token else ""
@@ -145,15 +117,11 @@ class Subscribers:
         failures = 0
         while True:
             request = ServiceSpecificRequest(service_name="web", token=self._token, min_query_index=index)
-            try:
+            with suppress(DiscoveryError):
                 async for update in forwarder.subscribe(request, cursor):
-                    self.snapshots += update.is_snapshot
-                    self.changes += not update.is_snapshot and update.index > index
                     self._latest = index, cursor = update.index, update.cursor
                     self.indexes[number] = index
                     del update
-            except DiscoveryError:
-                self.lost_subscriptions += 1
             failures = 0 if self.indexes[number] else min(failures + 1, 3)
             self.indexes[number] = 0
             await asyncio.sleep(random.uniform(0, SPREAD_SECONDS * 2**failures))
@@ -163,7 +131,7 @@ class Subscribers:
             request = KeyRequest(key=f"config/{number % 500}", token=self._token, allow_stale=True, min_query_index=index)
             return (await forwarder.call(methods.KVS_GET, request)).index
 
-        await follow(read, Pacing(), self._count_failure)
+        await follow(read, Pacing(), ignore_error)
 
     async def _watch_permissions(self, forwarder: Forwarder) -> None:
         async def read(index: int) -> int:
@@ -175,4 +143,4 @@ class Subscribers:
         with suppress(DiscoveryError, TimeoutError):
             async with asyncio.timeout(TIMEOUT_SECONDS):
                 index = (await forwarder.look_up(methods.ACL_PERMISSIONS, PermissionsRequest(token=self._token))).index
-        await follow(read, Pacing(), self._count_failure, index=index)
+        await follow(read, Pacing(), ignore_error, index=index)

@@ -134,11 +134,11 @@ def harden(run: Run, role: str = "server") -> str:
     omitted = _SET_BY_BENCHMARK.split() + (_UNKNOWN_TO_CONSUL.split() if run.system == "consul" else [])
     written = format_configuration(Cluster(("127.0.0.1",), backup_dir=str(run.folder / "backups")), role)
     kept = re.sub(rf"(?ms)^(?:{'|'.join(omitted)}) +(?:=[^\n]*|\{{.*?^\}})$", "", written)
-    return f"{HARDENED} {_create_certificates(run.folder)}\n{kept}"
+    return f"{HARDENED} {create_certificates(run.folder)}\n{kept}"
 
 
 @cache
-def _create_certificates(directory: Path) -> str:
+def create_certificates(directory: Path) -> str:
     ca = Authority(directory)
     certificate, key = ca.issue("server", "server.dc1.consul")
     return f'ca_file = "{ca.file}" cert_file = "{certificate}" key_file = "{key}"'
