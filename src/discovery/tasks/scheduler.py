@@ -19,6 +19,8 @@ The rules:
 - An account that has to wait gets a *due time*: the current time plus its usage. The account with the earliest due time is
   resumed first, even if that time has not come yet, and then gets a new due time. So the account with the lowest usage is
   preferred, but no account waits forever.
+- For a light account, the arrival of its next request counts instead of the current time. A follower forwards the requests of
+  thousands of agents, and would otherwise get only as many turns as one of them.
 
 An example:
 
@@ -158,7 +160,8 @@ class WorkScheduler:
 
     def __init__(self) -> None:
         self.usage = Usage()
-        self._waiting: dict[_Queue, deque[asyncio.Future[None]]] = {}
+        self._waiting: dict[_Queue, deque[tuple[float, asyncio.Future[None]]]] = {}
+        """Waiting tasks, each with the time of its arrival."""
         self._due: list[tuple[float, int, _Queue]] = []
         """Heap of the due times, with one item for each queue in `_waiting`. The queue with the earliest time is served next."""
         self._count = itertools.count().__next__
@@ -208,10 +211,12 @@ class WorkScheduler:
         if self._is_resuming:
             self.charge_to(None)
         resumed: asyncio.Future[None] = loop.create_future()
-        if (queue := (account, is_long)) not in self._waiting:
-            self._waiting[queue] = deque()
-            self._set_due(queue, runtime.monotonic())
-        self._waiting[queue].append(resumed)
+        now = runtime.monotonic()
+        if (queue := (account, is_long)) in self._waiting:
+            self._waiting[queue].append((now, resumed))
+        else:
+            self._waiting[queue] = deque([(now, resumed)])
+            self._set_due(queue, now)
         self._activate()
         while True:
             await resumed
@@ -239,7 +244,10 @@ class WorkScheduler:
             self._shared_until = now + _SHARED_SECONDS
 
     def _set_due(self, queue: _Queue, now: float) -> None:
-        heapq.heappush(self._due, (now + self.usage.get(queue[0], now), self._count(), queue))
+        account, is_long = queue
+        usage = self.usage.get(account, now)
+        start = now if is_long or usage >= _LIGHT_SECONDS else self._waiting[queue][0][0]
+        heapq.heappush(self._due, (start + usage, self._count(), queue))
 
     def _activate(self) -> None:
         if not self._is_active:
@@ -277,10 +285,10 @@ class WorkScheduler:
 
     def _take_next(self, now: float) -> asyncio.Future[None]:
         queue = heapq.heappop(self._due)[2]
-        resumed = self._waiting[queue].popleft()
+        _, resumed = self._waiting[queue].popleft()
         # A request that was given up must not use the turn, or a client with timeouts would never get one.
         while resumed.done() and self._waiting[queue]:
-            resumed = self._waiting[queue].popleft()
+            _, resumed = self._waiting[queue].popleft()
         if self._waiting[queue]:
             self._set_due(queue, now)
         else:

@@ -123,6 +123,16 @@ async def test_new_addresses_neither_starve_a_busy_client_nor_block_the_loop(loa
     assert max(after - before for before, after in itertools.pairwise(load.iterations)) < 3 * (MAX_WORK_SECONDS + 0.001)
 
 
+async def test_cheap_requests_through_a_follower_wait_no_longer_than_direct_ones(load: Load) -> None:
+    async with load.running():
+        for number in range(500):
+            load.flood(f"10.1.{number}", 1, [0.002])
+        await load.run_for(2)
+        direct = await asyncio.gather(*(load.request(f"10.2.{number}", "renew", [0.0001]) for number in range(100)))
+        forwarded = await asyncio.gather(*(load.request("follower", "renew", [0.0001]) for _ in range(100)))
+    assert max(forwarded) < 3 * max(direct)
+
+
 async def test_new_request_does_not_queue_behind_the_long_ones_of_its_account(load: Load) -> None:
     async with load.running():
         load.flood(FLOODER, 100, [0.001] * 1000)
