@@ -306,8 +306,8 @@ class GossipPool:
         The addresses are contacted in the given order. If they belong to different clusters, this node therefore joins the
         cluster that responds at the earliest address.
 
-        `is_rejoin` says that this node has only lost some members. In a large pool, it then exchanges the member list only with
-        nodes that do not know it.
+        `is_rejoin` says that this is not the first attempt. If this node is in a large pool by now, it then exchanges the member
+        list only with nodes that do not know it.
         """
         is_short = is_rejoin and self._require_core().alive_count() > _SMALL_POOL_MEMBERS
         join_node = self._exchange_records if is_short else partial(self._join_node, self._require_core().join)

@@ -21,7 +21,7 @@ _log = logging.getLogger(__name__)
 Join = Callable[[Sequence[str], bool], Awaitable[int]]
 """Function that joins addresses and returns how many were contacted. Raises `DiscoveryError` if none was.
 
-Its second argument is true if the agent has been in the cluster, and has only lost its servers.
+Its second argument is false only for the first attempt. At later ones, the agent may already know the other members.
 """
 
 FindAddresses = Callable[[Mapping[str, str]], Awaitable[list[str]]]
@@ -96,7 +96,7 @@ async def _join_until_reached(
     backoff = Backoff(first_seconds=_FIRST_PAUSE_SECONDS, max_seconds=interval)
     while goal.missing() or not (has_contacted or is_rejoin):
         try:
-            contacted = await join(addresses, is_rejoin)
+            contacted = await join(addresses, is_rejoin or has_contacted or failures > 0)
             if goal.missing() and goal.is_alone():
                 raise RequestFailed(f"no other agent responded, {goal.missing()}")
         except DiscoveryError as error:

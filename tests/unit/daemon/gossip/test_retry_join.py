@@ -48,6 +48,7 @@ async def test_retry_join_repeats_until_server_is_found(outcome: str) -> None:
     task = pool.start()
     await settle()
     assert pool.attempts == [["a", "b"]] * 4
+    assert pool.rejoins == 3
     assert task.cancel()
 
 
