@@ -269,7 +269,6 @@ class SimulatedAgent:
         """Do what `Agent.set_token` does."""
         self.tokens.dns = secret
         self._dns.reconfigure(settings.dns_options(self.options, self.tokens))
-        self.syncer.request_full_sync(stagger=False)
 
     async def subscribe(self) -> None:
         """Start the views with blocking queries, which unlike lookups need no forwarded read before."""

@@ -682,11 +682,12 @@ class Agent:
         self.finish(1)
 
     async def set_token(self, slot: str, secret: str) -> None:
-        """Replace one of this agent's own tokens. Then sync with the catalog, in case the old token was missing a permission."""
+        """Replace one of this agent's own tokens. Unless it is for DNS, sync in case the old one was missing a permission."""
         self._tokens.set(slot, secret)
         self._hide_tokens()
         self.dns.reconfigure(settings.dns_options(self.options, self.tokens))
-        self.syncer.request_full_sync(stagger=False)
+        if slot != "dns":
+            self.syncer.request_full_sync(stagger=False)
         await self._tokens.wait_until_stored()
 
     def describe_loaded_config(self) -> dict[str, object]:

@@ -111,11 +111,8 @@ class ClientMode:
             clock=runtime.monotonic,
             duration=metrics.acl_resolve_token,
         )
-        source = Source(
-            self._forwarder.subscribe,
-            is_responding=lambda: self._forwarder.is_responding(self._contact.is_trusted),
-            get_error=lambda: self._forwarder.connection_error,
-        )
+        self._questions: dict[tuple[str, bool], asyncio.Task[Permissions]] = {}
+        source = Source(self._forwarder.subscribe, self._is_responding, lambda: self._forwarder.connection_error)
         self._views = Views(options, source, self.identities, admit=self._admit_one, metrics=metrics, rng=rng)
         hooks = contact_hooks or ContactHooks()
         self.cluster = track_cluster(self, lambda: self.dialer.connection_count, hooks.count_members)
@@ -160,6 +157,8 @@ class ClientMode:
         await self._features.close()
         await self._views.close()
         await self.identities.close()
+        for question in self._questions.values():
+            question.cancel()
         await self._forwarder.close()
         await self._pool.close()
 
@@ -303,8 +302,25 @@ class ClientMode:
         return limit_silence(await self._use_views(forward, method, request, is_urgent=True))
 
     async def _read_permissions(self, request: PermissionsRequest) -> Permissions:
-        """Fetch a token's permissions from a server. Fail soon if no server can be reached, because a caller is waiting."""
-        return await limit_wait(self, self._fetch_permissions(request))
+        """Fetch a token's permissions from a server. Fail soon if none replies, because a caller is waiting.
+
+        The request to a slow server continues for later callers. Each of them would otherwise send a new one.
+        """
+        key = (request.token, request.allow_stale)
+        if (question := self._questions.get(key)) is None:
+            question = self._questions[key] = start_task(self._fetch_permissions(request), expected=(DiscoveryError,))
+            question.add_done_callback(lambda _: self._questions.pop(key))
+        try:
+            await limit_wait(self, asyncio.wait([question]))
+            return question.result()
+        finally:
+            if not self._is_responding():
+                question.cancel()
+            # The traceback of its exception refers to this frame.
+            del question
+
+    def _is_responding(self) -> bool:
+        return self._forwarder.is_responding(self._contact.is_trusted)
 
     async def _fetch_permissions(self, request: PermissionsRequest) -> Permissions:
         try:
