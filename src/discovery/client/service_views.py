@@ -109,6 +109,8 @@ The maximum doubles with each consecutive failure, up to eight times this value.
 """
 _CATCH_UP_SECONDS: Final = 0.5
 """Time for which reads wait for newer data that a healthy server would be about to send."""
+_MOVE_SECONDS: Final = 3.0
+"""Time that the agent gets to subscribe at another server after a refusal."""
 _MAX_LAG_SECONDS: Final = 10.0
 """Maximum time for which reads wait for the view to reach an index that this agent has returned."""
 _POLL_SECONDS: Final = 0.1
@@ -207,8 +209,7 @@ class _View:
         self.is_confirmed = False
         self.received_at = self.used_at = self.unconfirmed_since = runtime.monotonic()
         self.contact = LatestContact(-math.inf)
-        self.is_refused = False
-        """Whether the server cannot serve the subscription, although it may serve a forwarded read."""
+        self.refused_since = math.inf
         self.resets = 0
         """Number of times that the instances were replaced without a higher index, as after a restore."""
         self.waiting = 0
@@ -273,7 +274,7 @@ class _View:
             # The state was restored, or the permissions have changed, while the view had no server.
             self.resets += 1
         self.is_confirmed = True
-        self.is_refused = False
+        self.refused_since = math.inf
         self._keys = keys
         self.instances = instances
         self.index = update.index
@@ -286,6 +287,11 @@ class _View:
     def _reuse(self, key: tuple[str, str], instance: CheckServiceNode) -> CheckServiceNode:
         position, is_found = _locate(self._keys, key)
         return self.instances[position] if is_found and self.instances[position] == instance else instance
+
+    @property
+    def is_refused(self) -> bool:
+        """Whether the server cannot serve the subscription, although it may serve a forwarded read."""
+        return self.refused_since < math.inf
 
     @property
     def reply_index(self) -> int:
@@ -473,9 +479,9 @@ class Views:
             return False
         if view.is_confirmed:
             return True
-        now = runtime.monotonic()
-        is_in_time = view.unconfirmed_since + _CATCH_UP_SECONDS <= now < view.received_at + UNCONFIRMED_SECONDS
-        return is_in_time and self._source.is_responding()
+        # A server whose state is frozen refuses subscriptions, but forwards reads. It may be the only one that the agent reaches.
+        until = min(view.received_at + UNCONFIRMED_SECONDS, view.refused_since + _MOVE_SECONDS)
+        return view.unconfirmed_since + _CATCH_UP_SECONDS <= runtime.monotonic() < until and self._source.is_responding()
 
     async def _wait(self, view: _View, read: _Read, identity: Identity) -> _Step:
         """Wait until the view has the answer to a read, or cannot give it. Raises `DiscoveryError` if no server can either."""
@@ -727,7 +733,7 @@ class Views:
             service.index = 0
             self._retire(view)
             return
-        view.is_refused = error.kind not in _OVERLOAD_KINDS
+        view.refused_since = math.inf if error.kind in _OVERLOAD_KINDS else min(view.refused_since, runtime.monotonic())
         if is_unknown_method(error):
             self._retry_at = max(self._retry_at, runtime.monotonic() + RETRY_SECONDS)
         elif view.is_refused and (not view.index or isinstance(error, ViewInvalid) or is_refusal(error)):

@@ -224,10 +224,11 @@ class StaleCache:
         """Return whether this agent can tell that a token may read a stored reply. Other clusters have their own permissions."""
         if not has_content(reply):
             return False
-        node = reply.node_services.node if isinstance(reply, IndexedNodeServices) else reply.nodes[0].node
+        is_node: bool = isinstance(reply, IndexedNodeServices)
+        node = (reply.node_services if is_node else reply.nodes[0]).node
         if node.datacenter != self._agent.datacenter or node.peer_name:
             return False
-        if isinstance(reply, IndexedNodeServices):
+        if is_node:
             return authorizer.allows(NODE, Access.READ, node.node)
         return reads_all_instances(authorizer) or all(
             [all(may_read_instance(authorizer, each) for each in batch) async for batch in in_batches(reply.nodes)]

@@ -3,6 +3,7 @@
 The tests count what the client agents send and receive. `scripts/bench storms` measures the effect on a large fleet.
 """
 
+import math
 import signal
 import socket
 from collections import Counter
@@ -85,7 +86,7 @@ class Site:
 
     def run(self, seconds: float) -> None:
         """Let the applications ask, without waiting for the responses."""
-        for _ in range(int(seconds * self.rate)):
+        for _ in range(math.ceil(seconds * self.rate)):
             self.resolver.send(DNSRecord.question("web.service.consul").pack())
             with suppress(TimeoutError):
                 self.client.status_of("GET", f"{PATH}&stale&tag=none", timeout=0.01)

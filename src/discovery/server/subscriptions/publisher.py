@@ -25,6 +25,7 @@ from discovery.acl.permissions import NODE, SERVICE
 from discovery.base.errors import DiscoveryError, InvalidRequest, NoLeader, RequestFailed, ViewInvalid
 from discovery.base.identifiers import fold
 from discovery.model.rpc.requests import ServiceSpecificRequest
+from discovery.replication.condition import Condition
 from discovery.server.access.call import Call
 from discovery.server.access.catalog_reads import sees_instance, sees_service
 from discovery.server.access.resolver import find_token
@@ -331,7 +332,8 @@ class Publisher:
 
     def _is_cut_off(self, *, can_move: bool) -> bool:
         freshness = self._server.replica.freshness
-        return freshness.condition.is_frozen or (not can_move and freshness.last_contact() > CONTACT_SECONDS)
+        is_stuck = freshness.condition.is_frozen or freshness.condition is Condition.STOPPED
+        return is_stuck or (not can_move and freshness.last_contact() > CONTACT_SECONDS)
 
     # --- Permissions ---
 
