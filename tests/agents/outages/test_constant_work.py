@@ -247,6 +247,18 @@ def test_agent_leaves_a_failing_server_within_seconds(
         until(lambda: b'"new"' in site.client.status_of("GET", f"{PATH}&stale")[2], "the change to arrive", 1)
 
 
+def test_agent_leaves_a_server_without_a_leader_for_a_slow_one(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, work: Counter[str]
+) -> None:
+    with run_site(tmp_path, monkeypatch, work, 1) as site:
+        failing = site.find_server()
+        others = [each for each in site.cluster.servers if each is not failing]
+        current_links().delay(site.client, others, 1.1, port=SERVER_PORT)
+        current_links().silence(failing, others, port=SERVER_PORT)
+        site.run(25)
+        assert site.find_server() is not failing
+
+
 @pytest.mark.parametrize("fault", ["killed", "paused", "RPC blocked"])
 def test_view_stops_answering_once_no_server_responds(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, work: Counter[str], fault: str
