@@ -245,7 +245,9 @@ class _View:
             self.received_at = other.received_at
             self.index = status.index
             self.cursor = status.cursor
-            self.status = replace(status, permissions=authorizer.key, changed_index=identity.changed_index)
+            # With the index of the new permissions, a blocking query would miss the instances that the first update adds.
+            changed_index = min(status.changed_index, identity.changed_index)
+            self.status = replace(status, permissions=authorizer.key, changed_index=changed_index)
 
     async def apply(self, update: ServiceUpdate) -> bool:
         """Apply an update, and return whether the view now gives different replies.

@@ -3,6 +3,7 @@
 The tests count what the client agents send and receive. `scripts/bench storms` measures the effect on a large fleet.
 """
 
+import json
 import math
 import signal
 import socket
@@ -257,6 +258,25 @@ def test_agent_leaves_a_server_without_a_leader_for_a_slow_one(
         current_links().silence(failing, others, port=SERVER_PORT)
         site.run(25)
         assert site.find_server() is not failing
+
+
+def test_new_permission_raises_the_index_only_with_the_new_instances(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, work: Counter[str]
+) -> None:
+    """Two responses with the same index have the same instances. Otherwise a blocking query would miss the difference."""
+    with run_site(tmp_path, monkeypatch, work, 1) as site:
+        leader = site.cluster.leader()
+        leader.http("PUT", site.policy_path, {"Name": "dns", "Rules": READ_ALL.replace('node_prefix ""', 'node_prefix "n1"')})
+        site.run(3)
+        _slow_down(site)
+        leader.http("PUT", site.policy_path, {"Name": "dns", "Rules": READ_ALL})
+        counts: dict[str, int] = {}
+        for _ in range(40):
+            _, headers, body = site.client.status_of("GET", f"{PATH}&stale")
+            count = len(json.loads(body))
+            assert counts.setdefault(headers["X-Consul-Index"], count) == count
+            current_back_end().sleep(0.2)
+        assert count == INSTANCES
 
 
 @pytest.mark.parametrize("fault", ["killed", "paused", "RPC blocked"])
