@@ -218,13 +218,15 @@ class _View:
         self.task: asyncio.Task[None] | None = None
         self.timer: asyncio.TimerHandle | None = None
 
-    def may_pass_on_to(self, key: _Key, token: str) -> bool:
+    def may_pass_on_to(self, key: _Key, token: str, identity: Identity) -> bool:
         """Return whether this view has all the instances that a token could see so far, so that its next view may inherit."""
         if not self.instances or self.status is None or key.datacenter or self.key[:3] != key[:3] or self.key.token != key.token:
             return False
         # Replies to the anonymous token never say that they are filtered.
         is_complete = not self.status.results_filtered_by_acls and "anonymous" not in self.key.sharing_key
-        return is_complete or self.key == key or self.request.token == token
+        # The server may have applied new permissions of this view's token, which other tokens with its key do not have.
+        is_shared = self.key == key and self.status.permissions == identity.authorizer.key
+        return is_complete or is_shared or self.request.token == token
 
     async def inherit(self, other: "_View", identity: Identity) -> None:
         """Take over the instances of `other` that `identity` may read. Take none if none remains."""
@@ -640,7 +642,7 @@ class Views:
     def _start(self, key: _Key, token: str, identity: Identity, topic: Topic) -> _View | None:
         views = self._views.values()
         predecessor = max(
-            (each for each in views if each.may_pass_on_to(key, token)), key=attrgetter("received_at"), default=None
+            (each for each in views if each.may_pass_on_to(key, token, identity)), key=attrgetter("received_at"), default=None
         )
         if (key not in self._views and len(views) >= MAX_VIEWS and not self._end_unused()) or not self._admit():
             return None

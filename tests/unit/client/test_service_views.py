@@ -667,6 +667,22 @@ async def test_scripted_token_with_new_rules_inherits_only_what_it_may_read(rule
         assert await scripted.find(token="a", **stale) == "xz"
 
 
+@in_virtual_time
+async def test_scripted_token_does_not_inherit_what_the_new_rules_of_another_token_have_filtered() -> None:
+    scripted = Scripted()
+    scripted.identities.rules = dict.fromkeys("ab", f'{READER} node_prefix "" {{ policy = "read" }}')
+    first = await scripted.read()
+    # The server applies the new rules of `a` before the agent learns of them, for example after a reconnect.
+    await scripted.send(5, "z", is_snapshot=True, permissions="narrowed", results_filtered_by_acls=True)
+    assert list_nodes((await first).reply) == ["z"]
+    scripted.views._retire(*scripted.views._views.values())
+    second = await scripted.read(token="b", allow_stale=True, min_query_index=0)
+    await asyncio.sleep(1)
+    await scripted.send(5, "xz", is_snapshot=True)
+    assert list_nodes((await second).reply) == ["x", "z"]
+    await scripted.views.close()
+
+
 async def test_scripted_updates_build_on_each_other() -> None:
     async with start_scripted() as scripted:
         await scripted.send(6, "X")
