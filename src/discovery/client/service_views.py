@@ -519,7 +519,7 @@ class Views:
                     until = read.deadline if view.is_confirmed else min(read.deadline, now + _BLOCKING_POLL_SECONDS)
                 else:
                     unusable_since = min(unusable_since, now)
-                    until = self._find_next_check(view, read, unusable_since)
+                    until = self._find_next_check(view, read, unusable_since, now)
                 if now >= until:
                     if first_index < view.index and view.reply_index < min_index and view.has_leader():
                         read.request = ask_leader_at_once(request)
@@ -528,13 +528,12 @@ class Views:
                 has_waited = True
         return _Step.FORWARD if view.is_refused and not (view.index or token_changed.is_set()) else _Step.FIND_VIEW
 
-    def _find_next_check(self, view: _View, read: _Read, unusable_since: float) -> float:
-        """Return when to check again whether the view can answer. A time that has passed means that the read is forwarded.
+    def _find_next_check(self, view: _View, read: _Read, unusable_since: float, now: float) -> float:
+        """Return when to check again whether the view can answer. A time up to `now` means that the read is forwarded.
 
         Raises `DiscoveryError` if the read has waited long enough, and a server could not answer it either.
         """
         request = read.request
-        now = runtime.monotonic()
         lag_limit = read.known_at + _MAX_LAG_SECONDS if view.index < read.known_index else -math.inf
         if request.min_query_index and view.has_leader():
             # Only a server can tell whether a higher index is from before a restore, unless this agent has just returned it.

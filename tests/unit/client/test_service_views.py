@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from discovery.acl.identity import PermissionDenied, is_refusal
 from discovery.acl.settings import AccessOptions
-from discovery.base.errors import DiscoveryError, RequestFailed
+from discovery.base.errors import DiscoveryError, NoLeader, RequestFailed
 from discovery.client import service_views
 from discovery.client.service_views import ViewReply
 from discovery.config.options import Options
@@ -681,6 +681,19 @@ async def test_scripted_token_does_not_inherit_what_the_new_rules_of_another_tok
     await scripted.send(5, "xz", is_snapshot=True)
     assert list_nodes((await second).reply) == ["x", "z"]
     await scripted.views.close()
+
+
+async def test_scripted_stale_read_is_forwarded_after_a_refusal_although_the_clock_advances(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """This needs the real clock: in virtual time, two consecutive readings are equal."""
+    monkeypatch.setattr(service_views, "_CATCH_UP_SECONDS", 0.0)
+    monkeypatch.setattr(service_views, "_MOVE_SECONDS", 0.0)
+    async with start_scripted() as scripted:
+        (view,) = scripted.views._views.values()
+        scripted.views._handle_error(view, NoLeader(), has_received=True)
+        async with asyncio.timeout(TIMEOUT):
+            await scripted.read_from_server()
 
 
 async def test_scripted_updates_build_on_each_other() -> None:
