@@ -210,6 +210,8 @@ class _View:
         self.received_at = self.used_at = self.unconfirmed_since = runtime.monotonic()
         self.contact = LatestContact(-math.inf)
         self.refused_since = math.inf
+        self.leader_found = asyncio.Event()
+        """Event that is set when a forwarded read shows that its server has a leader."""
         self.resets = 0
         """Number of times that the instances were replaced without a higher index, as after a restore."""
         self.waiting = 0
@@ -396,7 +398,10 @@ class Views:
             if step is _Step.ANSWER:
                 return self._answer(view, request, service, identity)
             if step is _Step.FORWARD:
-                return await self._forward(_reduce_wait(read), service, forward)
+                watched = await self._forward(_reduce_wait(read), service, forward)
+                if watched.reply.known_leader:
+                    view.leader_found.set()
+                return watched
             # Like a server, reply at once after a restore or with other permissions: the result may differ at the same index.
             read.is_due = True
             read.known_index = min(read.known_index, service.index)
@@ -721,11 +726,20 @@ class Views:
                 if view.received_at > started + SPREAD_SECONDS:
                     backoff.reset()
                 if not view.is_retired and (backoff.count or view.is_refused):
-                    await asyncio.sleep(self._rng.uniform(0, backoff.seconds))
+                    await self._pause(view, backoff.seconds)
                 backoff.advance()
         finally:
             stop_listening()
             self._retire(view)
+
+    async def _pause(self, view: _View, max_seconds: float) -> None:
+        """Wait before the next subscription. End early once the server has a leader, because forwarded reads cost it more."""
+        view.leader_found.clear()
+        seconds = self._rng.uniform(0, max_seconds)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                await asyncio.sleep(seconds * SPREAD_SECONDS / max_seconds)
+                await view.leader_found.wait()
 
     def _handle_error(self, view: _View, error: DiscoveryError, *, has_received: bool) -> None:
         """Handle the error that has ended a subscription, and retire the view unless it can subscribe again."""

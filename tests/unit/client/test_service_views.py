@@ -696,6 +696,26 @@ async def test_scripted_stale_read_is_forwarded_after_a_refusal_although_the_clo
             await scripted.read_from_server()
 
 
+@in_virtual_time
+async def test_scripted_refused_view_subscribes_again_once_a_forwarded_read_finds_a_leader(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(service_views, "SPREAD_SECONDS", 2.0)
+    async with start_scripted() as scripted:
+        # Every pause has its maximum length.
+        monkeypatch.setattr(scripted.views._rng, "uniform", max)
+        with mock.patch.object(scripted.views, "_apply", side_effect=NoLeader):
+            for seconds in (2, 4, 8, 3):
+                await scripted.send(5)
+                await asyncio.sleep(seconds + 0.1)
+        before = len(scripted.subscriptions)
+        for has_leader in (False, True):
+            forward = mock.AsyncMock(return_value=r.IndexedCheckServiceNodes(index=5, known_leader=has_leader))
+            await scripted.views.read(replace(STALE, token="a"), forward)
+            await run_ready_tasks()
+            assert len(scripted.subscriptions) == before + has_leader
+
+
 async def test_scripted_updates_build_on_each_other() -> None:
     async with start_scripted() as scripted:
         await scripted.send(6, "X")
