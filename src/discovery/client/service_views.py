@@ -210,6 +210,8 @@ class _View:
         self.received_at = self.used_at = self.unconfirmed_since = runtime.monotonic()
         self.contact = LatestContact(-math.inf)
         self.refused_since = math.inf
+        self.forward_at = -math.inf
+        """Earliest time of the next forwarded read, while the servers reject stale reads too."""
         self.leader_found = asyncio.Event()
         """Event that is set when a forwarded read shows that its server has a leader."""
         self.resets = 0
@@ -398,10 +400,7 @@ class Views:
             if step is _Step.ANSWER:
                 return self._answer(view, request, service, identity)
             if step is _Step.FORWARD:
-                watched = await self._forward(_reduce_wait(read), service, forward)
-                if watched.reply.known_leader:
-                    view.leader_found.set()
-                return watched
+                return await self._bypass(view, _reduce_wait(read), service, forward)
             # Like a server, reply at once after a restore or with other permissions: the result may differ at the same index.
             read.is_due = True
             read.known_index = min(read.known_index, service.index)
@@ -544,7 +543,10 @@ class Views:
             # Only a server can tell whether a higher index is from before a restore, unless this agent has just returned it.
             patience = max(unusable_since + _CATCH_UP_SECONDS, lag_limit if request.min_query_index <= read.known_index else 0)
             return patience if read.is_due else min(read.deadline, patience)
-        if view.is_refused and request.allow_stale and now >= view.unconfirmed_since + _CATCH_UP_SECONDS:
+        is_rejected = view.is_refused and now < view.forward_at
+        if is_rejected and (read.is_urgent or now >= unusable_since + self._options.performance.rpc_hold_timeout):
+            raise NoLeader
+        if view.is_refused and not is_rejected and request.allow_stale and now >= view.unconfirmed_since + _CATCH_UP_SECONDS:
             return now
         error = self._source.get_error()
         limit = max(unusable_since + self._options.performance.rpc_hold_timeout, lag_limit)
@@ -611,6 +613,24 @@ class Views:
             nodes=found.copy(),
         )
         return WatchedReply(reply, self._watches.watch([view.topic]), contact=view.contact)
+
+    async def _bypass(
+        self, view: _View, request: ServiceSpecificRequest, service: _Service, forward: Forward
+    ) -> WatchedReply[IndexedCheckServiceNodes]:
+        """Forward a read that a view cannot answer. While the servers reject them, forward only one every few seconds."""
+        if view.forward_at > -math.inf:
+            view.forward_at = runtime.monotonic() + SPREAD_SECONDS
+        try:
+            watched = await self._forward(request, service, forward)
+        except DiscoveryError as error:
+            accepts_view = request.allow_stale and not 0 < request.max_stale_duration < view.measure_age_ns()
+            if error.kind is ErrorKind.NO_LEADER and accepts_view:
+                view.forward_at = runtime.monotonic() + SPREAD_SECONDS
+            raise
+        view.forward_at = -math.inf
+        if watched.reply.known_leader:
+            view.leader_found.set()
+        return watched
 
     async def _forward(
         self, request: ServiceSpecificRequest, service: _Service, forward: Forward

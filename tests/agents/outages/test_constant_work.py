@@ -233,6 +233,26 @@ def test_recovery_costs_a_fixed_amount(
         until(lambda: b'"new"' in site.client.status_of("GET", f"{PATH}&stale")[2], "the change to arrive", 2)
 
 
+@pytest.mark.parametrize("rate", split_cases(short=[10], long=[1]))
+def test_server_that_returns_first_does_not_get_every_read(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, work: Counter[str], rate: int
+) -> None:
+    with run_site(tmp_path, monkeypatch, work, rate) as site:
+        first, *others = site.cluster.servers
+        for server in site.cluster.servers:
+            server.kill()
+        first.start()
+        site.run(20)
+        work.clear()
+        site.run(40)
+        assert work["Health.ServiceNodes"] <= 40
+
+        for server in others:
+            server.start()
+        site.cluster.leader()
+        until(lambda: site.client.status_of("GET", f"{PATH}&stale")[0] == 200, "an answer", 5)
+
+
 @pytest.mark.parametrize("fault", ["silent", "without a leader"])
 def test_agent_leaves_a_failing_server_within_seconds(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, work: Counter[str], fault: str
