@@ -19,8 +19,8 @@ The rules:
 - An account that has to wait gets a *due time*: the current time plus its usage. The account with the earliest due time is
   resumed first, even if that time has not come yet, and then gets a new due time. So the account with the lowest usage is
   preferred, but no account waits forever.
-- For a light account, the arrival of its next request counts instead of the current time. A follower forwards the requests of
-  thousands of agents, and would otherwise get only as many turns as one of them.
+- Once the next request of a light account has waited for a period, the end of that period counts instead of the current time. A
+  follower forwards the requests of thousands of agents, and would otherwise get only as many turns as one of them.
 
 An example:
 
@@ -246,7 +246,7 @@ class WorkScheduler:
     def _set_due(self, queue: _Queue, now: float) -> None:
         account, is_long = queue
         usage = self.usage.get(account, now)
-        start = now if is_long or usage >= _LIGHT_SECONDS else self._waiting[queue][0][0]
+        start = now if is_long or usage >= _LIGHT_SECONDS else min(now, self._waiting[queue][0][0] + _PERIOD_SECONDS)
         heapq.heappush(self._due, (start + usage, self._count(), queue))
 
     def _activate(self) -> None:
