@@ -38,22 +38,23 @@ def examine_node(agent: Agent) -> Finding:
     return found[0]
 
 
-def test_closed_gossip_port_is_named_also_while_the_node_counts_as_alive(tmp_path: Path, back_end: BackEnd) -> None:
-    with running(Cluster(tmp_path, 1, clients=1)) as cluster:
-        (server,), (client,) = cluster.servers, cluster.clients
-
-        def wait_for(status: str) -> None:
-            until(lambda: server.http("GET", "/v1/health/node/c1")[0]["Status"] == status, f"the status {status}", 120)
-
+@pytest.mark.parametrize(
+    ("clients", "status", "text"), [(4, "critical", "The servers list c1 as failed"), (1, "passing", "No UDP replies")]
+)
+def test_closed_gossip_port_is_named_also_while_the_node_counts_as_alive(
+    tmp_path: Path, back_end: BackEnd, clients: int, status: str, text: str
+) -> None:
+    """A single client stays alive through its liveness reports, because the fault could be the server's."""
+    with running(Cluster(tmp_path, 1, clients=clients)) as cluster:
+        (server,), (client, *others) = cluster.servers, cluster.clients
         assert examine_node(client).level is Level.OK
-        current_links().cut([server], [client], both_ways=False)
-        back_end.sleep(10)
-        for status, text in (("critical", "The servers list c1 as failed"), ("passing", "No UDP replies")):
-            wait_for(status)
-            finding = examine_node(client)
-            assert finding.level is Level.ERROR
-            assert finding.text.startswith(text)
-            assert "Open port 8301" in finding.action
+        current_links().cut([server, *others], [client], both_ways=False)
+        back_end.sleep(30)
+        until(lambda: server.http("GET", "/v1/health/node/c1")[0]["Status"] == status, f"the status {status}", 120)
+        finding = examine_node(client)
+        assert finding.level is Level.ERROR
+        assert finding.text.startswith(text)
+        assert "Open port 8301" in finding.action
         current_links().heal_all()
         back_end.sleep(60)
         assert examine_node(client).level is Level.OK

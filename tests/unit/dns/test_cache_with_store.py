@@ -40,7 +40,7 @@ class StoreDelegate:
     def __init__(self, store: StateStore) -> None:
         self._store = store
         server = mock.Mock()
-        server.add_read = partial(ServerContext.add_read, server)
+        server.add_read = server.add_catalog_read = partial(ServerContext.add_read, server)
         catalog.install(server)
         self._reads = {call.args[0]: call.args[1].read for call in server.dispatcher.add.call_args_list}
 
