@@ -214,7 +214,7 @@ class Subscription:
             await self._wakeup.wait()
         # One change may wake thousands of subscribers.
         if not get_scheduler().has_time():
-            await get_scheduler().wait()
+            await self._topic.wait_for_turn()
         self.raise_if_ended()
 
     def raise_if_ended(self) -> None:

@@ -53,6 +53,7 @@ async def follow_store(server: ServerContext, topic: Topic, request: ServiceSpec
         changed.clear()
         watch.on_fire(notice_change)
         try:
+            await topic.wait_for_subscribers()
             await changed.wait()
         finally:
             watch.cancel()

@@ -6,6 +6,7 @@ were added, changed or removed. Each instance is encoded once for each protocol,
 
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from functools import cached_property
 from hashlib import blake2b
 from itertools import compress
@@ -16,7 +17,7 @@ import msgspec
 from discovery.base.errors import DiscoveryError, ViewInvalid
 from discovery.model.records import CheckServiceNode
 from discovery.state.catalog.tables import Key
-from discovery.tasks import OrderedSet, Pauses, in_batches, runtime
+from discovery.tasks import OrderedSet, Pauses, get_scheduler, in_batches, runtime
 from discovery.wire import go_msgpack
 
 HISTORY_CHANGES = 512
@@ -27,6 +28,8 @@ _HISTORY_SECONDS: Final = 60.0
 Such a subscriber returns within seconds. With only the limits on the number of changes and instances, the history of each topic
 would grow to megabytes.
 """
+_MAX_DELAY_SECONDS: Final = 2.0
+"""Maximum time for which a change waits until the previous update has been sent."""
 _MAX_SAMPLES: Final = 64
 """Maximum number of distinct service names in an update for which permissions are checked once per name, without a pause.
 
@@ -181,6 +184,34 @@ class Topic:
         self.error: DiscoveryError | None = None
         self._history_size = 0
         self._snapshot: Update | None = None
+        self._queued = 0
+        self._is_served = asyncio.Event()
+        self._is_served.set()
+
+    async def wait_for_turn(self) -> None:
+        """Wait in the scheduler as a subscriber that has an update to send."""
+        self._queued += 1
+        self._is_served.clear()
+        try:
+            await get_scheduler().wait()
+        finally:
+            self._queued -= 1
+            if not self._queued:
+                self._is_served.set()
+
+    async def wait_for_subscribers(self) -> None:
+        """Wait until the subscribers of the last update have had their turn, and then for as long again.
+
+        Each update costs time for each subscriber. So a busy server combines more changes into one update, and a service that
+        changes all the time gets at most half of the event loop. A subscriber that does not read is not waited for.
+        """
+        started = runtime.monotonic()
+        await asyncio.sleep(0)
+        if self._queued:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_MAX_DELAY_SECONDS):
+                    await self._is_served.wait()
+                    await asyncio.sleep(runtime.monotonic() - started)
 
     def has_changed(self, key: Key, instance: CheckServiceNode | None) -> bool:
         """Return whether an instance differs from its published version. `instance` is None if it does not exist."""

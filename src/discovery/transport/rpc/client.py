@@ -303,6 +303,14 @@ class RpcPool:
         connection = self._connections.get(address)
         return math.inf if connection is None else asyncio.get_running_loop().time() - connection.received_at
 
+    def ping(self, address: str) -> None:
+        """Make a connected server send some data, unless it is silent.
+
+        This uses a yamux ping. A call would wait behind the requests of a busy server, and cost it several times as much.
+        """
+        if connection := self._connections.get(address):
+            connection.ping()
+
     def is_handshaking(self, address: str) -> bool:
         """Return whether a server's machine has accepted a connection that still waits for the TLS handshake."""
         return address in self._dialer.handshakes
@@ -548,6 +556,7 @@ class ServerConnection(MultiplexedConnection):
         self.received_bytes = 0
         self.received_at = -math.inf
         """Time of the event loop at which data last arrived."""
+        self._is_pinged = False
         self._clock = asyncio.get_running_loop().time
         self.abort_reason = ""
         """Why this agent has ended the connection."""
@@ -593,6 +602,13 @@ class ServerConnection(MultiplexedConnection):
         reader = self._readers[stream_id] = ReplyReader(self, stream_id, method.reply_type)
         self._send_request(stream_id, 0, method, go_msgpack.encode(request))
         return reader
+
+    def ping(self) -> None:
+        """Send a yamux ping, unless no data has arrived since the previous one."""
+        if not self._is_pinged:
+            self._is_pinged = True
+            self.session.ping()
+            self.schedule_flush()
 
     def _send_request(self, stream_id: int, number: int, method: str, body: bytes) -> None:
         self.send(stream_id, msgpack_rpc.encode_request(number, method, body, self._choose_cluster_id(self.address)))
@@ -697,6 +713,7 @@ class ServerConnection(MultiplexedConnection):
 
     def data_received(self, data: bytes) -> None:
         self._refusal_hint = ""
+        self._is_pinged = False
         self.received_bytes += len(data)
         self.received_at = self._clock()
         super().data_received(data)

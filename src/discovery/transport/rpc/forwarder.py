@@ -338,10 +338,12 @@ class Forwarder(_Sender):
                     attempts[attempt] = address
                 timeout = attempt_seconds / 2 if untried else None
                 while not (await asyncio.wait(attempts, timeout=timeout, return_when=asyncio.FIRST_COMPLETED))[0]:
-                    probe = self._probe(address)
+                    if self._pool.count_silent_seconds(address) > attempt_seconds * 0.4:
+                        self._pool.ping(address)
+                    probe = self._probe(address) if needs_leader else None
                     if (await asyncio.wait(attempts, timeout=timeout, return_when=asyncio.FIRST_COMPLETED))[0]:
                         break
-                    lacks_leader = needs_leader and probe.done() and not probe.result()
+                    lacks_leader = probe is not None and probe.done() and not probe.result()
                     if lacks_leader or self._pool.count_silent_seconds(address) > attempt_seconds * 0.9:
                         break
                 for attempt in [each for each in attempts if each.done()]:
@@ -360,7 +362,7 @@ class Forwarder(_Sender):
                     self._servers.demote(address)
 
     def _probe(self, address: str) -> asyncio.Task[str]:
-        """Ask a server for its leader, so that it has something to send. All slow reads share one question at a time."""
+        """Ask a server for its leader. All slow reads share one question at a time."""
 
         async def ask() -> str:
             request = DCSpecificRequest(datacenter=self._datacenter, allow_stale=True)

@@ -23,16 +23,16 @@ from collections.abc import Awaitable, Callable
 from contextvars import Context
 from typing import Final
 
-from discovery.model.rpc.methods import STATUS_PING
-from discovery.model.rpc.requests import PingRequest
-from discovery.tasks import cancel_task, start_task
+from discovery.tasks import start_task
 from discovery.telemetry import fields
 
-from .client import NoReply, RpcError, RpcPool
+from .client import RpcPool
 
 log = logging.getLogger(__name__)
 
 _CHECK_SECONDS: Final = 0.5
+_MAX_CHECK_SECONDS: Final = 2.5
+"""Longest silence before a slow server is pinged again. It is longer than the time between two heartbeats of a subscription."""
 _LEADER_PING_SECONDS: Final = 1.0
 """Maximum time for a former leader to answer the ping, in addition to a round trip."""
 _OTHER_PING_SECONDS: Final = 5.0
@@ -68,47 +68,48 @@ class SilentServers:
             self._pool.tasks.add(start_task(self._monitor(address, is_leader), context=Context()))
 
     async def _monitor(self, address: str, is_leader: bool) -> None:
+        pool = self._pool
+        seconds = _CHECK_SECONDS
         try:
-            while self._pool.writes[address]:
-                if leader := await self._wait_for_successor(address, has_led=is_leader):
+            while pool.writes[address]:
+                is_silent = self._start_listening(address)
+                await asyncio.sleep(seconds)
+                if not is_silent():
+                    seconds = max(seconds / 2, _CHECK_SECONDS)
+                    continue
+                # A server that answers the ping is only slow, and all its clients are in the same situation.
+                seconds = min(seconds * 2, _MAX_CHECK_SECONDS)
+                if leader := await self._wait_for_successor(address, is_silent, has_led=is_leader):
                     log.warning(
                         "server is silent and another one leads, its writes end with an unknown outcome",
                         extra=fields(server=address, leader=leader),
                     )
                     self._on_given_up(address)
-                    self._pool.disconnect(address, f"the server is silent, and {leader} leads")
+                    pool.disconnect(address, f"the server is silent, and {leader} leads")
         finally:
             self._watched.discard(address)
 
-    async def _wait_for_successor(self, address: str, *, has_led: bool) -> str:
+    def _start_listening(self, address: str) -> Callable[[], bool]:
+        """Return a function that tells whether writes still wait, and the server has sent nothing from now on."""
+        pool = self._pool
+        received_bytes = max(0, pool.count_received_bytes(address))
+        return lambda: pool.writes[address] > 0 and max(0, pool.count_received_bytes(address)) == received_bytes
+
+    async def _wait_for_successor(self, address: str, is_silent: Callable[[], bool], *, has_led: bool) -> str:
         """Wait until the server has ignored a ping and another server is the leader, and return that leader's address.
 
         Return an empty text as soon as the server sends data, or no write waits for it.
         """
-        pool = self._pool
-        received_bytes = max(0, pool.count_received_bytes(address))
-
-        def is_silent() -> bool:
-            return pool.writes[address] > 0 and max(0, pool.count_received_bytes(address)) == received_bytes
-
-        await asyncio.sleep(_CHECK_SECONDS)
-        if not is_silent():
-            return ""
-        ping = start_task(pool.call(address, STATUS_PING, PingRequest()), expected=(RpcError, NoReply))
         # The clock would also count a pause of this process, during which the reply may have arrived.
         waited_seconds = 0.0
-        try:
-            while True:
-                await asyncio.sleep(_CHECK_SECONDS)
-                waited_seconds += _CHECK_SECONDS
-                leader = await self._find_leader(address) if is_silent() else ""
-                if not is_silent():
-                    return ""
-                has_led = has_led or leader == address
-                limit = (_LEADER_PING_SECONDS if has_led else _OTHER_PING_SECONDS) + pool.connect_seconds
-                if leader not in ("", address) and waited_seconds >= limit:
-                    return leader
-        finally:
-            cancel_task(ping)
-            # The traceback of its exception may refer to this frame.
-            del ping
+        while True:
+            self._pool.ping(address)
+            await asyncio.sleep(_CHECK_SECONDS)
+            waited_seconds += _CHECK_SECONDS
+            leader = await self._find_leader(address) if is_silent() else ""
+            if not is_silent():
+                return ""
+            has_led = has_led or leader == address
+            limit = (_LEADER_PING_SECONDS if has_led else _OTHER_PING_SECONDS) + self._pool.connect_seconds
+            if leader not in ("", address) and waited_seconds >= limit:
+                return leader
