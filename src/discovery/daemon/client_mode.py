@@ -115,6 +115,7 @@ class ClientMode:
         source = Source(self._forwarder.subscribe, self._is_responding, lambda: self._forwarder.connection_error)
         self._views = Views(options, source, self.identities, admit=self._admit_one, metrics=metrics, rng=rng)
         hooks = contact_hooks or ContactHooks()
+        self._forwarder.get_extra_seconds = hooks.extra_suspicion_seconds
         self.cluster = track_cluster(self, lambda: self.dialer.connection_count, hooks.count_members)
         self._lost_services = LostServices(self.cluster, options.datacenter)
         read_health = partial(self._forwarder.look_up, methods.HEALTH_SERVICE_NODES)

@@ -5,7 +5,6 @@ import errno
 import ipaddress
 import logging
 import os
-import select
 import socket
 from collections.abc import Callable, Iterator
 from typing import Final, cast
@@ -19,6 +18,7 @@ from discovery.tasks import OrderedSet, runtime
 from discovery.telemetry import Metrics, fields
 from discovery.telemetry.logs import describe_error
 from discovery.telemetry.rate_limited_log import RateLimitedLog
+from discovery.transport.listeners.idle import is_closed_by_peer
 
 from .allowed_networks import AllowedNetworks
 from .stream_worker import StreamWorker
@@ -198,7 +198,7 @@ class InboundConnection(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         if self._stream is None or self._transport is None or self._is_working:
             return
-        if _is_closed_by_peer(self._transport):
+        if is_closed_by_peer(self._transport.get_extra_info("socket")):
             # A node that is behind would otherwise work only for peers that have given up, and that all try again.
             self._stream.drop(runtime.monotonic())
             self._transport.abort()
@@ -249,14 +249,6 @@ class InboundConnection(asyncio.Protocol):
     def abort(self) -> None:
         if self._transport is not None:
             self._transport.abort()
-
-
-def _is_closed_by_peer(transport: asyncio.Transport) -> bool:
-    """Return whether the peer has closed the connection, even if the socket still has unread data."""
-    poll = select.poll()
-    # Only Linux has this event. Errors and resets are reported in any case.
-    poll.register(transport.get_extra_info("socket").fileno(), getattr(select, "POLLRDHUP", select.POLLHUP))
-    return bool(poll.poll(0))
 
 
 class _OutboundConnection(asyncio.Protocol):

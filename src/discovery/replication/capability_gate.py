@@ -38,7 +38,7 @@ class CapabilityGate:
     def require(self, capability: Capability) -> None:
         """Raise `CapabilityUnavailable` unless all servers know the capability, or the state depends on it already."""
         now = runtime.monotonic()
-        if now < self._available_until.get(capability.name, now):
+        if capability.disposable and now < self._available_until.get(capability.name, now):
             return
         if capability.name not in self._used() and (names := self._find_unprepared(capability)):
             raise CapabilityUnavailable(capability, names)

@@ -12,6 +12,8 @@ class Members:
     own_id: ServerId
     list_all: Callable[[], Iterable[Member]]
     """Returns the members of the LAN pool. Their tags prove nothing, because any member can copy them."""
+    find: Callable[[str], Iterable[Member]]
+    """Returns the members that have a name, in any letter case. Unlike `list_all`, it is fast enough for each request."""
     list_servers: Callable[[], list[ServerMember]]
     """Returns the members that are confirmed as servers of this datacenter."""
     address_of: Callable[[ServerId], Address]

@@ -187,6 +187,7 @@ class Server:
         self._members = Members(
             own_id=options.node_id,
             list_all=gossip.members,
+            find=gossip.find_members,
             list_servers=self._servers.list_all,
             address_of=self.raft_node.addresses.find,
             set_own_tag=gossip.set_tag,

@@ -28,7 +28,6 @@ the address of a peer only by accepting its connection, so C would wait behind t
 import asyncio
 import itertools
 import logging
-import select
 import socket
 import ssl
 from collections.abc import Callable, Mapping
@@ -44,6 +43,7 @@ from discovery.telemetry.rate_limited_log import RateLimitedLog
 from .connection import Connection
 from .connection_types import CHILD_PROCESS, RAFT, TLS, TLS_INSECURE, UNSUPPORTED
 from .dialer import DIAL_TIMEOUT_SECONDS, configure_socket
+from .listeners.idle import is_closed_by_peer
 from .tls import Tls
 from .tls_handshake import HandshakeRefused, TlsFailure, accept_tls
 
@@ -313,7 +313,7 @@ class Listener:
                 if is_tls:
                     await self._wait_for_unfinished(client)
                 async with self._starting:
-                    if not (is_tls and _is_closed_by_peer(sock)):
+                    if not (is_tls and is_closed_by_peer(sock)):
                         with suppress(TimeoutError):
                             async with asyncio.timeout(_MAX_TURN_SECONDS):
                                 await get_scheduler().wait()
@@ -322,7 +322,7 @@ class Listener:
             raise HandshakeRefused(reason) from None
         finally:
             client_address.reset(previous)
-        if is_tls and _is_closed_by_peer(sock):
+        if is_tls and is_closed_by_peer(sock):
             raise ConnectionResetError("closed by the client before the TLS handshake")
         timeout.reschedule(asyncio.get_running_loop().time() + self._handshake_timeout)
 
@@ -474,17 +474,6 @@ async def _wait_until_readable(sock: socket.socket) -> None:
         await readable.wait()
     finally:
         loop.remove_reader(descriptor)
-
-
-def _is_closed_by_peer(sock: socket.socket) -> bool:
-    """Return whether the peer has closed the connection, even if the socket still has unread data.
-
-    This uses `poll`, because `recv` reports the end of a connection only after all data has been read.
-    """
-    poll = select.poll()
-    # Only Linux has this event. Errors and resets are reported in any case.
-    poll.register(sock, getattr(select, "POLLRDHUP", select.POLLHUP))
-    return bool(poll.poll(0))
 
 
 async def _attach(create: CreateConnection, sock: socket.socket, context: ssl.SSLContext | None = None) -> Connection:

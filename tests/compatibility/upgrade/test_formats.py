@@ -6,6 +6,7 @@ import subprocess
 import sys
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from msgspec.msgpack import encode
@@ -80,6 +81,16 @@ def test_only_releases_before_the_previous_one_are_unsupported(previous: Release
 def test_capability_names_fit_into_gossip_tags() -> None:
     assert len(SCHEMA.encode_capabilities().split()) == len(SCHEMA.capabilities.values())
     assert len(SCHEMA.encode_capabilities()) <= 200
+
+
+def test_cached_check_for_reads_does_not_allow_a_write() -> None:
+    capability, servers = capabilities.Capability("trial"), Mock(return_value=[])
+    gate = CapabilityGate(set, peers=lambda: [ServerId("unseen")], servers=servers, is_leader=lambda: True)
+    for _ in range(100):
+        gate.require(capability._replace(disposable=True))
+    assert servers.call_count < 10
+    with pytest.raises(capabilities.CapabilityUnavailable, match="unseen"):
+        gate.require(capability)
 
 
 def test_unseen_peer_prevents_only_first_use_of_capability() -> None:

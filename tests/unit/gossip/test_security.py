@@ -140,7 +140,12 @@ def test_plaintext_packet_has_no_encryption_overhead() -> None:
 def test_equal_key_responses_are_decoded_once(monkeypatch: pytest.MonkeyPatch) -> None:
     decoded: list[bytes] = []
     response = KeyResponse(result=True, keys=["a"])
-    monkeypatch.setattr(KeyResult, "_decode", lambda _, payload: decoded.append(payload) or response)  # type: ignore[func-returns-value]
+
+    def decode(_: KeyResult, payload: bytes) -> KeyResponse:
+        decoded.append(payload)
+        return response
+
+    monkeypatch.setattr(KeyResult, "_decode", decode)
     result = KeyResult(5000)
     for number in range(5000):
         result.add(f"n{number}", b"payload")

@@ -11,6 +11,7 @@ SERVERS = [
 MEMBERS = Members(
     own_id=ServerId("own-id"),
     list_all=list,
+    find=lambda name: [],
     list_servers=lambda: SERVERS,
     address_of=lambda server_id: Address(f"{server_id}:8300"),
     set_own_tag=lambda name, value: None,

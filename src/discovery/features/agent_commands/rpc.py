@@ -62,7 +62,7 @@ class _Commands:
     def __init__(self, server: ServerContext) -> None:
         self._replica = server.replica
         self._reader = server.reader
-        self._members = server.members.list_all
+        self._find_members = server.members.find
         self._authors = server.hooks.command_authors
         self._build_reply = server.build_reply
         # Every agent waits for commands all the time, which must not count in the metric of blocking queries.
@@ -96,8 +96,7 @@ class _Commands:
 
     def _require_agent(self, node: str, stored: Node | None) -> None:
         """Raise `DiscoveryError` unless the node has a live agent that takes commands."""
-        folded = fold(node)
-        members = [member for member in self._members() if fold(member.name) == folded]
+        members = list(self._find_members(node))
         if not members:
             if stored is None:
                 raise NotFound(f'Unknown node "{node}"')

@@ -107,7 +107,7 @@ class Collector:
 
     async def receive(self, report: Report) -> ReportReply:
         """Check the sender of a report, and accept it. Raises `DiscoveryError`."""
-        member = next((each for each in self._server.members.list_all() if each.name == report.node), None)
+        member = next((each for each in self._server.members.find(report.node) if each.name == report.node), None)
         # A server that has left no longer counts as one, but its final report has the same secret as the previous one.
         known = self.store.run_tags.get(fold(report.node), "") if self.store else ""
         digest = r.digest(report.secret).encode()

@@ -111,7 +111,7 @@ class _Endpoints:
         """Reject a report that is too large or names an unknown node, so that reports cannot bloat the replicated state."""
         if sum(len(text) + 1 for text in (request.digest, *request.prefixes)) > _MAX_REPORT_CHARACTERS:
             raise InvalidRequest(f"history.kv_prefixes has more than {_MAX_REPORT_CHARACTERS} characters. Use fewer prefixes.")
-        if not any(member.name == request.node for member in self._server.members.list_all()):
+        if not any(member.name == request.node for member in self._server.members.find(request.node)):
             raise InvalidRequest(f"the leader does not see {go_quote(request.node)} as a cluster member yet")
 
 

@@ -143,6 +143,11 @@ class Forwarder(_Sender):
         self._reconnection: asyncio.Task[None] | None = None
         self.connection_error: DiscoveryError | None = None
         """Why the last attempt to reach any server has failed, while subscriptions wait for one."""
+        self.get_extra_seconds: Callable[[], float] = float
+        """Function that returns how much longer gossip waits for a member because the pool is large.
+
+        In such a pool, a busy server needs that long to answer all agents, and their handshakes would overload the other servers.
+        """
         watch_silent_servers(pool, servers, datacenter, self._avoid)
 
     async def close(self) -> None:
@@ -296,7 +301,7 @@ class Forwarder(_Sender):
         while (address := self._find_connected()) is None:
             if self._reconnection is None or self._reconnection.done():
                 # If a server has failed, the others are busy with the handshakes of its clients.
-                reconnect = self._reconnect(SILENCE_SECONDS if is_resuming else LOOKUP_ATTEMPT_SECONDS)
+                reconnect = self._reconnect(SILENCE_SECONDS if is_resuming else 0.0)
                 self._reconnection = start_task(reconnect, context=Context())
                 self._monitor.tasks.add(self._reconnection)
             await asyncio.wait([self._reconnection])
@@ -316,15 +321,14 @@ class Forwarder(_Sender):
                 await asyncio.sleep(_RECONNECT_SECONDS * self._rng.uniform(0.5, 1.5))
         self.connection_error = None
 
-    async def look_up(
-        self, method: Method[Request, Reply], request: Request, attempt_seconds: float = LOOKUP_ATTEMPT_SECONDS
-    ) -> Reply:
+    async def look_up(self, method: Method[Request, Reply], request: Request, attempt_seconds: float = 0.0) -> Reply:
         """Send a read to one server after another, and return the first reply. Raises `DiscoveryError` if no server replies.
 
         Each server is tried at most once, and the hold time does not apply. The read is also sent to the next server if this one
         is silent for `attempt_seconds`, or has no leader although the read needs one. So a suspended server causes only a short
-        delay, but a server that is merely slow causes no extra work.
+        delay, but a server that is merely slow causes no extra work. The default for `attempt_seconds` grows with the fleet.
         """
+        attempt_seconds = attempt_seconds or min(LOOKUP_ATTEMPT_SECONDS + self.get_extra_seconds() / 2, SILENCE_SECONDS)
         request = _set_datacenter(request, self._datacenter)
         untried = self._servers.in_order()
         attempts: dict[asyncio.Task[Reply], str] = {}
@@ -336,16 +340,17 @@ class Forwarder(_Sender):
                     address = untried.pop(0)
                     attempt = start_task(self._call(address, method, request), expected=(DiscoveryError, _Retry))
                     attempts[attempt] = address
-                timeout = attempt_seconds / 2 if untried else None
+                started = runtime.monotonic()
+                timeout = LOOKUP_ATTEMPT_SECONDS / 2 if untried else None
+                probe: asyncio.Task[str] | None = None
                 while not (await asyncio.wait(attempts, timeout=timeout, return_when=asyncio.FIRST_COMPLETED))[0]:
-                    if self._pool.count_silent_seconds(address) > attempt_seconds * 0.4:
-                        self._pool.ping(address)
-                    probe = self._probe(address) if needs_leader else None
-                    if (await asyncio.wait(attempts, timeout=timeout, return_when=asyncio.FIRST_COMPLETED))[0]:
+                    waited_seconds = runtime.monotonic() - started
+                    silent_seconds = self._pool.count_silent_seconds(address)
+                    lacks_leader = needs_leader and probe is not None and probe.done() and not probe.result()
+                    if lacks_leader or (probe is not None and min(waited_seconds, silent_seconds) > attempt_seconds * 0.9):
                         break
-                    lacks_leader = probe is not None and probe.done() and not probe.result()
-                    if lacks_leader or self._pool.count_silent_seconds(address) > attempt_seconds * 0.9:
-                        break
+                    is_doubtful = max(silent_seconds, waited_seconds * needs_leader) > attempt_seconds * 0.4
+                    probe = self._probe(address, attempt_seconds / 2) if is_doubtful else None
                 for attempt in [each for each in attempts if each.done()]:
                     address = attempts.pop(attempt)
                     try:
@@ -361,8 +366,8 @@ class Forwarder(_Sender):
                 if needs_leader or self._pool.count_silent_seconds(address) > attempt_seconds * 0.9:
                     self._servers.demote(address)
 
-    def _probe(self, address: str) -> asyncio.Task[str]:
-        """Ask a server for its leader. All slow reads share one question at a time."""
+    def _probe(self, address: str, valid_seconds: float) -> asyncio.Task[str]:
+        """Ask a server for its leader, so that it has something to send. All slow reads share one question at a time."""
 
         async def ask() -> str:
             request = DCSpecificRequest(datacenter=self._datacenter, allow_stale=True)
@@ -372,7 +377,7 @@ class Forwarder(_Sender):
             except _CALL_ERRORS:
                 return ""
             finally:
-                asyncio.get_running_loop().call_later(LOOKUP_ATTEMPT_SECONDS / 2, self._probes.pop, address)
+                asyncio.get_running_loop().call_later(valid_seconds, self._probes.pop, address)
 
         if address not in self._probes:
             self._probes[address] = start_task(ask(), context=Context())

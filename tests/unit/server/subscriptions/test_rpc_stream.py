@@ -19,6 +19,8 @@ from discovery.model.rpc import requests as r
 from discovery.model.rpc.methods import STATUS_PING
 from discovery.model.settings import sections
 from discovery.server.subscriptions import publisher, rpc_stream, topics
+from discovery.tasks import client_address
+from discovery.tasks.scheduler import WorkScheduler
 from discovery.transport.dialer import Dialer
 from discovery.transport.rpc import forwarder, subscriptions
 from discovery.transport.rpc.client import RpcPool
@@ -316,3 +318,27 @@ async def test_subscription_with_a_very_long_text_is_refused(tmp_path: Path, fie
         async with connect(server.address) as client:
             with pytest.raises(DiscoveryError, match="expected at most 16384"):
                 await View(**{field: "a" * 100_000}).subscribe(client)
+
+
+async def test_changes_share_an_update_while_subscribers_wait_for_a_busy_server(tmp_path: Path) -> None:
+    is_idle, wait = asyncio.Event(), WorkScheduler.wait
+
+    async def delay_subscribers(scheduler: WorkScheduler, *, is_long: bool = False) -> None:
+        if client_address.get():
+            await is_idle.wait()
+        await wait(scheduler, is_long=is_long)
+
+    async with start_cluster(tmp_path, 1) as cluster:
+        server, view = await cluster.wait_for_reconciliation(), View()
+        async with connect(server.address) as client:
+            await view.subscribe(client)
+            ((topic, _),) = server.server.publisher._topics.values()
+            with (
+                mock.patch.object(WorkScheduler, "has_time", side_effect=lambda **_: not client_address.get()),
+                mock.patch.object(WorkScheduler, "wait", delay_subscribers),
+            ):
+                for number in range(20):
+                    await server.register(f"node{number}", "web")
+            is_idle.set()
+            await view.catch_up(server)
+            assert len(topic.history) < 10

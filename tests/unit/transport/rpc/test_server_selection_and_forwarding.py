@@ -4,7 +4,9 @@ import asyncio
 import random
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
+from functools import partial
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -15,10 +17,20 @@ from discovery.transport.dialer import Dialer
 from discovery.transport.rpc.forwarder import LeaderForwarder
 from discovery.transport.rpc.server_selection import ServerList
 from discovery.transport.tls import Tls, TlsOptions
+from discovery.wire import yamux
 from tests.framework.certificates import Authority
 from tests.framework.samples.archives import MemorySink
 from tests.framework.virtual.event_loop import in_virtual_time
-from tests.unit.transport.rpc.fake_servers import REPLY, WRITE, Cluster, Server, never_reply, raise_error, stop_on_request
+from tests.unit.transport.rpc.fake_servers import (
+    REPLY,
+    WRITE,
+    Cluster,
+    Server,
+    never_reply,
+    raise_error,
+    return_entry,
+    stop_on_request,
+)
 
 pytestmark = pytest.mark.usefixtures("steady_clock")
 
@@ -194,6 +206,35 @@ async def test_lookup_is_repeated_only_if_a_slow_server_has_no_leader_for_it(
         reply = await cluster.client(slow, other).look_up(methods.KVS_GET, r.KeyRequest(key="a", allow_stale=allow_stale))
         assert reply.entries == REPLY.entries
         assert bool(other.requests) is is_repeated
+
+
+@pytest.mark.parametrize(("extra_seconds", "is_repeated"), [(0, True), (6, False)])
+@in_virtual_time
+async def test_lookup_waits_longer_for_a_busy_server_in_a_large_pool(extra_seconds: float, is_repeated: bool) -> None:
+    async with AsyncExitStack() as stack:
+        cluster = Cluster(stack)
+        busy, other = await cluster.server(partial(_reply_after, 2)), await cluster.server()
+        client = cluster.client(busy, other)
+        client.get_extra_seconds = lambda: extra_seconds
+        assert (await client.look_up(methods.KVS_GET, READ)).entries == REPLY.entries
+        assert bool(other.requests) is is_repeated
+
+
+@in_virtual_time
+async def test_write_that_waits_for_a_busy_server_causes_no_calls_and_few_pings(monkeypatch: pytest.MonkeyPatch) -> None:
+    pings = Mock(wraps=yamux.Session.ping)
+    monkeypatch.setattr(yamux.Session, "ping", lambda session: pings(session))
+    async with AsyncExitStack() as stack:
+        cluster = Cluster(stack)
+        busy, other = await cluster.server(partial(_reply_after, 25)), await cluster.server()
+        assert await cluster.client(busy, other).call(methods.KVS_APPLY, WRITE)
+        assert ([name for name, _ in busy.requests], other.requests) == (["KVS.Apply"], [])
+        assert 0 < pings.call_count <= 10
+
+
+async def _reply_after(seconds: float, server: Server, request: object) -> object:
+    await asyncio.sleep(seconds)
+    return "a:1" if isinstance(request, r.DCSpecificRequest) else await return_entry(server, request)
 
 
 async def test_lookup_returns_error_of_server_without_retry(cluster: Cluster) -> None:
