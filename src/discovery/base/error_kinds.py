@@ -26,6 +26,8 @@ class ErrorKind(StrEnum):
     REQUEST_LIMIT = auto()
     LEADER_REQUEST_LIMIT = auto()
     CERTIFICATE_LIMIT = auto()
+    REQUEST_BUDGET = auto()
+    """An agent has rejected a request because its caller holds too many. The request had no effect."""
     LOW_MEMORY = auto()
     """The leader has rejected a write before the log, because the servers are short of memory."""
 

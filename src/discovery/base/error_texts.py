@@ -43,6 +43,7 @@ _FAILURES: Final = {
     ErrorKind.REQUEST_LIMIT: "rate limit exceeded, try (?:again later or against )?a different server$|RPC rate limit exceeded$",
     ErrorKind.LEADER_REQUEST_LIMIT: "rate limit exceeded for operation that can only be performed by the leader, ",
     ErrorKind.CERTIFICATE_LIMIT: "Rate limit reached, try again later$",
+    ErrorKind.REQUEST_BUDGET: "too many requests in flight: ",
     ErrorKind.LOW_MEMORY: "not enough memory for new data: ",
     ErrorKind.ALREADY_BOOTSTRAPPED: "(?:raft apply failed: )?ACL bootstrap no longer allowed",
     ErrorKind.ACL_DISABLED: "ACL support disabled$",

@@ -130,6 +130,20 @@ class RequestLimitExceeded(DiscoveryError):
         super().__init__(text, status=503 if needs_leader else 429, kind=kind)
 
 
+class TooManyRequests(RequestFailed):
+    """Request that had to give way in the agent's budget for a `resource` (`tasks/request_budget.py`)."""
+
+    status = 429
+    kind = ErrorKind.REQUEST_BUDGET
+
+    def __init__(self, resource: str, address: str, endpoint: str) -> None:
+        super().__init__(
+            f"too many requests in flight: the agent is short of {resource}, and {address or 'the socket file'} holds the most, "
+            f"for {endpoint}. Retry later, or keep fewer requests open"
+        )
+        self.resource = resource
+
+
 class LowMemory(RequestFailed):
     """Write that was not executed, because a server has reached a memory mark. Both arguments are percentages of its limit."""
 

@@ -1,6 +1,6 @@
 """Limits that several interfaces share."""
 
-from typing import Final, Protocol
+from typing import Final
 
 MAX_NESTING: Final = 64
 """Maximum depth of nested lists and maps in a request. The deepest structures of Consul's API have about ten levels."""
@@ -51,30 +51,3 @@ class ClientQuota:
             return f"{self._used} connections are open; raise the limit for open files to allow more"
         remedy = setting if self.client_limit == self.per_client else "the limit for open files"
         return f"this client has reached its limit of {self.client_limit} connections; raise {remedy} to allow more"
-
-
-class Abortable(Protocol):
-    def abort(self, reason: str) -> None:
-        """End the connection at once, and log the reason."""
-
-
-class MemoryBudget:
-    """Limit for the memory that all connections of a port together use for buffers and unfinished calls.
-
-    When the limit is exceeded, the connection that uses the most memory is closed. So clients that send long requests slowly
-    cannot block clients with short requests.
-    """
-
-    def __init__(self, max_bytes: int = 2**30) -> None:
-        self.used_bytes = 0
-        self.max_bytes = max_bytes
-        self._sizes: dict[Abortable, int] = {}
-
-    def update(self, connection: Abortable, size: int) -> None:
-        self.used_bytes += size - self._sizes.pop(connection, 0)
-        if size:
-            self._sizes[connection] = size
-        if self.used_bytes > self.max_bytes:
-            largest = max(self._sizes, key=self._sizes.__getitem__)
-            self.used_bytes -= self._sizes.pop(largest)
-            largest.abort(f"unfinished calls need more than {self.max_bytes} bytes, and this client has the largest share")

@@ -116,7 +116,12 @@ _MAX_LAG_SECONDS: Final = 10.0
 _POLL_SECONDS: Final = 0.1
 """Time between two checks of the contact with the servers while a read waits for an unconfirmed view."""
 _BLOCKING_POLL_SECONDS: Final = 1.0
-_OVERLOAD_KINDS: Final = (ErrorKind.SERVER_UNREACHABLE, ErrorKind.REQUEST_LIMIT, ErrorKind.LEADER_REQUEST_LIMIT)
+_OVERLOAD_KINDS: Final = (
+    ErrorKind.SERVER_UNREACHABLE,
+    ErrorKind.REQUEST_LIMIT,
+    ErrorKind.LEADER_REQUEST_LIMIT,
+    ErrorKind.REQUEST_BUDGET,
+)
 """Errors of a subscription after which a forwarded read would only add to the servers' work."""
 
 Forward = Callable[[ServiceSpecificRequest], Awaitable[IndexedCheckServiceNodes]]

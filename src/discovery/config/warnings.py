@@ -243,7 +243,6 @@ def _find_unused_settings(options: Options, settings: Settings) -> Iterator[str]
         ("limits.request_limits.", options.server, "on a client agent. Set it on the servers, or use limits.rpc_rate"),
         ("limits.request_limits.", "limits.request_limits.mode" in settings, "without limits.request_limits.mode"),
         ("limits.xds_max_streams", options.server, "on a client agent. Set it on the servers"),
-        ("limits.max_memory", options.server, "on a client agent. Set it on the servers"),
         ("log_rotate_", bool(options.log_file), "without log_file"),
         ("syslog_facility", options.enable_syslog, "without enable_syslog"),
         ("telemetry.dogstatsd_tags", bool(telemetry.dogstatsd_addr), "without telemetry.dogstatsd_addr"),

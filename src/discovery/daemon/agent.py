@@ -56,6 +56,7 @@ from discovery.tasks import (
     stop_agent_on_failure,
     supervise,
 )
+from discovery.tasks.request_budget import get_request_budget
 from discovery.tasks.response_memory import get_response_memory
 from discovery.telemetry import Logs, Metrics, fields
 from discovery.telemetry.statsd import export_metrics
@@ -84,6 +85,7 @@ from .monitors.loop_lag import LoopLagMonitor
 from .monitors.memory_limit import MemoryLimitMonitor
 from .monitors.slow_requests import SlowRequestLog
 from .preflight import check_configuration, check_data_dir
+from .request_limits import limit_requests
 from .server_mode import ServerMode
 
 _log = logging.getLogger(__name__)
@@ -320,6 +322,8 @@ class Agent:
         responses = get_response_memory()
         self.metrics.responses_bytes.read = lambda: float(responses.used_bytes)
         self.metrics.responses_waiting.read = lambda: float(responses.waiting_count)
+        self.metrics.requests = get_request_budget()
+        limit_requests(options)
 
     def _open_data_dir(self) -> Path | None:
         """Lock the data directory, read the node ID from it, and return its path.
@@ -777,6 +781,7 @@ class Agent:
         self.logs.set_sublevels(settings.log_options(options).sublevels)
         self.metrics.set_filter(options.telemetry.prefix_filter, default=options.telemetry.filter_default)
         self.http.reconfigure(settings.http_options(options, self._schema.features))
+        limit_requests(options)
         self._tokens.configure(settings.token_slots(options))
         self.dns.reconfigure(settings.dns_options(options, self.tokens))
         self.syncer.set_identity(settings.node_identity(options, self.node_id))

@@ -19,6 +19,7 @@ from .debug_config import build_debug_config
 from .features import AgentContext
 from .gossip.pools import member_to_api
 from .gossip.user_events import create_event, encode_event
+from .request_limits import describe_rejections
 from .settings import node_identity
 
 
@@ -81,6 +82,8 @@ class Control:
             sections["acl_tokens"] = dict.fromkeys(slots, "set over the API")
         if problems := agent.dns.describe_problems():
             sections["dns"] = problems
+        if rejections := describe_rejections(agent.mode.identities):
+            sections["rejected_requests"] = rejections
         if dropped := agent.logs.count_dropped_lines():
             sections["logs"] = {"dropped_lines": str(dropped)}
         return sections

@@ -47,11 +47,6 @@ class HttpOptions(HttpConfig, frozen=True, kw_only=True):
         """Limit in bytes for a body whose endpoint has no limit of its own."""
         return max(DEFAULT_BODY_SIZE, self.limits.txn_max_req_len)
 
-    @property
-    def body_budget(self) -> int:
-        """Limit in bytes for the bodies of all requests in progress."""
-        return max(128 * KIB * KIB, 4 * self.max_body_size, 4 * self.limits.kv_max_value_size)
-
     def can_write(self, client_address: str | None) -> bool:
         """Return whether `allow_write_http_from` lets this client write.
 

@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Final
-from urllib.parse import quote
+from urllib.parse import quote, unquote
 
 from msgspec.structs import replace
 
@@ -23,6 +23,7 @@ from discovery.http.fastpath.cached_queries import FastPath, RequestPermissions
 from discovery.http.fastpath.response_cache import CachedResponse, ResponseCache
 from discovery.http.request.context import ApiServices, RequestContext
 from discovery.http.request.http_request import HttpRequest
+from discovery.http.request.owners import find_token, is_consistent
 from discovery.http.request.query_string import BAD_ESCAPE
 from discovery.http.response.errors import error_reply, internal_error_reply, text_reply
 from discovery.http.response.reply import (
@@ -40,6 +41,7 @@ from discovery.model.lookups import LookupCounter
 from discovery.model.rpc.delegate import Delegate, DirectKeys, RequestLimit
 from discovery.syntax.url_paths import clean_path, is_clean
 from discovery.tasks import OrderedSet, get_scheduler, interrupted_by, release_in_steps
+from discovery.tasks.request_budget import Owner
 from discovery.tasks.response_memory import LARGE_BYTES
 from discovery.telemetry.delays import SLOW_SECONDS, ReportSlowRequest, RequestKind
 from discovery.transport.listeners.listener_set import ListenerSet
@@ -69,6 +71,7 @@ _STOP_TIMEOUT_SECONDS: Final = 3.0
 """Time that requests in progress have to finish when the server stops."""
 _INDEX_HEADER: Final = re.compile(rb"X-Consul-Index: (\d+)")
 _AGENT_SERVICE: Final = "/v1/agent/service/"
+_KV: Final = "/v1/kv/"
 _UNQUOTED: Final = "/$&+,:;=@!*'()~"
 
 FoundRoute = tuple[Route, str, str, str]
@@ -122,10 +125,12 @@ class HttpServer:
     async def start(self, listeners: Sequence[Listener]) -> None:
         """Open the listeners. If one fails, close all and raise its `OSError`."""
         if self._connections is None:
-            self._connections = ConnectionFactory(self._respond, self._fast_path, self._limits, self._guard, self._request_log)
+            self._connections = ConnectionFactory(
+                self._respond, self._find_owner, self._fast_path, self._limits, self._guard, self._request_log
+            )
             self._renew_key_requests()
         try:
-            await self._listeners.open(listeners, self._connections, self._limits.quota)
+            await self._listeners.open(listeners, self._connections)
         except OSError:
             await self.stop()
             raise
@@ -178,7 +183,6 @@ class HttpServer:
         self.api.options = options
         self._guard.reconfigure(options)
         self._limits.quota.per_client = options.limits.http_max_conns_per_client
-        self._limits.budget.max_bytes = options.body_budget
         # Cached responses contain the configured headers, and their endpoints may now be blocked.
         self._fast_path.cache = self._new_cache(options)
         self._home = self._router.find_home(options)
@@ -250,6 +254,19 @@ class HttpServer:
             if request.method in found[0].methods:
                 request.endpoint = f"{request.method} {found[0].path}"
         return partial(self._answer, request, found, self.api.options)
+
+    def _find_owner(self, request: HttpRequest, is_waiting: bool) -> Owner:
+        """Return the group of `request` in the budget. Unless it is a blocking query, `_respond` must have routed it."""
+        token = find_token(request) if self.api.identities.enabled else ""
+        if not is_waiting:
+            return Owner(request.remote, request.endpoint, token)
+        path = split_target(request.target)[0]
+        try:
+            route, subpath = self._router.find(path) or (None, "")
+        except NotLoaded:
+            route = None
+        is_lock = route is not None and route.path == _KV and unquote(subpath) in self.api.locks
+        return Owner(request.remote, f"GET {route.path}" if route else "HTTP", token, True, is_lock, is_consistent(request))
 
     async def _answer(self, request: HttpRequest, found: FoundRoute | Reply | None, options: HttpOptions) -> Response:
         """Process `request`, and encode the response. `options` are those that were in effect when the request arrived."""

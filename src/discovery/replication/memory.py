@@ -39,6 +39,7 @@ from discovery.state.growth import Mark, find_mark, shorten_outputs
 from discovery.state.store import StateStore
 from discovery.syntax.byte_sizes import format_size, parse_size
 from discovery.tasks import runtime
+from discovery.tasks.request_budget import MEMORY_FRACTION, get_request_budget
 from discovery.tasks.ticks import sleep_until_tick
 from discovery.telemetry import fields, process_memory
 
@@ -63,6 +64,8 @@ _AMPLE_CEILING_PERCENT: Final = 96
 
 It is higher so that a server whose pages stay fragmented after it has reached the usual ceiling accepts writes again.
 """
+_MIN_REQUESTS_PERCENT: Final = 3
+"""Memory that requests in flight may use even if the data leaves none. It is also their distance to the ceiling."""
 _HYSTERESIS_PERCENT: Final = 2
 _PEAK_PERCENT_PER_SECOND: Final = 0.5
 """Rate at which the level follows growth that no write explains, such as the result of a large read."""
@@ -188,6 +191,7 @@ class MemoryMonitor:
         """Return the names and estimated bytes of the three largest consumers, the largest first."""
         sizes = {name: size for estimate in self.consumers for name, size in estimate().items()}
         sizes |= {name: use.used_bytes for name, use in self.others.items()}
+        sizes["requests"] = get_request_budget().used_bytes
         sizes["other"] = self.total.used_bytes - sum(sizes.values())
         return sorted(((name, size) for name, size in sizes.items() if size > 0), key=lambda each: -each[1])[:3]
 
@@ -218,7 +222,7 @@ class MemoryMonitor:
             self.refresh()
         pressure = self.pressure
         self._level.update(
-            self.total.used_bytes * 100 / self.limit_bytes,
+            (self.total.used_bytes - self._limit_requests()) * 100 / self.limit_bytes,
             written_percent=self.written_bytes * 100 / self.limit_bytes,
             seconds=now - self._measured_at,
             is_at_ceiling=self._is_at_ceiling(),
@@ -229,6 +233,17 @@ class MemoryMonitor:
             self._log_pressure()
         for notify in self.on_measured:
             notify()
+
+    def _limit_requests(self) -> int:
+        """Let the requests in flight use the free memory, up to their usual part. Return the bytes that the level leaves out.
+
+        Those belong to the caller that holds the most. It gives way to new data, so its flood must not stop the writes of others.
+        """
+        budget = get_request_budget()
+        margin = self.limit_bytes * _MIN_REQUESTS_PERCENT / 100
+        budget.max_bytes = int(min(self.limit_bytes * MEMORY_FRACTION, max(margin, budget.used_bytes + self.free_bytes - margin)))
+        budget.enforce()
+        return budget.measure_largest_caller() if self.has_reached(AMPLE_PERCENT) else 0
 
     def refresh(self) -> None:
         """Measure the memory of this process now, for `has_reached`. The level does not change."""

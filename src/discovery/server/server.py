@@ -87,6 +87,7 @@ from .endpoints.state_comparison import StateComparer
 from .execution import consul_grpc
 from .execution.consul_clients import create_translations
 from .execution.datacenters import Datacenters
+from .execution.essential_watches import is_essential_watch
 from .features import ServerFeatures
 from .group import Group
 from .leader.access import AccessDuty
@@ -551,6 +552,7 @@ class Server:
             translations=translations,
             streams={SUBSCRIBE: subscriptions.send_updates, HEARTBEAT: subscriptions.send_heartbeats},
             is_server=self.raft_node.addresses.is_trusted_host,
+            is_essential=partial(is_essential_watch, self.replica.reader),
             admit=self._admit_call,
         )
         protocols = {

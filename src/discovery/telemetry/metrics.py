@@ -19,6 +19,7 @@ from typing import Final, TypeAlias
 import msgspec
 
 from discovery.tasks import Usage, runtime
+from discovery.tasks.request_budget import RequestBudget
 
 from .delays import Delays
 from .instruments import MILLISECONDS, PLAIN, WINDOW, Counter, Family, Gauge, Histogram, Instrument, Sample
@@ -378,6 +379,10 @@ class Metrics:
         self.client_view_snapshots = self._counter("client.view.snapshots", "Complete lists of instances received for views")
 
     def _declare_listeners(self) -> None:
+        self.requests: RequestBudget | None = None
+        self._gauge("requests.bytes", "Memory counted for requests in flight").read = self._read_request_bytes
+        text = "Requests that gave way because the agent was short of memory or file descriptors"
+        self._poll_counter("requests.rejected", text, lambda: self.requests.rejections if self.requests else 0)
         self.client_http_exceeded = self._counter("client.http.exceeded", "Connections rejected by the per-client limit")
         self.api_http = self._sample_family("api.http", "Duration of an HTTP request", "method", "path")
         self.dns_domain_query = self._sample_family("dns.domain_query", "Duration of a DNS query", "node").of(self._node)
@@ -526,6 +531,9 @@ class Metrics:
             _Series(name, "gauge", text, (), lambda: [((), gauge)] if self.is_leader() and gauge.has_value else [])
         )
         return gauge
+
+    def _read_request_bytes(self) -> float:
+        return float(self.requests.used_bytes if self.requests else 0)
 
     def _poll_counter(self, name: str, text: str, read_total: Callable[[], int]) -> None:
         """Declare a counter for events in other threads, which must not use the instruments."""

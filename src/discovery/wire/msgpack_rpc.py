@@ -210,6 +210,11 @@ class MessageParser:
         return len(self._pending)
 
     @property
+    def partial_header(self) -> bytes:
+        """Header of an incomplete message, or nothing if the header is incomplete too."""
+        return b"" if self._header_end is None else bytes(self._pending[: self._header_end - self._consumed])
+
+    @property
     def occupied_bytes(self) -> int:
         """Memory that an incomplete message needs. The scanner has a copy of the text or binary value that is incomplete."""
         if self._scanner is None or not self._pending:

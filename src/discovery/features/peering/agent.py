@@ -44,7 +44,6 @@ _OPTIONS: Final = GrpcOptions(
     refusal_text="invalid permissions to the specified endpoint",
     max_calls=8,
     max_unread_bytes=2 * MAX_FIRST_BYTES,
-    budget_bytes=256 * 2**20,
 )
 
 

@@ -7,9 +7,9 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable
 from typing import Final, cast
 
-from discovery.base.limits import MemoryBudget
 from discovery.http.request.parser import RequestParser
 from discovery.tasks import Pauses
+from discovery.tasks.request_budget import Reservation
 from discovery.tasks.response_memory import LARGE_BYTES
 from discovery.telemetry import fields
 
@@ -36,13 +36,13 @@ class BaseConnection(asyncio.Protocol, ABC):
     """
 
     __slots__ = (
-        "_accepts_requests", "_budget", "_counted_bytes", "_deadline", "_drain_waiter", "_loop", "_reading_paused", "_timer",
+        "_accepts_requests", "_deadline", "_drain_waiter", "_loop", "_reading_paused", "_reservation", "_timer",
         "_timer_due", "_transport", "_unread", "_write_timer", "certificate_end", "idle_since", "is_writable", "remote",
     )  # fmt: skip
 
     _transport: asyncio.Transport
 
-    def __init__(self, budget: MemoryBudget) -> None:
+    def __init__(self, reservation: Reservation) -> None:
         self.remote = ""
         """IP address of the client. Empty for a socket file."""
         self.certificate_end = ""
@@ -55,8 +55,7 @@ class BaseConnection(asyncio.Protocol, ABC):
         self._loop = asyncio.get_running_loop()
         self.idle_since = self._loop.time()
         """Event loop time at which the connection was opened or its last request ended."""
-        self._budget = budget
-        self._counted_bytes = 0
+        self._reservation = reservation
         self._accepts_requests = True
         """Whether further requests are accepted.
 
@@ -84,7 +83,7 @@ class BaseConnection(asyncio.Protocol, ABC):
     def connection_lost(self, exc: BaseException | None) -> None:
         self._accepts_requests = False
         self._unread = b""
-        self._count_memory(0)
+        self._reservation.release()
         # No timer is started later, because no deadline is earlier than this.
         self._timer_due = -math.inf
         for timer in (self._timer, self._write_timer):
@@ -92,10 +91,6 @@ class BaseConnection(asyncio.Protocol, ABC):
                 timer.cancel()
         if self._drain_waiter is not None and not self._drain_waiter.done():
             self._drain_waiter.set_exception(ConnectionResetError("the client has disconnected"))
-
-    @abstractmethod
-    def abort(self, reason: str) -> None:
-        """End the connection because all connections together need too much memory."""
 
     def close(self) -> None:
         """Close the connection when the client has read what was written."""
@@ -162,11 +157,6 @@ class BaseConnection(asyncio.Protocol, ABC):
         """Handle an expired deadline. A subclass rejects the request, closes the connection, or sets another deadline."""
 
     # --- Flow control ------------------------------------------------------------------------------------------------
-
-    def _count_memory(self, size: int) -> None:
-        """Tell the shared memory budget that this connection buffers `size` bytes. The budget may abort the connection."""
-        self._counted_bytes = size
-        self._budget.update(self, size)
 
     def _pause_reading(self, pause: bool) -> None:
         if pause != self._reading_paused and not self._transport.is_closing():

@@ -38,6 +38,7 @@ from typing import TYPE_CHECKING, Final, TypeAlias
 
 import msgspec
 
+from discovery.base.errors import TooManyRequests
 from discovery.base.rate_limit import ClientRateLimit
 from discovery.http.audit import AuditEvent, AuditLog, PendingRecord
 from discovery.http.fastpath.cached_queries import BlockingQuery, FastPath, parse_query
@@ -45,6 +46,7 @@ from discovery.http.fastpath.key_requests import KeyRequests
 from discovery.http.fastpath.response_cache import CachedResponse, Subscribers
 from discovery.http.guard import SAFE_METHODS, RequestGuard
 from discovery.http.request.http_request import HttpRequest
+from discovery.http.request.owners import is_blocking_query, measure_request
 from discovery.http.request.parser import ChunkedBody, MalformedRequest, RequestParser, SizedBody
 from discovery.http.request_log import RequestLog, read_status
 from discovery.http.response.errors import text_reply
@@ -60,14 +62,16 @@ from discovery.tasks import (
     runtime,
     start_task,
 )
+from discovery.tasks.request_budget import Owner, Reservation
 from discovery.tasks.response_memory import LARGE_BYTES, NO_SHARE, Share, response_share
 from discovery.telemetry import fields
 from discovery.telemetry.delays import SLOW_SECONDS
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 from discovery.transport.listeners.idle import is_quiet
+from discovery.transport.listeners.tls_listener import measure_connection
 
 from .aiohttp_bridge import AiohttpBridge, LazyServer, encode_part, encode_start
-from .base import IDLE_TIMEOUT_SECONDS, BaseConnection
+from .base import HEAD_TIMEOUT_SECONDS, IDLE_TIMEOUT_SECONDS, BaseConnection
 from .exchange import Exchange, ResponseState
 from .limits import ConnectionLimits
 
@@ -82,6 +86,9 @@ _MAX_BUFFERED_BYTES: Final = 64 * 1024
 """Maximum number of bytes that are buffered while a request is in progress. Longer incomplete bodies are streamed via aiohttp."""
 _MAX_BATCH_BYTES: Final = 16 * 1024
 """Number of bytes of pipelined requests after which a connection pauses, so that other connections can run."""
+_BODY_FACTOR: Final = 3
+"""Memory for each byte of a request's body, which is also decoded, and encoded again for a server or the log."""
+_REJECTION_SECONDS: Final = 0.2
 _STOP_POLL_SECONDS: Final = 0.01
 _STREAM_STOP_SECONDS: Final = 1.0
 """Maximum time that a stopping server waits for streaming responses, and for writes whose client has disconnected."""
@@ -120,18 +127,21 @@ class ConnectionFactory:
     """Factory for the connections of all listeners. It also holds the objects that they share.
 
     `respond` routes a request. It returns an `Answer` whose result is the encoded response, or a `StreamResponse` that was
-    already sent. It returns None if the request must first be handed to aiohttp.
+    already sent. It returns None if the request must first be handed to aiohttp. `find_owner` returns a request's group in the
+    budget, given whether it is a blocking query.
     """
 
     def __init__(
         self,
         respond: Callable[[HttpRequest], Answer | None],
+        find_owner: Callable[[HttpRequest, bool], Owner],
         fast_path: FastPath,
         limits: ConnectionLimits,
         guard: RequestGuard,
         log: RequestLog,
     ) -> None:
         self.respond = respond
+        self.find_owner = find_owner
         self.fast_path = fast_path
         self.limits = limits
         self.guard = guard
@@ -174,17 +184,20 @@ class Connection(BaseConnection):
     """Connection of one client."""
 
     __slots__ = (
-        "_aiohttp", "_awaits_admission", "_event", "_fast_path", "_guard", "_is_counted", "_is_deferred", "_record", "_shared",
-        "exchange",
+        "_aiohttp", "_awaits_admission", "_counted_bytes", "_event", "_fast_path", "_guard", "_idle_bytes", "_is_counted",
+        "_is_deferred", "_is_watch", "_record", "_request_bytes", "_shared", "exchange", "has_had_request",
     )  # fmt: skip
 
     def __init__(self, shared: ConnectionFactory) -> None:
-        super().__init__(shared.limits.budget)
+        super().__init__(Reservation(descriptors=1))
+        self._idle_bytes = self._request_bytes = self._counted_bytes = 0
+        """Parts of the reservation: the connection, its latest request, and its buffers."""
+        self._is_watch = self.has_had_request = False
         self._shared = shared
         self._fast_path = shared.fast_path
         self._guard = shared.guard
         self._awaits_admission = False
-        """Whether the connection exceeds the limit on open connections, so that its first request may get a 429."""
+        """Whether the connection exceeds the limit on open connections, so that its first request may have to wait."""
         self._is_deferred = False
         """Whether buffered requests are waiting for the scheduler to give this client CPU time (`_process_later`)."""
         self._aiohttp: AiohttpBridge | None = None
@@ -206,16 +219,47 @@ class Connection(BaseConnection):
             # A TCP connection that was reset has no address. Its requests would get the permissions of a socket file's client.
             self._drop()
             return
-        limits = self._shared.limits
-        if limits.admit(self):
-            return
-        if limits.add_excess(self):
-            # The decision waits for the first request. In a burst, the earlier connections only look idle until they send theirs.
+        if not self._shared.limits.admit(self):
+            # The decision waits for the first request, which may be a blocking query.
             self._awaits_admission = True
             self._accepts_requests = False
-            self._await_disconnection()
-        elif not limits.replace_idle(self):
-            self._drop()
+            self._set_deadline(HEAD_TIMEOUT_SECONDS)
+        self._idle_bytes = measure_connection(transport)
+        self._reservation.hold(Owner(self.remote, "HTTP connections"), self._idle_bytes, self._give_way)
+
+    def _await_admission(self, data: bytes) -> None:
+        """Process the first data of a connection beyond its client's limit, now or when there is a place."""
+        is_first = not self._unread
+        self._unread += data
+        method, _, target = data.partition(b"\r\n")[0].decode("latin-1").partition(" ")
+        if is_first and is_blocking_query(method, target):
+            self.end_wait(is_admitted=True)
+            return
+        if is_first:
+            self._set_deadline(IDLE_TIMEOUT_SECONDS)
+            self._shared.limits.enqueue(self)
+        self._pause_reading(True)
+        self._count_memory(len(self._unread))
+
+    def end_wait(self, *, is_admitted: bool) -> None:
+        """Process the first request, or reject it because of the limit for connections."""
+        is_waiting = self._awaits_admission and not self._transport.is_closing()
+        self._awaits_admission = False
+        if not is_waiting:
+            self._shared.limits.release(self)
+        elif is_admitted:
+            data = self._unread
+            self._unread = b""
+            self._accepts_requests = True
+            self._pause_reading(False)
+            self._await_request()
+            self.data_received(data)
+        else:
+            self._refuse(
+                429,
+                f"Too many connections from {self.remote}: {self._shared.limits.quota.client_limit} are busy, which is the "
+                "limit. Use fewer connections, or raise limits.http_max_conns_per_client on this agent.",
+            )
 
     def close_if_idle(self) -> bool:
         """Close the connection unless it is in use or already closing. Return whether this call has closed it."""
@@ -230,7 +274,7 @@ class Connection(BaseConnection):
         return True
 
     def _drop(self) -> None:
-        self._accepts_requests = False
+        self._accepts_requests = self._awaits_admission = False
         self._transport.abort()
 
     def connection_lost(self, exc: BaseException | None) -> None:
@@ -294,15 +338,56 @@ class Connection(BaseConnection):
         self.write(status_line + date_header() + rest)
         self._close_after_request()
 
-    def abort(self, reason: str) -> None:
-        """End the connection because all requests or responses together need too much memory."""
-        _limited_log.warning("closing HTTP connection", client=self.remote, reason=reason)
-        if self.exchange is not None and self.exchange.body is not None and not self.exchange.request.streams_body:
-            self._refuse(429, f"Too many large requests, try again later: {reason}")
-            self.control_reading()
+    def _reserve_memory(self, exchange: Exchange) -> bool:
+        """Count the request in the budget. If that rejects it, respond and return False."""
+        request = exchange.request
+        if exchange.is_reserved:
+            return True
+        exchange.is_reserved = True
+        self._is_watch = is_blocking_query(request.method, request.target)
+        if self._is_watch:
+            self._shared.limits.release(self)
+        self._request_bytes = measure_request(request)
+        size = self._idle_bytes + self._request_bytes + self._counted_bytes
+        try:
+            self._reservation.admit(self._shared.find_owner(request, self._is_watch), size, self._give_way)
+        except TooManyRequests as error:
+            self._reject(error)
+            return False
+        return True
+
+    def _count_memory(self, size: int) -> None:
+        """Tell the budget that this connection buffers `size` bytes. The budget may end the connection."""
+        self._counted_bytes = size
+        self._reservation.resize(self._idle_bytes + self._request_bytes + size)
+
+    def _give_way(self, error: TooManyRequests) -> None:
+        """End the connection for the budget, with a response if its request has had no effect."""
+        exchange = self.exchange
+        if exchange is None or exchange.state is not ResponseState.PENDING:
+            is_harmless = self._awaits_admission and bool(self._unread)
+        elif exchange.body is not None:
+            is_harmless = not exchange.request.streams_body
         else:
-            # A complete request may have been executed, so the client must not be told that it was rejected.
+            is_harmless = exchange.is_reserved and exchange.request.method in SAFE_METHODS and self._record is None
+            if is_harmless:
+                exchange.abandon(self._shared.tasks)
+        if is_harmless:
+            self._reject(error)
+        else:
             self._drop()
+
+    def _reject(self, error: TooManyRequests) -> None:
+        """Respond with status 429. The budget no longer counts the connection, so close it soon."""
+        is_uploading = self.exchange is not None and self.exchange.body is not None
+        self._awaits_admission = False
+        self._refuse(429, error.text)
+        self.control_reading()
+        if not is_uploading and self._record is None:
+            self.close()
+        # A reset would keep a client that is still sending from reading the response.
+        if not (is_uploading and error.resource == "memory"):
+            self._loop.call_later(_REJECTION_SECONDS, self._transport.abort)
 
     def _release_body(self, exchange: Exchange) -> None:
         exchange.body_bytes = 0
@@ -386,19 +471,8 @@ class Connection(BaseConnection):
 
     def data_received(self, data: bytes) -> None:
         if not self._accepts_requests:
-            if not self._awaits_admission or self._transport.is_closing():
-                return
-            self._awaits_admission = False
-            if self._shared.limits.replace_idle(self):
-                self._accepts_requests = True
-                self._await_request()
-                self.data_received(data)
-            else:
-                self._refuse(
-                    429,
-                    f"Too many connections from {self.remote}: {self._shared.limits.quota.client_limit} are open, which is the "
-                    "limit. Use fewer connections, or raise limits.http_max_conns_per_client on this agent.",
-                )
+            if self._awaits_admission and not self._transport.is_closing():
+                self._await_admission(data)
             return
         if self._unread:
             data = self._unread + data
@@ -447,7 +521,7 @@ class Connection(BaseConnection):
             self._unread = data[position:]
         if self._unread or self._reading_paused:
             self.control_reading()
-        body_bytes = 0 if self.exchange is None else self.exchange.body_bytes
+        body_bytes = 0 if self.exchange is None else self.exchange.body_bytes * _BODY_FACTOR
         if self._unread or body_bytes or self._counted_bytes:
             self._count_memory(body_bytes + len(self._unread) if self._accepts_requests else 0)
 
@@ -550,7 +624,7 @@ class Connection(BaseConnection):
         answer = self._shared.respond(request)
         if answer is None:
             self._pass_to_aiohttp(exchange)
-        else:
+        elif self._reserve_memory(exchange):
             exchange.task = start_task(charge(self.remote, request.endpoint, self._respond(exchange, answer)))
 
     async def _respond(self, exchange: Exchange, answer: Answer | None) -> bool:
@@ -609,7 +683,9 @@ class Connection(BaseConnection):
 
     def _on_stall(self) -> None:
         if not self.is_writable:
-            self.abort("the client reads a large response too slowly, and other responses need the memory")
+            reason = "the client reads a large response too slowly, and other responses need the memory"
+            _limited_log.warning("closing HTTP connection", client=self.remote, reason=reason)
+            self._drop()
 
     def restart_request(self, data: bytes) -> None:
         self.exchange = None
@@ -657,9 +733,12 @@ class Connection(BaseConnection):
         self._is_counted = False
         if exchange is not None and exchange.holds is not None:
             exchange.holds.close()
+        self.has_had_request = True
         if self._accepts_requests:
             self._await_request()
-        if exchange is not None and exchange.body_bytes:
+        if exchange is not None and (exchange.body_bytes or exchange.is_reserved):
+            # An idle watch keeps its place, because its next request is about to arrive.
+            self._request_bytes = self._request_bytes if self._is_watch else 0
             self._release_body(exchange)
         if self._shared.is_stopping:
             self.close()
@@ -688,7 +767,7 @@ class Connection(BaseConnection):
         request = exchange.request
         request.aiohttp = aiohttp_request
         answer = self._shared.respond(request)
-        return await charge(self.remote, request.endpoint, self._respond(exchange, answer))
+        return self._reserve_memory(exchange) and await charge(self.remote, request.endpoint, self._respond(exchange, answer))
 
     def on_aiohttp_close(self) -> None:
         """React when aiohttp closes its transport.
@@ -736,6 +815,8 @@ class Connection(BaseConnection):
         headers = fast_path.encode_headers(cached.policy)
         if headers is None or not self.admit():
             return False
+        if query.index and not self._reserve_memory(exchange):
+            return True
         if cached.uses and not request.is_lookup_counted:
             request.is_lookup_counted = True
             exchange.holds = ExitStack() if query.index else None

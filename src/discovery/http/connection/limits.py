@@ -1,81 +1,135 @@
-"""Limits on the number of HTTP connections, and on their memory."""
+"""Limit for the HTTP connections of one client address (`limits.http_max_conns_per_client`).
 
+A connection that has carried a blocking query does not count, because one application's watches would lock out the others on its
+host. The budget for requests bounds these connections (`tasks/request_budget.py`).
+
+A watch begins with a request that does not block, so an application that starts thousands of watches exceeds the limit for a
+moment. Its excess connections wait until others have become watches, have closed or are idle.
+"""
+
+import asyncio
 import logging
+from collections import deque
+from collections.abc import Iterator
+from contextvars import Context
 from typing import Final, Protocol
 
-from discovery.base.limits import ClientQuota, MemoryBudget
+from discovery.base.limits import ClientQuota
 from discovery.tasks import OrderedSet
 from discovery.telemetry import Counter
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 
 _limited_log = RateLimitedLog(logging.getLogger(__name__))
 
-_MAX_EXCESS: Final = 100
-"""Maximum number of excess connections per client address that stay open to receive a 429. Further ones are closed at once."""
+_POLL_SECONDS: Final = 0.02
+_IDLE_SECONDS: Final = 0.1
+"""Time after a response from which a connection may be closed to make room. Its client may be about to send the next request."""
+PATIENCE_SECONDS = 1.0
+"""Time without a free place after which any idle connection is closed. After twice that, the waiting ones get status 429."""
+_LEAKED_SECONDS: Final = 60.0
 
 
 class CountedConnection(Protocol):
     remote: str
     idle_since: float
+    has_had_request: bool
 
     def close_if_idle(self) -> bool: ...
 
+    def end_wait(self, *, is_admitted: bool) -> None: ...
+
+
+class _Queue:
+    """Connections of one address whose first request waits for a place."""
+
+    def __init__(self, now: float) -> None:
+        self.connections: deque[CountedConnection] = deque()
+        self.progress_at = now
+        self.takes_newest = False
+
 
 class ConnectionLimits:
-    """Limits that the connections of all listeners share. `exceeded` is the metric of connections refused for being too many."""
+    """Limit that the connections of all listeners share. `exceeded` is the metric of connections refused for being too many."""
 
     def __init__(self, exceeded: Counter) -> None:
         self._exceeded = exceeded
         self.quota = ClientQuota()
-        self.budget = MemoryBudget()
         self._admitted: dict[str, OrderedSet[CountedConnection]] = {}
         """Connections that count towards `quota`, by client address."""
-        self._excess_quota = ClientQuota(per_client=_MAX_EXCESS)
-        self._excess: set[CountedConnection] = set()
+        self._queues: dict[str, _Queue] = {}
 
     def admit(self, connection: CountedConnection) -> bool:
-        """Count `connection` towards its client's quota. Return False if the quota is full."""
+        """Count a new connection towards its client's quota. Return False if the quota is full, or others wait for it."""
+        return connection.remote not in self._queues and self._add(connection)
+
+    def _add(self, connection: CountedConnection) -> bool:
         if not self.quota.acquire(connection.remote):
             return False
-        if connection in self._excess:
-            self.release(connection)
         self._admitted.setdefault(connection.remote, OrderedSet()).add(connection)
-        return True
-
-    def add_excess(self, connection: CountedConnection) -> bool:
-        """Let `connection` stay open although it is not admitted. Return False if its client has too many such connections."""
-        if self._excess_quota.acquire(connection.remote):
-            self._excess.add(connection)
-        return connection in self._excess
-
-    def replace_idle(self, connection: CountedConnection) -> bool:
-        """Make room by closing the client's connection that has been idle longest. Return whether `connection` is admitted.
-
-        All applications on a host share one address, so one that leaks connections would otherwise lock out the others.
-        """
-        candidates = iter(sorted(self._admitted.get(connection.remote, ()), key=lambda other: other.idle_since))
-        # It takes more than one round only if a reload has lowered the limit.
-        while not self.admit(connection):
-            closed = next((other for other in candidates if other.close_if_idle()), None)
-            if closed is None:
-                self._exceeded.inc()
-                return False
-            _limited_log.warning(
-                "closing idle HTTP connection at the connection limit; fix the client's leak or raise the limit",
-                client=connection.remote,
-                setting="limits.http_max_conns_per_client",
-            )
-            self.release(closed)
         return True
 
     def release(self, connection: CountedConnection) -> None:
         """Stop counting `connection`. A second call has no effect."""
         remote = connection.remote
-        if connection in self._excess:
-            self._excess.remove(connection)
-            self._excess_quota.release(remote)
-        elif connection in self._admitted.get(remote, ()):
+        if connection in self._admitted.get(remote, ()):
             self.quota.release(remote)
             self._admitted[remote].discard(connection)
             if not self._admitted[remote]:
                 del self._admitted[remote]
+
+    def enqueue(self, connection: CountedConnection) -> None:
+        """Let a connection that `admit` has refused wait for a place. Its `end_wait` is called later, even if it has closed."""
+        loop = asyncio.get_running_loop()
+        if connection.remote not in self._queues:
+            self._queues[connection.remote] = _Queue(loop.time())
+            loop.call_soon(self._serve, connection.remote, context=Context())
+        self._queues[connection.remote].connections.append(connection)
+
+    def _serve(self, remote: str) -> None:
+        loop = asyncio.get_running_loop()
+        now = loop.time()
+        queue = self._queues[remote]
+        waiting = queue.connections
+        stalled_seconds = now - queue.progress_at
+        # All applications on a host share one address, so one that leaks connections would otherwise lock out the others.
+        admitted = sorted(self._admitted.get(remote, ()), key=lambda each: each.idle_since)
+        idle = (each for each in admitted if stalled_seconds >= PATIENCE_SECONDS or _is_idle(each, now))
+        for _ in range(len(waiting)):
+            # Taking both ends in turn serves a heartbeat that arrives after a burst, and still lets no request wait forever.
+            end = -1 if queue.takes_newest else 0
+            connection = waiting[end]
+            if not self._make_room(connection, idle, now):
+                break
+            del waiting[end]
+            queue.takes_newest = not queue.takes_newest
+            queue.progress_at = now
+            connection.end_wait(is_admitted=True)
+        if now - queue.progress_at >= 2 * PATIENCE_SECONDS:
+            while waiting:
+                self._exceeded.inc()
+                waiting.popleft().end_wait(is_admitted=False)
+        if waiting:
+            loop.call_later(_POLL_SECONDS, self._serve, remote)
+        else:
+            del self._queues[remote]
+
+    def _make_room(self, connection: CountedConnection, idle: Iterator[CountedConnection], now: float) -> bool:
+        """Admit `connection`, and close the next of the `idle` ones if necessary. Return whether that has worked."""
+        # It takes more than one round only if a reload has lowered the limit.
+        while not self._add(connection):
+            closed = next((other for other in idle if other.close_if_idle()), None)
+            if closed is None:
+                return False
+            if now - closed.idle_since > _LEAKED_SECONDS:
+                _limited_log.warning(
+                    "closing idle HTTP connection at the connection limit; fix the client's leak or raise the limit",
+                    client=connection.remote,
+                    setting="limits.http_max_conns_per_client",
+                )
+            self.release(closed)
+        return True
+
+
+def _is_idle(connection: CountedConnection, now: float) -> bool:
+    # A client repeats a request only if a connection that it has used before closes, so a new one gets more time.
+    return now - connection.idle_since >= (_IDLE_SECONDS if connection.has_had_request else PATIENCE_SECONDS)

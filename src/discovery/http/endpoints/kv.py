@@ -121,6 +121,8 @@ async def _apply(context: RequestContext, request: KVSRequest) -> Reply:
     An operation without a condition always gets `true`, although Consul's servers return false for it even if it succeeds.
     """
     succeeded = await context.call(methods.KVS_APPLY, request)
+    if succeeded and request.op == "lock":
+        context.api.locks.add(request.dir_ent.key, request.dir_ent.session)
     return context.boolean_reply(succeeded or request.op in _UNCONDITIONAL)
 
 

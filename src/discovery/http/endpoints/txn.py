@@ -125,6 +125,9 @@ async def apply(context: RequestContext) -> Reply:
                 context.warn(find_catalog_check_warnings(check))
                 warn_of_owning_agent(context, RegisterRequest(datacenter=context.datacenter, node=check.node, check=check))
         reply = await context.call(methods.TXN_APPLY, TxnRequest(ops=operations, **context.request_fields()))
+        for each in () if reply.errors else operations:
+            if each.kv is not None and each.kv.verb == "lock":
+                context.api.locks.add(each.kv.dir_ent.key, each.kv.dir_ent.session)
         if find_long_lists(reply):
             context.long_replies.append(reply)
         body = TxnResponse(results=await _convert_results(reply), errors=reply.errors or None)

@@ -40,6 +40,7 @@ from discovery.transport.filtering import apply_filter
 
 from .http_request import HttpRequest
 from .json_body import DecodeError, Decoder, UnknownField, find_dropped_fields, parse_json, run_decoder
+from .owners import AcquiredLocks
 from .query_string import NO_PARAMS, Params, blocking_options, consistency_options
 from .read_cache import ReadCache
 
@@ -96,6 +97,7 @@ class ApiServices:
         self.clock = runtime.current().clock
         self.cache = ReadCache(delegate, identities, datacenter=agent.datacenter, clock=self.clock.monotonic)
         self.watched_lists = WatchedLists()
+        self.locks = AcquiredLocks()
         self.true_reply = Reply(200, to_json(True, pretty=agent.dev), JSON)
         self.false_reply = Reply(200, to_json(False, pretty=agent.dev), JSON)
         self._shared: dict[object, Any] = {}

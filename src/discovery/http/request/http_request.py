@@ -33,6 +33,8 @@ class Headers(msgspec.Struct, frozen=True, gc=False):
     token: str
     namespace: str
     response_variant: str | None
+    size: int = 0
+    """Approximate bytes of the parsed headers."""
 
 
 class HttpRequest(msgspec.Struct):

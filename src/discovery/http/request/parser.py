@@ -31,6 +31,7 @@ _START_BYTES: Final = 16
 _MAX_HEADERS: Final = 128
 _CACHED_HEADERS_BYTES: Final = 2048
 """Maximum size of a request's header lines for which the parsed result is cached."""
+_FIELD_BYTES: Final = 50
 _END_OF_HEAD: Final = b"\r\n\r\n"
 _NOT_ASCII: Final = re.compile(rb"[\x80-\xff]")
 _HOST: Final = re.compile(r"[A-Za-z0-9._~!$&'()*+,;=%:\[\]-]*")
@@ -200,6 +201,7 @@ def _parse_headers(lines: bytes, is_http_1_0: bool) -> Headers:
         token=clean_text(_find_token(headers)),
         namespace=headers.get("X-Consul-Namespace", ""),
         response_variant=_response_variant(headers) if is_cacheable else None,
+        size=len(lines) + _FIELD_BYTES * len(headers),
     )
 
 

@@ -213,8 +213,8 @@ class Call(ABC):
     def hold(self, size: int) -> None:
         """Declare how many bytes the handler currently keeps in memory because of the client's requests.
 
-        These bytes count in the port's memory budget. A handler that keeps a request, or anything that grows with its requests,
-        must call this before it waits.
+        These bytes count in the agent's budget for requests. A handler that keeps a request, or anything that grows with its
+        requests, must call this before it waits.
         """
         self._held_bytes = size
 

@@ -9,7 +9,8 @@ from functools import partial
 from itertools import islice
 from typing import Final, cast
 
-from discovery.base.limits import MemoryBudget
+from discovery.base.errors import TooManyRequests
+from discovery.tasks.request_budget import Owner, Reservation
 from discovery.wire.grpc import GrpcError, Status
 from discovery.wire.http2.frames import ACK, PING, ErrorCode, Http2Error
 from discovery.wire.http2.headers import HeaderDecoder
@@ -48,13 +49,15 @@ Most calls end sooner, so their timeouts are never decoded and need no timer.
 """
 _CLOSING_SECONDS: Final = 1.0
 _STREAMS_PER_STEP: Final = 500
+_ENDED_PART: Final = 16
+"""Divisor for the part of a connection's calls that ends at once. Sorting the calls again for each of them would be slow."""
 
 
 class GrpcConnection(asyncio.Protocol):
-    def __init__(self, router: Router, options: GrpcOptions, budget: MemoryBudget) -> None:
+    def __init__(self, router: Router, options: GrpcOptions) -> None:
         self._router = router
         self._options = options
-        self._budget = budget
+        self._reservation = Reservation()
         self._loop = asyncio.get_running_loop()
         self._sender = Sender()
         self._is_closed = False
@@ -78,6 +81,8 @@ class GrpcConnection(asyncio.Protocol):
         peer = transport.get_extra_info("peername")
         client = peer[0] if isinstance(peer, tuple) else ""
         self._channel = Channel(self._sender, self._receiver, self._schedule_flush, self._options, client)
+        self._owner = Owner(client, f"{self._options.name} calls")
+        self._reservation.hold(self._owner, 0, self._give_way)
         first_check = min(HANDSHAKE_SECONDS, self._options.idle_timeout or self._options.keepalive_interval or math.inf)
         self._timer = self._loop.call_later(first_check, self._keep_alive)
         self._schedule_flush()
@@ -99,7 +104,7 @@ class GrpcConnection(asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:
         self._is_closed = True
         self._timer.cancel()
-        self._budget.update(self, 0)
+        self._reservation.release()
         # This breaks a reference cycle.
         self._channel.schedule_flush = lambda: None
         self._cancel_calls()
@@ -154,6 +159,10 @@ class GrpcConnection(asyncio.Protocol):
             return
         self._called_at = self._received_at
         stream.listener = call = GrpcCall(self._channel, stream, request)
+        if call.route.kind != "unary" and (call.route.path, call.metadata.token) != self._owner[1:3]:
+            # A connection usually belongs to one application, so its latest stream stands for all its calls.
+            self._owner = Owner(self._channel.client, call.route.path, call.metadata.token)
+            self._reservation.hold(self._owner, self._counted_bytes, self._give_way)
         if timeout:
             self._channel.new_timeouts[call] = (self._received_at, timeout)
             if not self._are_timers_due:
@@ -203,7 +212,7 @@ class GrpcConnection(asyncio.Protocol):
             self._check_buffers()
 
     def _check_buffers(self) -> None:
-        """Schedule the sending of the remaining output, and report the connection's memory to the port's budget."""
+        """Schedule the sending of the remaining output, and report the connection's memory to the budget."""
         sender = self._sender
         if sender.unsent_bytes and sender.can_send_more:
             self._schedule_flush()
@@ -213,10 +222,29 @@ class GrpcConnection(asyncio.Protocol):
         elif self._is_stopping and not sender.streams:
             self._close()
         else:
-            buffered += self._channel.unread_bytes + self._channel.running_bytes
-            buffered += int(sender.unsent_bytes * self._options.response_weight)
-            self._counted_bytes = buffered + len(sender.streams) * _STREAM_BYTES
-            self._budget.update(self, self._counted_bytes)
+            self._counted_bytes = self._measure_calls() + self._measure_output()
+            self._reservation.resize(self._counted_bytes)
+
+    def _measure_calls(self) -> int:
+        return self._channel.unread_bytes + self._channel.running_bytes + len(self._sender.streams) * _STREAM_BYTES
+
+    def _measure_output(self) -> int:
+        return self._sender.unsent_bytes + (self._transport.get_write_buffer_size() if self._sender.is_paused else 0)
+
+    def _give_way(self, error: TooManyRequests) -> None:
+        """End the largest calls, and of equal ones the newest. Close the connection if its client does not read."""
+        listeners = (stream.listener for stream in reversed(self._sender.streams.values()))
+        calls = sorted(
+            (each for each in listeners if isinstance(each, GrpcCall) and not each.has_ended), key=lambda call: -call.size
+        )
+        if 2 * len(calls) <= len(self._sender.streams) or self._measure_output() > self._measure_calls():
+            self.abort(error.text)
+            return
+        for call in calls[: 1 + min(len(calls) // _ENDED_PART, _STREAMS_PER_STEP)]:
+            call.give_way(error.text)
+        self._counted_bytes = 0
+        self._reservation.hold(self._owner, 0, self._give_way)
+        self._schedule_flush()
 
     # --- Keepalive ----------------------------------------------------------------------------------------------------
 
@@ -295,6 +323,7 @@ class GrpcConnection(asyncio.Protocol):
     def abort(self, reason: str) -> None:
         self._log_closing(reason)
         self._is_closed = True
+        self._reservation.release()
         self._transport.abort()
 
     def _close(self) -> None:

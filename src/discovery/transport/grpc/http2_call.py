@@ -86,6 +86,17 @@ class GrpcCall(Call):
             Call.hold(self, size)
             self._channel.schedule_flush()
 
+    @property
+    def size(self) -> int:
+        """Bytes that this call occupies in addition to the fixed estimate per call."""
+        return self._counted_bytes + self._running_bytes
+
+    def give_way(self, reason: str) -> None:
+        """End the call to free its memory. A unary call that is running may still take effect, so it gets another status."""
+        is_running = self.route.kind == "unary" and self._has_all_requests
+        self.fail(GrpcError(Status.UNAVAILABLE if is_running else Status.RESOURCE_EXHAUSTED, reason))
+        self._discard_requests()
+
     def _add_running(self, size: int) -> None:
         self._running_bytes += size
         self._channel.running_bytes += size

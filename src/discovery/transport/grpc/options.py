@@ -33,16 +33,6 @@ class GrpcOptions(msgspec.Struct, frozen=True, kw_only=True):
 
     Above it, calls that would add more data fail.
     """
-    budget_bytes: int = 64 * 2**20
-    """Maximum memory for all connections of the port: calls, requests, socket buffers and data that handlers keep.
-
-    Above it, the connection that uses the most is closed.
-    """
-    response_weight: float = 0.25
-    """Fraction of the queued responses' size that counts in `budget_bytes`.
-
-    They count only in part, because one change can cause responses to many clients at the same moment.
-    """
     idle_timeout: float = 60.0
     """Time after which a connection without a new call or an open stream is closed. 0: never."""
     keepalive_min_time: float = 0.0

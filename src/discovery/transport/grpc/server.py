@@ -7,10 +7,12 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Final, Protocol, cast, runtime_checkable
 
-from discovery.base.limits import ClientQuota, MemoryBudget
+from discovery.base.limits import ClientQuota
 from discovery.tasks import OrderedSet
+from discovery.tasks.request_budget import Owner, Reservation
 from discovery.transport.listeners.listener_set import ListenerSet
 from discovery.transport.listeners.options import Listener
+from discovery.transport.listeners.tls_listener import measure_connection
 from discovery.wire.http2.frames import PREFACE
 
 from .calls import Router
@@ -34,7 +36,7 @@ class GrpcServer:
 
     async def start(self, listeners: Sequence[Listener]) -> None:
         """Open the listeners. Raises `OSError`."""
-        await self._listeners.open(listeners, self._connections.accept, self._connections.quota)
+        await self._listeners.open(listeners, self._connections.accept)
 
     async def stop(self) -> None:
         """Close the listeners and all connections."""
@@ -61,11 +63,10 @@ class Connections:
         router: Router,
         options: GrpcOptions,
         quota: ClientQuota,
-        create_http: Callable[[MemoryBudget], asyncio.Protocol] | None = None,
+        create_http: Callable[[], asyncio.Protocol] | None = None,
         *,
         find_refusal: Callable[[asyncio.Transport], str | None],
     ) -> None:
-        self.budget = MemoryBudget(options.budget_bytes)
         self.quota = quota
         self._router = router
         self._options = options
@@ -121,6 +122,7 @@ class _Connection(asyncio.Protocol):
         self._owner = owner
         self._first_bytes = b""
         self._protocol: asyncio.Protocol | None = None
+        self._reservation = Reservation(descriptors=1)
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
@@ -128,6 +130,8 @@ class _Connection(asyncio.Protocol):
         self.host: str = address[0] if isinstance(address, tuple) else ""
         self._timer = asyncio.get_running_loop().call_later(HANDSHAKE_SECONDS, self.transport.abort)
         self._owner._add(self)
+        owner = Owner(self.host, f"{self._owner._options.name} connections")
+        self._reservation.hold(owner, measure_connection(transport), lambda error: self.refuse(error.text))
 
     def data_received(self, data: bytes) -> None:
         if self._protocol is None:
@@ -141,9 +145,9 @@ class _Connection(asyncio.Protocol):
             self._timer.cancel()
             owner = self._owner
             if data.startswith(_HTTP2_START):
-                self._protocol = GrpcConnection(owner._router, owner._options, owner.budget)
+                self._protocol = GrpcConnection(owner._router, owner._options)
             elif owner._create_http is not None:
-                self._protocol = owner._create_http(owner.budget)
+                self._protocol = owner._create_http()
             else:
                 self.refuse("expected the preface of HTTP/2")
                 return
@@ -163,6 +167,7 @@ class _Connection(asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._timer.cancel()
+        self._reservation.release()
         self._owner._remove(self)
         protocol = self._protocol
         self._protocol = None

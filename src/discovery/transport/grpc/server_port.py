@@ -11,7 +11,6 @@ from contextlib import contextmanager
 from typing import Final
 
 from discovery.base.errors import DiscoveryError, NoLeader, RequestLimitExceeded, ViewInvalid
-from discovery.base.limits import MemoryBudget
 from discovery.tasks import OrderedSet, client_address
 from discovery.transport.connection import Connection
 from discovery.wire.grpc import GrpcError, Status
@@ -26,8 +25,6 @@ _OPTIONS: Final = GrpcOptions(
     # A server of another datacenter sends the calls of all its clients over one connection.
     max_calls=16_384,
     max_message_bytes=16 * 1024,
-    budget_bytes=2**30,
-    response_weight=1.0,
     idle_timeout=0.0,
     keepalive_interval=60.0,
     keepalive_timeout=20.0,
@@ -54,11 +51,10 @@ class AgentConnections:
 
     def __init__(self, router: Router) -> None:
         self._router = router
-        self._budget = MemoryBudget(_OPTIONS.budget_bytes)
         self._open: OrderedSet[GrpcConnection] = OrderedSet()
 
     def accept(self) -> Connection:
-        return _AgentConnection(GrpcConnection(self._router, _OPTIONS, self._budget), self._open)
+        return _AgentConnection(GrpcConnection(self._router, _OPTIONS), self._open)
 
     def shut_down(self) -> None:
         """End all streams and close the connections, so that the agents choose another server."""

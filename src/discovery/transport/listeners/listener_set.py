@@ -12,7 +12,6 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any, Final
 
-from discovery.base.limits import ClientQuota
 from discovery.tasks import ThreadPool
 
 from .options import Listener
@@ -92,15 +91,11 @@ class ListenerSet:
         names = [sock.getsockname() for listener in self._open for sock in listener.sockets]
         return [(name[0], name[1]) for name in names if isinstance(name, tuple)]
 
-    async def open(self, listeners: Sequence[Listener], factory: ProtocolFactory, quota: ClientQuota) -> None:
-        """Open `listeners`, and add them to this set. If one fails, close the whole set and raise the `OSError`.
-
-        `quota` limits the connections of each IP address, which the protocols from `factory` must count. The same limit applies
-        separately to the unfinished TLS handshakes of each address.
-        """
+    async def open(self, listeners: Sequence[Listener], factory: ProtocolFactory) -> None:
+        """Open `listeners`, and add them to this set. If one fails, close the whole set and raise the `OSError`."""
         try:
             for listener in listeners:
-                self._open.append(opened := await self._listen(listener, factory, quota))
+                self._open.append(opened := await self._listen(listener, factory))
                 for sock in () if listener.unix_path else opened.sockets:
                     # Accepted connections inherit this. Nothing else would end the quiet watch of a host that has disappeared.
                     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
@@ -120,7 +115,7 @@ class ListenerSet:
             with suppress(FileNotFoundError, TimeoutError):
                 await asyncio.wait_for(self._file_thread.run(os.unlink, self._socket_files.pop()), _UNLINK_SECONDS)
 
-    async def _listen(self, listener: Listener, factory: ProtocolFactory, quota: ClientQuota) -> asyncio.Server | TlsListener:
+    async def _listen(self, listener: Listener, factory: ProtocolFactory) -> asyncio.Server | TlsListener:
         loop = asyncio.get_running_loop()
         if listener.unix_path:
             bound = bind_socket_file(listener)
@@ -133,4 +128,4 @@ class ListenerSet:
         if listener.tls_context is None:
             return await loop.create_unix_server(factory, sock=bound, backlog=_BACKLOG, **_KEEP_SOCKET_FILE)
         bound.listen(_BACKLOG)
-        return TlsListener(bound, factory, listener.tls_context, listener.handshake_timeout, self._tls_name, quota, self._named)
+        return TlsListener(bound, factory, listener.tls_context, listener.handshake_timeout, self._tls_name, self._named)

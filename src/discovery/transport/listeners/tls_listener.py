@@ -11,15 +11,15 @@ from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 from discovery.base.backoff import Backoff
-from discovery.base.limits import ClientQuota
 from discovery.tasks import OrderedSet, charge, get_scheduler, keep_running, start_task
+from discovery.tasks.request_budget import Owner, Reservation
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 from discovery.transport.tls_handshake import HandshakeRefused, accept_tls
 
-from .idle import is_quiet
-
 _log = RateLimitedLog(logging.getLogger(__name__))
 
+_PLAIN_BYTES: Final = 4000
+_TLS_BYTES: Final = 60_000
 _PAUSE_AFTER_ERROR: Final = 0.1
 """Time in seconds until the next attempt after an error, for example when no file descriptor is free."""
 _HANDSHAKE: Final = 0x16
@@ -31,6 +31,11 @@ _WITHOUT_CERTIFICATE: Final = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
 """Context that fails each handshake with an alert."""
 _RECORD_HEAD_BYTES: Final = 5
 _MAX_RECORD_BYTES: Final = _RECORD_HEAD_BYTES + 2**14
+
+
+def measure_connection(transport: asyncio.BaseTransport) -> int:
+    """Return the approximate bytes of an idle connection."""
+    return _PLAIN_BYTES if transport.get_extra_info("ssl_object") is None else _TLS_BYTES
 
 
 class NamedService(NamedTuple):
@@ -52,9 +57,8 @@ class TlsListener:
     """Accepts connections on `listening` and passes them to protocols created by `factory`.
 
     `context` returns the current TLS context, or None if there is no certificate. Then every connection fails. `timeout` is the
-    time in seconds that a client has for the handshake. `name` names the port in the log. An address may have as many
-    unfinished handshakes as `quota` allows it connections. At that limit, a new connection replaces the oldest one that
-    has sent nothing.
+    time in seconds that a client has for the handshake. `name` names the port in the log. Unfinished handshakes count in
+    the budget for requests.
     """
 
     def __init__(
@@ -64,7 +68,6 @@ class TlsListener:
         context: Callable[[], ssl.SSLContext | None],
         timeout: float,
         name: str,
-        quota: ClientQuota,
         named: NamedService | None = None,
     ) -> None:
         listening.setblocking(False)
@@ -73,10 +76,7 @@ class TlsListener:
         self._context = context
         self._timeout = timeout
         self._name = name
-        self._quota = quota
         self._named = named
-        self._handshakes: dict[str, dict[socket.socket, bool]] = {}
-        """Unfinished handshakes by client address, oldest first. The value is whether the first byte has arrived."""
         self._tasks: OrderedSet[asyncio.Task[None]] = OrderedSet()
         self._spawn(keep_running(self._accept, listening))
 
@@ -103,55 +103,35 @@ class TlsListener:
                 await asyncio.sleep(_PAUSE_AFTER_ERROR)
                 continue
             host = address[0] if isinstance(address, tuple) else ""
-            limit = self._quota.client_limit
-            if not (host and 0 < limit <= len(self._handshakes.get(host, ()))) or self._close_silent_connection(host):
-                self._handshakes.setdefault(host, {})[connection] = False
-                self._spawn(self._handle(connection, host))
-            else:
-                _log.warning("rejected connection, too many unfinished TLS handshakes", port=self._name, client=host, limit=limit)
-                connection.close()
-
-    def _close_silent_connection(self, host: str) -> bool:
-        """Close the oldest connection from `host` that has sent nothing. Return False if there is none."""
-        for connection, has_begun in self._handshakes[host].items():
-            if not has_begun and is_quiet(connection):
-                _log.warning("closing silent connection, too many unfinished TLS handshakes", port=self._name, client=host)
-                self._forget(connection, host)
-                # This wakes up the task that owns the socket. It fails only if the client has just disconnected.
-                with suppress(OSError):
-                    connection.shutdown(socket.SHUT_RDWR)
-                return True
-        return False
-
-    def _forget(self, connection: socket.socket, host: str) -> None:
-        handshakes = self._handshakes.get(host, {})
-        if handshakes.pop(connection, None) is not None and not handshakes:
-            del self._handshakes[host]
+            self._spawn(self._handle(connection, host))
+            # A new connection is counted only when its task starts.
+            await asyncio.sleep(0)
 
     async def _handle(self, connection: socket.socket, host: str) -> None:
         client = host or "socket file"
         established = False
+        reservation = Reservation(descriptors=1)
         try:
+            reservation.hold(Owner(host, "TLS handshakes"), _PLAIN_BYTES, lambda _: _shut_down(connection))
             async with asyncio.timeout(self._timeout):
                 first = await _peek_first_byte(connection)
-                if connection not in self._handshakes.get(host, ()):
-                    return
-                self._handshakes[host][connection] = True
-                if first == _HANDSHAKE:
-                    # The clients of a failed server arrive together, and each handshake takes about a millisecond.
-                    await charge(host, "TLS handshake", get_scheduler().wait())
+            if first == _HANDSHAKE:
+                # The clients of a failed server arrive together, and each handshake takes about a millisecond.
+                await charge(host, "TLS handshake", get_scheduler().wait())
+                reservation.resize(_TLS_BYTES)
+                async with asyncio.timeout(self._timeout):
                     await self._start_tls(connection, client)
-                    established = True
-                elif first is not None:
-                    _log.warning("rejected connection without TLS", port=self._name, client=client)
-                    connection.recv(_MAX_DISCARDED_BYTES)
-                    connection.send(_PLAIN_HTTP)
+                established = True
+            elif first is not None:
+                _log.warning("rejected connection without TLS", port=self._name, client=client)
+                connection.recv(_MAX_DISCARDED_BYTES)
+                connection.send(_PLAIN_HTTP)
         except HandshakeRefused as refusal:
             _log.warning("rejected TLS connection", port=self._name, client=client, reason=refusal, setting=refusal.setting)
         except OSError as error:
             _log.warning("TLS handshake failed", port=self._name, client=client, error=error)
         finally:
-            self._forget(connection, host)
+            reservation.release()
             if not established:
                 connection.close()
 
@@ -167,6 +147,12 @@ class TlsListener:
                 # OpenSSL would blame the cipher suites.
                 raise HandshakeRefused("this agent has no certificate; set cert_file and key_file", "cert_file") from None
             raise
+
+
+def _shut_down(connection: socket.socket) -> None:
+    """Wake up the task that owns a socket. This fails only if the client has just disconnected."""
+    with suppress(OSError):
+        connection.shutdown(socket.SHUT_RDWR)
 
 
 async def _peek_first_record(connection: socket.socket) -> bytes:

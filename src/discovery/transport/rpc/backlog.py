@@ -5,7 +5,7 @@ once, it would run out of memory. A reply that is not encoded yet is much smalle
 maps, share most of their data with the store.
 
 The rule: a reply is encoded only as fast as the client reads. While the client is behind, the waiting rows also count as memory
-of the connection (`RpcBuffers`).
+of the connection (`tasks/request_budget.py`).
 
 1. A client requests a large catalog on 1,000 streams, and stops reading.
 2. The server encodes replies until `_MAX_UNSENT_BYTES` are unsent. The other replies wait without being encoded.
@@ -24,14 +24,15 @@ from contextvars import ContextVar
 from typing import Any, Final
 from weakref import WeakKeyDictionary
 
+from discovery.base.errors import TooManyRequests
 from discovery.model.rpc.delegate import SharedResult
 from discovery.model.rpc.requests import QueryMeta
 from discovery.tasks import get_scheduler, release_in_steps, response_memory, runtime
+from discovery.tasks.request_budget import Owner, Reservation, get_request_budget
 from discovery.tasks.response_memory import LARGE_BYTES, response_share
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 from discovery.transport.connection import Connection
 
-from .buffers import MAX_TOTAL_BYTES, RpcBuffers
 from .long_messages import encode_in_parts
 
 _limited_log = RateLimitedLog(logging.getLogger(__name__))
@@ -54,11 +55,8 @@ memory do not count here.
 """
 _DECODED_FACTOR: Final = 3
 """Estimated memory for the decoded reply of another server, relative to its encoded size."""
-_MAX_COUNTED_BYTES: Final = MAX_TOTAL_BYTES // 3
-"""Maximum memory that is counted for one reply.
-
-Without this cap, one huge reply could exceed the limit of `RpcBuffers`, which would then close the connection.
-"""
+_STREAM_BYTES: Final = 3000
+"""Memory of an open stream, with or without a call."""
 
 caller_backlog: Final[ContextVar["Backlog | None"]] = ContextVar("caller_backlog", default=None)
 """Backlog of the connection whose call is being executed, or None if the request is from this agent."""
@@ -67,12 +65,14 @@ caller_backlog: Final[ContextVar["Backlog | None"]] = ContextVar("caller_backlog
 class Backlog:
     """Replies that the client of `connection` has not read yet.
 
-    `get_unsent_bytes` returns the size of the replies that are encoded but not sent.
+    `get_unsent_bytes` returns the size of the replies that are encoded but not sent. They and the open streams count in the
+    agent's budget for requests, which may close the connection.
     """
 
-    def __init__(self, connection: Connection, buffers: RpcBuffers, get_unsent_bytes: Callable[[], int]) -> None:
+    def __init__(self, connection: Connection, get_unsent_bytes: Callable[[], int]) -> None:
         self._connection: Connection | None = connection
-        self._buffers = buffers
+        self._reservation = Reservation()
+        self._stream_count = 0
         self._get_unsent_bytes = get_unsent_bytes
         self._waiting: deque[asyncio.Future[None]] = deque()
         self._waiting_bytes = 0
@@ -91,6 +91,17 @@ class Backlog:
         self.accepts_long_reply = asyncio.Event()
         """Event that is set while the replies that wait to be encoded are smaller than `_MAX_WAITING_BYTES`."""
         self.accepts_long_reply.set()
+        owner = Owner(connection.peer_host, "RPC streams and unread replies", is_essential=True)
+        self._reservation.hold(owner, 0, self._on_ended)
+
+    def count_streams(self, count: int) -> None:
+        """Record the number of open streams of the connection."""
+        self._stream_count = count
+        self._report_size()
+
+    def _on_ended(self, _error: TooManyRequests) -> None:
+        if self._connection is not None:
+            self._connection.transport.abort()
 
     def count_forwarded(self, encoded_bytes: int) -> None:
         """Record the size of the current call's reply, which came from another server.
@@ -110,7 +121,7 @@ class Backlog:
 
     async def encode(self, reply: object) -> AsyncGenerator[list[bytes], None]:
         """Yield the encoded reply in parts, each when the client has read most of the previous ones."""
-        size = min(self._forwarded_bytes.pop(asyncio.current_task(), 0) or _count_rows(reply) * _ROW_BYTES, _MAX_COUNTED_BYTES)
+        size = _cap(self._forwarded_bytes.pop(asyncio.current_task(), 0) or _count_rows(reply) * _ROW_BYTES)
         shared = self.take_shared(reply)
         # A shared encoding exists once for all. Other replies than those of queries may contain the results of writes.
         needs_memory = shared is None and isinstance(reply, QueryMeta)
@@ -143,7 +154,7 @@ class Backlog:
     @contextmanager
     def count_waiting(self, size: int) -> Iterator[None]:
         """Count an encoded reply of `size` bytes as memory of this connection, for the duration of the `with` block."""
-        size = min(size, _MAX_COUNTED_BYTES)
+        size = _cap(size)
         self._add_waiting(size)
         try:
             yield
@@ -190,7 +201,7 @@ class Backlog:
     def close(self) -> None:
         """Stop counting the replies, because the connection is closed."""
         if self._connection is not None:
-            self._buffers.set_replies(self._connection, 0)
+            self._reservation.release()
             self._connection = None
             # This function also refers to the connection, and would keep it in memory.
             self._get_unsent_bytes = lambda: 0
@@ -207,13 +218,12 @@ class Backlog:
             self.accepts_long_reply.clear()
 
     def _report_size(self) -> None:
-        """Report the memory of this connection's replies to `RpcBuffers`.
+        """Report the memory of this connection's replies and streams to the budget.
 
         Replies that are not encoded yet count only if they wait for the client to read, and not if they wait for a busy server.
         """
-        if self._connection is not None:
-            waiting_bytes = 0 if self._has_space() else self._waiting_bytes
-            self._buffers.set_replies(self._connection, self._get_unsent_bytes() + waiting_bytes)
+        waiting_bytes = 0 if self._has_space() else self._waiting_bytes
+        self._reservation.resize(self._get_unsent_bytes() + waiting_bytes + self._stream_count * _STREAM_BYTES)
 
     def _has_space(self) -> bool:
         return self._get_unsent_bytes() < _MAX_UNSENT_BYTES
@@ -244,6 +254,11 @@ class Backlog:
             self._progress_at = runtime.monotonic()
             self._waiting.popleft().set_result(None)
             asyncio.get_running_loop().call_soon(self._resume_next)
+
+
+def _cap(size: int) -> int:
+    """Return the bytes to count for one reply. A single huge reply must not exceed the budget, and so close its connection."""
+    return size if size <= LARGE_BYTES else min(size, get_request_budget().max_bytes // 3)
 
 
 def _count_rows(reply: object) -> int:

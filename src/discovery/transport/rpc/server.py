@@ -7,6 +7,8 @@ the client only closes its direction of the stream, it still gets the replies.
 
 import asyncio
 import logging
+import math
+import sys
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import aclosing, suppress
@@ -14,9 +16,20 @@ from contextvars import Context, ContextVar, copy_context
 from typing import Any, Final, NamedTuple, Protocol
 
 from discovery.base.error_kinds import ErrorKind
-from discovery.base.errors import DiscoveryError, RequestFailed, get_client_status, get_kind
+from discovery.base.errors import DiscoveryError, OutcomeUnknown, RequestFailed, TooManyRequests, get_client_status, get_kind
 from discovery.model.rpc.methods import PEER_READS, Method
-from discovery.tasks import OrderedSet, ThreadPool, cancel_task, charge, client_address, get_scheduler, run_in_steps, start_task
+from discovery.tasks import (
+    OrderedSet,
+    ThreadPool,
+    cancel_task,
+    charge,
+    client_address,
+    get_scheduler,
+    run_in_steps,
+    runtime,
+    start_task,
+)
+from discovery.tasks.request_budget import Owner, Reservation
 from discovery.tasks.response_memory import Share, response_share
 from discovery.telemetry import fields
 from discovery.telemetry.rate_limited_log import RateLimitedLog
@@ -25,7 +38,6 @@ from discovery.transport.tls import Tls
 from discovery.wire import bounded_decode, consul_forms, go_msgpack, msgpack_rpc, yamux
 
 from .backlog import Backlog, caller_backlog
-from .buffers import RpcBuffers
 from .multiplex import KEEP_ALIVE_SECONDS, MultiplexedConnection
 
 log = logging.getLogger(__name__)
@@ -35,9 +47,6 @@ MAX_REQUEST_BYTES: Final = 8 << 20
 
 MAX_SERVER_REQUEST_BYTES: Final = 33 << 20
 """Maximum size of one request from another server, which may forward an etcd write of 32 MiB."""
-
-MAX_STREAMS: Final = 8192
-"""Limit for the open streams of one connection. Each blocking query of a client agent uses one."""
 
 REQUEST_TIMEOUT_SECONDS: Final = 60.0
 """Time in which a client must send the rest of a request."""
@@ -52,7 +61,12 @@ Without a response, the client counts as Consul for the current call.
 """
 
 _SMALL_BUFFER_BYTES: Final = 4096
-"""Size up to which a buffer is not counted in the memory limits. This saves ordinary calls the cost of the accounting."""
+"""Size up to which a request is not counted in the budget before it is decoded, to keep ordinary calls fast."""
+_CALL_BYTES: Final = 12_000
+"""Memory of a call with a short request, including its task."""
+_READ_FACTOR: Final = 12
+"""Memory of a read for each byte of its request. It keeps several copies of a name, with up to four bytes for each character."""
+_WRITE_FACTOR: Final = 3
 
 caller: Final[ContextVar[Connection | None]] = ContextVar("caller", default=None)
 """Connection of the call that is being executed, or None if the request is from this agent."""
@@ -82,6 +96,12 @@ class ReplyOutput(Protocol):
     @property
     def drained(self) -> asyncio.Event:
         """Event that is set when all parts have been written to the transport."""
+
+    def admit(self, owner: Owner, size: int, encode_rejection: Callable[[TooManyRequests], bytes]) -> None:
+        """Count the current call in the budget for requests. Raises `TooManyRequests`.
+
+        If the call has to give way later, it is cancelled, and the client gets the result of `encode_rejection`.
+        """
 
     def write(self, data: bytes) -> None:
         """Send a part of the reply."""
@@ -139,6 +159,7 @@ class RpcServer:
 
     `is_server` returns whether an IP address belongs to a server. Servers have higher limits. `admit` is called with the method
     name and the cluster ID of each call, before the body is decoded. It may raise `DiscoveryError` to reject the call.
+    `is_essential` returns whether a blocking query, given as its method name and request, should give way last (see `Owner`).
     """
 
     def __init__(
@@ -151,7 +172,7 @@ class RpcServer:
         max_request: int = MAX_REQUEST_BYTES,
         request_timeout: float = REQUEST_TIMEOUT_SECONDS,
         keep_alive: float = KEEP_ALIVE_SECONDS,
-        buffers: RpcBuffers | None = None,
+        is_essential: Callable[[str, Any], bool] = lambda _name, _request: False,
         is_server: Callable[[str], bool] = lambda _host: False,
         admit: Callable[[str, str], Awaitable[None]] | None,
     ) -> None:
@@ -165,7 +186,7 @@ class RpcServer:
         self.request_timeout = request_timeout
         self._keep_alive = keep_alive
         self.is_server = is_server
-        self.buffers = buffers or RpcBuffers(is_server=is_server)
+        self._is_essential = is_essential
         self.limited_log = RateLimitedLog(log)
         # In the default pool, a request would hold `_decoding` while it waits behind unrelated computations.
         self._decoding_thread = ThreadPool("rpc-decoding", 1)
@@ -223,20 +244,35 @@ class RpcServer:
         return charge(client_address.get(), endpoint, self._execute(header, message, output))
 
     async def _execute(self, header: msgpack_rpc.RequestHeader, message: msgpack_rpc.Message, output: ReplyOutput) -> bool:
-        if not (scheduler := get_scheduler()).has_time():
-            await scheduler.wait()
         name = header.service_method
+        method = self._methods.get(name)
+        is_write = method is not None and method.write
+        size = _CALL_BYTES + len(message.body) * (_WRITE_FACTOR if is_write else _READ_FACTOR)
+        endpoint = name if method is not None else "RPC"
+        address = client_address.get()
+        part_count = 0
+        has_effect = False
+
+        def encode_rejection(error: TooManyRequests) -> bytes:
+            return (
+                b"" if part_count else _encode_error(header, OutcomeUnknown(f"write abandoned, {error}") if has_effect else error)
+            )
+
         if header.format > msgpack_rpc.FORMAT:
             refusal = f"rpc: the request has format {header.format}, expected {msgpack_rpc.FORMAT}; upgrade this server"
             output.write(_encode_error(header, RequestFailed(refusal)))
             return False
         try:
+            has_time = get_scheduler().has_time()
+            if not has_time or len(message.body) > _SMALL_BUFFER_BYTES:
+                output.admit(Owner(address, endpoint), size, encode_rejection)
+            if not has_time:
+                await get_scheduler().wait()
             if self._admit is not None:
                 await self._admit(name, header.cluster_id)
         except DiscoveryError as error:
             output.write(_encode_error(header, error))
             return True
-        method = self._methods.get(name)
         body = bytes(message.body)
         translation = self._translations.get(name)
         if translation is not None and method is not None and not await _has_consul_form(translation, body):
@@ -246,18 +282,24 @@ class RpcServer:
             return False
 
         def dispatch(method: Method[Any, Any], request: Any) -> Awaitable[object]:
+            nonlocal has_effect
             go_msgpack.check_untyped((request,))
+            owner = Owner(address, endpoint, getattr(request, "token", ""))
             if getattr(request, "min_query_index", 0):
                 self.blocking_streams[output] = header.cluster_id
+                is_consistent = getattr(request, "require_consistent", False)
+                owner = Owner(address, endpoint, owner.token, True, self._is_essential(name, request), is_consistent)
+            output.admit(owner, size, encode_rejection)
+            has_effect = has_effect or method.write
             return self._dispatch(method, request)
 
-        part_count = 0
-        response_share.set(share := Share(client_address.get()))
+        response_share.set(share := Share(address))
         try:
             if method is not None and name in self._streams:
                 # A stream has no end, and is paced by its client.
                 share.close()
                 self.blocking_streams[output] = header.cluster_id
+                output.admit(Owner(address, endpoint, is_waiting=True, is_essential=True), size, encode_rejection)
                 await self._streams[name](await self._decode_request(body, method), ReplyStream(output, header))
                 return False
             if translation is not None:
@@ -332,14 +374,15 @@ class _CallQueue:
     """
 
     __slots__ = (
-        "_buffered_bytes", "_close_stream", "_connection", "_context", "_ended", "_extend_window", "_parser",
-        "_queue", "_queued_bytes", "_request_timer", "_send", "_server", "_task", "_unconsumed_bytes", "backlog", "drained",
+        "_call_bytes", "_close_stream", "_connection", "_context", "_encode_rejection", "_ended", "_extend_window", "_parser",
+        "_queue", "_queued_bytes", "_request_timer", "_reservation", "_send", "_server", "_task", "_unconsumed_bytes", "backlog",
+        "drained",
     )  # fmt: skip
 
     def __init__(
         self,
         server: RpcServer,
-        connection: Connection,
+        connection: "_CallsConnection",
         backlog: Backlog,
         context: Context,
         *,
@@ -357,11 +400,12 @@ class _CallQueue:
         self._parser = msgpack_rpc.MessageParser(MAX_SERVER_REQUEST_BYTES)
         self._queue: deque[msgpack_rpc.Message] = deque()
         self._queued_bytes = 0
-        """Size of the requests that wait or are being executed."""
+        """Size of the requests that wait."""
         self._unconsumed_bytes = 0
         """Number of received bytes that have not been added back to the client's flow control window yet."""
-        self._buffered_bytes = 0
-        """Size that `RpcBuffers` has recorded for this stream."""
+        self._reservation = Reservation()
+        self._call_bytes = 0
+        self._encode_rejection: Callable[[TooManyRequests], bytes] | None = None
         self._request_timer: asyncio.TimerHandle | None = None
         """Timer that runs while a request is incomplete."""
         self._task: asyncio.Task[None] | None = None
@@ -396,6 +440,23 @@ class _CallQueue:
             self._extend_window(len(data))
         self._update_buffers()
 
+    def admit(self, owner: Owner, size: int, encode_rejection: Callable[[TooManyRequests], bytes]) -> None:
+        if self._connection.is_from_server():
+            owner = owner._replace(is_forwarded=True)
+        self._reservation.admit(owner, size + self._queued_bytes + self._parser.occupied_bytes, self._give_way)
+        self._call_bytes = size
+        self._encode_rejection = encode_rejection
+
+    def _give_way(self, error: TooManyRequests) -> None:
+        """End this stream with an error for its first call. The other streams of the connection continue."""
+        if self._encode_rejection is not None:
+            self.write(self._encode_rejection(error))
+        elif self._task is None and (header := self._parser.partial_header):
+            with suppress(go_msgpack.DecodeError):
+                self.write(_encode_error(msgpack_rpc.read_request_header(header), error))
+        self.cancel()
+        self._close_stream()
+
     def end(self) -> None:
         """Close the stream after the replies to all received calls."""
         self._ended = True
@@ -411,18 +472,18 @@ class _CallQueue:
         cancel_task(self._task)
 
     def _update_buffers(self) -> None:
-        """Report this stream's buffer size to `RpcBuffers`, and start or stop the timeout for an incomplete request.
+        """Report this stream's buffer size to the budget, and start or stop the timeout for an incomplete request.
 
         The timeout does not run while a call is being executed, because flow control may then keep the client from sending the
         rest.
         """
         buffered_bytes = self._queued_bytes + self._parser.occupied_bytes
-        if buffered_bytes < _SMALL_BUFFER_BYTES:
-            buffered_bytes = 0
-        if buffered_bytes != self._buffered_bytes:
-            change = buffered_bytes - self._buffered_bytes
-            self._buffered_bytes = buffered_bytes
-            self._server.buffers.add_requests(self._connection, change)
+        if not self._call_bytes and buffered_bytes < _SMALL_BUFFER_BYTES:
+            self._reservation.release()
+        elif self._reservation.is_held:
+            self._reservation.resize(self._call_bytes + buffered_bytes)
+        else:
+            self._reservation.hold(Owner(self._connection.peer_host, "unfinished RPC requests"), buffered_bytes, self._give_way)
         if not self._parser.partial_bytes or self._task is not None:
             self._stop_request_timer()
         elif self._request_timer is None:
@@ -433,10 +494,9 @@ class _CallQueue:
         """Free the memory of the requests now: this object may exist until the next garbage collection."""
         self._stop_request_timer()
         self._parser.clear()
-        if self._buffered_bytes:
-            change = -self._buffered_bytes
-            self._buffered_bytes = 0
-            self._server.buffers.add_requests(self._connection, change)
+        self._reservation.release()
+        self._call_bytes = self._queued_bytes = 0
+        self._encode_rejection = None
 
     def _stop_request_timer(self) -> None:
         if self._request_timer is not None:
@@ -473,9 +533,15 @@ class _CallQueue:
 
     async def _execute_next(self) -> bool:
         message = self._queue.popleft()
-        stays_open = await self._server.execute(message, self)
         self._queued_bytes -= len(message.body)
+        try:
+            stays_open = await self._server.execute(message, self)
+        finally:
+            self._reservation.release()
+            self._call_bytes = 0
+            self._encode_rejection = None
         if self._queue:
+            self._update_buffers()
             # Otherwise the replies to a client that sends calls without reading would fill the memory.
             await self.drained.wait()
         return stays_open
@@ -493,14 +559,26 @@ class _CallQueue:
         )
 
 
-class _MultiplexedCalls(MultiplexedConnection):
+class _CallsConnection(Connection):
     sends_first_message = True
+    _server: RpcServer
+    _is_from_server = False
+    _checked_at = -math.inf
 
+    def is_from_server(self) -> bool:
+        """Return whether the peer was a server at most a second ago. The exact check is too slow for each call."""
+        if (now := runtime.monotonic()) > self._checked_at + 1:
+            self._checked_at = now
+            self._is_from_server = self._server.is_server(self.peer_host)
+        return self._is_from_server
+
+
+class _MultiplexedCalls(MultiplexedConnection, _CallsConnection):
     def __init__(self, server: RpcServer, keep_alive: float) -> None:
-        super().__init__(yamux.Session(client=False, max_streams=MAX_STREAMS), keep_alive=keep_alive)
+        # The budget limits the streams. With a fixed number, one application's watches would lock out its agent's other calls.
+        super().__init__(yamux.Session(client=False, max_streams=sys.maxsize), keep_alive=keep_alive)
         self._server = server
         self._calls: dict[int, _CallQueue] = {}
-        self._backlog = Backlog(self, server.buffers, lambda: self.session.unsent_bytes)
         self._unused_streams: set[int] = set()
         """Streams without data. They need no queue yet, so that opening many streams costs little."""
         self._is_draining = False
@@ -537,6 +615,7 @@ class _MultiplexedCalls(MultiplexedConnection):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
+        self._backlog = Backlog(self, lambda: self.session.unsent_bytes)
         self._server.connections.add(self)
 
     def drain(self) -> None:
@@ -553,6 +632,7 @@ class _MultiplexedCalls(MultiplexedConnection):
 
     def stream_opened(self, stream_id: int) -> None:
         self._unused_streams.add(stream_id)
+        self._backlog.count_streams(self.session.open_stream_count)
 
     def stream_data_received(self, stream_id: int, data: bytes) -> None:
         if stream_id in self._unused_streams:
@@ -567,8 +647,12 @@ class _MultiplexedCalls(MultiplexedConnection):
             # Only large requests need the window of a server. The peer may have become one since it has connected.
             if calls.is_receiving_large_request and self._server.is_server(self.peer_host):
                 self.session.max_window = yamux.LARGE_WINDOW
+        else:
+            # The call was rejected, and the client must be able to get rid of the rest of its request.
+            self.session.extend_window(stream_id, len(data))
 
     def stream_ended(self, stream_id: int) -> None:
+        self._backlog.count_streams(self.session.open_stream_count)
         calls = self._calls.get(stream_id)
         if calls is not None:
             calls.end()
@@ -578,6 +662,7 @@ class _MultiplexedCalls(MultiplexedConnection):
     def stream_reset(self, stream_id: int) -> None:
         if stream_id == self._probe_stream:
             self._identify(is_consul=False)
+        self._backlog.count_streams(self.session.open_stream_count)
         self._unused_streams.discard(stream_id)
         calls = self._calls.pop(stream_id, None)
         if calls is not None:
@@ -617,6 +702,7 @@ class _MultiplexedCalls(MultiplexedConnection):
         self._calls.pop(stream_id, None)
         self._unused_streams.discard(stream_id)
         self.session.end_stream(stream_id)
+        self._backlog.count_streams(self.session.open_stream_count)
         self.schedule_flush()
 
 
@@ -629,13 +715,11 @@ def _cancel_in_portions(queues: list[_CallQueue]) -> None:
         asyncio.get_running_loop().call_soon(_cancel_in_portions, queues)
 
 
-class _SingleStreamCalls(Connection):
+class _SingleStreamCalls(_CallsConnection):
     """Connection without multiplexing. It stops reading while calls wait, because there is no window as in yamux.
 
     If the client closes its direction, the calls are cancelled: a TLS connection cannot be closed in one direction only.
     """
-
-    sends_first_message = True
 
     def __init__(self, server: RpcServer) -> None:
         super().__init__()
@@ -644,7 +728,7 @@ class _SingleStreamCalls(Connection):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
-        self._backlog = Backlog(self, self._server.buffers, self.transport.get_write_buffer_size)
+        self._backlog = Backlog(self, self.transport.get_write_buffer_size)
         context = copy_context()
         context.run(client_address.set, self.peer_host)
         self._calls = _CallQueue(

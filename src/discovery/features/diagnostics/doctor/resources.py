@@ -136,6 +136,7 @@ def check_logs(target: Target) -> Findings:
 
 
 def check_memory(target: Target) -> Findings:
+    yield from _check_requests(target)
     used, limit, pressure = (sum(gauge["Value"] for gauge in target.read_gauges(name)) for name in _MEMORY_GAUGES)
     text = f"The agent uses {used / 2**20:.0f} of {limit / 2**20:.0f} MiB of memory."
     if not limit:
@@ -150,6 +151,17 @@ def check_memory(target: Target) -> Findings:
         yield Finding(Level.WARNING, text, _ADD_MEMORY)
     else:
         yield Finding(Level.OK, text)
+
+
+def _check_requests(target: Target) -> Findings:
+    if rejected := target.description.get("Stats", {}).get("rejected_requests"):
+        token = f" with the token {rejected['token']}" if rejected["token"] else ""
+        caller = f"{rejected['client'] or 'the socket file'}{token}, for {rejected['endpoint']}"
+        text = (
+            f"The agent was short of {rejected['resource']} {rejected['seconds_ago']} s ago, and rejected requests of {caller}."
+        )
+        limit = "limits.max_memory" if rejected["resource"] == "memory" else "the limit for open files (systemd: LimitNOFILE)"
+        yield Finding(Level.WARNING, text, f"Make that client keep fewer requests open, or raise {limit}.", is_failure=True)
 
 
 def check_descriptors(target: Target) -> Findings:

@@ -72,8 +72,6 @@ class EtcdOptions(msgspec.Struct, frozen=True, kw_only=True):
             max_message_bytes=self.max_request_bytes + _MESSAGE_MARGIN_BYTES,
             max_unread_bytes=256 * 2**20,
             max_unsent_bytes=256 * 2**20,
-            budget_bytes=2**30,
-            response_weight=1.0,
             idle_timeout=0,
             keepalive_min_time=self.grpc_keepalive_min_time,
             keepalive_interval=self.grpc_keepalive_interval,

@@ -69,11 +69,11 @@ class EtcdServer:
 
     async def listen(self, listener: Listener) -> None:
         """Open a further listener. Raises `OSError`."""
-        await self._listeners.open([listener], self._clients.accept, self._clients.quota)
+        await self._listeners.open([listener], self._clients.accept)
 
     async def listen_for_monitoring(self, listener: Listener) -> None:
         """Open a listener that serves only health and metrics, to all hosts. Raises `OSError`."""
-        await self._listeners.open([listener], self._monitoring.accept, self._monitoring.quota)
+        await self._listeners.open([listener], self._monitoring.accept)
 
     async def stop(self) -> None:
         """Close the listeners, then the connections, and then stop the services."""

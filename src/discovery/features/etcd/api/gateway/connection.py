@@ -8,12 +8,12 @@ from collections.abc import Awaitable, Callable
 from http import HTTPStatus
 from typing import Final
 
-from discovery.base.limits import MemoryBudget
 from discovery.features.etcd.state.errors import STOPPED, EtcdError
 from discovery.http.connection.base import BaseConnection
 from discovery.http.request.parser import MAX_HEAD_BYTES, ChunkedBody, MalformedRequest, SizedBody
 from discovery.http.response.reply import date_header
 from discovery.tasks import cancel_task, start_task
+from discovery.tasks.request_budget import Owner, Reservation
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 from discovery.wire.grpc import GrpcError
 
@@ -36,8 +36,8 @@ _STREAM_STEP_BYTES: Final = 2 * 1024
 class HttpConnection(BaseConnection):
     """Connection of one client."""
 
-    def __init__(self, gateway: Gateway, budget: MemoryBudget) -> None:
-        super().__init__(budget)
+    def __init__(self, gateway: Gateway) -> None:
+        super().__init__(Reservation())
         self._gateway = gateway
         self._is_scheduled = False
         self._request: Request | None = None
@@ -54,6 +54,7 @@ class HttpConnection(BaseConnection):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
+        self._reservation.hold(Owner(self.remote, "etcd JSON gateway"), 0, lambda error: self.abort(error.text))
         # The port has received the first bytes already.
         self._await_head(b"")
 
@@ -79,7 +80,7 @@ class HttpConnection(BaseConnection):
         if self._transport.is_closing():
             return
         size = len(self._unread) + len(self._content) + (self._call.buffered_bytes if self._call else 0)
-        self._count_memory(size + (0 if self.is_writable else self._transport.get_write_buffer_size()))
+        self._reservation.resize(size + (0 if self.is_writable else self._transport.get_write_buffer_size()))
 
     def shut_down(self) -> None:
         """End a stream, and close the connection after the current response."""
@@ -137,7 +138,7 @@ class HttpConnection(BaseConnection):
                 self._call.fail(error)
         if self._unread or self._reading_paused:
             self._control_reading()
-        if self._unread or self._counted_bytes or self._body is not None:
+        if self._unread or self._reservation.size or self._body is not None:
             self.count_memory()
 
     def _refuse_malformed(self, error: MalformedRequest) -> None:
@@ -270,7 +271,7 @@ class HttpConnection(BaseConnection):
     def end_response(self) -> None:
         self._request = None
         self._release_call()
-        if self._counted_bytes:
+        if self._reservation.size:
             self.count_memory()
         if self._keep_alive and self._body is None:
             self._await_request()
