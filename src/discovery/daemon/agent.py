@@ -85,7 +85,7 @@ from .monitors.loop_lag import LoopLagMonitor
 from .monitors.memory_limit import MemoryLimitMonitor
 from .monitors.slow_requests import SlowRequestLog
 from .preflight import check_configuration, check_data_dir
-from .request_limits import limit_requests
+from .request_limits import limit_requests, look_up_token
 from .server_mode import ServerMode
 
 _log = logging.getLogger(__name__)
@@ -322,7 +322,8 @@ class Agent:
         responses = get_response_memory()
         self.metrics.responses_bytes.read = lambda: float(responses.used_bytes)
         self.metrics.responses_waiting.read = lambda: float(responses.waiting_count)
-        self.metrics.requests = get_request_budget()
+        budget = self.metrics.requests = get_request_budget()
+        budget.on_logged = partial(look_up_token, self.mode.identities, self._tasks)
         limit_requests(options)
 
     def _open_data_dir(self) -> Path | None:

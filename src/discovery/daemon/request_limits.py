@@ -1,21 +1,22 @@
 """Size of the agent's budget for requests in flight (`tasks/request_budget.py`), and its report for `doctor`."""
 
 from contextlib import suppress
+from contextvars import Context
 from typing import Final
 
 from discovery.acl.resolver import Identities
 from discovery.base.errors import DiscoveryError
 from discovery.config.options import Options
 from discovery.syntax.byte_sizes import parse_size
-from discovery.tasks import runtime
-from discovery.tasks.request_budget import MEMORY_FRACTION, get_request_budget
+from discovery.tasks import BackgroundTasks, runtime, start_task
+from discovery.tasks.request_budget import MEMORY_FRACTION, Owner, get_request_budget
 from discovery.telemetry.process_memory import read_memory_limit
 
 from . import open_files
 
 _MAX_CLIENT_BYTES: Final = 512 << 20
 """Default budget of a client agent on a large machine, whose memory belongs to the applications."""
-_REPORTED_SECONDS: Final = 600.0
+_REPORTED_SECONDS: Final = 300.0
 
 
 def limit_requests(options: Options) -> None:
@@ -30,8 +31,14 @@ def limit_requests(options: Options) -> None:
     budget.enforce()
 
 
+def look_up_token(identities: Identities, tasks: BackgroundTasks, owner: Owner) -> None:
+    """Start to resolve the token of a rejected request for `describe_rejections`. A client agent forwards most tokens unchecked."""
+    if owner.token:
+        tasks.add(start_task(identities.resolve(owner.token), expected=(DiscoveryError,), context=Context()))
+
+
 def describe_rejections(identities: Identities) -> dict[str, str]:
-    """Return the caller of the last rejected request, or nothing if there was none in ten minutes. `token` is an accessor ID."""
+    """Return the caller of the last rejected request, or nothing if there was none in five minutes. `token` is an accessor ID."""
     budget = get_request_budget()
     last = budget.last_rejection
     if last is None or (seconds := runtime.monotonic() - last.at) > _REPORTED_SECONDS:

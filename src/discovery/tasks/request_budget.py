@@ -177,6 +177,8 @@ class RequestBudget:
         self.used_bytes = self.used_descriptors = 0
         self.rejections = 0
         self.last_rejection: Rejection | None = None
+        self.on_logged: Callable[[Owner], None] = lambda _: None
+        """Function that is called with the owner of a rejected request, at most every ten seconds."""
         self._groups: dict[Owner, _Group] = {}
         self._callers: dict[object, _Caller] = {}
         self._is_scheduled = False
@@ -223,6 +225,7 @@ class RequestBudget:
         self.last_rejection = Rejection(owner, resource, now)
         if now >= self._logged_at + _LOG_SECONDS:
             self._logged_at = now
+            self.on_logged(owner)
             _log.warning(
                 'rejecting requests of the client that holds the most %s; run "discovery doctor" on this agent',
                 resource,

@@ -7,7 +7,7 @@ import re
 import signal
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -15,11 +15,15 @@ from typing import Final
 import pytest
 
 from tests.framework.agents import Agent, Cluster, background, running
+from tests.framework.certificates import Authority
+from tests.framework.features.etcd.helpers import etcd_flag
 from tests.framework.features.mesh.envoy import ACL, MANAGEMENT_TOKEN, Mesh
 from tests.framework.operations.metrics import scrape
 from tests.framework.waiting import until
 
-from . import floods
+from . import floods, held_floods
+from .held_requests import HTTPS_PORT
+from .test_request_budget import many_descriptors as many_descriptors
 
 pytestmark = [pytest.mark.long, pytest.mark.processes("memory"), pytest.mark.timeout(600)]
 
@@ -48,9 +52,19 @@ class Site:
         self.client = self.cluster.clients[0]
         self.client.flags += (f'-hcl=acl {{ tokens {{ default = "{MANAGEMENT_TOKEN}" }} }}',)
         self.client.flags += ('-hcl=telemetry { prometheus_retention_time = "1h" }',)
+        certificate, key = Authority(directory).issue("agent", "localhost")
+        https = f'-hcl=ports {{ https = {HTTPS_PORT} }} tls {{ https {{ cert_file = "{certificate}" key_file = "{key}" }} }}'
         for server in self.cluster.servers:
             limit = f'-hcl=limits {{ max_memory = "{LIMIT_MIB}MiB" }} connect {{ enabled = true }}'
-            server.flags += (limit, "-grpc-port=8502", "-grpc-tls-port=8503", f"-config-file={self._reloaded}")
+            server.flags += (
+                limit,
+                "-grpc-port=8502",
+                "-grpc-tls-port=8503",
+                f"-config-file={self._reloaded}",
+                https,
+                etcd_flag(),
+            )
+        self.client.flags += (f'-hcl=limits {{ max_memory = "{LIMIT_MIB}MiB" }}', https)
         self.api = Mesh(self.client).api
         self._peaks: dict[str, int] = {}
         """Highest resident memory of each server in MiB since the last report."""
@@ -95,6 +109,10 @@ class Site:
         gauges = Mesh(server).api("GET", "agent/metrics")["Gauges"]
         sizes = {each["Name"].rpartition(".")[2]: int(each["Value"]) >> 20 for each in gauges}
         return f"used {sizes['memory_used_bytes']}, resident {sizes['sys_bytes']}, peak {self._peaks[server.name]} MiB"
+
+    def read_used_mebibytes(self, server: Agent) -> int:
+        gauges = Mesh(server).api("GET", "agent/metrics")["Gauges"]
+        return next(int(each["Value"]) >> 20 for each in gauges if each["Name"].endswith("memory_used_bytes"))
 
     def check_essential_writes(self) -> None:
         for verb, status in (("warn", "warning"), ("pass", "passing")):
@@ -163,6 +181,26 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
     with running(site.cluster):
         site.start_application()
         yield site
+
+
+@pytest.mark.parametrize("token", ["", MANAGEMENT_TOKEN], ids=["anonymous", "token"])
+@pytest.mark.parametrize("length", [10, 60_000], ids=["small", "large"])
+@pytest.mark.parametrize("flood", held_floods.ALL, ids=lambda flood: flood.__name__)
+def test_agents_survive_requests_that_stay_open(site: Site, flood: held_floods.Flood, length: int, token: str) -> None:
+    def list_counted_mebibytes() -> list[int]:
+        gauges = [gauge for agent in site.cluster.agents for gauge in Mesh(agent).api("GET", "agent/metrics")["Gauges"]]
+        return [int(each["Value"]) >> 20 for each in gauges if each["Name"].endswith("requests.bytes")]
+
+    with site.step("held"), repeating(site.look_up), ExitStack() as requests:
+        flood(requests, site.cluster, length, token)
+        site.check_essential_writes()
+        assert site.client.put("obsolete", b"value")
+    assert site.client.read_peak_megabytes() < LIMIT_MIB
+    with site.step("closed"):
+        until(lambda: not any(list_counted_mebibytes()), "the requests to end", 60)
+        until(lambda: all(site.read_used_mebibytes(each) < LIMIT_MIB * 0.7 for each in site.cluster.servers), "free memory", 60)
+    for agent in site.cluster.agents:
+        assert "Traceback" not in agent.log()
 
 
 @pytest.mark.parametrize("kind", FLOODS, ids=lambda kind: kind.__name__)

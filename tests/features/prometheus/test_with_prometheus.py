@@ -17,7 +17,7 @@ import yaml
 
 from tests.framework.agents import HTTP_PORT, Cluster, fresh_address, running
 from tests.framework.installed_programs import find, needs
-from tests.framework.operations.acls import call
+from tests.framework.operations.acls import Operator, call
 from tests.framework.operations.init_command import Start, init
 from tests.framework.operations.init_command import start as start
 from tests.framework.operations.metrics import query
@@ -75,6 +75,63 @@ def test_prometheus_lists_1000_services_and_keeps_them_without_servers(tmp_path:
         server.start().ready()
         server.http("PUT", "/v1/catalog/deregister", {"Node": "n"})
         until(lambda: list_targets(address, "services") == [], "the removal of the targets")
+
+
+@pytest.mark.long
+@pytest.mark.timeout(400)
+@pytest.mark.parametrize("scheme", ["http", "https"])
+def test_prometheus_watches_2000_services_through_one_client(
+    tmp_path: Path, start: Start, capfd: pytest.CaptureFixture[str], scheme: str
+) -> None:
+    server_host, client_host = fresh_address(), fresh_address()
+    init(tmp_path, f"-client={client_host}", server_host)
+    token = (tmp_path / "operator/management.token").read_text().strip()
+    (tmp_path / client_host / "site.hcl").write_text("ports { https = 8501 }")
+    server, client = start("server", server_host), start("client", client_host)
+
+    def manage(method: str, path: str, body: object = None) -> Any:
+        status, reply = call(client, method, path, body, token)
+        assert status == 200, reply
+        return reply
+
+    def register(port: int) -> None:
+        services = [{"Service": f"s{number}", "Port": port} for number in range(2000)]
+        manage("PUT", "catalog/register/bulk", [{"Node": "n", "Address": "127.0.0.1", "Service": each} for each in services])
+
+    def has_targets(port: int) -> bool:
+        # Meanwhile, another application on the host sends heartbeats and renews its lock, and an operator uses the CLI.
+        manage("PUT", "agent/check/pass/app")
+        assert manage("PUT", f"session/renew/{session}")
+        assert server.name in Operator(client, token).run("members").out
+        assert client.dns("app.service.consul").rr
+        return sum(each["labels"]["instance"].endswith(f":{port}") for each in list_targets(address, "all")) == 2000
+
+    register(1)
+    manage("PUT", "agent/service/register", {"Name": "app", "Check": {"CheckID": "app", "TTL": "15s", "Status": "passing"}})
+    session = manage("PUT", "session/create", {"TTL": "15s"})["ID"]
+    assert manage("PUT", f"kv/lock?acquire={session}")
+    tls = {"ca_file": "operator/tls/ca.pem", "cert_file": "operator/tls/agent.pem", "key_file": "operator/tls/agent-key.pem"}
+    source = {
+        "server": f"{client_host}:{8501 if scheme == 'https' else 8500}",
+        "scheme": scheme,
+        "token": token,
+        "tls_config": tls,
+    }
+    job = {"job_name": "all", "scrape_interval": "1h", "consul_sd_configs": [source]}
+    (tmp_path / "prometheus.yml").write_text(yaml.safe_dump({"scrape_configs": [job]}))
+    with run_prometheus(tmp_path) as address:
+        until(partial(has_targets, 1), "all targets", 120)
+        gauges = partial(manage, "GET", "agent/metrics")
+        until(lambda: has_targets(1) and _read_gauge(gauges(), "requests.bytes") > 2000 * 20_000, "all watches", 120)
+        register(2)
+        until(partial(has_targets, 2), "the change of all targets", 120)
+        assert read_metric(address, "prometheus_sd_consul_rpc_failures_total") == 0
+    assert "level=error" not in capfd.readouterr().err
+    assert manage("GET", "kv/lock")[0]["Session"] == session
+
+
+def _read_gauge(metrics: Any, name: str) -> float:
+    return float(next(each["Value"] for each in metrics["Gauges"] if each["Name"].endswith(name)))
 
 
 def test_job_of_init_scrapes_services_with_the_tag(tmp_path: Path, start: Start) -> None:
