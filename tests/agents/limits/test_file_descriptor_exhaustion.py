@@ -67,32 +67,34 @@ def test_longest_idle_connection_makes_room_and_blocking_queries_survive(agent: 
     query = f"/v1/kv/key?raw&index={agent.http('GET', '/v1/kv/key')[0]['ModifyIndex']}"
     with Clients(agent, port) as clients, Clients(agent, port) as others:
         call(unrelated := others.connect())
-        blocking, reused, leaked, recent = (clients.connect() for _ in range(LIMIT))
+        blocking = clients.connect()
         blocking.request("GET", query)
+        leaked, *reused = (clients.connect() for _ in range(LIMIT))
         # The event loop's clock counts milliseconds, so a single request would not always be later.
-        for connection in (leaked, *[reused, recent] * 100):
+        for connection in (leaked, *reused * 100):
             call(connection)
         call(new := clients.connect())
         assert_closed(leaked.sock)
-        for connection in (reused, recent, new):
+        watches = [*reused, new, *(clients.connect() for _ in range(LIMIT))]
+        for connection in watches:
             connection.request("GET", query)
-        excess = clients.connect()
-        excess.request("GET", query)
-        assert excess.getresponse().status == 429
+        call(clients.connect())
         agent.put("key", b"new")
-        assert [connection.getresponse().read() for connection in (blocking, reused, recent, new)] == [b"new"] * LIMIT
+        assert {connection.getresponse().read() for connection in (blocking, *watches)} == {b"new"}
         call(unrelated)
 
 
 @pytest.mark.parametrize("port", [HTTP_PORT, HTTPS_PORT])
 @pytest.mark.parametrize("count", [LIMIT, 150])
-def test_connections_that_never_sent_a_byte_make_room(agent: Agent, port: int, count: int) -> None:
+def test_connections_that_never_sent_a_byte_lock_out_no_other(agent: Agent, port: int, count: int) -> None:
     with Clients(agent, port) as clients:
         leaked = [
             clients.enter_context(socket.create_connection(clients.target, TIMEOUT_SECONDS, clients.source)) for _ in range(count)
         ]
         call(clients.connect())
-        assert_closed(leaked[0])
+        # A connection takes a place only after its TLS handshake.
+        if port == HTTP_PORT:
+            assert_closed(leaked[0])
 
 
 def test_checks_keep_their_status_without_file_descriptors(agent: Agent) -> None:

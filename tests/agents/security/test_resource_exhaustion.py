@@ -14,10 +14,11 @@ import pytest
 from h2.connection import H2Connection
 
 from discovery.base.limits import ClientQuota
+from discovery.tasks.request_budget import get_request_budget
 from discovery.transport.grpc import server as grpc_server
 from discovery.transport.grpc.calls import Call, Router
-from discovery.transport.grpc.options import GrpcOptions
 from discovery.transport.listeners.options import Listener
+from discovery.transport.listeners.tls_listener import _PLAIN_BYTES
 from discovery.wire.grpc import MESSAGE_PREFIX
 from tests.framework.agents import DNS_PORT, HTTP_PORT, SERVER_PORT, Agent, BackEnd, Cluster, fresh_address, running
 from tests.framework.certificates import Authority
@@ -28,6 +29,7 @@ MANAGEMENT, READER, WRITER = (str(uuid.uuid4()) for _ in range(3))
 GOSSIP_PORT, GRPC_PORT, GRPC_TLS_PORT, ETCD_PORT, METRICS_PORT = 8301, 8502, 8503, 2379, 2381
 BULK = "/v1/catalog/register/bulk"
 MIB = 2**20
+OPEN_FILES = 1024
 
 
 @pytest.fixture(scope="module")
@@ -46,7 +48,9 @@ def cluster(back_end: BackEnd, tmp_path_factory: pytest.TempPathFactory) -> Iter
             settings += f'\netcd {{ enabled = true listen_metrics_urls = ["http://{agent.address}:{METRICS_PORT}"] }}'
         agent.flags = (*agent.flags, f"-hcl={settings}")
         if not back_end.is_virtual:
-            agent.prefix = ["sh", "-c", 'ulimit -n 1024 && exec "$@"', "sh"]
+            agent.prefix = ["sh", "-c", f'ulimit -n {OPEN_FILES} && exec "$@"', "sh"]
+            # Requests get a quarter of this, and a body counts three times, so 128 MiB of bodies fit.
+            agent.flags = (*agent.flags, '-hcl=limits { max_memory = "1536MiB" }')
     with running(created):
         server = created.servers[0]
         until(lambda: server.http("GET", f"/v1/acl/token/self?token={MANAGEMENT}"), "the management token")
@@ -148,7 +152,7 @@ def test_body_with_countless_values_is_refused(agent: Agent, body: object, statu
     assert agent.status_of("PUT", f"{BULK}?token={WRITER}", json.dumps(body).encode())[0] == status
 
 
-async def test_unfinished_grpc_requests_share_one_budget(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_unfinished_grpc_requests_share_one_budget() -> None:
     async def receive(stream: Call) -> None:
         try:
             await stream.receive()
@@ -156,7 +160,7 @@ async def test_unfinished_grpc_requests_share_one_budget(monkeypatch: pytest.Mon
             ended.put_nowait(stream.metadata.token)
 
     ended: asyncio.Queue[str] = asyncio.Queue()
-    monkeypatch.setattr(grpc_server, "_OPTIONS", GrpcOptions(budget_bytes=20_000))
+    get_request_budget().max_bytes = 20_000 + 3 * _PLAIN_BYTES
     router = Router()
     router.add_bidi_stream("/a", receive)
     server, address = grpc_server.GrpcServer(ClientQuota(), router), fresh_address()
@@ -175,23 +179,14 @@ async def test_unfinished_grpc_requests_share_one_budget(monkeypatch: pytest.Mon
 
 @pytest.mark.parametrize(
     ("port", "limit"),
-    [
-        (HTTP_PORT, 300), (HTTPS_PORT, 200), (GRPC_PORT, 50), (GRPC_TLS_PORT, 50), (DNS_PORT, 128), (GOSSIP_PORT, 32),
-        (SERVER_PORT, 100), (ETCD_PORT, 256), (METRICS_PORT, 64),
-    ],
-)  # fmt: skip
+    [(GRPC_PORT, 50), (DNS_PORT, 128), (GOSSIP_PORT, 32), (SERVER_PORT, 100), (ETCD_PORT, 256), (METRICS_PORT, 64)],
+)
 @pytest.mark.processes("memory")
 def test_one_address_cannot_take_all_connections(cluster: Cluster, port: int, limit: int) -> None:
-    """The limit of the HTTP port includes the connections that wait for their 429. Those of TLS ports end in the handshake."""
-
     def keeps_only_allowed_connections() -> bool:
         server, attacker = cluster.servers[0], fresh_address()
         with contextlib.ExitStack() as stack:
             allowed = [connect(stack, server, port, attacker) for _ in range(limit)]
-            # On these ports, a silent connection would make room for a new one.
-            if start := {HTTP_PORT: b"GET /", HTTPS_PORT: b"\x16", GRPC_TLS_PORT: b"\x16"}.get(port):
-                for connection in allowed[:200]:
-                    connection.sendall(start)
             allowed.append(connect(stack, server, port))
             refused = [connect(stack, server, port, attacker) for _ in range(5)]
             until(lambda: count_ready(refused, select.POLLRDHUP) == 5, "the end of the connections above the limit")
@@ -199,3 +194,22 @@ def test_one_address_cannot_take_all_connections(cluster: Cluster, port: int, li
 
     # On a slow machine, the timeout for idle connections may interfere with an attempt.
     until(keeps_only_allowed_connections, "the rejection of only those connections that exceed the limit")
+
+
+@pytest.mark.parametrize(("port", "start"), [(HTTP_PORT, b"GET /"), (HTTPS_PORT, b"\x16"), (GRPC_TLS_PORT, b"\x16")])
+@pytest.mark.processes("memory")
+def test_one_address_cannot_take_all_descriptors(agent: Agent, stack: contextlib.ExitStack, port: int, start: bytes) -> None:
+    """Unfinished TLS handshakes, and HTTP connections that wait for a place, have no limit other than the budget."""
+
+    def begin_request(source: str = "") -> socket.socket:
+        connection = connect(stack, agent, port, source)
+        connection.sendall(start)
+        return connection
+
+    attacker, budget = fresh_address(), OPEN_FILES // 2
+    earlier = begin_request()
+    flood = [begin_request(attacker) for _ in range(budget + 50)]
+    later = begin_request()
+    until(lambda: count_ready(flood, select.POLLRDHUP) >= 52, "the end of the connections above the budget")
+    assert agent.http("GET", "/v1/agent/self?token=" + MANAGEMENT)["Stats"]["rejected_requests"]["client"] == attacker
+    assert count_ready([earlier, later], select.POLLRDHUP) == 0

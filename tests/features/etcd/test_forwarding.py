@@ -9,8 +9,11 @@ import pytest
 from discovery.features.etcd.rpc import install
 from discovery.features.etcd.state import costs, errors
 from discovery.features.etcd.state import operations as o
+from discovery.replication.memory import MemoryMonitor
+from discovery.tasks.request_budget import get_request_budget
 from discovery.transport.dialer import Dialer
 from discovery.transport.rpc.client import RpcError, RpcPool
+from discovery.transport.rpc.server import _WRITE_FACTOR
 from tests.framework import server_rig
 from tests.framework.features.etcd.helpers import write
 from tests.framework.schema import METHODS
@@ -33,12 +36,15 @@ async def test_etcd_calls_of_other_hosts_are_refused(tmp_path: Path, datacenter:
 async def test_follower_forwards_large_writes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, count: int, size: int) -> None:
     # The servers share one event loop, which these writes occupy for longer than the usual timeouts.
     monkeypatch.setattr(server_rig, "RAFT", msgspec.structs.replace(server_rig.RAFT, raft_multiplier=10, lease_timeout=0.3))
+    monkeypatch.setattr(MemoryMonitor, "_limit_requests", lambda _: 0)
+    get_request_budget().max_bytes = _WRITE_FACTOR * 70 << 20
     async with start_cluster(tmp_path, 2, rpc_hold_time=60.0) as cluster:
-        (await cluster.leader()).server._rpc.buffers._max_total = 70 << 20
+        await cluster.leader()
         backend = await (await cluster.followers())[0].server.context.load_feature(install)
         request = o.encode(o.Request(o.Put(b"a", bytes(size))))
         results = await asyncio.gather(*(backend.write([request]) for _ in range(count)))
         assert {type(result) for [result] in results} == {o.PutResult}
+        assert not get_request_budget().rejections
 
 
 async def test_forwarded_writes_return_pairs_without_copying_them(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -5,6 +5,8 @@ import socket
 from collections.abc import Callable, Iterable
 from typing import Any, Final, cast
 
+from discovery.tasks.request_budget import get_request_budget
+
 _IDLE_ITERATIONS: Final = 3
 """Number of loop iterations without a callback after which all requests are finished. Timers run one iteration later."""
 _SOCKET: Final = socket.socket()
@@ -44,7 +46,10 @@ class Loop(asyncio.SelectorEventLoop):
         return asyncio.Server(self, [], protocol_factory, None, 1, None)  # type: ignore[call-arg]
 
     def exchange(self, packets: Iterable[bytes], wait_seconds: float = 0) -> bytes:
-        """Send the packets on a new connection, wait, and close it. Return the output. No callback may raise an exception."""
+        """Send the packets on a new connection, wait, and close it. Return the output.
+
+        No callback may raise an exception, and nothing may stay in the budget for requests.
+        """
         self._errors.clear()
         output = self.run_until_complete(self._exchange(packets, wait_seconds))
         if self._errors:
@@ -62,11 +67,14 @@ class Loop(asyncio.SelectorEventLoop):
             if wait_seconds:
                 self._now += wait_seconds
                 await self._run_pending()
-            return bytes(transport.output)
+            output = bytes(transport.output)
         finally:
             transport.close()
             connection.connection_lost(None)
             await self._run_pending()
+        budget = get_request_budget()
+        assert (budget.used_bytes, budget.used_descriptors) == (0, 0)
+        return output
 
     async def _run_pending(self) -> None:
         idle = 0

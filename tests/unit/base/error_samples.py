@@ -19,6 +19,7 @@ ERROR_SAMPLES: Final = {
     ],
     "leader_request_limit": ["rate limit exceeded for operation that can only be performed by the leader, try again later"],
     "certificate_limit": ["Rate limit reached, try again later"],
+    "request_budget": ["too many requests in flight: the agent is short of memory, and 10.0.0.1 holds the most, for KVS.Get"],
     "low_memory": ["not enough memory for new data: a server uses 76% of its memory limit, expected less than 75%"],
     "permission_denied": [
         "Permission denied",

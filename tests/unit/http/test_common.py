@@ -232,7 +232,8 @@ async def test_expect_continue_is_acknowledged(api: ApiHarness) -> None:
     assert api.delegate.last_request.dir_ent.value == b"abc"
 
 
-async def test_excess_connection_returns_429(api: ApiHarness) -> None:
+async def test_excess_connection_returns_429(api: ApiHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("discovery.http.connection.limits.PATIENCE_SECONDS", 0.05)
     api.server.reconfigure(HttpOptions(limits=Limits(http_max_conns_per_client=1)))
     first = await api.connect()
     assert (await first.request("GET", "/v1/status/leader")).status == 200

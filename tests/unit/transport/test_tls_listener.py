@@ -6,7 +6,6 @@ import ssl
 from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 
-from discovery.base.limits import ClientQuota
 from discovery.transport.listeners.tls_listener import TlsListener
 from tests.framework.certificates import Authority
 from tests.framework.virtual.event_loop import VirtualTimeLoop
@@ -34,7 +33,7 @@ async def count_handshakes_by_iteration(context: ssl.SSLContext) -> list[int]:
         ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).wrap_bio(ssl.MemoryBIO(), outgoing, server_hostname="server").do_handshake()
     hello, listening = outgoing.read(), socket.create_server(("127.0.0.1", 0))
     with ExitStack() as stack:
-        stack.enter_context(closing(TlsListener(listening, asyncio.Protocol, lambda: context, 5, "test", ClientQuota())))
+        stack.enter_context(closing(TlsListener(listening, asyncio.Protocol, lambda: context, 5, "test")))
         clients = [stack.enter_context(socket.create_connection(listening.getsockname())) for _ in range(CLIENTS)]
         await asyncio.sleep(1)
         for client in clients:

@@ -9,10 +9,10 @@ from typing import Any, Final, NamedTuple
 import pytest
 from envoy.service.discovery.v3.discovery_pb2 import DeltaDiscoveryRequest, DiscoveryRequest
 
-from discovery.base.limits import MemoryBudget
 from discovery.features.mesh.agent import PROXYLESS_PATH, XDS_PATH
 from discovery.features.mesh.xds.messages import CLUSTERS, ENDPOINTS, LISTENERS, ROUTES
 from discovery.features.peering.schema import EXCHANGE_SECRET_PATH, STREAM_RESOURCES_PATH
+from discovery.tasks.request_budget import RequestBudget
 from discovery.transport.grpc.calls import Router
 from discovery.wire.consul_forms import SUBSCRIBE_PATH, TRANSFER_LEADER_PATH
 from tests.agents.security.cost.grpc_client import GRPC_PORT, SERVER_PORT, Connection, pack
@@ -110,17 +110,17 @@ METHODS: Final = {
 
 
 class Port(NamedTuple):
-    """Agent with the routers and budgets of its ports, and a token with the identity of the service `web`."""
+    """Agent with the routers of its ports, its budget for requests, and a token with the identity of the service `web`."""
 
     agent: Agent
     routers: list[Router]
-    budgets: list[MemoryBudget]
+    budgets: list[RequestBudget]
     token: str
 
 
 @pytest.fixture
 def port(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, back_end: object) -> Iterator[Port]:
-    routers, budgets = record_instances(monkeypatch, Router), record_instances(monkeypatch, MemoryBudget)
+    routers, budgets = record_instances(monkeypatch, Router), record_instances(monkeypatch, RequestBudget)
     with run_agent(tmp_path, "dev", "-dev", "-log-level=warn", ACL) as agent:
         mesh = Mesh(agent)
         mesh.api("PUT", "agent/service/register", {"Name": "web", "Port": 80, "Connect": {"SidecarService": {}}})

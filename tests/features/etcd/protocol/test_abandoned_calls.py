@@ -18,8 +18,11 @@ from discovery.features.etcd.api.server import EtcdServer
 from discovery.features.etcd.rpc import install
 from discovery.features.etcd.rpc.backend import ServerBackend
 from discovery.features.etcd.state import operations as o
+from discovery.replication.memory import MemoryMonitor
 from discovery.server.server import Server
+from discovery.tasks.request_budget import get_request_budget
 from discovery.telemetry import Metrics
+from discovery.transport.listeners.tls_listener import _PLAIN_BYTES
 from tests.framework.features.etcd.helpers import write
 from tests.framework.server_rig import TIMEOUT, start_cluster
 from tests.framework.waiting import wait_until
@@ -74,14 +77,15 @@ async def api(tmp_path: Path) -> AsyncIterator[Api]:
 
 
 @pytest.mark.parametrize("name", ["unfinished put", "unfinished watch", "unread range", "unread watch"])
-async def test_gateway_client_that_uses_most_memory_is_disconnected(api: Api, name: str) -> None:
+async def test_gateway_client_that_uses_most_memory_is_disconnected(api: Api, monkeypatch: pytest.MonkeyPatch, name: str) -> None:
+    monkeypatch.setattr(MemoryMonitor, "_limit_requests", lambda _: 0)
     requests = {
         "unfinished put": post("kv/put", b" " * 2**20, missing_bytes=1),
         "unfinished watch": post("watch", b" " * 2**20, missing_bytes=1),
         "unread range": post("kv/range", b'{"key":"YQ=="}'),
         "unread watch": WATCH,
     }
-    budget = api.connections.budget
+    budget = get_request_budget()
     await write(api.backend, o.Put(b"a", bytes(2**20)))
     await api.send(requests[name])
     await wait_until(lambda: budget.used_bytes >= 2**20, "the buffers to be counted")
@@ -95,7 +99,7 @@ async def test_gateway_counts_no_memory_for_delivered_responses(api: Api) -> Non
     await write(api.backend, o.Put(b"a", bytes(30_000)))
     for request in (WATCH, post("kv/range", b'{"key":"YQ=="}')):
         await asyncio.wait_for((await api.send(request)).readuntil(b"}]"), TIMEOUT)
-    await wait_until(lambda: api.connections.budget.used_bytes == 0, "the buffers to be released")
+    await wait_until(lambda: get_request_budget().used_bytes == 2 * _PLAIN_BYTES, "the buffers to be released")
 
 
 @pytest.mark.parametrize("waiting", [WATCH, LOCK], ids=["watch", "lock"])

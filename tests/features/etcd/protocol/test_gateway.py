@@ -10,7 +10,6 @@ from http.client import HTTPResponse
 
 import pytest
 
-from discovery.base.limits import MemoryBudget
 from discovery.features.etcd.api.gateway import connection
 from discovery.features.etcd.api.gateway.routing import Gateway
 from discovery.features.etcd.api.options import EtcdOptions
@@ -188,7 +187,7 @@ async def test_silent_client_is_disconnected(monkeypatch, timeout, rest):
     near, far = socket.socketpair()
     reader, writer = await asyncio.open_connection(sock=near)
     writer.write(b"GET /version HTTP/1.1\r\nHost: a\r\n\r\n" + rest)
-    protocol = connection.HttpConnection(Gateway(Router(), EtcdOptions(requires_remote_identity=False)), MemoryBudget())
+    protocol = connection.HttpConnection(Gateway(Router(), EtcdOptions(requires_remote_identity=False)))
     await asyncio.get_running_loop().connect_accepted_socket(lambda: protocol, far)
     await asyncio.wait_for(reader.read(), TIMEOUT_SECONDS)
     writer.close()

@@ -11,12 +11,13 @@ from unittest.mock import Mock
 import grpc
 import pytest
 
-from discovery.base.limits import MemoryBudget
 from discovery.features.etcd.api.options import EtcdOptions
+from discovery.tasks.request_budget import get_request_budget
 from discovery.transport.grpc.calls import Call, Metadata
 from discovery.transport.grpc.connection import GrpcConnection
 from discovery.transport.grpc.options import GrpcOptions
 from discovery.transport.grpc.server import Connections
+from discovery.transport.listeners.tls_listener import _PLAIN_BYTES
 from discovery.wire.grpc import MESSAGE_PREFIX
 from discovery.wire.http2 import frames
 from discovery.wire.http2.frames import encode_frame
@@ -56,7 +57,7 @@ class Server(EchoService):
     async def start(self, stack: AsyncExitStack, options: EtcdOptions) -> "Server":
         self._stack = stack
         self.connections = Connections(
-            self.router, options.for_grpc(), options.create_quota(), lambda _: EchoProtocol(), find_refusal=lambda _: None
+            self.router, options.for_grpc(), options.create_quota(), EchoProtocol, find_refusal=lambda _: None
         )
         listener = await asyncio.get_running_loop().create_server(self.connections.accept, "127.0.0.1", 0)
         stack.callback(listener.close)
@@ -101,7 +102,7 @@ def encode_call(stream_id: int, method: bytes, message: bytes = b"", timeout: by
 async def test_concurrent_calls_of_all_sizes(server: Server) -> None:
     requests = [os.urandom(size) for size in [16379, 16380, 65530, 65531, 2**21, *[300_000] * 40, *range(1000)]]
     assert await asyncio.gather(*(server.call("Echo", request, timeout=80) for request in requests)) == requests
-    assert server.connections.budget.used_bytes == 0
+    assert get_request_budget().used_bytes == _PLAIN_BYTES
 
 
 @pytest.mark.parametrize("compression", [None, grpc.Compression.Gzip])
@@ -159,19 +160,26 @@ async def test_many_cancelled_calls_do_not_end_the_connection(server: Server, mo
 
 
 @pytest.mark.parametrize("missing", [0, 1], ids=["unread responses", "incomplete requests"])
-async def test_client_that_uses_most_memory_is_disconnected(server: Server, missing: int) -> None:
-    server.connections.budget = MemoryBudget(2**20)
+async def test_client_that_uses_most_memory_gives_way(server: Server, missing: int) -> None:
+    get_request_budget().max_bytes = 2**20
     honest = server.call("Wait")
     waiting = await server.waiting.get()
     calls = (encode_call(number, b"Echo", bytes(16000), missing=missing) for number in range(1, 200, 2))
-    await (await server.connect(HANDSHAKE + b"".join(calls))).wait_for_close()
+    client = await server.connect(HANDSHAKE + b"".join(calls))
+    if missing:
+        assert b"too many requests in flight" in await client.read_frame(frames.HEADERS)
+        client.write(encode_call(201, b"Echo", b"last"))
+        assert (await client.read_frame(frames.DATA)).endswith(b"last")
+    else:
+        await client.wait_for_close()
     waiting.respond(b"done")
     assert await honest == b"done"
 
 
 async def test_compressed_requests_count_with_their_full_size_until_the_call_ends(server: Server) -> None:
-    budget = server.connections.budget = MemoryBudget(2**22)
-    server.router.add_direct("/test/Hold", lambda _message, _call: None)
+    budget, held = get_request_budget(), list[Call]()
+    budget.max_bytes = 2**22
+    server.router.add_direct("/test/Hold", lambda _message, call: held.append(call))
     message = gzip.compress(bytes(2**20))
 
     def encode_calls(path: bytes) -> bytes:
@@ -187,8 +195,11 @@ async def test_compressed_requests_count_with_their_full_size_until_the_call_end
     finished = await server.connect(HANDSHAKE + encode_calls(b"/test/Finish"))
     for _ in range(10):
         await finished.read_frame(frames.DATA)
-    await (await server.connect(HANDSHAKE + encode_calls(b"/test/Hold"))).wait_for_close()
-    assert budget.used_bytes < 2**20
+    assert not budget.rejections
+    client = await server.connect(HANDSHAKE + encode_calls(b"/test/Hold"))
+    for _ in range(7):
+        assert b"too many requests in flight" in await client.read_frame(frames.HEADERS)
+    assert sum(not call.has_ended for call in held) == 3
 
 
 @pytest.mark.parametrize("message", [gzip.compress(bytes(2**22)), gzip.compress(bytes(2**21))[:-1]], ids=["large", "truncated"])
@@ -200,7 +211,7 @@ async def test_invalid_gzip_requests_are_processed_one_per_iteration(message: by
         data += encode_frame(frames.HEADERS, frames.END_HEADERS, number, block)
         data += encode_frame(frames.DATA, frames.END_STREAM, number, MESSAGE_PREFIX.pack(True, len(message)) + message)
     transport = Mock(asyncio.Transport, is_closing=lambda: False)
-    connection = GrpcConnection(EchoService().router, EtcdOptions(requires_remote_identity=False).for_grpc(), MemoryBudget())
+    connection = GrpcConnection(EchoService().router, EtcdOptions(requires_remote_identity=False).for_grpc())
     connection.connection_made(transport)
     connection.data_received(data)
     connection.connection_lost(None)
@@ -268,7 +279,7 @@ async def test_idle_connection_is_closed_and_one_with_a_stream_is_not() -> None:
     closed: asyncio.Queue[bytes] = asyncio.Queue()
     connections = []
     for method in (b"Repeat", b"Echo"):
-        connections.append(GrpcConnection(EchoService().router, GrpcOptions(idle_timeout=0.01), MemoryBudget()))
+        connections.append(GrpcConnection(EchoService().router, GrpcOptions(idle_timeout=0.01)))
         close = Mock(side_effect=lambda method=method: closed.put_nowait(method))
         connections[-1].connection_made(Mock(asyncio.Transport, is_closing=lambda: False, close=close))
         connections[-1].data_received(HANDSHAKE + encode_call(1, method))
@@ -281,8 +292,8 @@ async def test_idle_connection_is_closed_and_one_with_a_stream_is_not() -> None:
 async def test_long_tokens_count_in_the_memory_budget() -> None:
     headers = {b":method": b"POST", b":path": b"/test/Wait", b"content-type": b"application/grpc", b"x-consul-token": b"t" * 5000}
     block = b"".join(encode_header(*header) for header in headers.items())
-    budget = MemoryBudget()
-    connection = GrpcConnection(EchoService().router, GrpcOptions(), budget)
+    budget = get_request_budget()
+    connection = GrpcConnection(EchoService().router, GrpcOptions())
     connection.connection_made(Mock(asyncio.Transport, is_closing=lambda: False))
     connection.data_received(HANDSHAKE + encode_frame(frames.HEADERS, frames.END_HEADERS, 1, block))
     assert budget.used_bytes > 5000

@@ -17,7 +17,6 @@ from typing import Any, Final, cast
 
 from google.protobuf.json_format import MessageToJson
 
-from discovery.base.limits import MemoryBudget
 from discovery.features.etcd.api import messages
 from discovery.features.etcd.api.gateway.connection import HttpConnection
 from discovery.features.etcd.api.gateway.from_json import decode_request
@@ -70,12 +69,10 @@ class _Output(io.BytesIO):
 
 
 def _exchange(packets: list[bytes]) -> tuple[bytes, list[tuple[Method, bytes]]]:
-    budget = MemoryBudget()
     _requests.clear()
-    _loop.make_connection = lambda: HttpConnection(_gateway, budget)
+    _loop.make_connection = lambda: HttpConnection(_gateway)
     output = _loop.exchange(packets, wait_seconds=1)
     assert b"internal error, see" not in output
-    assert not budget.used_bytes
     assert not asyncio.all_tasks(_loop)
     return output, list(_requests)
 

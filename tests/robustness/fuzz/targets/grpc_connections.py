@@ -15,7 +15,6 @@ from typing import Final
 import hpack
 from hyperframe.frame import DataFrame, Frame, GoAwayFrame, HeadersFrame, RstStreamFrame
 
-from discovery.base.limits import MemoryBudget
 from discovery.features.etcd.api.options import EtcdOptions
 from discovery.transport.grpc.calls import Call, Metadata
 from discovery.transport.grpc.connection import GrpcConnection
@@ -56,16 +55,15 @@ def _exchange(packets: list[bytes]) -> list[tuple[Metadata, bytes]] | None:
         requests.append((call.metadata, request))
         call.respond(request)
 
-    router, budget = EchoService().router, MemoryBudget()
+    router = EchoService().router
     router.add_direct("/test/Echo", echo)
     # The first needs UTF-8, and the second fills every window that the client opens.
     del router.routes["/test/Fail"], router.routes["/test/Repeat"]
     router.add_direct("/test/Long", lambda _, call: call.respond(bytes(70_000)))
     _loop.make_connection = lambda: GrpcConnection(
-        router, EtcdOptions(requires_remote_identity=False, max_request_bytes=0).for_grpc(), budget
+        router, EtcdOptions(requires_remote_identity=False, max_request_bytes=0).for_grpc()
     )
     error_code = _check_output(_loop.exchange(packets, wait_seconds=1))
-    assert not budget.used_bytes
     assert not asyncio.all_tasks(_loop)
     return None if error_code in _TIMING_ERRORS else requests
 

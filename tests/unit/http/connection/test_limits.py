@@ -1,59 +1,126 @@
-"""Admission of connections, without sockets."""
+"""Admission of connections, without sockets and in virtual time."""
 
+import asyncio
+from collections.abc import Iterator
+from contextlib import closing
 from dataclasses import dataclass
 
 import pytest
 
-from discovery.http.connection.limits import _MAX_EXCESS, ConnectionLimits
+from discovery.http.connection.limits import PATIENCE_SECONDS, ConnectionLimits
 from discovery.telemetry import Counter
+from tests.framework.virtual.event_loop import START_SECONDS, VirtualTimeLoop
+
+STEP_SECONDS = 0.05
+"""Time in which a queue notices a free place."""
 
 
 @dataclass(eq=False)
 class FakeConnection:
     remote: str = "10.0.0.1"
     idle_since: float = 0
-    is_idle: bool = True
+    has_had_request: bool = True
+    is_idle: bool = False
     is_closed: bool = False
+    is_admitted: bool | None = None
 
     def close_if_idle(self) -> bool:
         self.is_closed = self.is_idle
         return self.is_closed
 
-
-def create_limits(per_client: int, *connections: FakeConnection) -> ConnectionLimits:
-    limits = ConnectionLimits(Counter())
-    assert all(map(limits.admit, connections))
-    limits.quota.per_client = per_client
-    return limits
+    def end_wait(self, *, is_admitted: bool) -> None:
+        assert self.is_admitted is None
+        self.is_admitted = is_admitted
 
 
-@pytest.mark.parametrize(("limit", "closed"), [(5, []), (4, [1]), (3, [2, 1])])
-async def test_replacement_closes_only_the_oldest_idle_connections(limit: int, closed: list[int]) -> None:
+class Port:
+    def __init__(self, loop: VirtualTimeLoop) -> None:
+        self.loop = loop
+        self.exceeded = Counter()
+        self.limits = ConnectionLimits(self.exceeded)
+
+    def fill(self, per_client: int, *connections: FakeConnection) -> None:
+        assert all(map(self.limits.admit, connections))
+        self.limits.quota.per_client = per_client
+
+    def enqueue(self) -> FakeConnection:
+        async def add() -> None:
+            assert not self.limits.admit(connection)
+            self.limits.enqueue(connection)
+
+        connection = FakeConnection()
+        self.loop.run(add())
+        return connection
+
+    def wait(self, seconds: float = STEP_SECONDS) -> None:
+        self.loop.run(asyncio.sleep(seconds))
+
+
+@pytest.fixture
+def port() -> Iterator[Port]:
+    with closing(VirtualTimeLoop(0)) as loop:
+        yield Port(loop)
+
+
+@pytest.mark.parametrize(("limit", "closed"), [(4, [1]), (3, [2, 1])])
+def test_only_the_oldest_idle_connections_make_room(port: Port, limit: int, closed: list[int]) -> None:
     connections = [FakeConnection(idle_since=since, is_idle=since > 0) for since in (2, 0, 3, 1)]
-    assert create_limits(limit, *connections).replace_idle(FakeConnection())
+    port.fill(limit, *connections)
+    waiting = port.enqueue()
+    port.wait()
+    assert waiting.is_admitted
     assert [each.idle_since for each in connections if each.is_closed] == closed
 
 
-def test_replacement_spares_busy_connections_and_other_clients() -> None:
-    other = FakeConnection("10.0.0.2")
-    limits = create_limits(1, FakeConnection(is_idle=False), other)
-    assert not limits.replace_idle(FakeConnection())
+@pytest.mark.parametrize(("has_had_request", "seconds"), [(True, 0.1), (False, PATIENCE_SECONDS)])
+def test_idle_connection_has_time_for_its_next_request(port: Port, has_had_request: bool, seconds: float) -> None:
+    port.fill(1, idle := FakeConnection(idle_since=START_SECONDS, has_had_request=has_had_request, is_idle=True))
+    waiting = port.enqueue()
+    port.wait(seconds - STEP_SECONDS)
+    assert (idle.is_closed, waiting.is_admitted) == (False, None)
+    port.wait(2 * STEP_SECONDS)
+    assert (idle.is_closed, waiting.is_admitted) == (True, True)
+
+
+def test_connection_that_is_reused_all_the_time_makes_room_in_the_end(port: Port) -> None:
+    port.fill(1, reused := FakeConnection(is_idle=True, idle_since=START_SECONDS))
+    waiting = port.enqueue()
+    while waiting.is_admitted is None:
+        reused.idle_since = port.loop.time()
+        port.wait()
+    assert waiting.is_admitted
+    assert port.loop.time() - START_SECONDS >= PATIENCE_SECONDS
+
+
+def test_queue_is_rejected_if_only_other_clients_have_idle_connections(port: Port) -> None:
+    port.fill(1, busy := FakeConnection(), other := FakeConnection("10.0.0.2", is_idle=True))
+    waiting = [port.enqueue() for _ in range(3)]
+    assert port.limits.admit(FakeConnection("10.0.0.3"))
+    port.wait(2 * PATIENCE_SECONDS - STEP_SECONDS)
+    assert {each.is_admitted for each in waiting} == {None}
+    port.wait(2 * STEP_SECONDS)
+    assert {each.is_admitted for each in waiting} == {False}
+    assert port.exceeded.count == 3
     assert not other.is_closed
+    port.limits.release(busy)
+    assert port.limits.admit(FakeConnection())
 
 
-def test_repeated_release_frees_one_slot() -> None:
-    connection = FakeConnection()
-    limits = create_limits(2, connection, FakeConnection())
-    limits.release(connection)
-    limits.release(connection)
-    assert [limits.admit(FakeConnection()) for _ in range(2)] == [True, False]
+def test_queue_that_advances_serves_both_ends_in_turn_and_rejects_none(port: Port) -> None:
+    port.fill(1, current := FakeConnection())
+    waiting = [port.enqueue() for _ in range(5)]
+    for position in (0, 4, 1, 3, 2):
+        port.wait(PATIENCE_SECONDS)
+        port.limits.release(current)
+        assert not port.limits.admit(FakeConnection()), "a new connection has overtaken the queue"
+        current = waiting[position]
+        assert current.is_admitted is None
+        port.wait()
+        assert current.is_admitted
 
 
-def test_excess_connection_counts_until_admitted_or_released() -> None:
-    limits = create_limits(1)
-    excess = [FakeConnection() for _ in range(_MAX_EXCESS)]
-    assert all(map(limits.add_excess, excess))
-    assert limits.admit(excess[0])
-    limits.release(excess[1])
-    assert [limits.add_excess(FakeConnection()) for _ in range(3)] == [True, True, False]
-    assert not limits.admit(FakeConnection())
+def test_repeated_release_frees_one_slot(port: Port) -> None:
+    port.fill(2, connection := FakeConnection(), FakeConnection())
+    port.limits.release(connection)
+    port.limits.release(connection)
+    assert [port.limits.admit(FakeConnection()) for _ in range(2)] == [True, False]

@@ -23,6 +23,7 @@ from discovery.http.guard import RequestGuard
 from discovery.http.options import HttpOptions
 from discovery.http.request.http_request import HttpRequest
 from discovery.http.request_log import RequestLog
+from discovery.tasks.request_budget import Owner
 from discovery.telemetry import Counter
 from tests.unit.http.fakes import FakeDelegate
 
@@ -115,6 +116,7 @@ async def understood_by_connection(pieces: list[bytes]) -> tuple[list[Understood
     )
     connections = ConnectionFactory(
         lambda request: partial(respond, request),
+        lambda request, _is_waiting: Owner(request.remote, "HTTP"),
         fast_path,
         ConnectionLimits(Counter()),
         RequestGuard(HttpOptions(), limit=None, audit=None),

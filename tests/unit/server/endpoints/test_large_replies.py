@@ -159,7 +159,7 @@ def test_caller_that_reads_a_part_of_many_megabytes_stays_connected(
 
     async def scenario() -> None:
         connection, unsent = Mock(closing=False), 32 << 20
-        backlog = Backlog(connection, Mock(), lambda: unsent)
+        backlog = Backlog(connection, lambda: unsent)
         backlog.on_progress()
         waiting = asyncio.create_task(backlog._wait_for_space())
         for _ in range(6):

@@ -2,14 +2,16 @@
 
 import asyncio
 import random
+from collections import defaultdict
 
 import pytest
 
 from discovery.base.errors import InvalidRequest, RemoteError
+from discovery.tasks.request_budget import get_request_budget
 from discovery.transport.connection import Connection
 from discovery.transport.connection_types import RPC, RPC_MULTIPLEXED
 from discovery.transport.listener import Listener
-from discovery.transport.rpc.buffers import RpcBuffers
+from discovery.transport.rpc.backlog import Backlog
 from discovery.transport.rpc.client import NoReply, RpcError
 from discovery.transport.rpc.server import RpcServer
 from discovery.wire import go_msgpack, msgpack_rpc, yamux
@@ -542,8 +544,21 @@ async def test_incomplete_request_times_out(caplog: pytest.LogCaptureFixture) ->
     assert "did not complete its request" in caplog.text
 
 
-@pytest.mark.parametrize("limits", [(2 << 20, 1 << 30), (1 << 30, 2 << 20)])
-async def test_incomplete_requests_need_limited_memory(limits: tuple[int, int], caplog: pytest.LogCaptureFixture) -> None:
+async def receive_until_ended(connection: RawConnection, session: yamux.Session, count: int) -> list[bytes]:
+    """Wait until the server has ended `count` streams, and return the data of each."""
+    received, ended = defaultdict[int, bytes](bytes), list[bytes]()
+    while len(ended) < count:
+        data = await connection.reader.read(1 << 20)
+        assert data, "the connection was closed"
+        for event in session.receive_data(data):
+            if isinstance(event, yamux.DataReceived):
+                received[event.stream_id] += event.data
+            elif isinstance(event, yamux.StreamEnded):
+                ended.append(received[event.stream_id])
+    return ended
+
+
+async def test_incomplete_requests_need_limited_memory() -> None:
     """A connection has thousands of streams, and each of them may carry a large request."""
     part = msgpack_rpc.encode_request(1, "KVS.Apply", b"\xc6\x00\x7f\xff\xff") + bytes(200_000)
     session = yamux.Session(client=True)
@@ -552,24 +567,32 @@ async def test_incomplete_requests_need_limited_memory(limits: tuple[int, int], 
     data = b""
     while chunk := session.data_to_send():
         data += chunk
-    async with start_rpc_server(Store(), buffers=RpcBuffers(*limits)) as address, open_pool() as pool:
-        async with RawConnection.open(address, MULTIPLEXED + data) as connection:
-            await connection.read_until_closed()
+    budget = get_request_budget()
+    budget.max_bytes = 2 << 20
+    async with (
+        start_rpc_server(Store()) as address,
+        open_pool() as pool,
+        RawConnection.open(address, MULTIPLEXED + data) as connection,
+    ):
+        # The parser has two copies of each part, so five fit.
+        for reply in await receive_until_ended(connection, session, 7):
+            assert b"too many requests in flight" in reply
         assert await pool.call(address, helpers.STATUS_PEERS, v.Empty()) == []
-    assert "need too much memory" in caplog.text
+        assert budget.used_bytes <= budget.max_bytes
 
 
-async def test_incomplete_headers_on_many_streams_count_as_memory(caplog: pytest.LogCaptureFixture) -> None:
+async def test_incomplete_headers_on_many_streams_count_as_memory() -> None:
     """The state of the parser is much larger than the received bytes."""
     session = yamux.Session(client=True)
     for _ in range(100):
         session.send(session.open_stream(), b"\x82")
+    get_request_budget().max_bytes = 2 << 20
     async with (
-        start_rpc_server(Store(), buffers=RpcBuffers(2 << 20)) as address,
+        start_rpc_server(Store()) as address,
         RawConnection.open(address, MULTIPLEXED + session.data_to_send()) as connection,
     ):
-        await connection.read_until_closed()
-    assert "need too much memory" in caplog.text
+        await receive_until_ended(connection, session, 1)
+    assert get_request_budget().rejections
 
 
 async def test_other_calls_run_while_a_large_request_is_decoded() -> None:
@@ -601,16 +624,15 @@ async def test_replies_that_are_not_read_need_limited_memory(caplog: pytest.LogC
     streams = [session.open_stream() for _ in range(60)]
     for stream_id in streams:
         session.send(stream_id, msgpack_rpc.encode_request(1, "KVS.Get", go_msgpack.encode(v.KeyRequest(key="k"))))
-    buffers = RpcBuffers()
     async with (
-        start_rpc_server(dispatch, buffers=buffers) as address,
+        start_rpc_server(dispatch) as address,
         RawConnection.open(address, MULTIPLEXED + session.data_to_send()) as connection,
         open_pool() as pool,
     ):
         await all_executed.wait()
         for _ in range(20):
             await pool.call(address, helpers.KVS_GET, v.KeyRequest())
-        assert buffers.total < 8 << 20
+        assert get_request_budget().used_bytes < 8 << 20
         received = dict.fromkeys(streams, 0)
         while min(received.values()) < 1 << 20:
             for event in session.receive_data(await connection.reader.read(1 << 20)):
@@ -645,10 +667,10 @@ def connect_from(peer: str) -> Connection:
 
 async def test_client_with_the_largest_buffers_loses_a_connection() -> None:
     """One client with many small connections must not close the larger one of another client."""
-    buffers = RpcBuffers(max_total=1000)
+    get_request_budget().max_bytes = 1000
     small = [connect_from("10.0.0.1") for _ in range(3)]
     large = connect_from("10.0.0.2")
-    buffers.add_requests(large, 400)
+    Backlog(large, lambda: 400).count_streams(0)
     for connection in small:
-        buffers.add_requests(connection, 300)
+        Backlog(connection, lambda: 300).count_streams(0)
     assert [connection.closing for connection in (large, *small)] == [False, True, False, False]
