@@ -254,9 +254,9 @@ class RpcServer:
         has_effect = False
 
         def encode_rejection(error: TooManyRequests) -> bytes:
-            return (
-                b"" if part_count else _encode_error(header, OutcomeUnknown(f"write abandoned, {error}") if has_effect else error)
-            )
+            if part_count:
+                return b""
+            return _encode_error(header, OutcomeUnknown(f"write abandoned, {error}") if has_effect else error)
 
         if header.format > msgpack_rpc.FORMAT:
             refusal = f"rpc: the request has format {header.format}, expected {msgpack_rpc.FORMAT}; upgrade this server"
