@@ -175,8 +175,8 @@ HTTP API and web UI:
   discovery_max_stale: Maximum staleness allowed when followers serve catalog and health reads that don't set `?stale`. If 0, these reads go to the leader.
 
 Rate limits and resource limits:
-  limits.max_memory: Memory limit for a server, such as `2GiB`. At 70% of the limit, the server [limits further growth](../operations/capacity-planning.md). Defaults to the cgroup limit, or the machine's memory.
-  limits.http_max_conns_per_client: Maximum number of HTTP connections from one IP address.
+  limits.max_memory: Memory limit for the agent, such as `2GiB`. [Open requests](limits.md#too-many-requests-in-flight) may use a quarter of it. At 70% of the limit, a server [limits further growth](../operations/capacity-planning.md). Defaults to the cgroup limit, or the machine's memory.
+  limits.http_max_conns_per_client: Maximum number of HTTP connections from one IP address, not counting those that carry blocking queries.
   limits.grpc_max_conns_per_client: Maximum number of gRPC connections from one IP address, capped at half of the port's total.
   limits.xds_max_streams: Maximum number of agentless proxies that this server configures. Additional proxies are sent to another server.
   limits.https_handshake_timeout: How long an HTTPS client has to complete the TLS handshake.

@@ -83,6 +83,8 @@ DNS:
 HTTP API:
   api.http: Time to serve an HTTP request.
   client.http.exceeded: HTTP connections rejected by the per-client limit.
+  requests.bytes: Memory counted for [requests in flight](limits.md#too-many-requests-in-flight).
+  requests.rejected: Requests rejected because the agent was short of memory or file descriptors. Normally 0.
   responses.bytes: Memory reserved for large responses that are being built or sent.
   responses.waiting: Large responses that are waiting for memory. Normally 0.
   client.api.catalog_datacenters: Requests to `/v1/catalog/datacenters`.

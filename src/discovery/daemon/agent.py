@@ -323,7 +323,7 @@ class Agent:
         self.metrics.responses_bytes.read = lambda: float(responses.used_bytes)
         self.metrics.responses_waiting.read = lambda: float(responses.waiting_count)
         budget = self.metrics.requests = get_request_budget()
-        budget.on_logged = partial(look_up_token, self.mode.identities, self._tasks)
+        budget.on_logged = partial(look_up_token, self.mode.identities, self.tasks)
         limit_requests(options)
 
     def _open_data_dir(self) -> Path | None:

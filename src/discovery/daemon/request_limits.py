@@ -32,7 +32,7 @@ def limit_requests(options: Options) -> None:
 
 
 def look_up_token(identities: Identities, tasks: BackgroundTasks, owner: Owner) -> None:
-    """Start to resolve the token of a rejected request for `describe_rejections`. A client agent forwards most tokens unchecked."""
+    """Resolve a token for `describe_rejections` in the background. A client agent forwards most tokens unchecked."""
     if owner.token:
         tasks.add(start_task(identities.resolve(owner.token), expected=(DiscoveryError,), context=Context()))
 

@@ -27,10 +27,10 @@ pytestmark = [pytest.mark.processes("other programs"), needs("prometheus")]
 
 
 @contextlib.contextmanager
-def run_prometheus(folder: Path) -> Iterator[str]:
+def run_prometheus(folder: Path, program: str = "prometheus") -> Iterator[str]:
     """Start Prometheus with the `prometheus.yml` in `folder`, and yield its address."""
     address = f"{fresh_address()}:9090"
-    command = [str(find("prometheus")), "--config.file=prometheus.yml", "--storage.tsdb.path=tsdb"]
+    command = [str(find(program)), "--config.file=prometheus.yml", "--storage.tsdb.path=tsdb"]
     with subprocess.Popen([*command, f"--web.listen-address={address}"], cwd=folder) as process:
         try:
             yield address
@@ -79,6 +79,7 @@ def test_prometheus_lists_1000_services_and_keeps_them_without_servers(tmp_path:
 
 @pytest.mark.long
 @pytest.mark.timeout(400)
+@needs("prometheus-upstream")
 @pytest.mark.parametrize("scheme", ["http", "https"])
 def test_prometheus_watches_2000_services_through_one_client(
     tmp_path: Path, start: Start, capfd: pytest.CaptureFixture[str], scheme: str
@@ -119,7 +120,7 @@ def test_prometheus_watches_2000_services_through_one_client(
     }
     job = {"job_name": "all", "scrape_interval": "1h", "consul_sd_configs": [source]}
     (tmp_path / "prometheus.yml").write_text(yaml.safe_dump({"scrape_configs": [job]}))
-    with run_prometheus(tmp_path) as address:
+    with run_prometheus(tmp_path, "prometheus-upstream") as address:
         until(partial(has_targets, 1), "all targets", 120)
         gauges = partial(manage, "GET", "agent/metrics")
         until(lambda: has_targets(1) and _read_gauge(gauges(), "requests.bytes") > 2000 * 20_000, "all watches", 120)

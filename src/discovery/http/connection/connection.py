@@ -88,6 +88,8 @@ _MAX_BATCH_BYTES: Final = 16 * 1024
 """Number of bytes of pipelined requests after which a connection pauses, so that other connections can run."""
 _BODY_FACTOR: Final = 3
 """Memory for each byte of a request's body, which is also decoded, and encoded again for a server or the log."""
+_UNCOUNTED_BYTES: Final = 2048
+"""Size up to which the reservation of an idle connection covers a request on the fast path."""
 _REJECTION_SECONDS: Final = 0.2
 _STOP_POLL_SECONDS: Final = 0.01
 _STREAM_STOP_SECONDS: Final = 1.0
@@ -491,6 +493,9 @@ class Connection(BaseConnection):
                 request = key_requests.start_read(data, self) if is_read else key_requests.start_write(data, self)
                 if request is not None:
                     self.exchange = Exchange(request)
+                    if len(data) > _UNCOUNTED_BYTES:
+                        self.exchange.body_bytes = len(data)
+                        self._count_memory(len(data) * _BODY_FACTOR)
                     return
         self._process(data)
 
@@ -514,7 +519,7 @@ class Connection(BaseConnection):
                 consumed = self._receive_request(data, position)
             else:
                 break
-            if not consumed:
+            if not (consumed and self._accepts_requests):
                 break
             position += consumed
         if position < len(data) and self._accepts_requests:
@@ -577,9 +582,11 @@ class Connection(BaseConnection):
             exchange.body = ChunkedBody() if head.is_chunked else SizedBody(head.content_length)
             if head.expects_continue or head.content_length > _MAX_BUFFERED_BYTES:
                 self._pass_to_aiohttp(exchange)
+            self._request_bytes = measure_request(request)
+            self._count_memory(self._counted_bytes)
             return start - position
         request.body = data[start:end]
-        if end - start > _MAX_BUFFERED_BYTES:
+        if end - start > _UNCOUNTED_BYTES:
             exchange.body_bytes = end - start
         is_alone = end - position == len(data)
         if request.method != "GET" or not self._maybe_serve_cached(exchange, request, data if is_alone else None):
@@ -763,7 +770,9 @@ class Connection(BaseConnection):
         it, through which the handler can read the body or stream a response. This connection writes any other response itself.
         """
         exchange = self.exchange
-        assert exchange is not None
+        if exchange is None:
+            # The request was rejected before aiohttp could start it.
+            return False
         request = exchange.request
         request.aiohttp = aiohttp_request
         answer = self._shared.respond(request)

@@ -28,6 +28,8 @@ _SMALL_METADATA_BYTES: Final = 1024
 """Size up to which a call's headers are not counted separately, because the fixed estimate per call covers them."""
 _QUEUE_ITEM_BYTES: Final = 48
 """Memory of an empty request in the queue of a stream."""
+_STREAMING_BYTES: Final = 12_000
+"""Memory of a streaming call's tasks and queues, in addition to the fixed estimate per call."""
 _MAX_UPLOADS: Final = 16
 _BYTES_PER_WORK: Final = 2048
 _PREFIX_BYTES: Final = MESSAGE_PREFIX.size
@@ -78,6 +80,8 @@ class GrpcCall(Call):
         self._timer: asyncio.TimerHandle | None = None
         if head.metadata.size > _SMALL_METADATA_BYTES:
             self._add_running(head.metadata.size)
+        if head.route.kind != "unary":
+            self._add_running(_STREAMING_BYTES)
         Call.__init__(self, head.route, head.metadata, channel.client)
 
     def hold(self, size: int) -> None:

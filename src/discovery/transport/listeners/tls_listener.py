@@ -11,7 +11,7 @@ from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 from discovery.base.backoff import Backoff
-from discovery.tasks import OrderedSet, charge, get_scheduler, keep_running, start_task
+from discovery.tasks import OrderedSet, charge, get_scheduler, keep_running, runtime, start_task
 from discovery.tasks.request_budget import Owner, Reservation
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 from discovery.transport.tls_handshake import HandshakeRefused, accept_tls
@@ -113,13 +113,16 @@ class TlsListener:
         reservation = Reservation(descriptors=1)
         try:
             reservation.hold(Owner(host, "TLS handshakes"), _PLAIN_BYTES, lambda _: _shut_down(connection))
+            started = runtime.monotonic()
             async with asyncio.timeout(self._timeout):
                 first = await _peek_first_byte(connection)
+            # The wait for the scheduler does not count, because it is not the client's fault.
+            seconds = self._timeout - (runtime.monotonic() - started)
             if first == _HANDSHAKE:
                 # The clients of a failed server arrive together, and each handshake takes about a millisecond.
                 await charge(host, "TLS handshake", get_scheduler().wait())
                 reservation.resize(_TLS_BYTES)
-                async with asyncio.timeout(self._timeout):
+                async with asyncio.timeout(seconds):
                     await self._start_tls(connection, client)
                 established = True
             elif first is not None:

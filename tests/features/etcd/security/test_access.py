@@ -157,4 +157,5 @@ async def test_closing_stream_frees_all_watchers_while_one_is_refused(server: Gu
 
     with patch("discovery.features.etcd.api.services.watch.in_batches", deliver_between_batches):
         await stream.close()
-    assert (service.watcher_bytes, service.dispatcher.live) == (0, {})
+    assert service.dispatcher.live == {}
+    assert not any(stream.watchers for stream in service.streams)

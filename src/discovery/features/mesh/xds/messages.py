@@ -3,6 +3,8 @@
 import hashlib
 import sys
 from collections.abc import Collection, Iterable, Mapping
+from contextlib import suppress
+from itertools import islice
 from typing import Final, NamedTuple, TypeAlias
 
 # The import of a message registers its type, which `ParseDict` then finds by the name in `@type`.
@@ -36,6 +38,7 @@ from discovery.features.mesh.envoy.inputs import Resources
 from discovery.features.mesh.envoy.routes import build_closed_route_table
 from discovery.features.mesh.envoy.values import Json
 from discovery.wire.grpc import GrpcError, Status
+from discovery.wire.protobuf import InvalidMessage, split_fields
 
 from . import requests
 
@@ -51,6 +54,7 @@ MAX_NAMES: Final = 20_000
 _NAME_BYTES: Final = 150
 _RESOURCE_BYTES: Final = 500
 """Estimated memory for the entries of a name, and of a resource, in the tables of a stream."""
+_UNSCANNED_BYTES: Final = 256 << 10
 _MAX_METADATA_BYTES: Final = 64 * 1024
 _MAX_VERSION_LENGTH: Final = 64
 """Length to which a version from a proxy is cut. Our versions are shorter, so a cut version still differs from all of them."""
@@ -94,8 +98,17 @@ class Response(NamedTuple):
     removed: Iterable[str]
 
 
+def _check_field_count(data: bytes) -> None:
+    """Reject a long request with far too many names before it is decoded. A short name grows to sixteen times its size."""
+    if len(data) > _UNSCANNED_BYTES:
+        # The decoder reports an invalid message.
+        with suppress(InvalidMessage):
+            check_name_count(sum(1 for _ in islice(split_fields(data), 3 * MAX_NAMES + 3)) // 3)
+
+
 def decode_request(data: bytes) -> Request:
     """Decode a request. Raises `GrpcError`."""
+    _check_field_count(data)
     try:
         request = requests.DeltaDiscoveryRequest.FromString(data)
         check_name_count(max(len(request.subscribe), len(request.unsubscribe), len(request.initial_versions)))
@@ -113,6 +126,7 @@ def decode_request(data: bytes) -> Request:
 
 def decode_full_request(data: bytes) -> Request:
     """Decode a request of the variant "state of the world". `subscribe` has all wanted names. Raises `GrpcError`."""
+    _check_field_count(data)
     try:
         request = requests.DiscoveryRequest.FromString(data)
     except DecodeError:

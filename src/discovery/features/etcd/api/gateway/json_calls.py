@@ -67,7 +67,12 @@ class JsonCall(Call):
 
     @property
     def buffered_bytes(self) -> int:
-        return self._message_bytes + self._json_bytes
+        return self._message_bytes + self._json_bytes + self._held_bytes
+
+    def hold(self, size: int) -> None:
+        if not self.has_ended:
+            super().hold(size)
+            self._connection.count_memory()
 
     def _write_message(self, message: bytes) -> None:
         if len(message) <= MAX_STEP_BYTES:

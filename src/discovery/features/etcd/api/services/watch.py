@@ -19,8 +19,8 @@ from discovery.wire.grpc import GrpcError, Status
 from .context import Context, parse
 from .encoding import number_field
 
-MAX_WATCHER_BYTES: Final = 512 << 20
-"""Limit for the memory of all watchers of a server."""
+_STREAM_BYTES: Final = 12_000
+"""Memory of the three tasks of a stream."""
 _NO_WATCH_ID: Final = -1
 _NO_PUT, _NO_DELETE = range(2)
 _FRAGMENT: Final = number_field(m.WatchResponse.FRAGMENT_FIELD_NUMBER, True)
@@ -29,7 +29,6 @@ _FRAGMENT: Final = number_field(m.WatchResponse.FRAGMENT_FIELD_NUMBER, True)
 class WatchService:
     def __init__(self, context: Context) -> None:
         self.context = context
-        self.watcher_bytes = 0
         self.streams: OrderedSet[WatchStream] = OrderedSet()
         self.dispatcher = Dispatcher(lambda: context.backend.store)
         context.backend.subscribe(self.dispatcher.notify)
@@ -58,11 +57,12 @@ class WatchStream(Subscriber):
     def __init__(self, service: WatchService, call: Call) -> None:
         super().__init__(service.dispatcher)
         self.watchers: dict[int, Watcher] = {}
-        self._service = service
         self._context = service.context
         self._call = call
         self._tasks = BackgroundTasks()
         self._next_id = 0
+        self._size = 0
+        self._count(_STREAM_BYTES)
         self._had_events: dict[Watcher, bool] = {}
         """For each watcher with `progress_notify`, whether it got events in the current interval."""
         self._progress_revision = 0
@@ -82,6 +82,10 @@ class WatchStream(Subscriber):
                 if watcher.id in self.watchers:
                     self._remove(watcher)
 
+    def _count(self, change: int) -> None:
+        self._size += change
+        self._call.hold(self._size)
+
     def _send(self, revision: int, response: m.WatchResponse) -> None:
         self._call.send(self._context.encode(response, revision))
 
@@ -99,6 +103,8 @@ class WatchStream(Subscriber):
                     self._cancel(request.cancel_request.watch_id, revision)
                 case "progress_request":
                     self._request_progress(revision)
+            # An idle stream must not keep its last request.
+            del data, request
             await self.drain()
             await pauses.pause_if_due()
 
@@ -111,7 +117,7 @@ class WatchStream(Subscriber):
             return
         watcher.id = watcher.id or self._choose_id()
         self.watchers[watcher.id] = watcher
-        self._service.watcher_bytes += _estimate_bytes(watcher)
+        self._count(_estimate_bytes(watcher))
         if request.progress_notify:
             self._had_events[watcher] = False
         self._send(revision, m.WatchResponse(watch_id=watcher.id, created=True))
@@ -129,8 +135,6 @@ class WatchStream(Subscriber):
             return "mvcc: watcher range is empty"
         if watcher.id and watcher.id in self.watchers:
             return "mvcc: duplicate watch ID provided on the WatchStream"
-        if self._service.watcher_bytes + _estimate_bytes(watcher) > MAX_WATCHER_BYTES:
-            return f"the watchers of this server use their limit of {MAX_WATCHER_BYTES >> 20} MiB; cancel unused watchers"
         return ""
 
     def _choose_id(self) -> int:
@@ -151,7 +155,7 @@ class WatchStream(Subscriber):
         self.discard(watcher)
         del self.watchers[watcher.id]
         self._had_events.pop(watcher, None)
-        self._service.watcher_bytes -= _estimate_bytes(watcher)
+        self._count(-_estimate_bytes(watcher))
 
     # --- Events -------------------------------------------------------------------------------------------------------
 
