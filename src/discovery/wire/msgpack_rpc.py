@@ -220,7 +220,8 @@ class MessageParser:
         if self._scanner is None or not self._pending:
             return len(self._pending)
         received = self._consumed + len(self._pending) - self._scanner_start
-        return SCANNER_BYTES + len(self._pending) + received - int(self._scanner.tell())
+        # The scanner doubles its buffer whenever that is full.
+        return SCANNER_BYTES + len(self._pending) + 2 * (received - int(self._scanner.tell()))
 
     def clear(self) -> None:
         """Free the memory of an incomplete message. The parser cannot be used afterwards."""

@@ -118,10 +118,11 @@ def test_prometheus_watches_2000_services_through_one_client(
         "token": token,
         "tls_config": tls,
     }
-    job = {"job_name": "all", "scrape_interval": "1h", "consul_sd_configs": [source]}
+    job: dict[str, object] = {"job_name": "all", "scrape_interval": "1h", "consul_sd_configs": [source]}
+    job["relabel_configs"] = [{"source_labels": ["__meta_consul_service"], "target_label": "service"}]
     (tmp_path / "prometheus.yml").write_text(yaml.safe_dump({"scrape_configs": [job]}))
     with run_prometheus(tmp_path, "prometheus-upstream") as address:
-        until(partial(has_targets, 1), "all targets", 120)
+        until(partial(has_targets, 1), "all targets", 60)
         gauges = partial(manage, "GET", "agent/metrics")
         until(lambda: has_targets(1) and _read_gauge(gauges(), "requests.bytes") > 2000 * 20_000, "all watches", 120)
         register(2)
