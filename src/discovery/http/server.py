@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from discovery.acl.identity import TokenUnknown
 from discovery.acl.resolver import Identities
 from discovery.acl.settings import AccessOptions
+from discovery.base.error_kinds import ErrorKind
 from discovery.base.errors import DiscoveryError
 from discovery.http.connection.connection import Answer, ConnectionFactory, EncodedResponse, Response
 from discovery.http.connection.limits import ConnectionLimits
@@ -24,7 +25,7 @@ from discovery.http.fastpath.response_cache import CachedResponse, ResponseCache
 from discovery.http.request.context import ApiServices, RequestContext
 from discovery.http.request.http_request import HttpRequest
 from discovery.http.request.owners import find_token, is_consistent
-from discovery.http.request.query_string import BAD_ESCAPE
+from discovery.http.request.query_string import BAD_ESCAPE, parse_wait
 from discovery.http.response.errors import error_reply, internal_error_reply, text_reply
 from discovery.http.response.reply import (
     Reply,
@@ -40,7 +41,7 @@ from discovery.model.feature import Schema
 from discovery.model.lookups import LookupCounter
 from discovery.model.rpc.delegate import Delegate, DirectKeys, RequestLimit
 from discovery.syntax.url_paths import clean_path, is_clean
-from discovery.tasks import OrderedSet, get_scheduler, interrupted_by, release_in_steps
+from discovery.tasks import OrderedSet, get_scheduler, interrupted_by, release_in_steps, runtime
 from discovery.tasks.request_budget import Owner
 from discovery.tasks.response_memory import LARGE_BYTES
 from discovery.telemetry.delays import SLOW_SECONDS, ReportSlowRequest, RequestKind
@@ -71,6 +72,8 @@ _STOP_TIMEOUT_SECONDS: Final = 3.0
 """Time that requests in progress have to finish when the server stops."""
 _INDEX_HEADER: Final = re.compile(rb"X-Consul-Index: (\d+)")
 _AGENT_SERVICE: Final = "/v1/agent/service/"
+_REJECTION_PAUSE_SECONDS: Final = (2.0, 8.0)
+"""Range of the time for which this agent delays the error of a blocking query that a server had no room for."""
 _KV: Final = "/v1/kv/"
 _UNQUOTED: Final = "/$&+,:;=@!*'()~"
 
@@ -416,7 +419,14 @@ class HttpServer:
         if self._connections is None or not self._connections.is_stopping:
             # Some blocking queries wait in this agent, where the server does not end them.
             async with interrupted_by(partial(self._on_end_of_wait, context.token)):
-                return await handler(context)
+                try:
+                    return await handler(context)
+                except DiscoveryError as error:
+                    # Many clients retry at once, and thousands of such loops would saturate this agent and the server.
+                    if error.kind is ErrorKind.REQUEST_BUDGET and context.subpath not in self.api.locks:
+                        wait_seconds = self.api.options.wait_seconds(parse_wait(context.params.get("wait") or "0s"))
+                        await asyncio.sleep(min(wait_seconds, runtime.current().rng.uniform(*_REJECTION_PAUSE_SECONDS)))
+                    raise
         context.params["wait"] = ["1ns"]
         if self.api.identities.enabled:
             await route.rule(context)

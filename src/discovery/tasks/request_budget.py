@@ -6,12 +6,14 @@ a `Reservation` of about what it really uses. Raft, gossip, DNS and health check
 
 Terms:
 
-- A *caller* is a client's IP address. All applications on a host share it.
+- There are three *kinds* of reservations: waiting requests, essential ones, and all others, such as short requests and uploads.
+- A *caller* is the reservations of one kind from one IP address. All applications on a host share that address.
 - A *group* is a caller's reservations with the same `Owner`, mainly the same token and endpoint. It stands for one application.
 - A group that another server forwards is a caller of its own, because that server speaks for thousands of agents.
 
-The rule: **the largest group of the largest caller gives way.** From seven eighths of the budget, its new requests are rejected.
-Above the budget, its open requests are ended too, the newest first. For example:
+The rule: **the largest group of the largest caller gives way.** If no caller stands out, only those of the kind that holds the
+most are considered, so that watches from many addresses cannot displace heartbeats. From seven eighths of the budget, the group's
+new requests are rejected. Above the budget, its open requests are ended too, the newest first. For example:
 
 1. A template engine opens 10,000 watches. At 8,750, the budget is nearly used, and further ones get status 429.
 2. Another application on that host sends heartbeats. They are in another group, and fit into the last eighth.
@@ -38,8 +40,10 @@ _log = logging.getLogger(__name__)
 MEMORY_FRACTION: Final = 0.25
 """Largest part of the agent's memory limit that requests may use."""
 _NEAR_FRACTION: Final = 7 / 8
-_WEIGHT: Final = 16
-"""Factor by which an essential group must be larger than any other group before it gives way."""
+_DOMINANT_FRACTION: Final = 1 / 3
+"""Part of the used budget from which a caller gives way whatever its kind. This ends the protection of essential requests."""
+_ESSENTIAL_DISCOUNT: Final = 4
+_WAITING, _OTHER, _ESSENTIAL = range(3)
 _ENDED_AT_ONCE: Final = 64
 _SLACK_BYTES: Final = 1024
 """Amount by which a request may be larger than the one that it repeats, for example because its index has more digits."""
@@ -71,24 +75,30 @@ class Rejection(NamedTuple):
     at: float
 
 
+class _Kind:
+    __slots__ = ("callers", "descriptors", "size")
+
+    def __init__(self) -> None:
+        self.callers: dict[object, _Caller] = {}
+        self.size = self.descriptors = 0
+
+
 class _Caller:
-    """Groups of one caller. Here and in `_Group`, the sums are weighted: what is not essential counts `_WEIGHT` times."""
+    __slots__ = ("descriptors", "groups", "key", "kind", "size")
 
-    __slots__ = ("descriptors", "groups", "key", "size")
-
-    def __init__(self, key: object) -> None:
+    def __init__(self, key: object, kind: _Kind) -> None:
         self.key = key
+        self.kind = kind
         self.groups: dict[_Group, None] = {}
         self.size = self.descriptors = 0
 
 
 class _Group:
-    __slots__ = ("caller", "descriptors", "owner", "reservations", "size", "weight")
+    __slots__ = ("caller", "descriptors", "owner", "reservations", "size")
 
     def __init__(self, owner: Owner, caller: _Caller) -> None:
         self.owner = owner
         self.caller = caller
-        self.weight = 1 if owner.is_essential else _WEIGHT
         self.reservations: dict[Reservation, OnEnded] = {}
         self.size = self.descriptors = 0
 
@@ -157,15 +167,16 @@ class Reservation:
         self._count(group, size, self.descriptors)
 
     def _count(self, group: _Group, size: int, descriptors: int) -> None:
+        caller = group.caller
         self._budget.used_bytes += size
-        size *= group.weight
         group.size += size
-        group.caller.size += size
+        caller.size += size
+        caller.kind.size += size
         if descriptors:
             self._budget.used_descriptors += descriptors
-            descriptors *= group.weight
             group.descriptors += descriptors
-            group.caller.descriptors += descriptors
+            caller.descriptors += descriptors
+            caller.kind.descriptors += descriptors
 
 
 class RequestBudget:
@@ -180,7 +191,7 @@ class RequestBudget:
         self.on_logged: Callable[[Owner], None] = lambda _: None
         """Function that is called with the owner of a rejected request, at most every ten seconds."""
         self._groups: dict[Owner, _Group] = {}
-        self._callers: dict[object, _Caller] = {}
+        self._kinds = (_Kind(), _Kind(), _Kind())
         self._is_scheduled = False
         self._logged_at = -math.inf
 
@@ -194,15 +205,17 @@ class RequestBudget:
 
     def measure_largest_caller(self) -> int:
         """Return the bytes of the caller that holds the most."""
-        return max((caller.size for caller in self._callers.values()), default=0) // _WEIGHT
+        return max((caller.size for kind in self._kinds for caller in kind.callers.values()), default=0)
 
     def get_group(self, owner: Owner) -> _Group:
         group = self._groups.get(owner)
         if group is None:
             key = owner if owner.is_forwarded else owner.address
-            caller = self._callers.get(key)
+            ordinary = _WAITING if owner.is_waiting else _OTHER
+            kind = self._kinds[_ESSENTIAL if owner.is_essential else ordinary]
+            caller = kind.callers.get(key)
             if caller is None:
-                caller = self._callers[key] = _Caller(key)
+                caller = kind.callers[key] = _Caller(key, kind)
             group = self._groups[owner] = _Group(owner, caller)
             caller.groups[group] = None
         return group
@@ -210,13 +223,18 @@ class RequestBudget:
     def remove_group(self, group: _Group) -> None:
         del self._groups[group.owner], group.caller.groups[group]
         if not group.caller.groups:
-            del self._callers[group.caller.key]
+            del group.caller.kind.callers[group.caller.key]
 
     def find_largest(self, fraction: float) -> tuple[_Group, str]:
         """Return the group that has to give way, and the resource of which more than `fraction` is used."""
         lacks_memory = self.used_bytes > self.max_bytes * fraction
         measure = attrgetter("size" if lacks_memory else "descriptors")
-        return max(max(self._callers.values(), key=measure).groups, key=measure), "memory" if lacks_memory else "file descriptors"
+        largest = {kind: max(kind.callers.values(), key=measure) for kind in self._kinds if kind.callers}
+        caller = max(largest.values(), key=measure)
+        if measure(caller) < sum(map(measure, self._kinds)) * _DOMINANT_FRACTION:
+            essential = self._kinds[_ESSENTIAL]
+            caller = largest[max(largest, key=lambda kind: measure(kind) / (_ESSENTIAL_DISCOUNT if kind is essential else 1))]
+        return max(caller.groups, key=measure), "memory" if lacks_memory else "file descriptors"
 
     def reject(self, owner: Owner, resource: str) -> TooManyRequests:
         """Count and log a rejection, and return the error for the client."""

@@ -3,8 +3,8 @@
 import re
 import resource
 import ssl
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Final
 
@@ -43,15 +43,17 @@ def read_metric(agent: Agent, name: str) -> float:
     return float(next(each["Value"] for each in gauges if each["Name"].endswith(name)))
 
 
-def flood(requests: HttpRequests, create_target: Callable[[int], str], token: str) -> None:
-    """Add watches until the agent rejects one, and then some more."""
+def count_rejections(agent: Agent) -> float:
+    return sum(map(float, re.findall(r"(?m)^consul_requests_rejected(?:_total)? (\S+)", scrape(agent))))
+
+
+def flood(requests: HttpRequests, limited: Agent, create_target: Callable[[int], str], tokens: Sequence[str]) -> None:
+    """Add watches until the agent that is `limited` has rejected some."""
     numbers = iter(range(5000))
-    while not requests.is_rejected():
-        for _ in range(10):
-            requests.send(create_target(next(numbers)), token)
-    for _ in range(50):
-        requests.send(create_target(next(numbers)), token)
-    until(requests.is_rejected, "further rejections")
+    while count_rejections(limited) < 50:
+        for number in (next(numbers) for _ in range(20)):
+            requests.send(create_target(number), tokens[number % len(tokens)])
+    until(requests.is_rejected, "a rejection")
 
 
 @contextmanager
@@ -103,7 +105,7 @@ def test_flood_of_watches_gives_way_to_other_applications(tmp_path: Path, short:
         accessor, token = create_token(server, "application", RULES)
         # The lock has the same token and endpoint as the flood.
         with hold_lock(client, token) as repeat_lock_watch:
-            flood(watches, lambda number: f"/v1/kv/{number}{'' if short == 'descriptors' else LONG}?{WAIT}", token)
+            flood(watches, limited, lambda number: f"/v1/kv/{number}{'' if short == 'descriptors' else LONG}?{WAIT}", [token])
             assert len(watches.sockets) > 300
             repeat_lock_watch()
             other_watch.send(f"/v1/catalog/nodes?{WAIT}", MANAGEMENT)
@@ -117,10 +119,38 @@ def test_flood_of_watches_gives_way_to_other_applications(tmp_path: Path, short:
         assert f"127.0.0.1 with the token {accessor}, for {'KVS.Get' if limited is server else 'GET /v1/kv/'}" in report
         assert ("file descriptors" in report) is (short == "descriptors")
         assert token not in report + limited.log()
-        assert float(re.findall(r"(?m)^consul_requests_rejected\w* (\S+)", scrape(limited))[0]) > 0
         assert "no server" not in client.log(), "the client has lost its connection or the watch of a token"
         watches.close()
         until(lambda: read_metric(limited, "requests.bytes") < 2**20, "the memory to return")
+
+
+def test_watches_with_many_tokens_do_not_cost_a_client_its_connection(tmp_path: Path) -> None:
+    cluster = Cluster(tmp_path, 1, clients=1, flags=[ACL, METRICS, "-log-level=info"])
+    (server,), (client,) = cluster.servers, cluster.clients
+    server.flags += ('-hcl=limits { max_memory = "192MiB" }',)
+    with running(cluster), HttpRequests(client) as watches:
+        _, token = create_token(server, "application", RULES)
+        tokens = [send(server, "PUT", "acl/token", {"Policies": [{"Name": "application"}]})["SecretID"] for _ in range(150)]
+        with hold_lock(client, token):
+            flood(watches, server, lambda number: f"/v1/kv/{number}?{WAIT}", tokens)
+            use_agent(client)
+        assert "unread replies" not in server.log()
+
+
+def test_idle_connections_with_invalid_tokens_do_not_displace_watches(tmp_path: Path) -> None:
+    agent = Agent(tmp_path, "agent", "-dev", ACL)
+    agent.prefix = ["prlimit", "--nofile=1024"]
+    with ExitStack() as stack:
+        stack.callback(agent.kill)
+        agent.start().ready()
+        watches, invalid = (stack.enter_context(HttpRequests(agent)) for _ in range(2))
+        for number in range(5):
+            watches.send(f"/v1/kv/{number}?{WAIT}", MANAGEMENT)
+        for number in range(600):
+            invalid.send(f"/v1/kv/key?{WAIT}", f"invalid-{number}")
+            assert invalid.sockets[-1].recv(4096).startswith(b"HTTP/1.1 403")
+        use_agent(agent)
+        assert watches.take_responses() == []
 
 
 @pytest.mark.parametrize("port", [HTTP_PORT, HTTPS_PORT])

@@ -83,18 +83,34 @@ async def test_repeated_request_keeps_its_place() -> None:
 
 async def test_essential_requests_give_way_only_if_they_are_the_flood() -> None:
     budget = limit(8000)
-    locks, watches = Requests(FLOOD._replace(is_essential=True)), Requests(FLOOD)
-    locks.add(600)
-    watches.add(600)
+    locks = Requests(FLOOD._replace(is_essential=True))
+    locks.add(250)
+    watches = [Requests(FLOOD._replace(address=f"host{number}")) for number in range(10)]
+    for each in watches:
+        each.add(100)
     await settle(budget)
-    assert (len(locks.open), len(watches.open)) == (600, 100)
+    assert len(locks.open) == 250
 
-    for each in watches.open:
-        each.release()
+    for each in watches[1:]:
+        for reservation in each.open:
+            reservation.release()
+    kept = len(watches[0].open)
     locks.add(1000)
     heartbeats = Requests(Owner("host", "PUT /v1/agent/check/pass/"))
     heartbeats.add(20)
-    assert (len(locks.open), len(heartbeats.open)) == (700, 20)
+    await settle(budget)
+    assert (len(locks.open), len(watches[0].open), len(heartbeats.open)) == (700 - kept, kept, 20)
+
+
+@pytest.mark.parametrize("field", ["address", "token", "endpoint"])
+@pytest.mark.parametrize("innocent", [Owner("host", "PUT /v1/agent/check/pass/"), FLOOD._replace(is_essential=True)])
+async def test_flood_of_tiny_groups_does_not_displace_other_kinds(field: str, innocent: Owner) -> None:
+    budget, others = limit(8000), Requests(innocent)
+    for number in range(2000):
+        Requests(Owner(**{**FLOOD._asdict(), field: str(number)})).add()
+        others.add(number % 100 == 0)
+        await settle(budget)
+    assert (len(others.open), others.rejected) == (20, 0)
 
 
 async def test_forwarded_requests_are_not_one_caller() -> None:
@@ -140,4 +156,5 @@ async def test_sums_stay_exact_and_within_the_budget(seed: int) -> None:
         assert (budget.used_bytes, budget.used_descriptors) == (sum(r.size for r in held), sum(r.descriptors for r in held))
     for reservation in held:
         reservation.release()
-    assert (budget.used_bytes, budget.used_descriptors, budget._groups, budget._callers) == (0, 0, {}, {})
+    assert (budget.used_bytes, budget.used_descriptors, budget._groups) == (0, 0, {})
+    assert not any(kind.callers or kind.size or kind.descriptors for kind in budget._kinds)

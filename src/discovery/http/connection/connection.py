@@ -227,7 +227,12 @@ class Connection(BaseConnection):
             self._accepts_requests = False
             self._set_deadline(HEAD_TIMEOUT_SECONDS)
         self._idle_bytes = measure_connection(transport)
-        self._reservation.hold(Owner(self.remote, "HTTP connections"), self._idle_bytes, self._give_way)
+        self._count_as_idle()
+
+    def _count_as_idle(self) -> None:
+        self._request_bytes = 0
+        if not self._transport.is_closing():
+            self._reservation.hold(Owner(self.remote, "HTTP connections"), self._idle_bytes + self._counted_bytes, self._give_way)
 
     def _await_admission(self, data: bytes) -> None:
         """Process the first data of a connection beyond its client's limit, now or when there is a place."""
@@ -650,6 +655,10 @@ class Connection(BaseConnection):
             else:
                 exchange.share_response(response.take_cached(), self._fast_path)
                 self.write(response.data)
+                if self._is_watch and read_status(response.data) not in (200, 404):
+                    # A failed watch must not keep its place, or each invalid token would get a group of its own.
+                    self._is_watch = False
+                    self._count_as_idle()
                 if response.parts:
                     await self._write_body(share, response.parts)
         except BaseException as error:

@@ -56,7 +56,7 @@ memory do not count here.
 _DECODED_FACTOR: Final = 3
 """Estimated memory for the decoded reply of another server, relative to its encoded size."""
 _STREAM_BYTES: Final = 3000
-"""Memory of an open stream, with or without a call."""
+"""Memory of an open stream without a call."""
 
 caller_backlog: Final[ContextVar["Backlog | None"]] = ContextVar("caller_backlog", default=None)
 """Backlog of the connection whose call is being executed, or None if the request is from this agent."""
@@ -73,6 +73,8 @@ class Backlog:
         self._connection: Connection | None = connection
         self._reservation = Reservation()
         self._stream_count = 0
+        self.call_count = 0
+        """Number of streams that are counted with their call. An application's calls must not get its agent disconnected."""
         self._get_unsent_bytes = get_unsent_bytes
         self._waiting: deque[asyncio.Future[None]] = deque()
         self._waiting_bytes = 0
@@ -223,7 +225,8 @@ class Backlog:
         Replies that are not encoded yet count only if they wait for the client to read, and not if they wait for a busy server.
         """
         waiting_bytes = 0 if self._has_space() else self._waiting_bytes
-        self._reservation.resize(self._get_unsent_bytes() + waiting_bytes + self._stream_count * _STREAM_BYTES)
+        idle_bytes = max(0, self._stream_count - self.call_count) * _STREAM_BYTES
+        self._reservation.resize(self._get_unsent_bytes() + waiting_bytes + idle_bytes)
 
     def _has_space(self) -> bool:
         return self._get_unsent_bytes() < _MAX_UNSENT_BYTES

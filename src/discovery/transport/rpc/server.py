@@ -62,8 +62,8 @@ Without a response, the client counts as Consul for the current call.
 
 _SMALL_BUFFER_BYTES: Final = 4096
 """Size up to which a request is not counted in the budget before it is decoded, to keep ordinary calls fast."""
-_CALL_BYTES: Final = 12_000
-"""Memory of a call with a short request, including its task."""
+_CALL_BYTES: Final = 16_000
+"""Memory of a call with a short request, including its task and its stream."""
 _READ_FACTOR: Final = 12
 """Memory of a read for each byte of its request. It keeps several copies of a name, with up to four bytes for each character."""
 _WRITE_FACTOR: Final = 3
@@ -534,9 +534,11 @@ class _CallQueue:
     async def _execute_next(self) -> bool:
         message = self._queue.popleft()
         self._queued_bytes -= len(message.body)
+        self.backlog.call_count += 1
         try:
             stays_open = await self._server.execute(message, self)
         finally:
+            self.backlog.call_count -= 1
             self._reservation.release()
             self._call_bytes = 0
             self._encode_rejection = None
