@@ -1,13 +1,16 @@
 """Clients that open requests and keep them open, until the agent rejects some."""
 
 import itertools
+import resource
 import select
 import socket
 import ssl
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, suppress
 from functools import partial
 from typing import Final
+
+import pytest
 
 from discovery.transport.connection_types import RPC_MULTIPLEXED
 from discovery.wire import go_msgpack, msgpack_rpc, yamux
@@ -18,6 +21,14 @@ from tests.framework.waiting import TIMEOUT_SECONDS
 HTTPS_PORT: Final = 8501
 REJECTED: Final = b"too many requests in flight"
 _numbers = itertools.count()
+
+
+@pytest.fixture(scope="module", autouse=True)
+def many_descriptors() -> Iterator[None]:
+    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (max(limits[0], min(limits[1], 8192)), limits[1]))
+    yield
+    resource.setrlimit(resource.RLIMIT_NOFILE, limits)
 
 
 def create_name(length: int) -> str:

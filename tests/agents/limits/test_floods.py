@@ -23,7 +23,7 @@ from tests.framework.waiting import until
 
 from . import floods, held_floods
 from .held_requests import HTTPS_PORT
-from .test_request_budget import many_descriptors as many_descriptors
+from .held_requests import many_descriptors as many_descriptors
 
 pytestmark = [pytest.mark.long, pytest.mark.processes("memory"), pytest.mark.timeout(600)]
 

@@ -1,7 +1,6 @@
 """One application floods its agent with watches. The other applications on its host must not notice."""
 
 import re
-import resource
 import ssl
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
@@ -18,6 +17,7 @@ from tests.framework.operations.metrics import METRICS, scrape
 from tests.framework.waiting import until
 
 from .held_requests import HTTPS_PORT, HttpRequests
+from .held_requests import many_descriptors as many_descriptors
 
 pytestmark = pytest.mark.processes("memory")
 
@@ -28,14 +28,6 @@ ACL: Final = f"""-hcl=acl {{
 RULES: Final = 'key_prefix "" { policy = "write" } session_prefix "" { policy = "write" }'
 LONG: Final = "x" * 8000
 WAIT: Final = "index=999999&wait=10m"
-
-
-@pytest.fixture(scope="module", autouse=True)
-def many_descriptors() -> Iterator[None]:
-    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (max(limits[0], min(limits[1], 8192)), limits[1]))
-    yield
-    resource.setrlimit(resource.RLIMIT_NOFILE, limits)
 
 
 def read_metric(agent: Agent, name: str) -> float:

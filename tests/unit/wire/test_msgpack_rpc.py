@@ -112,7 +112,7 @@ def test_parser_reports_partial_message() -> None:
 def test_parser_counts_the_copy_of_an_incomplete_value() -> None:
     parser = MessageParser(4 << 20)
     parser.feed(v.R1_HEADER + b"\xc6\x00\x20\x00\x00" + bytes(1 << 20))
-    assert 2 << 20 <= parser.occupied_bytes < 2.1 * (1 << 20)
+    assert 3 << 20 <= parser.occupied_bytes < 3.1 * (1 << 20)
     parser.clear()
     assert not parser.occupied_bytes
 

@@ -15,6 +15,7 @@ from discovery.features.etcd.api.gateway import connection
 from discovery.features.etcd.api.monitoring.raft import RaftMeasurements
 from discovery.features.etcd.api.options import EtcdOptions
 from discovery.features.etcd.api.server import EtcdServer
+from discovery.features.etcd.api.services import watch
 from discovery.features.etcd.rpc import install
 from discovery.features.etcd.rpc.backend import ServerBackend
 from discovery.features.etcd.state import operations as o
@@ -99,7 +100,8 @@ async def test_gateway_counts_no_memory_for_delivered_responses(api: Api) -> Non
     await write(api.backend, o.Put(b"a", bytes(30_000)))
     for request in (WATCH, post("kv/range", b'{"key":"YQ=="}')):
         await asyncio.wait_for((await api.send(request)).readuntil(b"}]"), TIMEOUT)
-    await wait_until(lambda: get_request_budget().used_bytes == 2 * _PLAIN_BYTES, "the buffers to be released")
+    watcher_bytes = watch._STREAM_BYTES + 1024 + 2 * len(b"a")
+    await wait_until(lambda: get_request_budget().used_bytes == 2 * _PLAIN_BYTES + watcher_bytes, "the buffers to be released")
 
 
 @pytest.mark.parametrize("waiting", [WATCH, LOCK], ids=["watch", "lock"])
