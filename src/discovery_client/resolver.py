@@ -183,7 +183,8 @@ class _Service:
                         async for selection in selections:
                             self._update(selection)
                 else:
-                    for instances in client.services.watch(name, tag=tag, datacenter=datacenter, on_error=self._record_error):
+                    watch = client.services.watch
+                    for instances in watch(name, tag=tag, datacenter=datacenter, prefer_zone=True, on_error=self._record_error):
                         self._update(Selection(instances))
             except Exception as error:
                 if str(error) != self.problem:

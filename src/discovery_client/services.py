@@ -7,9 +7,9 @@ from collections.abc import AsyncGenerator, Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
-from .connection import Connection, log
+from .connection import Connection, Response, log
 from .runtime import Blocking, blocking, blocking_iterator
-from .watches import ErrorHandler, read, watch
+from .watches import ErrorHandler, get_items, read, watch
 
 _HOST_NAME: Final = re.compile(r"([\w-]{1,63}\.)*(?!\d+\.?$)[\w-]{1,63}\.?", re.ASCII)
 _INTERFACE: Final = re.compile(r"[\w.-]*", re.ASCII)
@@ -45,7 +45,10 @@ class Instance:
 
 
 class AsyncServices:
-    """Instances without a critical check, ordered by node and ID. All methods raise `AgentError`."""
+    """Instances without a critical check, ordered by node and ID. All methods raise `AgentError`.
+
+    As in DNS, instances with a critical check count as healthy while a service is below its `panic_threshold`.
+    """
 
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
@@ -69,13 +72,18 @@ class AsyncServices:
         *,
         tag: str = "",
         datacenter: str = "",
+        prefer_zone: bool = False,
         on_error: ErrorHandler | None = None,
         timeout: float | None = None,
     ) -> AsyncGenerator[list[Instance], None]:
-        """Yield the healthy instances, now and after each change. The arguments are as in `AsyncKeys.watch`."""
-        params = {"tag": tag, "dc": datacenter}
+        """Yield the healthy instances, now and after each change. `on_error` and `timeout` are as in `AsyncKeys.watch`.
+
+        With `prefer_zone`, the agent prefers its zone if the service has opted in, as its DNS does.
+        """
+        params = {"tag": tag, "dc": datacenter, "prefer-zone": "true" if prefer_zone else ""}
+        path = f"/v1/health/service/{name}"
         return watch(
-            self._connection, f"/v1/health/service/{name}", params, _parse_healthy, on_error, timeout, may_start_stale=True
+            self._connection, path, params, _parse_healthy, on_error, timeout, may_start_stale=True, extract=_accept_panic
         )
 
 
@@ -105,9 +113,36 @@ def _is_host(text: str) -> bool:
     return bool(_INTERFACE.fullmatch(text.partition("%")[2]))
 
 
+def _accept_panic(path: str, response: Response) -> list[Any]:
+    """Return the items of a response, without their critical checks if the agent has already selected them in panic."""
+    items = get_items(path, response)
+    if "x-discovery-panic" not in response.headers:
+        return items
+    return [item | {"Checks": [each for each in item["Checks"] or () if each["Status"] != "critical"]} for item in items]
+
+
 def _parse_healthy(items: list[Any]) -> list[Instance]:
-    healthy = [item for item in items if all(check["Status"] != "critical" for check in item["Checks"] or ())]
+    """Select the instances as the agent's DNS does. Below the panic threshold, only those in maintenance are left out."""
+    healthy = [
+        item for item in items if all(check["Status"] not in ("critical", "maintenance") for check in item["Checks"] or ())
+    ]
+    if len(healthy) < len(items) and (threshold := max(map(_parse_threshold, items))):
+        accepted = set(map(id, healthy))
+        eligible = [item for item in items if id(item) in accepted or not any(map(_shows_maintenance, item["Checks"]))]
+        healthy = eligible if eligible and len(healthy) / len(eligible) < threshold else healthy
     return sort_instances(parse_instances(healthy, log.warning))
+
+
+def _parse_threshold(item: Any) -> float:
+    try:
+        threshold = float((item["Service"].get("Meta") or {}).get("panic_threshold", 0))
+    except ValueError:
+        return 0.0
+    return threshold if 0 <= threshold <= 1 else 0.0
+
+
+def _shows_maintenance(check: Any) -> bool:
+    return bool(check["Status"] == "maintenance" or check["CheckID"].startswith(("_node_maintenance", "_service_maintenance:")))
 
 
 def sort_instances(instances: list[Instance]) -> list[Instance]:

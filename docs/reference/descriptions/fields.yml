@@ -1523,6 +1523,7 @@ DnsStatus:
   Returned: Number of those instances that DNS returns.
   Obstacles: Why the other instances aren't returned.
   IsPartial: Whether ACLs may have hidden something that the name refers to.
+  Zones: Whether DNS prefers the agent's zone, and if not, why. Empty unless the service sets `prefer_zone`.
   NotExamined: Notes on what couldn't be examined.
   Answers: Addresses or target names, for a name that has no instances, such as a node's.
   Source: Service and datacenter that a prepared query selected.

@@ -69,6 +69,12 @@ def node_identity(options: Options, node_id: str) -> NodeIdentity:
     )
 
 
+def find_caller_locality(options: Options) -> Locality | None:
+    """Return where the callers of this agent run. A server often answers for callers in other zones, so it does not know."""
+    zone = options.locality.zone or options.node_meta.get("zone", "")
+    return None if options.server else Locality(options.locality.region, zone)
+
+
 def is_bootstrap_server(options: Options) -> bool:
     """Return whether this server forms a cluster by electing itself (`bootstrap_expect = 1`).
 
@@ -239,6 +245,7 @@ def http_options(options: Options, features: Sequence[Feature] = ()) -> HttpOpti
         default_query_time=options.default_query_time,
         max_query_time=options.max_query_time,
         translate_wan_addrs=options.translate_wan_addrs,
+        locality=find_caller_locality(options),
         enable_debug=options.enable_debug,
         prometheus=options.telemetry.prometheus_retention_time > 0,
         coordinates=not options.disable_coordinates,
@@ -293,6 +300,7 @@ def dns_options(options: Options, tokens: TokenSlots) -> DnsOptions:
         alt_domain=options.alt_domain,
         recursors=options.recursors,
         translate_wan_addrs=options.translate_wan_addrs,
+        locality=find_caller_locality(options),
         token=tokens.dns_token,
         token_source="acl.tokens.default" if tokens.default and not tokens.dns else "acl.tokens.dns",
         max_recursor_sockets=max_sockets,

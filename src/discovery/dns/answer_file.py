@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from discovery.model.records import CheckServiceNode, HealthCheck, NodeService
 from discovery.model.rpc.requests import IndexedCheckServiceNodes, IndexedNodeServices, NodeServices, PreparedQueryExecuteResponse
-from discovery.model.selection.panic_threshold import META_KEY
+from discovery.model.selection.instances import PANIC_KEY, ZONE_KEY, find_locality, prefers_zone
 from discovery.storage.pending_files import PendingFiles
 from discovery.tasks import DATA_THREADS, cancel_task, start_task
 from discovery.telemetry import fields
@@ -158,7 +158,9 @@ def _strip_instance(instance: CheckServiceNode) -> CheckServiceNode:
         tags=service.tags,
         address=service.address,
         tagged_addresses=service.tagged_addresses,
-        meta={key: value for key, value in (service.meta or {}).items() if key == META_KEY},
+        meta={key: value for key, value in (service.meta or {}).items() if key in (PANIC_KEY, ZONE_KEY)},
+        # This includes the zone in the metadata of the node.
+        locality=find_locality(instance) if prefers_zone(instance) else None,
         port=service.port,
         ports=service.ports,
         weights=service.weights,

@@ -15,7 +15,7 @@ from typing import Final
 import msgspec
 
 from discovery.base.identifiers import fold
-from discovery.model.records import FAILING, PASSING, WARNING, CheckServiceNode, Node
+from discovery.model.records import WARNING, CheckServiceNode, Node
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 from discovery.validation.dns_names import Name, parse_name
 
@@ -236,21 +236,6 @@ class Endpoint(msgspec.Struct, frozen=True, gc=False):
     """Whether `address` is the node's main address. An SRV record can then use the node's DNS name as its target."""
     identity: object
     """Key for removing duplicates: of several endpoints with the same identity, a response contains only the first."""
-
-
-def filter_healthy(instances: Sequence[CheckServiceNode], *, only_passing: bool) -> list[CheckServiceNode]:
-    """Return the instances without a critical check.
-
-    With `only_passing`, also omit those with a warning. Node checks count too.
-    """
-    healthy = []
-    for instance in instances:
-        for check in instance.checks:
-            if check.status in FAILING or (only_passing and check.status != PASSING):
-                break
-        else:
-            healthy.append(instance)
-    return healthy
 
 
 def find_endpoints(query: Query, instances: Sequence[CheckServiceNode], view: DatacenterView) -> list[Endpoint]:

@@ -63,7 +63,7 @@ from discovery.model.rpc.requests import (
     QuerySource,
     ServiceSpecificRequest,
 )
-from discovery.model.selection.panic_threshold import apply_panic_threshold
+from discovery.model.selection.instances import Policy, Selection, select_instances
 from discovery.syntax.duration import InvalidDuration
 from discovery.tasks import in_batches, map_in_batches, runtime
 from discovery.telemetry import Metrics
@@ -88,7 +88,6 @@ from .answers import (
     build_pointer_records,
     build_service_groups,
     build_service_records,
-    filter_healthy,
     find_endpoints,
     select_endpoints,
     soa_record,
@@ -165,6 +164,7 @@ class LookupResult(msgspec.Struct, frozen=True):
     endpoints: Sequence[Endpoint] = ()
     """Instances in `datacenter` from which the records were built. Only `status` reads this field and the next ones."""
     datacenter: str = ""
+    selection: Selection | None = None
     is_stale: bool = False
     """Whether the records come from an earlier reply, because the catalog cannot be read."""
     error: DiscoveryError | None = None
@@ -337,7 +337,17 @@ class Resolver:
 
     async def _resolve_service(self, query: Query, lookup: ServiceLookup, search: _Search) -> LookupResult:
         matching, watch, valid_seconds = await self._read_instances(lookup, search)
-        instances, valid_seconds = self._select_healthy(matching, valid_seconds)
+        view = self._view(query, lookup.datacenter, lookup.peer)
+
+        def is_usable(instance: CheckServiceNode) -> object:
+            return find_endpoints(
+                query, list(select_named_port([instance], lookup.port_name)) if lookup.port_name else [instance], view
+            )
+
+        is_plain = lookup.datacenter in ("", self.datacenter) and not (lookup.peer or lookup.connect or lookup.ingress)
+        policy = Policy(self.options.only_passing, locality=self.options.locality if is_plain else None, is_usable=is_usable)
+        selection, valid_seconds = self._select(matching, policy, valid_seconds)
+        instances = selection.instances
         if matching and search.budget.uses is not None:
             search.budget.uses.add_instances(lookup)
         if lookup.port_name:
@@ -357,9 +367,8 @@ class Resolver:
                     search.budget.uses.add_instances(lookup)
             return LookupResult(NO_DATA if exists else NOT_FOUND, watch, valid_seconds)
         ttl = self.options.service_ttl_seconds(lookup.service)
-        view = self._view(query, lookup.datacenter, lookup.peer)
         result, has_resolved = await self._resolve_instances(query, instances, view, ttl, search, shuffled=True)
-        return replace(result, watch=None if has_resolved else watch, valid_seconds=valid_seconds)
+        return replace(result, watch=None if has_resolved else watch, valid_seconds=valid_seconds, selection=selection)
 
     async def _read_instances(
         self, lookup: ServiceLookup, search: _Search
@@ -371,13 +380,13 @@ class Resolver:
         search.budget.count_instances(len(reply.nodes or ()))
         return reply.nodes or (), watch, valid_seconds
 
-    def _select_healthy(self, matching: Sequence[CheckServiceNode], valid_seconds: float) -> tuple[list[CheckServiceNode], float]:
+    def _select(self, matching: Sequence[CheckServiceNode], policy: Policy, valid_seconds: float) -> tuple[Selection, float]:
         """Return the instances for a response, and the seconds for which it may be cached."""
-        instances, is_panic = apply_panic_threshold(matching, filter_healthy(matching, only_passing=self.options.only_passing))
-        if is_panic:
-            self.metrics.health_service_panic.of(instances[0].service.service).inc()
+        selection = select_instances(matching, policy)
+        if selection.is_panic:
+            self.metrics.health_service_panic.of(selection.instances[0].service.service).inc()
             valid_seconds = min(valid_seconds, _PANIC_CACHE_SECONDS)
-        return instances, valid_seconds
+        return selection, valid_seconds
 
     async def _resolve_prepared_query(self, query: Query, lookup: PreparedQueryLookup, search: _Search) -> LookupResult:
         subnet = query.edns.subnet_address() if query.edns is not None else b""
@@ -467,8 +476,8 @@ class Resolver:
 
     async def _resolve_name_servers(self, query: Query, lookup: ZoneApex, search: _Search) -> LookupResult:
         matching, watch, valid_seconds = await self._read_instances(ServiceLookup(CONSUL_SERVICE), search)
-        servers, valid_seconds = self._select_healthy(matching, valid_seconds)
-        groups = build_name_server_groups(servers, self._view(query, ""), self.options)
+        servers, valid_seconds = self._select(matching, Policy(self.options.only_passing), valid_seconds)
+        groups = build_name_server_groups(servers.instances, self._view(query, ""), self.options)
         if query.type == NS:
             return LookupResult(RecordSet(groups=groups, shuffled=True, max_groups=MAX_NAME_SERVERS), watch, valid_seconds)
         groups = self.rng.sample(groups, min(len(groups), MAX_NAME_SERVERS))

@@ -3,6 +3,7 @@
 import ipaddress
 from functools import lru_cache
 
+from discovery.model.records import Locality
 from discovery.model.settings.sections import DnsConfig
 from discovery.syntax.duration import Duration
 from discovery.validation.dns_names import Name, parse_name
@@ -18,6 +19,8 @@ class DnsOptions(DnsConfig, frozen=True, kw_only=True):
     recursors: tuple[str, ...] = ()
     """Addresses in the form `ip[:port]`."""
     translate_wan_addrs: bool = False
+    locality: Locality | None = None
+    """Place whose instances service lookups prefer. None on a server."""
     token: str = ""
     """ACL token for catalog reads."""
     token_source: str = "acl.tokens.dns"

@@ -49,10 +49,10 @@ from discovery.model.rpc.requests import (
     QuerySource,
     ServiceSpecificRequest,
 )
+from discovery.model.selection.instances import Policy, split_by_health
 from discovery.tasks import Pacing, cancel_task, follow, in_batches, runtime, start_task
 
 from .answer_file import Answer, AnswerFile, Contents, Grant
-from .answers import filter_healthy
 from .cluster_tracker import SETTLE_SECONDS, ClusterTracker, UnknownToNewCluster
 from .denials import can_read_instances, has_content
 from .interfaces import Catalog, CatalogReply, QueryT
@@ -381,7 +381,7 @@ class StaleCache:
             found = [
                 each for each in map(self._agent.correct, batch) if each and (not tag or tag in map(fold, each.service.tags))
             ]
-            instances += filter_healthy(found, only_passing=False) if needs_filter else found
+            instances += split_by_health(found, Policy())[0] if needs_filter else found
         return replace(reply, nodes=instances)
 
     def _find_max_age(self, method: Method[Any, Any]) -> float:

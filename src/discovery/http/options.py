@@ -4,6 +4,7 @@ import ipaddress
 from functools import lru_cache
 
 from discovery.model.query_results import DEFAULT_WAIT_SECONDS
+from discovery.model.records import Locality
 from discovery.model.settings.sections import HttpConfig, Limits
 from discovery.tasks import runtime
 
@@ -22,6 +23,8 @@ class HttpOptions(HttpConfig, frozen=True, kw_only=True):
     max_query_time: float = 600.0
     translate_wan_addrs: bool = False
     """Whether responses about other datacenters have WAN addresses. All responses then have `X-Consul-Translate-Addresses`."""
+    locality: Locality | None = None
+    """Place whose instances `?prefer-zone` selects. None on a server."""
     prometheus: bool = False
     """Whether metrics are served in the format of Prometheus (`telemetry.prometheus_retention_time` is above 0)."""
     enable_debug: bool = False

@@ -25,7 +25,7 @@ from discovery.model.records import (
     ServiceAddress,
     is_empty,
 )
-from discovery.model.selection.panic_threshold import META_KEY, is_valid_threshold
+from discovery.model.selection.instances import PANIC_KEY, is_valid_threshold
 from discovery.validation.services import (
     find_default_port,
     find_service_mistakes,
@@ -105,7 +105,7 @@ def create_node_service(spec: ServiceSpec) -> NodeService:
 
 def _build_meta(spec: ServiceSpec) -> dict[str, str] | None:
     """Return the `meta` of a service definition. If `panic_threshold` is set, add it as a further entry."""
-    return {**(spec.meta or {}), META_KEY: str(spec.panic_threshold)} if spec.panic_threshold else spec.meta or None
+    return {**(spec.meta or {}), PANIC_KEY: str(spec.panic_threshold)} if spec.panic_threshold else spec.meta or None
 
 
 def _fill_upstream_types(proxy: Proxy) -> Proxy:

@@ -3,24 +3,15 @@
 from collections.abc import Sequence
 
 from discovery.base.identifiers import fold
-from discovery.model.records import FAILING, CheckServiceNode, NodeService, QueryService
+from discovery.model.records import CheckServiceNode, NodeService, QueryService
+from discovery.model.selection.instances import Policy
 
 from .lookup import has_meta
 
 
-def filter_healthy(nodes: Sequence[CheckServiceNode], wanted: QueryService) -> list[CheckServiceNode]:
-    """Return the instances whose checks `wanted` accepts or ignores."""
-    ignored = set(map(fold, wanted.ignore_check_ids or ()))
-    return [node for node in nodes if _is_healthy(node, wanted, ignored)]
-
-
-def _is_healthy(node: CheckServiceNode, wanted: QueryService, ignored: set[str]) -> bool:
-    for check in node.checks:
-        if ignored and fold(check.check_id) in ignored:
-            continue
-        if check.status in FAILING or (wanted.only_passing and check.status != "passing"):
-            return False
-    return True
+def build_policy(wanted: QueryService) -> Policy:
+    """Return which checks a prepared query accepts or ignores. It never prefers a zone."""
+    return Policy(wanted.only_passing, frozenset(map(fold, wanted.ignore_check_ids or ())))
 
 
 def filter_matching(nodes: Sequence[CheckServiceNode], wanted: QueryService) -> list[CheckServiceNode]:

@@ -15,7 +15,7 @@ from discovery.model.records import CheckServiceNode, HealthCheck, Node, NodeSer
 from discovery.model.rpc import methods
 from discovery.model.rpc.delegate import ROW_BYTES
 from discovery.model.rpc.requests import IndexedCheckServiceNodes
-from discovery.model.selection.panic_threshold import Selection
+from discovery.model.selection.instances import Selection
 from tests.unit.http.conftest import ApiHarness
 
 

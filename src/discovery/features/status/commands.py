@@ -124,6 +124,7 @@ def _format_dns_report(report: _Json) -> str:
     lines = [f"Excluded: {each['Reason']}: {each['NextStep']}." for each in further]
     if (unlisted := report.get("Instances", 0) - report.get("Returned", 0) - len(obstacles)) > 0:
         lines.append(f"Excluded: {_count(unlisted, 'more instance', 'more instances')}.")
+    lines += [f"Zones: {report['Zones']}"] if report.get("Zones") else []
     lines += [f"Not checked: {each}" for each in report.get("NotExamined", [])]
     if "Callers" in report:
         lines.append(f"Callers: {report['Callers']['Summary']}")

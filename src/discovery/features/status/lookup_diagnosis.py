@@ -27,7 +27,7 @@ from discovery.base.errors import DiscoveryError, InvalidRequest, NotFound, lack
 from discovery.base.identifiers import fold
 from discovery.daemon.control import Control
 from discovery.dns.addresses import format_address, select_named_port
-from discovery.dns.answers import DatacenterView, Endpoint, filter_healthy, find_endpoints
+from discovery.dns.answers import DatacenterView, Endpoint, find_endpoints
 from discovery.dns.lookups import LookupResult, build_instances_request
 from discovery.dns.names import (
     Lookup,
@@ -58,6 +58,7 @@ from discovery.model.records import (
 )
 from discovery.model.rpc import methods
 from discovery.model.rpc.requests import PreparedQueryExecuteRequest
+from discovery.model.selection.instances import Omission, Policy, find_locality, prefers_zone, split_by_health
 from discovery.model.server_members import ALIVE, EXTERNAL_CHECKS_TAG
 from discovery.state import query_selection
 from discovery.tasks import in_batches
@@ -91,6 +92,7 @@ class Cause(StrEnum):
     TAG = "tag"
     PORT = "port"
     QUERY = "query"
+    ZONE = "zone"
     NOT_SYNCED = "not-synced"
     NODE_FAILED = "node-failed"
     NODE_CHECK = "node-check"
@@ -129,7 +131,7 @@ class DnsStatus(Record, frozen=True):
     names the service and the datacenter that a prepared query has chosen.
 
     `service` and `datacenter` say whose callers belong to the name. They are empty unless the name stands for a service
-    of this cluster, and this agent counts lookups.
+    of this cluster, and this agent counts lookups. `zones` is a sentence about the zone preference, if the service has one.
     """
 
     dns_name: str
@@ -142,6 +144,7 @@ class DnsStatus(Record, frozen=True):
     source: str
     service: str = ""
     datacenter: str = ""
+    zones: str = ""
 
 
 class _Findings(NamedTuple):
@@ -215,6 +218,8 @@ class _Examination:
         self._serves_pods = False
         """Whether DNS returns an instance whose health consul-k8s writes."""
         self._has_external_checks = False
+        self._zones = ""
+        self._in_other_zones: set[tuple[str, str]] = set()
         self._reads_all = authorizer.allows_all(NODE, Access.READ) and authorizer.allows_all(SERVICE, Access.READ)
 
     @property
@@ -252,6 +257,7 @@ class _Examination:
             source=found.source,
             service=service if has_callers else "",
             datacenter=self._datacenter if has_callers else "",
+            zones=self._zones,
         )
 
     # --- Reads ---
@@ -302,6 +308,12 @@ class _Examination:
         for result in answered:
             async for batch in in_batches(result.endpoints):
                 served |= {_identify(each.instance): each for each in batch if _is_usable(each.host)}
+        for selection in filter(None, (each.selection for each in reversed(answered))):
+            async for instances in in_batches(selection.omitted.get(Omission.OTHER_ZONE, ())):
+                self._in_other_zones.update(map(_identify, instances))
+            # The decision depends on all instances, so it must not be shown to a caller that sees only some.
+            if isinstance(lookup, ServiceLookup) and not self._may_hide(lookup) and any(map(prefers_zone, selection.instances)):
+                self._zones = f"DNS returns {selection.zone.value}."
         if any(each.is_stale for each in answered) and (found := await self._examine_cached(served, datacenter)):
             return found
         try:
@@ -432,7 +444,7 @@ class _Examination:
         if any(EXTERNAL_CHECKS_TAG in each.tags and each.status == ALIVE for each in self._api.agent.members(wan=False) or ()):
             return []
         esm = ServiceLookup(ESM_SERVICE)
-        if filter_healthy(await self._read_instances(esm, self._context.token), only_passing=True):
+        if split_by_health(await self._read_instances(esm, self._context.token), Policy(only_passing=True))[0]:
             return []
         condition = " unless consul-esm runs them" if self._may_hide(esm) else ""
         return [
@@ -530,9 +542,9 @@ class _Examination:
         def is_accepted(check: HealthCheck) -> bool:
             alone = [replace(instance, checks=[check])]
             if isinstance(self._lookup, ServiceLookup):
-                return bool(filter_healthy(alone, only_passing=self._dns.options.only_passing))
+                return bool(split_by_health(alone, Policy(self._dns.options.only_passing))[0])
             # Without the definition, only instances that the query has accepted are examined.
-            return query is None or bool(query_selection.filter_healthy(alone, query.service))
+            return query is None or bool(split_by_health(alone, query_selection.build_policy(query.service))[0])
 
         option = "OnlyPassing of the prepared query" if query else "dns_config.only_passing"
         obstacles = (self._explain_check(instance, each, option) for each in instance.checks if not is_accepted(each))
@@ -584,6 +596,9 @@ class _Examination:
         node = instance.node.node
         service = instance.service
         subject = f"{service.id} on {node}"
+        if _identify(instance) in self._in_other_zones:
+            reason = f"{subject} is in the zone {find_locality(instance).zone}, and the service prefers this agent's zone"
+            return Obstacle(Cause.ZONE, reason, "nothing to fix")
         if not self._name:
             reason = explain_service_name(lookup.service) or "it is too long with the domain"
             step = "register it under a name of up to 63 letters, digits and hyphens"

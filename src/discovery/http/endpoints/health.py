@@ -14,7 +14,7 @@ from discovery.http.request.context import QueryT, RequestContext
 from discovery.http.request.query_string import parse_key_value_pairs
 from discovery.http.response.reply import Reply
 from discovery.http.routes import Route, without_namespaces
-from discovery.model.records import PASSING, CheckServiceNode, HealthCheck
+from discovery.model.records import CheckServiceNode, HealthCheck
 from discovery.model.rpc import methods
 from discovery.model.rpc.delegate import ROW_BYTES
 from discovery.model.rpc.requests import (
@@ -23,8 +23,9 @@ from discovery.model.rpc.requests import (
     IndexedHealthChecks,
     NodeSpecificRequest,
     ServiceDumpRequest,
+    ServiceSpecificRequest,
 )
-from discovery.model.selection.panic_threshold import Selection, apply_panic_threshold
+from discovery.model.selection.instances import Policy, Selection, select_instances
 from discovery.syntax.filters.syntax import FilterError
 from discovery.tasks import Pauses, in_batches
 from discovery.transport.filtering import apply_filter
@@ -75,7 +76,7 @@ async def _query_checks(context: RequestContext, method: methods.Method[QueryT, 
 @documented(
     "Lists a service's instances and their health checks.",
     subpath="{service}",
-    params=(*INSTANCES, "passing", "status-times", MERGE),
+    params=(*INSTANCES, "passing", "prefer-zone", "status-times", MERGE),
     reply=list[CheckServiceNode],
 )
 async def list_instances(context: RequestContext) -> Reply:
@@ -102,6 +103,15 @@ async def list_ingress_instances(context: RequestContext) -> Reply:
     return await _query_instances(context, ingress=True)
 
 
+def _build_policy(context: RequestContext, request: ServiceSpecificRequest) -> Policy | None:
+    """Return how to select the instances, or None if the caller wants all of them."""
+    only_passing = "passing" in context.params
+    if "prefer-zone" not in context.params or request.connect or request.ingress:
+        return Policy(only_passing=True) if only_passing else None
+    is_local = context.datacenter == context.api.agent.datacenter and not request.peer_name
+    return Policy(only_passing, locality=context.api.options.locality if is_local else None)
+
+
 async def _query_instances(context: RequestContext, *, connect: bool = False, ingress: bool = False) -> Reply:
     request = build_service_request(context, connect=connect, ingress=ingress)
     if "status-times" in context.params:
@@ -109,19 +119,19 @@ async def _query_instances(context: RequestContext, *, connect: bool = False, in
     # For a request with tags, Consul's servers return the instances of the service instead of its gateways.
     if gateway_tags := request.list_required_tags() if ingress else []:
         request = replace(request, service_tags=None, tag_filter=False)
-    only_passing = "passing" in context.params
+    policy = _build_policy(context, request)
     result = await read_cached(context, methods.HEALTH_SERVICE_NODES, request)
     reply: IndexedCheckServiceNodes = result.reply
     context.found = (context.subpath,) if reply.nodes else ()
-    key = context.find_list_key(result.cache_policy) if only_passing or "filter" in context.params else None
+    key = context.find_list_key(result.cache_policy) if policy or "filter" in context.params else None
     is_shared = key is not None or context.shared is not None
 
     async def select() -> Selection:
         items = await apply_filter(context.params.get("filter"), CheckServiceNode, reply.nodes)
         if gateway_tags:
             items = [item async for batch in in_batches(items) for item in batch if _matches(item, gateway_tags, {})]
-        if only_passing:
-            return await _select_passing(items)
+        if policy:
+            return select_instances(items, policy)
         # The list of the reply is emptied after the response, so a shared selection needs a copy.
         return Selection(list(items) if is_shared else items)
 
@@ -129,22 +139,9 @@ async def _query_instances(context: RequestContext, *, connect: bool = False, in
         selection = await context.api.watched_lists.select_once(key, reply.nodes, reply.index, select)
     else:
         selection = await context.compute_once("selection", select, lambda found: len(found.instances) * ROW_BYTES)
-    items, is_panic = selection
+    items, is_panic, *_ = selection
     items = await sort_by_distance(context, items, lambda item: item.node.node)
     return await result.to_reply(items, services_in_panic=[items[0].service.service] if is_panic else ())
-
-
-async def _select_passing(items: Sequence[CheckServiceNode]) -> Selection:
-    passing = []
-    async for batch in in_batches(items):
-        # `all` with a generator takes four times as long.
-        for item in batch:
-            for check in item.checks:
-                if check.status != PASSING:
-                    break
-            else:
-                passing.append(item)
-    return apply_panic_threshold(items, passing)
 
 
 @documented(
@@ -194,7 +191,7 @@ async def _remove_failing(by_name: dict[str, list[CheckServiceNode]]) -> list[st
     pauses = Pauses()
     for name in list(by_name):
         await pauses.pause_if_due()
-        by_name[name], is_panic = await _select_passing(by_name[name])
+        by_name[name], is_panic, *_ = select_instances(by_name[name], Policy(only_passing=True))
         if is_panic:
             services_in_panic.append(name)
         elif not by_name[name]:

@@ -80,6 +80,9 @@ PARAMETERS: Final[dict[str, dict[str, Any]]] = {
     "note": _parameter(_TEXT, "Message to store as the check's output."),
     "optional": _flag("Returns an empty page instead of an error if no history is available."),
     "passing": _flag("Returns only instances whose checks are all passing."),
+    "prefer-zone": _flag(
+        "Omits critical instances, and prefers the agent's zone if the service sets `prefer_zone`, as DNS does."
+    ),
     "peer": _parameter(_TEXT, "Cluster peer name. Catalog reads return the data imported from this peer."),
     "pem": _flag("Returns the certificates in PEM format.", needs_value=True),
     "policy": _parameter(_TEXT, "Policy ID."),

@@ -537,7 +537,8 @@ class RequestContext:
         except DiscoveryError:
             permissions = self.token
         selection = [(name, *values) for name, values in params.items() if name not in _SAME_ROWS]
-        return self.path, permissions, *selection
+        # A reload can change the zone.
+        return self.path, permissions, api.options.locality, *selection
 
     def not_found_reply(self, meta: QueryMeta, cache_policy: CachePolicy | None, text: str = "") -> Reply:
         """Return a 404 reply. As in Consul, it has the query headers (such as `X-Consul-Index`) only if the client accepts gzip.

@@ -18,7 +18,7 @@ _UINT64_MAX: Final = 2**64 - 1
 FLAGS: Final = frozenset({
     "cached", "connect", "consistent", "delete", "expanded", "explain", "fold", "global", "keys", "leader", "local-only",
     "logjson", "maintenance", "merge-central-config", "missing",
-    "node-checks", "optional", "passing", "pem", "pretty", "prune", "raw", "recurse", "replace-existing-checks",
+    "node-checks", "optional", "passing", "pem", "prefer-zone", "pretty", "prune", "raw", "recurse", "replace-existing-checks",
     "samples", "stale", "status-times", "unused", "wan", "with-start",
 })  # fmt: skip
 """Names of the boolean query parameters (flags), such as `?stale`."""

@@ -17,7 +17,7 @@ from typing import Any, Final
 from discovery.base.bounded_map import BoundedMap
 from discovery.model.records import CheckServiceNode
 from discovery.model.rpc.delegate import ROW_BYTES
-from discovery.model.selection.panic_threshold import Selection
+from discovery.model.selection.instances import Selection
 from discovery.tasks import Pauses
 
 from .long_json import is_long

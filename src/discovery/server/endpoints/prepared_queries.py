@@ -22,7 +22,7 @@ from discovery.model.records import CheckServiceNode, FailoverTarget, PreparedQu
 from discovery.model.rpc import methods
 from discovery.model.rpc import requests as r
 from discovery.model.selection.distance import sort_by_distance
-from discovery.model.selection.panic_threshold import Selection, apply_panic_threshold
+from discovery.model.selection.instances import Selection, select_instances, split_by_health
 from discovery.replication.store_reader import StoreReader
 from discovery.server.access.call import Call, Rule, select
 from discovery.server.access.guard import Guard
@@ -30,7 +30,7 @@ from discovery.server.context import ServerContext
 from discovery.server.execution.datacenters import ForwardToDatacenter
 from discovery.state.containers.chunks import join_result
 from discovery.state.lookup import require_uuid
-from discovery.state.query_selection import filter_healthy, filter_matching
+from discovery.state.query_selection import build_policy, filter_matching
 from discovery.state.query_templates import is_template, require_render_limits, validate_template_syntax
 from discovery.state.store import StateStore
 from discovery.syntax.duration import MAX_DURATION_LENGTH, Duration, InvalidDuration
@@ -71,13 +71,13 @@ class PreparedQueryExecutor:
         The caller must still set the response's index and its information about the leader.
         """
         matching, is_filtered = await self._find_instances(query, request)
-        healthy = filter_healthy(matching, query.service)
-        nodes, is_panic = apply_panic_threshold(matching, healthy)
+        nodes, is_panic, *_ = select_instances(matching, build_policy(query.service))
+        has_healthy = _has_healthy(nodes, query, is_panic=is_panic)
         # The nodes of a peer have no coordinates.
         if not query.service.peer:
             nodes = await self.reader.read(self._sort, nodes, query.service.near, request)
         local = await self._response(query, Selection(nodes, is_panic), request.limit, is_filtered=is_filtered)
-        return local if healthy else await self._fail_over(query, request, local)
+        return local if has_healthy else await self._fail_over(query, request, local)
 
     async def execute_remote(self, request: r.PreparedQueryExecuteRemoteRequest) -> r.PreparedQueryExecuteResponse:
         """Execute a query for failover: one that another datacenter has sent, or one for a cluster peer.
@@ -86,7 +86,7 @@ class PreparedQueryExecutor:
         """
         query = request.query
         matching, is_filtered = await self._find_instances(query, request)
-        selection = apply_panic_threshold(matching, filter_healthy(matching, query.service))
+        selection = select_instances(matching, build_policy(query.service))
         return await self._response(query, selection, request.limit, is_filtered=is_filtered)
 
     async def _response(
@@ -190,7 +190,7 @@ class PreparedQueryExecutor:
                 )
                 continue
             is_filtered |= response.results_filtered_by_acls
-            if response.nodes and (not response.is_panic or filter_healthy(response.nodes, query.service)):
+            if _has_healthy(response.nodes or [], query, is_panic=response.is_panic):
                 return replace(response, failovers=tried, results_filtered_by_acls=is_filtered)
             if not fallback.nodes:
                 fallback = response
@@ -434,3 +434,7 @@ async def _filter_list(call: Call[object], reply: r.IndexedPreparedQueries) -> r
     visible = await select(call, named, _sees_query)
     shown = [_hide_token(call, query) for query in visible]
     return call.mark_filtered(replace(reply, queries=shown)) if len(visible) < len(named) else replace(reply, queries=shown)
+
+
+def _has_healthy(selected: Sequence[CheckServiceNode], query: PreparedQuery, *, is_panic: bool) -> bool:
+    return bool(split_by_health(selected, build_policy(query.service))[0] if is_panic else selected)

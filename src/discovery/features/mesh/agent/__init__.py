@@ -63,6 +63,7 @@ async def run(agent: AgentContext) -> AsyncIterator[None]:
                 agent.options.dns_config.only_passing,
                 options.translate_wan_addrs,
                 options.alt_domain.strip("."),
+                agent.http.api.options.locality,
             ),
             is_leaving=lambda: agent.is_leaving,
             queries=queries,

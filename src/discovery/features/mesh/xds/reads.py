@@ -16,7 +16,6 @@ from discovery.base.error_kinds import ErrorKind
 from discovery.base.errors import DiscoveryError, NoPathToDatacenter, RequestFailed
 from discovery.base.identifiers import fold
 from discovery.dns.addresses import select_named_port
-from discovery.dns.answers import filter_healthy
 from discovery.dns.names import ServiceLookup
 from discovery.features.mesh.ca.identity import peer_host, service_host
 from discovery.features.mesh.chains.checker import find_excess
@@ -64,11 +63,11 @@ from discovery.model.capabilities import is_unavailable
 from discovery.model.mesh.config_entries import SERVICE_INTENTIONS, WILDCARD
 from discovery.model.mesh.gateway_services import select_without_sidecar
 from discovery.model.mesh.peers import INTERNAL_MESH_PEERS, MeshPeer, MeshPeersRequest
-from discovery.model.records import CONSUL_SERVICE, NO_MESH_GATEWAY, CheckServiceNode, MeshGateway
+from discovery.model.records import CONSUL_SERVICE, NO_MESH_GATEWAY, CheckServiceNode, Locality, MeshGateway
 from discovery.model.rpc import methods
 from discovery.model.rpc import requests as r
 from discovery.model.rpc.delegate import Delegate
-from discovery.model.selection.panic_threshold import apply_panic_threshold
+from discovery.model.selection.instances import Policy, select_instances
 from discovery.syntax.duration import Duration
 from discovery.syntax.filters.syntax import FilterError
 from discovery.tasks import in_batches
@@ -158,6 +157,7 @@ class DnsRules(NamedTuple):
     only_passing: bool
     translate_wan_addrs: bool
     alt_domain: str = ""
+    locality: Locality | None = None
 
     @property
     def domains(self) -> tuple[str, ...]:
@@ -446,7 +446,10 @@ async def read_instances(
     reply = await caller.delegate.call(methods.HEALTH_SERVICE_NODES, request)
     matching = await apply_filter(subset.filter, CheckServiceNode, reply.nodes)
     only_passing = rules.only_passing or subset.only_passing
-    instances, is_panic = apply_panic_threshold(matching, filter_healthy(matching, only_passing=only_passing))
+    policy = Policy(only_passing, locality=rules.locality if lookup.datacenter in ("", caller.datacenter) else None)
+    if lookup.port_name:
+        policy = policy._replace(is_usable=lambda each: any(select_named_port([each], lookup.port_name)))
+    instances, is_panic, *_ = select_instances(matching, policy)
     if lookup.port_name:
         instances = list(select_named_port(instances, lookup.port_name))
     is_remote = rules.translate_wan_addrs and lookup.datacenter != caller.datacenter

@@ -1,0 +1,151 @@
+"""The rule that selects which instances of a service a lookup returns. Every interface calls `select_instances`.
+
+1. Unhealthy instances are omitted.
+2. *Panic:* if the healthy fraction is below the service's `panic_threshold`, they are returned after all.
+3. Otherwise, a service with `prefer_zone` gets only the instances in the caller's zone, if that zone has enough of them.
+
+Both settings are part of the metadata of the instances, which servers of every release and of Consul store unchanged. The Python
+client has its own copy of steps 1 and 2, and `tests/agents/catalog/test_selection.py` compares all interfaces.
+"""
+
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from enum import Enum, auto
+from typing import Final, NamedTuple
+
+from discovery.base.identifiers import fold
+from discovery.model.records import FAILING, PASSING, WARNING, CheckServiceNode, Locality, shows_maintenance
+
+PANIC_KEY: Final = "panic_threshold"
+ZONE_KEY: Final = "prefer_zone"
+_TRUE: Final = frozenset({"1", "t", "T", "true", "True", "TRUE"})
+
+
+class Policy(NamedTuple):
+    """What a caller accepts. `ignored_checks` has lowercase IDs."""
+
+    only_passing: bool = False
+    ignored_checks: frozenset[str] = frozenset()
+    locality: Locality | None = None
+    """Place of the caller. Without a zone, none is preferred."""
+    is_usable: Callable[[CheckServiceNode], object] = bool
+    """Returns whether the caller can use an instance, such as for its address family. Only those make a zone large enough."""
+
+
+class Omission(Enum):
+    UNHEALTHY = auto()
+    OTHER_ZONE = auto()
+
+
+class ZoneDecision(Enum):
+    """Result of the zone preference. The values complete the sentence "DNS returns ..."."""
+
+    PREFERRED = "only the instances in this agent's zone"
+    NO_CALLER_ZONE = "all zones, because only a client agent with a zone prefers one, and only in its own datacenter"
+    NOT_UNANIMOUS = f"all zones, because some healthy instances do not set {ZONE_KEY}"
+    PANIC = f"all zones, because the service is below its {PANIC_KEY}"
+    UNKNOWN_ZONE = "all zones, because a healthy instance has no zone"
+    TOO_SMALL = "all zones, because this agent's zone has less than half the average number of healthy instances per zone"
+
+
+class Selection(NamedTuple):
+    """Instances that a lookup returns, in their original order, and the others by reason. `is_panic`: some are unhealthy."""
+
+    instances: list[CheckServiceNode]
+    is_panic: bool = False
+    omitted: Mapping[Omission, list[CheckServiceNode]] = {}
+    zone: ZoneDecision = ZoneDecision.NO_CALLER_ZONE
+
+
+def select_instances(matching: Sequence[CheckServiceNode], policy: Policy) -> Selection:
+    """Select from the instances that match a lookup's name and filters."""
+    healthy, unhealthy = split_by_health(matching, policy)
+    if unhealthy:
+        # An operator has removed the instances in maintenance on purpose, so they are neither counted nor returned.
+        threshold = _find_threshold(matching)
+        drained = [each for each in unhealthy if any(map(shows_maintenance, each.checks))] if threshold else []
+        if len(drained) < len(unhealthy) and len(healthy) / (len(matching) - len(drained)) < threshold:
+            excluded = set(map(id, drained))
+            eligible = [each for each in matching if id(each) not in excluded]
+            return Selection(eligible, True, {Omission.UNHEALTHY: drained}, ZoneDecision.PANIC)
+    decision = _decide_zone(healthy, policy)
+    if decision is not ZoneDecision.PREFERRED or policy.locality is None:
+        return Selection(healthy, False, {Omission.UNHEALTHY: unhealthy}, decision)
+    near: list[CheckServiceNode] = []
+    far: list[CheckServiceNode] = []
+    for each in healthy:
+        (near if _is_same_zone(find_locality(each), policy.locality) else far).append(each)
+    return Selection(near, False, {Omission.UNHEALTHY: unhealthy, Omission.OTHER_ZONE: far}, decision)
+
+
+def split_by_health(
+    instances: Sequence[CheckServiceNode], policy: Policy
+) -> tuple[list[CheckServiceNode], list[CheckServiceNode]]:
+    """Return the instances whose checks `policy` accepts or ignores, and the others. Node checks count too."""
+    only_passing = policy.only_passing
+    healthy = []
+    unhealthy = []
+    # `all` with a generator takes four times as long.
+    for instance in instances:
+        for check in instance.checks:
+            is_rejected = check.status != PASSING and (only_passing or check.status in FAILING)
+            if is_rejected and not (policy.ignored_checks and fold(check.check_id) in policy.ignored_checks):
+                unhealthy.append(instance)
+                break
+        else:
+            healthy.append(instance)
+    return healthy, unhealthy
+
+
+def is_valid_threshold(threshold: float) -> bool:
+    return 0 <= threshold <= 1
+
+
+def _find_threshold(instances: Sequence[CheckServiceNode]) -> float:
+    """Return the highest panic threshold of the instances. A value that is not a number from 0 to 1 counts as 0."""
+    highest = 0.0
+    for text in {meta[PANIC_KEY] for each in instances if (meta := each.service.meta) and PANIC_KEY in meta}:
+        with suppress(ValueError):
+            highest = max(highest, float(text)) if is_valid_threshold(float(text)) else highest
+    return highest
+
+
+def prefers_zone(instance: CheckServiceNode) -> bool:
+    return (instance.service.meta or {}).get(ZONE_KEY) in _TRUE
+
+
+def find_locality(instance: CheckServiceNode) -> Locality:
+    """Return the place of an instance. Each field is its service's, or else its node's."""
+    own = instance.service.locality or Locality()
+    node = instance.node.locality or Locality()
+    return Locality(own.region or node.region, own.zone or node.zone or (instance.node.meta or {}).get("zone", ""))
+
+
+def _is_same_zone(first: Locality, second: Locality) -> bool:
+    return first.zone == second.zone and (first.region == second.region or not (first.region and second.region))
+
+
+def _decide_zone(healthy: list[CheckServiceNode], policy: Policy) -> ZoneDecision:
+    if policy.locality is None or not policy.locality.zone:
+        return ZoneDecision.NO_CALLER_ZONE
+    # This stops at the first instance of a service that has not opted in.
+    if not all(map(prefers_zone, healthy)):
+        return ZoneDecision.NOT_UNANIMOUS
+    places = list(map(find_locality, healthy))
+    if not all(each.zone for each in places):
+        return ZoneDecision.UNKNOWN_ZONE
+    counts = Counter(place for place, each in zip(places, healthy, strict=True) if _has_weight(each) and policy.is_usable(each))
+    near = sum(count for place, count in counts.items() if _is_same_zone(place, policy.locality))
+    # A zone without a region is the same as one of that name with a region.
+    qualified = {each.zone for each in counts if each.region}
+    zone_count = sum(bool(each.region) or each.zone not in qualified for each in counts)
+    return ZoneDecision.PREFERRED if near and 2 * near * zone_count >= counts.total() else ZoneDecision.TOO_SMALL
+
+
+def _has_weight(instance: CheckServiceNode) -> bool:
+    """Return whether clients that follow weights send traffic to a healthy instance."""
+    weights = instance.service.weights
+    return weights is None or bool(
+        weights.warning if any(each.status == WARNING for each in instance.checks) else weights.passing
+    )
