@@ -14,7 +14,7 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import replace
 
-from discovery.model.records import CheckServiceNode, HealthCheck, NodeService
+from discovery.model.records import MAINTENANCE, OVERALL_CHECK, CheckServiceNode, HealthCheck, NodeService, shows_maintenance
 from discovery.model.rpc.requests import IndexedCheckServiceNodes, IndexedNodeServices, NodeServices, PreparedQueryExecuteResponse
 from discovery.model.selection.instances import PANIC_KEY, ZONE_KEY, find_locality, prefers_zone
 from discovery.storage.pending_files import PendingFiles
@@ -159,11 +159,18 @@ def _strip_instance(instance: CheckServiceNode) -> CheckServiceNode:
         address=service.address,
         tagged_addresses=service.tagged_addresses,
         meta={key: value for key, value in (service.meta or {}).items() if key in (PANIC_KEY, ZONE_KEY)},
-        # This includes the zone in the metadata of the node.
-        locality=find_locality(instance) if prefers_zone(instance) else None,
+        locality=service.locality,
         port=service.port,
         ports=service.ports,
         weights=service.weights,
     )
-    checks = [HealthCheck(check_id=each.check_id, status=each.status, service_id=each.service_id) for each in instance.checks]
-    return CheckServiceNode(replace(instance.node, meta=None), stripped, checks)
+    # The zone in the node's metadata must stay with the node, because an agent replaces its own services with their definitions.
+    locality = find_locality(replace(instance, service=NodeService())) if prefers_zone(instance) else None
+    node = replace(instance.node, meta=None, locality=locality)
+    return CheckServiceNode(node, stripped, list(map(_strip_check, instance.checks)))
+
+
+def _strip_check(check: HealthCheck) -> HealthCheck:
+    stripped = HealthCheck(check_id=check.check_id, status=check.status, service_id=check.service_id)
+    # For an instance of a cluster peer, only the name and the notes show maintenance.
+    return replace(stripped, name=OVERALL_CHECK, notes=MAINTENANCE) if shows_maintenance(check) else stripped

@@ -339,13 +339,14 @@ class Resolver:
         matching, watch, valid_seconds = await self._read_instances(lookup, search)
         view = self._view(query, lookup.datacenter, lookup.peer)
 
-        def is_usable(instance: CheckServiceNode) -> object:
-            return find_endpoints(
-                query, list(select_named_port([instance], lookup.port_name)) if lookup.port_name else [instance], view
-            )
+        def find_usable(healthy: list[CheckServiceNode]) -> list[CheckServiceNode]:
+            with_port = list(select_named_port(healthy, lookup.port_name)) if lookup.port_name else healthy
+            found = find_endpoints(query, with_port, view)
+            # As in `select_endpoints`, a host name is only returned if no instance has an IP address.
+            return [each.instance for each in found if each.address or query.type == SRV] or [each.instance for each in found]
 
         is_plain = lookup.datacenter in ("", self.datacenter) and not (lookup.peer or lookup.connect or lookup.ingress)
-        policy = Policy(self.options.only_passing, locality=self.options.locality if is_plain else None, is_usable=is_usable)
+        policy = Policy(self.options.only_passing, locality=self.options.locality if is_plain else None, find_usable=find_usable)
         selection, valid_seconds = self._select(matching, policy, valid_seconds)
         instances = selection.instances
         if matching and search.budget.uses is not None:

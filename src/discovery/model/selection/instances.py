@@ -9,7 +9,7 @@ client has its own copy of steps 1 and 2, and `tests/agents/catalog/test_selecti
 """
 
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from enum import Enum, auto
 from typing import Final, NamedTuple
@@ -29,8 +29,8 @@ class Policy(NamedTuple):
     ignored_checks: frozenset[str] = frozenset()
     locality: Locality | None = None
     """Place of the caller. Without a zone, none is preferred."""
-    is_usable: Callable[[CheckServiceNode], object] = bool
-    """Returns whether the caller can use an instance, such as for its address family. Only those make a zone large enough."""
+    find_usable: Callable[[list[CheckServiceNode]], Iterable[CheckServiceNode]] = iter
+    """Returns the healthy instances that the caller can use, such as for their address. Only those make a zone large enough."""
 
 
 class Omission(Enum):
@@ -132,10 +132,9 @@ def _decide_zone(healthy: list[CheckServiceNode], policy: Policy) -> ZoneDecisio
     # This stops at the first instance of a service that has not opted in.
     if not all(map(prefers_zone, healthy)):
         return ZoneDecision.NOT_UNANIMOUS
-    places = list(map(find_locality, healthy))
-    if not all(each.zone for each in places):
+    if not all(find_locality(each).zone for each in healthy):
         return ZoneDecision.UNKNOWN_ZONE
-    counts = Counter(place for place, each in zip(places, healthy, strict=True) if _has_weight(each) and policy.is_usable(each))
+    counts = Counter(find_locality(each) for each in policy.find_usable(healthy) if _has_weight(each))
     near = sum(count for place, count in counts.items() if _is_same_zone(place, policy.locality))
     # A zone without a region is the same as one of that name with a region.
     qualified = {each.zone for each in counts if each.region}

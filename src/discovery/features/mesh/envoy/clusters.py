@@ -236,7 +236,7 @@ def select_endpoints(resources: Resources, cluster: str, targets: list[list[Endp
     candidates = [(priority, endpoint) for priority, endpoints in enumerate(targets) for endpoint in endpoints]
     unique: dict[tuple[str, int], tuple[int, Endpoint]] = {}
     for priority, endpoint in sorted(candidates, key=lambda candidate: not candidate[1].is_healthy):
-        if is_ip_address(endpoint.host) and 0 < endpoint.port < 2**16:
+        if has_socket_address(endpoint):
             host = ip_address(endpoint.host).compressed if ":" in endpoint.host else endpoint.host
             unique.setdefault((host, endpoint.port), (priority, endpoint))
         else:
@@ -245,6 +245,10 @@ def select_endpoints(resources: Resources, cluster: str, targets: list[list[Endp
     for priority, endpoint in sorted(unique.values()):
         selected[priority].append(endpoint)
     return selected
+
+
+def has_socket_address(endpoint: Endpoint) -> bool:
+    return is_ip_address(endpoint.host) and 0 < endpoint.port < 2**16
 
 
 def _has_host_name(endpoint: Endpoint) -> bool:

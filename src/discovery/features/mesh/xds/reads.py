@@ -6,7 +6,7 @@ Proxies with the same token share a read, so the reads also convert the config e
 
 import asyncio
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final, NamedTuple, NoReturn, Protocol, TypeVar
 
 import msgspec
@@ -33,7 +33,7 @@ from discovery.features.mesh.entries.replies import (
 )
 from discovery.features.mesh.entries.stored import Document, StoredEntry, convert_entry
 from discovery.features.mesh.entry_sizes import measure_sources
-from discovery.features.mesh.envoy.clusters import list_targets, to_endpoint
+from discovery.features.mesh.envoy.clusters import has_socket_address, list_targets, to_endpoint
 from discovery.features.mesh.envoy.inputs import (
     MESH_GATEWAY,
     SIDECAR,
@@ -446,10 +446,14 @@ async def read_instances(
     reply = await caller.delegate.call(methods.HEALTH_SERVICE_NODES, request)
     matching = await apply_filter(subset.filter, CheckServiceNode, reply.nodes)
     only_passing = rules.only_passing or subset.only_passing
-    policy = Policy(only_passing, locality=rules.locality if lookup.datacenter in ("", caller.datacenter) else None)
-    if lookup.port_name:
-        policy = policy._replace(is_usable=lambda each: any(select_named_port([each], lookup.port_name)))
-    instances, is_panic, *_ = select_instances(matching, policy)
+
+    def find_usable(healthy: list[CheckServiceNode]) -> Iterator[CheckServiceNode]:
+        for each in select_named_port(healthy, lookup.port_name) if lookup.port_name else healthy:
+            if has_socket_address(to_endpoint(each, only_passing=False, is_remote=False)):
+                yield each
+
+    locality = rules.locality if lookup.datacenter in ("", caller.datacenter) else None
+    instances, is_panic, *_ = select_instances(matching, Policy(only_passing, locality=locality, find_usable=find_usable))
     if lookup.port_name:
         instances = list(select_named_port(instances, lookup.port_name))
     is_remote = rules.translate_wan_addrs and lookup.datacenter != caller.datacenter
