@@ -32,6 +32,7 @@ OUR_CLIENT: Final = "our client of Consul's server"
 DIFFERENCES: Final[dict[str, tuple[tuple[str, ...], str]]] = {
     r"(catalog/services|config/[a-z-]+)\?.*filter=": ((), "the servers of 1.8.7 ignore the filter"),
     r".*[?&]merge-central-config": ((CONSUL_CLIENT, OUR_CLIENT), "1.8.7 lacks the parameter"),
+    r".*[?&]prefer-zone": ((CONSUL_CLIENT,), "Consul does not have the parameter"),
     r"health/ingress/.*tag=": ((), "Consul's servers return the instances of the service instead of its gateways"),
     r"health/(connect|ingress)/.*token=anonymous": ((OUR_CLIENT,), "the servers of 1.8.7 return an empty list instead of 403"),
     r"health/(?=.*passing=true).*near=": ((CONSUL_CLIENT,), "Consul's clients change the order when they remove instances"),
@@ -303,7 +304,9 @@ TEXT_FIELDS: Final = {
     "dc": "Datacenter", "token": "Token", "filter": "Filter", "policy": "Policy", "role": "Role", "authmethod": "AuthMethod",
     "servicename": "ServiceName",
 }  # fmt: skip
-APPLIED_BY_CLIENT: Final = {"pretty", "cached", "leader", "consistent", "max_stale", "wait", "passing", "status-times"}
+APPLIED_BY_CLIENT: Final = {
+    "pretty", "cached", "leader", "consistent", "max_stale", "wait", "passing", "prefer-zone", "status-times",
+}  # fmt: skip
 
 
 def read_as_newer_client(target: Target, template: str, request: Request) -> Result:

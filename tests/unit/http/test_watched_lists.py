@@ -15,7 +15,7 @@ from discovery.model.records import CheckServiceNode, HealthCheck, Node, NodeSer
 from discovery.model.rpc import methods
 from discovery.model.rpc.delegate import ROW_BYTES
 from discovery.model.rpc.requests import IndexedCheckServiceNodes
-from discovery.model.selection.instances import Selection
+from discovery.model.selection.instances import Selection, select_instances
 from tests.unit.http.conftest import ApiHarness
 
 
@@ -56,7 +56,7 @@ async def test_watchers_share_the_encoding(api: ApiHarness, encoded: list[Any], 
 
 async def test_watchers_share_a_selection_from_equal_rows(api: ApiHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     api.agent.server, api.delegate.has_lease, api.delegate.contact = False, False, None
-    monkeypatch.setattr(health, "_select_passing", select := mock.AsyncMock(wraps=health._select_passing))
+    monkeypatch.setattr(health, "select_instances", select := mock.Mock(wraps=select_instances))
     client, rows = await api.connect(), list(map(instance, range(1200)))
     # The index is the same after a restore. Lists of this length are emptied after each response.
     for current in (rows, [rows[0], instance(-4), *rows[2:]]):
@@ -64,7 +64,7 @@ async def test_watchers_share_a_selection_from_equal_rows(api: ApiHarness, monke
         for query, expected in [("passing", passing), ("filter=", current), ("passing&filter=Service.Port==1", [])] * 3:
             api.delegate.replies[methods.HEALTH_SERVICE_NODES] = IndexedCheckServiceNodes(index=7, nodes=list(current))
             assert (await client.request("GET", f"/v1/health/service/web?index=1&{query}")).body == to_json(expected)
-    assert select.await_count == 4
+    assert select.call_count == 4
 
 
 async def test_rows_of_a_selection_count_as_memory(monkeypatch: pytest.MonkeyPatch) -> None:
