@@ -61,6 +61,7 @@ nav:
       - guides/services.md
       - guides/health-checks.md
       - guides/dns.md
+      - guides/zones.md
       - guides/prepared-queries.md
       - guides/external-services.md
       - guides/kv.md

@@ -10,7 +10,7 @@ Node:
   disable_host_node_id: Generates a random node ID instead of deriving it from the machine.
   node_meta: Key-value metadata for the node. Queries can filter on it.
   locality.region: Region to record for the node in the catalog.
-  locality.zone: Availability zone to record for the node in the catalog.
+  locality.zone: Availability zone of the node. A client prefers it in lookups of services that set `prefer_zone`.
   pid_file: File that the agent writes its PID to.
   auto_reload_config: Reloads the configuration automatically when its files change.
 
