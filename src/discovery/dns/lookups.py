@@ -6,7 +6,7 @@ For that name, the steps are:
 2. `Resolver` reads the instances of `web` with their checks from the catalog. By default any server may reply (`allow_stale`). If
    that server's last contact with the leader is older than `max_stale`, the read is repeated at the leader.
 3. Instances with a critical check are dropped, and with `only_passing` also those with a warning. If the service has a panic
-   threshold and too few instances remain, unhealthy ones are returned too (`model/selection/panic_threshold.py`).
+   threshold and too few instances remain, unhealthy ones are returned too (`model/selection/instances.py`).
 4. `answers.py` builds the records from the instances' addresses. They are returned with the watch of the read, so that the
    response can be cached until the instances change.
 
