@@ -126,7 +126,8 @@ class Reservation:
         """
         group = self._group
         if group is not None and group.owner == owner and (size <= self.size + _SLACK_BYTES or not self._budget.is_near_limit):
-            self.resize(size)
+            if size > self.size or size < self.size - _SLACK_BYTES:
+                self.resize(size)
             return
         self._move(owner, size, on_ended)
         budget = self._budget
@@ -155,12 +156,14 @@ class Reservation:
         if (group := self._group) is not None:
             self._group = None
             self._count(group, -self.size, -self.descriptors)
+            self.size = 0
             del group.reservations[self]
             if not group.reservations:
                 self._budget.remove_group(group)
 
     def _move(self, owner: Owner, size: int, on_ended: OnEnded) -> None:
-        self.release()
+        if self._group is not None:
+            self.release()
         group = self._group = self._budget.get_group(owner)
         group.reservations[self] = on_ended
         self.size = size

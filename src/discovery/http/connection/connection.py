@@ -90,6 +90,7 @@ _BODY_FACTOR: Final = 3
 """Memory for each byte of a request's body, which is also decoded, and encoded again for a server or the log."""
 _UNCOUNTED_BYTES: Final = 2048
 """Size up to which the reservation of an idle connection covers a request on the fast path."""
+_KEPT_BYTES: Final = 30_000
 _REJECTION_SECONDS: Final = 0.2
 _STOP_POLL_SECONDS: Final = 0.01
 _STREAM_STOP_SECONDS: Final = 1.0
@@ -187,7 +188,8 @@ class Connection(BaseConnection):
 
     __slots__ = (
         "_aiohttp", "_awaits_admission", "_counted_bytes", "_event", "_fast_path", "_guard", "_idle_bytes", "_is_counted",
-        "_is_deferred", "_is_watch", "_record", "_request_bytes", "_shared", "exchange", "has_had_request",
+        "_is_deferred", "_is_watch", "_record", "_request_bytes", "_shared", "_watched_key", "exchange",
+        "has_had_request",
     )  # fmt: skip
 
     def __init__(self, shared: ConnectionFactory) -> None:
@@ -195,6 +197,7 @@ class Connection(BaseConnection):
         self._idle_bytes = self._request_bytes = self._counted_bytes = 0
         """Parts of the reservation: the connection, its latest request, and its buffers."""
         self._is_watch = self.has_had_request = False
+        self._watched_key = ""
         self._shared = shared
         self._fast_path = shared.fast_path
         self._guard = shared.guard
@@ -351,6 +354,7 @@ class Connection(BaseConnection):
         if exchange.is_reserved:
             return True
         exchange.is_reserved = True
+        self._watched_key = ""
         self._is_watch = is_blocking_query(request.method, request.target)
         if self._is_watch:
             self._shared.limits.release(self)
@@ -752,8 +756,8 @@ class Connection(BaseConnection):
         self.has_had_request = True
         if self._accepts_requests:
             self._await_request()
-        if exchange is not None and (exchange.body_bytes or exchange.is_reserved):
-            # An idle watch keeps its place, because its next request is about to arrive.
+        # The next request is usually like this one, so the reservation stays unless it is large. A watch always keeps its place.
+        if exchange is not None and (exchange.body_bytes or (self._request_bytes > _KEPT_BYTES and not self._is_watch)):
             self._request_bytes = self._request_bytes if self._is_watch else 0
             self._release_body(exchange)
         if self._shared.is_stopping:
@@ -833,8 +837,12 @@ class Connection(BaseConnection):
         headers = fast_path.encode_headers(cached.policy)
         if headers is None or not self.admit():
             return False
-        if query.index and not self._reserve_memory(exchange):
-            return True
+        if query.index:
+            # A watch that repeats its query still has its reservation.
+            exchange.is_reserved = exchange.is_reserved or (self._is_watch and key == self._watched_key)
+            if not (exchange.is_reserved or self._reserve_memory(exchange)):
+                return True
+            self._watched_key = key
         if cached.uses and not request.is_lookup_counted:
             request.is_lookup_counted = True
             exchange.holds = ExitStack() if query.index else None

@@ -57,6 +57,8 @@ _DECODED_FACTOR: Final = 3
 """Estimated memory for the decoded reply of another server, relative to its encoded size."""
 _STREAM_BYTES: Final = 3000
 """Memory of an open stream without a call."""
+_UNCOUNTED_STREAMS: Final = 8
+"""Number of idle streams that are not worth counting. Their number changes with each call."""
 
 caller_backlog: Final[ContextVar["Backlog | None"]] = ContextVar("caller_backlog", default=None)
 """Backlog of the connection whose call is being executed, or None if the request is from this agent."""
@@ -224,9 +226,12 @@ class Backlog:
 
         Replies that are not encoded yet count only if they wait for the client to read, and not if they wait for a busy server.
         """
-        waiting_bytes = 0 if self._has_space() else self._waiting_bytes
-        idle_bytes = max(0, self._stream_count - self.call_count) * _STREAM_BYTES
-        self._reservation.resize(self._get_unsent_bytes() + waiting_bytes + idle_bytes)
+        unsent_bytes = self._get_unsent_bytes()
+        waiting_bytes = 0 if unsent_bytes < _MAX_UNSENT_BYTES else self._waiting_bytes
+        idle_streams = self._stream_count - self.call_count
+        size = unsent_bytes + waiting_bytes + (idle_streams * _STREAM_BYTES if idle_streams > _UNCOUNTED_STREAMS else 0)
+        if size != self._reservation.size:
+            self._reservation.resize(size)
 
     def _has_space(self) -> bool:
         return self._get_unsent_bytes() < _MAX_UNSENT_BYTES

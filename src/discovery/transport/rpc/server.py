@@ -479,7 +479,8 @@ class _CallQueue:
         """
         buffered_bytes = self._queued_bytes + self._parser.occupied_bytes
         if not self._call_bytes and buffered_bytes < _SMALL_BUFFER_BYTES:
-            self._reservation.release()
+            if self._reservation.size:
+                self._reservation.release()
         elif self._reservation.is_held:
             self._reservation.resize(self._call_bytes + buffered_bytes)
         else:
