@@ -20,6 +20,9 @@ new requests are rejected. Above the budget, its open requests are ended too, th
 3. That application opens 3,000 watches. The engine's newest watches end to make room for them.
 
 The last eighth keeps the short requests of others from ending a watch each, which its client would start again at once.
+
+A running write is never ended, because its client would not know the outcome. While such writes exceed the budget, all new
+watches and large requests are rejected instead.
 """
 
 import asyncio
@@ -47,6 +50,7 @@ _WAITING, _OTHER, _ESSENTIAL = range(3)
 _ENDED_AT_ONCE: Final = 64
 _SLACK_BYTES: Final = 1024
 """Amount by which a request may be larger than the one that it repeats, for example because its index has more digits."""
+_LARGE_BYTES: Final = 128 << 10
 _LOG_SECONDS: Final = 10.0
 
 OnEnded = Callable[[TooManyRequests], None]
@@ -106,13 +110,15 @@ class _Group:
 class Reservation:
     """Memory in bytes, and file descriptors, of one request or connection. Its creator must call `release`."""
 
-    __slots__ = ("_budget", "_group", "descriptors", "size")
+    __slots__ = ("_budget", "_group", "descriptors", "is_pinned", "size")
 
     def __init__(self, *, descriptors: int = 0) -> None:
         self._budget = get_request_budget()
         self._group: _Group | None = None
         self.descriptors = descriptors
         self.size = 0
+        self.is_pinned = False
+        """Whether the request is a running write."""
 
     @property
     def is_held(self) -> bool:
@@ -133,7 +139,8 @@ class Reservation:
         budget = self._budget
         if budget.is_near_limit:
             largest, resource = budget.find_largest(_NEAR_FRACTION)
-            if largest is self._group and len(largest.reservations) > 1:
+            is_costly = owner.is_waiting or size > _LARGE_BYTES
+            if (largest is self._group and len(largest.reservations) > 1) or (is_costly and budget.is_stuck(largest)):
                 self.release()
                 raise budget.reject(owner, resource)
             budget.enforce()
@@ -141,7 +148,7 @@ class Reservation:
     def hold(self, owner: Owner, size: int, on_ended: OnEnded) -> None:
         """Count something that cannot be rejected yet, such as a new connection. `on_ended` may be called at once."""
         self._move(owner, size, on_ended)
-        self._budget.enforce(self._group)
+        self._budget.enforce(self)
 
     def resize(self, size: int) -> None:
         """Change the size, unless the reservation was released. Its `on_ended` may be called at once."""
@@ -149,7 +156,7 @@ class Reservation:
             self.size = size
             self._count(group, change, 0)
             if change > 0:
-                self._budget.enforce(group)
+                self._budget.enforce(self)
 
     def release(self) -> None:
         """Stop counting. A second call has no effect."""
@@ -254,15 +261,21 @@ class RequestBudget:
             )
         return TooManyRequests(resource, owner.address, owner.endpoint)
 
-    def enforce(self, grown: _Group | None = None) -> None:
+    def is_stuck(self, largest: _Group) -> bool:
+        """Return whether the budget is exceeded, but the group that has to give way has only running writes."""
+        return self._is_exceeded and all(each.is_pinned for each in largest.reservations)
+
+    def enforce(self, grown: Reservation | None = None) -> None:
         """End requests until the rest fits, in the next iterations of the event loop.
 
-        Buffers can grow fast, so if the group that has `grown` is the one to give way, it does so at once.
+        Buffers can grow fast, so if the group of the one that has `grown` has to give way, it does so at once.
         """
         if not self._is_exceeded:
             return
-        if grown is not None and not grown.owner.is_waiting and (largest := self.find_largest(1))[0] is grown:
-            self._end_one(*largest)
+        if grown is not None and (group := grown._group) is not None and not group.owner.is_waiting:
+            largest, resource = self.find_largest(1)
+            if largest is group or (grown.size > _LARGE_BYTES and self.is_stuck(largest)):
+                self._end_one(group, resource)
         if not self._is_scheduled:
             self._is_scheduled = True
             # The current context refers to the connection of a client.
@@ -270,18 +283,23 @@ class RequestBudget:
 
     def _end_some(self) -> None:
         self._is_scheduled = False
-        for _ in range(_ENDED_AT_ONCE):
-            if self._is_exceeded:
-                self._end_one(*self.find_largest(1))
-        self.enforce()
+        if all(self._is_exceeded and self._end_one(*self.find_largest(1)) for _ in range(_ENDED_AT_ONCE)):
+            self.enforce()
 
-    def _end_one(self, group: _Group, resource: str) -> None:
+    def _end_one(self, group: _Group, resource: str) -> bool:
+        """End a request of `group`, and return whether it has one that may be ended."""
         held = group.reservations
         # Of connections and unfinished requests, the largest one goes, and of equal ones the oldest.
-        reservation = next(reversed(held)) if group.owner.is_waiting else max(held, key=attrgetter("size"))
+        if group.owner.is_waiting:
+            reservation: Reservation | None = next(reversed(held))
+        else:
+            reservation = max((each for each in held if not each.is_pinned), key=attrgetter("size"), default=None)
+        if reservation is None:
+            return False
         on_ended = held[reservation]
         reservation.release()
         on_ended(self.reject(group.owner, resource))
+        return True
 
 
 _budgets: Final[WeakKeyDictionary[asyncio.AbstractEventLoop, RequestBudget]] = WeakKeyDictionary()

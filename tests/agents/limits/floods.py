@@ -64,7 +64,9 @@ def send(agent: Agent, requests: Iterable[Request], on_reply: Callable[[Any], ob
                     on_reply(json.loads(reply))
                     continue
                 stopped.set()
-                assert (response.status, b"not enough memory for new data" in reply) == (503, True), reply
+                # Many large writes at once can also exceed the budget for requests.
+                reason = {503: b"not enough memory for new data", 429: b"too many requests in flight"}[response.status]
+                assert reason in reply
 
     with background(_CONNECTIONS) as executor:
         list(executor.map(work, range(_CONNECTIONS)))

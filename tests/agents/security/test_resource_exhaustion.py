@@ -17,6 +17,7 @@ from discovery.base.limits import ClientQuota
 from discovery.tasks.request_budget import get_request_budget
 from discovery.transport.grpc import server as grpc_server
 from discovery.transport.grpc.calls import Call, Router
+from discovery.transport.grpc.http2_call import _STREAMING_BYTES
 from discovery.transport.listeners.options import Listener
 from discovery.transport.listeners.tls_listener import _PLAIN_BYTES
 from discovery.wire.grpc import MESSAGE_PREFIX
@@ -160,14 +161,14 @@ async def test_unfinished_grpc_requests_share_one_budget() -> None:
             ended.put_nowait(stream.metadata.token)
 
     ended: asyncio.Queue[str] = asyncio.Queue()
-    get_request_budget().max_bytes = 20_000 + 3 * _PLAIN_BYTES
+    get_request_budget().max_bytes = 20_000 + 3 * (_PLAIN_BYTES + _STREAMING_BYTES)
     router = Router()
     router.add_bidi_stream("/a", receive)
     server, address = grpc_server.GrpcServer(ClientQuota(), router), fresh_address()
     await server.start([Listener(host=address, port=GRPC_PORT)])
     async with contextlib.AsyncExitStack() as stack:
         stack.push_async_callback(server.stop)
-        for size in (15_000, 3000, 3000):
+        for size in (15_000, 3000, 3001):
             http2 = H2Connection()
             http2.initiate_connection()
             headers = [(":method", "POST"), (":scheme", "http"), (":authority", "a"), (":path", "/a")]

@@ -134,6 +134,24 @@ async def test_buffer_that_exceeds_the_budget_ends_at_once() -> None:
     assert uploads.open == [small, growing]
 
 
+async def test_running_writes_are_never_ended() -> None:
+    budget, writes = limit(), Requests(Owner("host", "PUT /v1/kv/"))
+    writes.add(10, 10**6)
+    for each in writes.open:
+        each.is_pinned = True
+    limit(10**6).enforce()
+    uploads, heartbeats, watches = (Requests(each) for each in (Owner("a", "upload"), Owner("b", "heartbeat"), FLOOD))
+    for requests, size in ((writes, 10), (uploads, 500_000), (heartbeats, 10), (watches, 10), (uploads, 10)):
+        requests.add(1, size)
+    uploads.open[0].resize(500_000)
+    await asyncio.sleep(0)
+    assert [len(each.open) for each in (writes, uploads, heartbeats, watches)] == [10, 0, 1, 0]
+    for each in writes.open:
+        each.release()
+    watches.add()
+    assert (len(watches.open), budget.used_bytes) == (1, 20)
+
+
 @pytest.mark.parametrize("seed", range(20))
 async def test_sums_stay_exact_and_within_the_budget(seed: int) -> None:
     rng, budget = random.Random(seed), limit(20_000, 150)

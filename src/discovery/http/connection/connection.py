@@ -91,6 +91,8 @@ _BODY_FACTOR: Final = 3
 _UNCOUNTED_BYTES: Final = 2048
 """Size up to which the reservation of an idle connection covers a request on the fast path."""
 _KEPT_BYTES: Final = 30_000
+_MAX_ANNOUNCED_BYTES: Final = 1 << 20
+"""Size up to which a body counts before it arrives. A longer one may be rejected, or streamed like a snapshot."""
 _REJECTION_SECONDS: Final = 0.2
 _STOP_POLL_SECONDS: Final = 0.01
 _STREAM_STOP_SECONDS: Final = 1.0
@@ -359,6 +361,10 @@ class Connection(BaseConnection):
         if self._is_watch:
             self._shared.limits.release(self)
         self._request_bytes = measure_request(request)
+        # A write is better rejected now than dropped with an unknown outcome, once its body has filled the budget.
+        announced_bytes = request.head.content_length if request.head.content_length <= _MAX_ANNOUNCED_BYTES else 0
+        exchange.reserved_bytes = announced_bytes * _BODY_FACTOR if exchange.body is not None else 0
+        self._counted_bytes = max(self._counted_bytes, exchange.reserved_bytes, exchange.body_bytes * _BODY_FACTOR)
         size = self._idle_bytes + self._request_bytes + self._counted_bytes
         try:
             self._reservation.admit(self._shared.find_owner(request, self._is_watch), size, self._give_way)
@@ -401,7 +407,7 @@ class Connection(BaseConnection):
             self._loop.call_later(_REJECTION_SECONDS, self._transport.abort)
 
     def _release_body(self, exchange: Exchange) -> None:
-        exchange.body_bytes = 0
+        exchange.body_bytes = exchange.reserved_bytes = 0
         self._count_memory(len(self._unread) if self._accepts_requests else 0)
 
     def _refuse_malformed(self, error: MalformedRequest) -> None:
@@ -502,6 +508,7 @@ class Connection(BaseConnection):
                 request = key_requests.start_read(data, self) if is_read else key_requests.start_write(data, self)
                 if request is not None:
                     self.exchange = Exchange(request)
+                    self._reservation.is_pinned = not is_read
                     if len(data) > _UNCOUNTED_BYTES:
                         self.exchange.body_bytes = len(data)
                         self._count_memory(len(data) * _BODY_FACTOR)
@@ -535,7 +542,8 @@ class Connection(BaseConnection):
             self._unread = data[position:]
         if self._unread or self._reading_paused:
             self.control_reading()
-        body_bytes = 0 if self.exchange is None else self.exchange.body_bytes * _BODY_FACTOR
+        exchange = self.exchange
+        body_bytes = 0 if exchange is None else max(exchange.body_bytes * _BODY_FACTOR, exchange.reserved_bytes)
         if self._unread or body_bytes or self._counted_bytes:
             self._count_memory(body_bytes + len(self._unread) if self._accepts_requests else 0)
 
@@ -615,6 +623,8 @@ class Connection(BaseConnection):
             self._await_body()
         if self._aiohttp is not None and exchange.uses_aiohttp:
             self._aiohttp.feed(encode_part(request, part, is_last=is_complete))
+            is_pending = exchange.state is ResponseState.PENDING
+            self._reservation.is_pinned = is_complete and is_pending and request.method not in SAFE_METHODS
             if exchange.state is ResponseState.SENT and is_complete:
                 self._end_request()
             return consumed
@@ -641,6 +651,7 @@ class Connection(BaseConnection):
         if answer is None:
             self._pass_to_aiohttp(exchange)
         elif self._reserve_memory(exchange):
+            self._reservation.is_pinned = request.method not in SAFE_METHODS
             exchange.task = start_task(charge(self.remote, request.endpoint, self._respond(exchange, answer)))
 
     async def _respond(self, exchange: Exchange, answer: Answer | None) -> bool:
@@ -709,6 +720,7 @@ class Connection(BaseConnection):
 
     def restart_request(self, data: bytes) -> None:
         self.exchange = None
+        self._reservation.is_pinned = False
         if self._accepts_requests:
             self._process(data + self._unread)
 
@@ -754,6 +766,7 @@ class Connection(BaseConnection):
         if exchange is not None and exchange.holds is not None:
             exchange.holds.close()
         self.has_had_request = True
+        self._reservation.is_pinned = False
         if self._accepts_requests:
             self._await_request()
         # The next request is usually like this one, so the reservation stays unless it is large. A watch always keeps its place.
@@ -895,6 +908,7 @@ class Connection(BaseConnection):
     def write(self, data: bytes | memoryview) -> None:
         if self.exchange is not None and self.exchange.state is ResponseState.PENDING:
             self.exchange.state = ResponseState.SENDING
+            self._reservation.is_pinned = False
         super().write(data)
 
     def pause_writing(self) -> None:

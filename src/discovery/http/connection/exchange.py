@@ -34,6 +34,8 @@ class Exchange(msgspec.Struct):
     """Decoder for the request's body, while that body is still arriving."""
     body_bytes: int = 0
     """Number of body bytes that count towards the memory budget. 0 for a short body that arrived at once."""
+    reserved_bytes: int = 0
+    """Memory that the budget counts for a body that has not arrived yet."""
     is_reserved: bool = False
     """Whether the request counts in the budget. Short requests on the fast path do not."""
     uses_aiohttp: bool = False

@@ -97,6 +97,10 @@ class ReplyOutput(Protocol):
     def drained(self) -> asyncio.Event:
         """Event that is set when all parts have been written to the transport."""
 
+    @property
+    def reservation(self) -> Reservation:
+        """Part of the budget for requests that the stream uses."""
+
     def admit(self, owner: Owner, size: int, encode_rejection: Callable[[TooManyRequests], bytes]) -> None:
         """Count the current call in the budget for requests. Raises `TooManyRequests`.
 
@@ -290,7 +294,7 @@ class RpcServer:
                 is_consistent = getattr(request, "require_consistent", False)
                 owner = Owner(address, endpoint, owner.token, True, self._is_essential(name, request), is_consistent)
             output.admit(owner, size, encode_rejection)
-            has_effect = has_effect or method.write
+            has_effect = output.reservation.is_pinned = has_effect or method.write
             return self._dispatch(method, request)
 
         response_share.set(share := Share(address))
@@ -306,6 +310,7 @@ class RpcServer:
                 reply = await translation.execute(body, dispatch)
             elif method is not None:
                 reply = await dispatch(method, await self._decode_request(body, method))
+            output.reservation.is_pinned = False
             async with aclosing(output.backlog.encode(reply)) as parts:
                 async for part in parts:
                     for chunk in part:
@@ -323,6 +328,7 @@ class RpcServer:
                 return False
             output.write(_encode_error(header, error))
         finally:
+            output.reservation.is_pinned = False
             share.close()
             self.blocking_streams.pop(output, None)
         return True
@@ -375,8 +381,8 @@ class _CallQueue:
 
     __slots__ = (
         "_call_bytes", "_close_stream", "_connection", "_context", "_encode_rejection", "_ended", "_extend_window", "_parser",
-        "_queue", "_queued_bytes", "_request_timer", "_reservation", "_send", "_server", "_task", "_unconsumed_bytes", "backlog",
-        "drained",
+        "_queue", "_queued_bytes", "_request_timer", "_send", "_server", "_task", "_unconsumed_bytes", "backlog",
+        "drained", "reservation",
     )  # fmt: skip
 
     def __init__(
@@ -403,7 +409,7 @@ class _CallQueue:
         """Size of the requests that wait."""
         self._unconsumed_bytes = 0
         """Number of received bytes that have not been added back to the client's flow control window yet."""
-        self._reservation = Reservation()
+        self.reservation = Reservation()
         self._call_bytes = 0
         self._encode_rejection: Callable[[TooManyRequests], bytes] | None = None
         self._request_timer: asyncio.TimerHandle | None = None
@@ -443,7 +449,7 @@ class _CallQueue:
     def admit(self, owner: Owner, size: int, encode_rejection: Callable[[TooManyRequests], bytes]) -> None:
         if self._connection.is_from_server():
             owner = owner._replace(is_forwarded=True)
-        self._reservation.admit(owner, size + self._queued_bytes + self._parser.occupied_bytes, self._give_way)
+        self.reservation.admit(owner, size + self._queued_bytes + self._parser.occupied_bytes, self._give_way)
         self._call_bytes = size
         self._encode_rejection = encode_rejection
 
@@ -479,12 +485,12 @@ class _CallQueue:
         """
         buffered_bytes = self._queued_bytes + self._parser.occupied_bytes
         if not self._call_bytes and buffered_bytes < _SMALL_BUFFER_BYTES:
-            if self._reservation.size:
-                self._reservation.release()
-        elif self._reservation.is_held:
-            self._reservation.resize(self._call_bytes + buffered_bytes)
+            if self.reservation.size:
+                self.reservation.release()
+        elif self.reservation.is_held:
+            self.reservation.resize(self._call_bytes + buffered_bytes)
         else:
-            self._reservation.hold(Owner(self._connection.peer_host, "unfinished RPC requests"), buffered_bytes, self._give_way)
+            self.reservation.hold(Owner(self._connection.peer_host, "unfinished RPC requests"), buffered_bytes, self._give_way)
         if not self._parser.partial_bytes or self._task is not None:
             self._stop_request_timer()
         elif self._request_timer is None:
@@ -495,7 +501,7 @@ class _CallQueue:
         """Free the memory of the requests now: this object may exist until the next garbage collection."""
         self._stop_request_timer()
         self._parser.clear()
-        self._reservation.release()
+        self.reservation.release()
         self._call_bytes = self._queued_bytes = 0
         self._encode_rejection = None
 
@@ -540,7 +546,7 @@ class _CallQueue:
             stays_open = await self._server.execute(message, self)
         finally:
             self.backlog.call_count -= 1
-            self._reservation.release()
+            self.reservation.release()
             self._call_bytes = 0
             self._encode_rejection = None
         if self._queue:
