@@ -268,7 +268,6 @@ LOOKUP_EXCEPTIONS = {
     "features.etcd.settings.peers": {"getaddrinfo"},
     # All remaining calls get IP addresses.
     "dns.recursor": {"open_connection"},
-    "local.checks.http_connection": {"create_connection"},
     "membership.sockets": {"create_connection"},
 }
 

@@ -133,7 +133,7 @@ def test_first_xds_stream_loads_its_messages_in_a_thread(agent: Agent) -> None:
 
 @pytest.mark.parametrize(
     ("field", "target", "library"),
-    [("HTTP", f"http://{{}}:{HTTP_PORT}/", "aiohappyeyeballs"), ("GRPC", f"{{}}:{GRPC_PORT}", "h2")],
+    [("HTTP", f"http://{{}}:{HTTP_PORT}/", "httptools"), ("GRPC", f"{{}}:{GRPC_PORT}", "h2")],
 )
 def test_first_check_loads_its_library_in_a_thread(agent: Agent, field: str, target: str, library: str) -> None:
     agent.http("PUT", "/v1/agent/check/register", {"Name": "self", "Interval": "1s", field: target.format(agent.address)})

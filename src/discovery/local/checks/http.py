@@ -5,6 +5,7 @@ import ssl as tls
 from functools import partial
 from typing import Final
 
+from discovery.base.identifiers import join_host_port
 from discovery.base.limits import MAX_PORT
 from discovery.base.redaction import hide_credentials
 from discovery.model.definitions import CheckSpec
@@ -14,7 +15,7 @@ from .http_connection import HttpConnection
 from .http_proxy import find_proxy
 from .http_request import REDIRECTS, Request, create_request, encode_tunnel_request
 from .http_response import Head
-from .open_connection import address_rule
+from .open_connection import ConnectTimeout, DialError, address_rule, connect
 from .result import Result, Tail, critical, passing, warning
 from .tls import LoadContext, TlsContexts
 
@@ -56,8 +57,7 @@ class HttpProbe:
         clock = asyncio.get_running_loop().time
         deadline = clock() + self._timeout
         for _ in range(_MAX_REQUESTS):
-            connection = HttpConnection()
-            head = None
+            connection = head = None
             try:
                 url = request.url
                 if url.port > MAX_PORT:
@@ -70,7 +70,7 @@ class HttpProbe:
                     context = self._context if isinstance(self._context, tls.SSLContext) else await self._context()
                     # The target is not to blame for the time that the CA certificates take to load.
                     deadline = clock() + remaining_seconds
-                await connection.look_up(proxy or url, remaining_seconds)
+                connection = await self._connect(url, proxy, remaining_seconds, context)
                 async with asyncio.timeout_at(deadline):
                     head = await self._send(connection, request, proxy, context)
                     if self._spec.disable_redirects or head.status not in REDIRECTS or not head.location:
@@ -85,21 +85,28 @@ class HttpProbe:
             except ValueError as error:
                 raise HttpError(f"invalid request: {error}") from None
             finally:
-                connection.close(deadline)
+                if connection is not None:
+                    connection.close(deadline)
             request = request.redirect(head.status, head.location, first.url)
         raise HttpError(f"stopped after {_MAX_REQUESTS} redirects")
+
+    async def _connect(self, url: Url, proxy: Url | None, timeout: float, context: tls.SSLContext | None) -> HttpConnection:
+        peer = proxy or url
+        address = join_host_port(peer.host, peer.port)
+        name = "" if proxy else self._spec.tls_server_name
+        try:
+            return (await connect(HttpConnection, address, timeout, context if peer.scheme == "https" else None, name))[1]
+        except ConnectTimeout:
+            raise TimeoutError from None
+        except DialError as error:
+            raise HttpError(f"proxyconnect tcp: {error}" if proxy else str(error)) from None
 
     async def _send(
         self, connection: HttpConnection, request: Request, proxy: Url | None, context: tls.SSLContext | None
     ) -> Head:
         url = request.url
-        server_name = self._spec.tls_server_name
         data = request.encode(proxy) if proxy and url.scheme == "http" else request.data
-        if proxy is None:
-            await connection.open(url, context, server_name)
-        else:
-            await connection.open(proxy, context, is_proxy=True)
-            if url.scheme == "https":
-                assert context is not None
-                await connection.open_tunnel(encode_tunnel_request(url, proxy), url, context, server_name)
+        if proxy and url.scheme == "https":
+            assert context is not None
+            await connection.open_tunnel(encode_tunnel_request(url, proxy), url, context, self._spec.tls_server_name)
         return await connection.send(data)

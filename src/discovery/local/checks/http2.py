@@ -37,6 +37,12 @@ class Response(msgspec.Struct):
     body: bytearray
 
 
+class _Stream(asyncio.StreamReaderProtocol):
+    def __init__(self) -> None:
+        self.reader = asyncio.StreamReader()
+        super().__init__(self.reader)
+
+
 class Connection:
     """Connection for one ping or one request. Its methods raise `ProtocolError`, `OSError` and `EOFError`."""
 
@@ -53,8 +59,8 @@ class Connection:
     @classmethod
     async def open(cls, address: str, timeout: float, context: tls.SSLContext | None, server_name: str) -> "Connection":
         """Open a connection, over TLS if there is a `context`. The context must offer HTTP/2. Raises `DialError`."""
-        reader = asyncio.StreamReader()
-        return cls(reader, await connect(lambda: asyncio.StreamReaderProtocol(reader), address, timeout, context, server_name))
+        transport, stream = await connect(_Stream, address, timeout, context, server_name)
+        return cls(stream.reader, transport)
 
     async def ping(self, payload: bytes) -> None:
         """Send a PING frame with a payload of 8 bytes, and return when the server acknowledges it."""

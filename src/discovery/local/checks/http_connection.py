@@ -11,7 +11,7 @@ much data waits, and stops at `_MAX_BODY_BYTES`.
 
 Example: a server responds before it has read the whole request, and closes its socket, which resets the connection.
 
-1. `open` connects, and `send` writes the request.
+1. `open_connection.connect` connects, and `send` writes the request.
 2. `data_received` adds "HTTP/1.1 200 OK", the headers and half of the body to the buffer.
 3. `connection_lost` reports the reset. It records the reason, and keeps the buffer.
 4. `send` parses the head from the buffer and returns it. `read_body` adds the half of the body.
@@ -22,18 +22,15 @@ would fail or pass depending on timing.
 """
 
 import asyncio
-import socket
 import ssl as tls
 from contextlib import suppress
 from typing import Final, cast
-
-from aiohappyeyeballs import AddrInfoType, start_connection
 
 from discovery.base.identifiers import join_host_port
 from discovery.validation.check_targets import HttpError, Url
 
 from .http_response import BodyReader, Head, HeadReader
-from .open_connection import DialError, dial_error, resolve
+from .open_connection import convert_error, normalize_server_name
 from .result import Tail
 
 _MAX_BODY_BYTES: Final = 16 << 20
@@ -41,21 +38,18 @@ _MAX_BODY_BYTES: Final = 16 << 20
 _STEP_BYTES: Final = 64 * 1024
 """Maximum number of bytes that are parsed in one iteration of the event loop."""
 _MAX_BUFFERED_BYTES: Final = 4 * _STEP_BYTES
-_NEXT_ADDRESS_SECONDS: Final = 0.25
-"""Time after which the next address of a host is tried as well (RFC 8305 section 5)."""
 _OK: Final = 200
 
 
 class HttpConnection(asyncio.Protocol):
     """Connection for one HTTP request.
 
-    Always call `close`, even if `open` failed. The methods raise `HttpError` and `ValueError`.
+    Always call `close`. The methods raise `HttpError` and `ValueError`.
     """
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
         self._transport: asyncio.Transport | None = None
-        self._addresses: list[tuple[str, int]] = []
         self._received = bytearray()
         self._is_paused = False
         self._paused_session: tls.SSLObject | None = None
@@ -67,56 +61,6 @@ class HttpConnection(asyncio.Protocol):
         """Reason why the connection has ended, such as "EOF". Empty while more data may arrive."""
         self._waiter: asyncio.Future[None] | None = None
         self._abort: asyncio.TimerHandle | None = None
-
-    async def look_up(self, url: Url, timeout_seconds: float) -> None:
-        """Resolve the host of `url` for `open`. Raises `HttpError` and `NotStarted`."""
-        try:
-            self._addresses = await resolve(join_host_port(url.host, url.port), timeout_seconds)
-        except DialError as error:
-            raise HttpError(str(error)) from None
-
-    async def open(self, url: Url, context: tls.SSLContext | None, server_name: str = "", *, is_proxy: bool = False) -> None:
-        """Connect to the host of `url`, after `look_up`. HTTPS needs a `context`."""
-        assert context is not None or url.scheme != "https"
-        address = join_host_port(url.host, url.port)
-        context = context if url.scheme == "https" else None
-        name = (server_name or url.host).rstrip(".") if context else None
-        try:
-            await self._connect(self._addresses, context, name)
-        except OSError as error:
-            raise HttpError(_describe_failure(address, error, "proxyconnect tcp: " if is_proxy else "")) from None
-
-    async def _connect(self, addresses: list[tuple[str, int]], context: tls.SSLContext | None, name: str | None) -> None:
-        """Use the first address that accepts the connection and completes the handshake. Raises `OSError`."""
-        if len(addresses) == 1:
-            await self._loop.create_connection(lambda: self, *addresses[0], ssl=context, server_hostname=name)
-            return
-        candidates: list[AddrInfoType] = [
-            (socket.AF_INET6 if ":" in ip else socket.AF_INET, socket.SOCK_STREAM, 0, "", (ip, port)) for ip, port in addresses
-        ]
-        try:
-            sock = await start_connection(candidates, happy_eyeballs_delay=_NEXT_ADDRESS_SECONDS)
-        except OSError as error:
-            # A combination of different errors has no number. Only IPv4 shows whether the local ports are used up.
-            ipv4 = [address for address in addresses if ":" not in address[0]]
-            if 0 < len(ipv4) < len(addresses) and error.errno is None:
-                await self._connect(ipv4, context, name)
-                return
-            raise
-        used = addresses[0]
-        # This fails if the server has already reset the connection.
-        with suppress(OSError):
-            used = sock.getpeername()[:2]
-        try:
-            await self._loop.create_connection(lambda: self, sock=sock, ssl=context, server_hostname=name)
-        except OSError:
-            others = [address for address in addresses if address != used] if used in addresses else addresses[1:]
-            # If the others fail too, report this handshake: its error is more useful than a refused connection.
-            if others:
-                with suppress(OSError):
-                    await self._connect(others, context, name)
-                    return
-            raise
 
     async def open_tunnel(self, request: bytes, url: Url, context: tls.SSLContext, server_name: str) -> None:
         """Send a CONNECT request to the proxy, and begin TLS with the host of `url`."""
@@ -132,11 +76,13 @@ class HttpConnection(asyncio.Protocol):
         self._transport = None
         self._is_paused = False
         self._paused_session = None
-        name = (server_name or url.host).rstrip(".")
+        name = normalize_server_name(server_name or url.host)
         try:
             self._transport = await self._loop.start_tls(plain, self, context, server_hostname=name)
         except OSError as error:
-            raise HttpError(_describe_failure(join_host_port(url.host, url.port), error)) from None
+            # The event loop stores the error in variables of the frames that raise it, which is a reference cycle.
+            error.__traceback__ = None
+            raise HttpError(str(convert_error(join_host_port(url.host, url.port), error))) from None
 
     async def send(self, request: bytes) -> Head:
         """Send a request, and return the head of its response."""
@@ -223,11 +169,3 @@ class HttpConnection(asyncio.Protocol):
         if self._abort is not None:
             self._abort.cancel()
         self._wake()
-
-
-def _describe_failure(address: str, error: OSError, dial_prefix: str = "") -> str:
-    # The event loop stores the error in variables of the frames that raise it, which is a reference cycle.
-    error.__traceback__ = None
-    if isinstance(error, tls.SSLError):
-        return f"{'x509' if isinstance(error, tls.SSLCertVerificationError) else 'tls'}: {error}"
-    return dial_prefix + dial_error(address, error)

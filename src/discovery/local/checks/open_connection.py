@@ -1,4 +1,9 @@
-"""Opening of TCP and TLS connections for checks, with the error texts of Consul."""
+"""Opening of TCP and TLS connections for all kinds of checks, with the error texts of Consul.
+
+If a host has several addresses, the first one that accepts the connection and completes the TLS handshake is used (Happy
+Eyeballs, RFC 8305). Each attempt may take until the check's deadline. The next one starts when an attempt fails, or after
+`_NEXT_ADDRESS_SECONDS`. Dividing the timeout between the addresses instead would fail a slow host for having many of them.
+"""
 
 import asyncio
 import errno
@@ -6,19 +11,25 @@ import os
 import re
 import socket
 import ssl as tls
-from collections.abc import Callable
-from contextlib import nullcontext
+from collections.abc import Callable, Coroutine, Mapping
 from contextvars import ContextVar
-from typing import Final
+from itertools import zip_longest
+from typing import Any, Final, TypeVar
 
 from discovery.base.identifiers import join_host_port
 from discovery.base.limits import MAX_PORT
-from discovery.tasks import ThreadPool
-from discovery.tasks.resolver import require_free_descriptor, resolve_host
+from discovery.tasks import ThreadPool, cancel_task, start_task
+from discovery.tasks.resolver import get_family, require_free_descriptor, resolve_host
 from discovery.validation.check_targets import ADDRESS, is_valid_host
 
 from .result import NotStarted, is_exhaustion, raise_if_exhausted
 
+P = TypeVar("P", bound=asyncio.Protocol)
+Target = tuple[str, int]
+"""IP address and port."""
+
+_NEXT_ADDRESS_SECONDS: Final = 0.25
+_RESETS: Final = ConnectionResetError | BrokenPipeError
 _PORT_NAMES: Final = ThreadPool("port-names", 4)
 _NUMBER: Final = re.compile(r"[+-]?[0-9]{1,100}")
 _ERROR_TEXTS: Final = {errno.ETIMEDOUT: "connection timed out", errno.EHOSTUNREACH: "no route to host"}
@@ -36,6 +47,10 @@ class DialError(Exception):
 
 class ConnectTimeout(DialError):
     """Timeout after the target's name was resolved."""
+
+
+class ConnectReset(DialError):
+    """Reset of a connection that the target had already accepted."""
 
 
 def split_address(address: str, network: str = "tcp") -> tuple[str, int]:
@@ -85,7 +100,7 @@ def dial_error(address: str, error: OSError, network: str = "tcp") -> str:
     return f"dial {network} {address}: connect: {error_text(error)}"
 
 
-async def resolve(address: str, timeout_seconds: float, network: str = "tcp") -> list[tuple[str, int]]:
+async def resolve(address: str, timeout_seconds: float, network: str = "tcp") -> list[Target]:
     """Resolve `host:port` to (IP address, port) pairs. The port may be a service name.
 
     Raises `DialError` if that fails or `address_rule` rejects an address, and `NotStarted`. Do not wrap the call in the check's
@@ -108,6 +123,9 @@ async def resolve(address: str, timeout_seconds: float, network: str = "tcp") ->
         raise DialError(dial_error(address, error, network)) from None
     except RuntimeError as error:
         raise NotStarted(f"dial {network} {address}: {error}") from None
+    if found == ["::"]:
+        # As in Go, this means the local machine, whichever IP version the service uses.
+        found = ["::", "0.0.0.0"]
     if find_refusal := address_rule.get():
         for ip in found:
             if refusal := find_refusal(ip.partition("%")[0]):
@@ -116,49 +134,92 @@ async def resolve(address: str, timeout_seconds: float, network: str = "tcp") ->
 
 
 async def connect(
-    protocol: Callable[[], asyncio.Protocol],
-    address: str,
-    timeout: float,
-    context: tls.SSLContext | None = None,
-    server_name: str | None = None,
-) -> asyncio.Transport:
+    protocol: Callable[[], P], address: str, timeout: float, context: tls.SSLContext | None = None, server_name: str = ""
+) -> tuple[asyncio.Transport, P]:
     """Connect to `host:port`, over TLS if there is a `context`. `timeout` is the total time in seconds.
 
-    Raises `DialError` and `NotStarted`.
+    Each attempt gets its own `protocol`. Raises `DialError` and `NotStarted`.
     """
-    name = (server_name or _split(address, "tcp")[0] or "localhost").removesuffix(".") if context is not None else None
-    current = address
+    name = normalize_server_name(server_name or _split(address, "tcp")[0] or "localhost") if context else None
     loop = asyncio.get_running_loop()
     deadline = loop.time() + timeout
-    candidates = await resolve(address, timeout)
-    failures: dict[str, OSError] = {}
+    targets = await resolve(address, timeout)
+    failures: dict[Target, OSError] = {}
+
+    async def attempt(target: Target) -> tuple[asyncio.Transport, P] | None:
+        try:
+            async with asyncio.timeout_at(deadline):
+                return await loop.create_connection(protocol, *target, ssl=context, server_hostname=name)
+        except OSError as error:
+            # The event loop stores the error in variables of the frames that raise it, which is a reference cycle.
+            failures[target] = error.with_traceback(None)
+        except ValueError as error:
+            failures[target] = tls.SSLError(0, f"invalid server name {name!r}: {error}")
+        return None
+
     try:
-        async with asyncio.timeout_at(deadline):
-            for number, (ip, port) in enumerate(candidates, start=1):
-                current = join_host_port(ip, port)
-                try:
-                    # An address that does not respond must leave time for the next ones.
-                    async with asyncio.timeout(timeout / len(candidates)) if number < len(candidates) else nullcontext():
-                        return (await loop.create_connection(protocol, ip, port, ssl=context, server_hostname=name))[0]
-                except OSError as error:
-                    failures[current] = error
-            current = _choose_failure(failures)
-            raise failures[current]
-    except TimeoutError as error:
-        raise ConnectTimeout(dial_error(current, error)) from None
-    except tls.SSLError as error:
-        raise DialError(f"tls: {error.reason or error}") from None
-    except OSError as error:
-        raise DialError(dial_error(current, error)) from None
-    except ValueError as error:
-        raise DialError(f"tls: invalid server name {name!r}: {error}") from None
+        # A single address needs no task.
+        if connection := await (attempt(targets[0]) if len(targets) == 1 else _race(attempt, targets, deadline)):
+            return connection
+        failed = choose_failure(failures)
+        raise convert_error(join_host_port(*failed), failures[failed])
     finally:
-        # Their tracebacks refer to this frame.
+        # The causes of the errors refer to the frames of `attempt`.
         failures.clear()
 
 
-def _choose_failure(failures: dict[str, OSError]) -> str:
-    """Return the address whose error to report."""
-    # Without IPv6, its addresses fail as if the local ports were used up. That must not hide the other results.
-    usable = [key for key, error in failures.items() if not (key[0] == "[" and error.errno == errno.EADDRNOTAVAIL)] or [*failures]
-    return next((address for address in usable if is_exhaustion(failures[address])), usable[-1])
+async def _race(
+    attempt: Callable[[Target], Coroutine[Any, Any, tuple[asyncio.Transport, P] | None]], targets: list[Target], deadline: float
+) -> tuple[asyncio.Transport, P] | None:
+    """Return the first connection that `attempt` opens, or None if all attempts fail. Close all other connections."""
+    # The IP versions take turns, because often all addresses of one version are unreachable.
+    preferred = [target for target in targets if get_family(target[0]) == get_family(targets[0][0])]
+    others = [target for target in targets if get_family(target[0]) != get_family(targets[0][0])]
+    waiting = [target for pair in zip_longest(preferred, others) for target in pair if target]
+    running = [start_task(attempt(waiting.pop(0)))]
+    try:
+        while running:
+            await asyncio.wait(running, timeout=_NEXT_ADDRESS_SECONDS if waiting else None, return_when=asyncio.FIRST_COMPLETED)
+            for task in [task for task in running if task.done()]:
+                running.remove(task)
+                if connection := task.result():
+                    return connection
+            if waiting and asyncio.get_running_loop().time() < deadline:
+                running.append(start_task(attempt(waiting.pop(0))))
+        return None
+    finally:
+        for task in running:
+            if not task.done():
+                cancel_task(task)
+            elif not task.cancelled() and (unused := task.result()):
+                unused[0].abort()
+
+
+def normalize_server_name(host: str) -> str:
+    """Return the name for SNI and for the certificate, which has neither a trailing dot nor an IPv6 zone."""
+    return host.partition("%")[0].removesuffix(".") or host
+
+
+def choose_failure(failures: Mapping[Target, OSError]) -> Target:
+    """Return the target whose error to report."""
+
+    def rank(target: Target) -> int:
+        error = failures[target]
+        # Without IPv6, its addresses fail as if the local ports were used up. That must not hide the other results.
+        if ":" in target[0] and error.errno == errno.EADDRNOTAVAIL:
+            return 3
+        # This address may be healthy, so the run has no result.
+        if is_exhaustion(error):
+            return 0
+        # An address that accepted the connection says more about the service than one that did not.
+        return 1 if isinstance(error, tls.SSLError | _RESETS) else 2
+
+    return min(failures, key=rank)
+
+
+def convert_error(address: str, error: OSError) -> DialError:
+    """Return the exception for a failed TCP connection or TLS handshake. Raises `NotStarted` if the agent is the cause."""
+    if isinstance(error, tls.SSLError):
+        return DialError(f"{'x509' if isinstance(error, tls.SSLCertVerificationError) else 'tls'}: {error}")
+    kind = ConnectTimeout if isinstance(error, TimeoutError) else ConnectReset if isinstance(error, _RESETS) else DialError
+    return kind(dial_error(address, error))

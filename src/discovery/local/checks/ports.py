@@ -3,8 +3,11 @@
 import asyncio
 import socket
 import ssl as tls
+from contextlib import suppress
 
-from .open_connection import DialError, connect, dial_error, error_text, resolve
+from discovery.tasks.resolver import get_family
+
+from .open_connection import ConnectReset, DialError, Target, choose_failure, connect, dial_error, error_text, resolve
 from .result import Result, critical, passing
 
 
@@ -19,15 +22,17 @@ class TcpProbe:
 
     async def run(self) -> Result:
         try:
-            transport = await connect(asyncio.Protocol, self._address, self._timeout, self._context, self._server_name)
+            transport, _ = await connect(asyncio.Protocol, self._address, self._timeout, self._context, self._server_name)
+            transport.close()
         except DialError as error:
-            return critical(str(error))
-        transport.close()
-        return passing(f"TCP connect {self._address}: Success")
+            # The target has accepted the connection. Whether its reset arrives before `connect` returns is a matter of timing.
+            if self._context or not isinstance(error, ConnectReset):
+                return critical(str(error))
+        return passing(f"{'TCP+TLS' if self._context else 'TCP'} connect {self._address}: Success")
 
 
 class UdpProbe:
-    """Probe that fails only if the port is closed, because a UDP service need not respond to an unknown packet."""
+    """Probe that fails only if the port is closed on all addresses, because a UDP service may ignore an unknown packet."""
 
     def __init__(self, address: str, timeout: float) -> None:
         self._address = address
@@ -35,29 +40,31 @@ class UdpProbe:
 
     async def run(self) -> Result:
         try:
-            target = (await resolve(self._address, self._timeout, "udp"))[0]
+            targets = await resolve(self._address, self._timeout, "udp")
         except DialError as error:
             return critical(str(error))
-        try:
-            refusal = await self._send_packet(target)
-        except OSError as error:
-            return critical(dial_error(self._address, error, "udp"))
-        if refusal is not None:
-            return critical(f"read udp {self._address}: read: {error_text(refusal)}")
-        return passing(f"UDP connect {self._address}: Success")
-
-    async def _send_packet(self, target: tuple[str, int]) -> OSError | None:
-        """Send an empty packet. Return the error if the port is closed, or None after a response or the timeout."""
-        loop = asyncio.get_running_loop()
-        with socket.socket(socket.AF_INET6 if ":" in target[0] else socket.AF_INET, socket.SOCK_DGRAM) as sock:
-            sock.setblocking(False)
-            await loop.sock_connect(sock, target)
-            sock.send(b"")
+        failures: dict[Target, OSError] = {}
+        deadline = asyncio.get_running_loop().time() + self._timeout
+        for target in targets:
             try:
-                async with asyncio.timeout(self._timeout):
-                    await loop.sock_recv(sock, 1)
-            except TimeoutError:
-                return None
-            except OSError as refusal:
-                return refusal
-        return None
+                await _send_packet(target, deadline)
+                return passing(f"UDP connect {self._address}: Success")
+            except OSError as error:
+                # The traceback refers to this frame, which would be a reference cycle.
+                failures[target] = error.with_traceback(None)
+        failure = failures[choose_failure(failures)]
+        if isinstance(failure, ConnectionRefusedError):
+            return critical(f"read udp {self._address}: read: {error_text(failure)}")
+        return critical(dial_error(self._address, failure, "udp"))
+
+
+async def _send_packet(target: Target, deadline: float) -> None:
+    """Send an empty packet, and return after a response or at `deadline`. Raises `OSError` if the port is closed."""
+    loop = asyncio.get_running_loop()
+    with socket.socket(get_family(target[0]), socket.SOCK_DGRAM) as sock:
+        sock.setblocking(False)
+        await loop.sock_connect(sock, target)
+        sock.send(b"")
+        with suppress(TimeoutError):
+            async with asyncio.timeout_at(deadline):
+                await loop.sock_recv(sock, 1)

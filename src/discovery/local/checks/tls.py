@@ -19,11 +19,14 @@ LoadContext = Callable[[], Awaitable[ssl.SSLContext]]
 _LOADER: Final = ThreadPool("check-tls", 1)
 _LOAD_TIMEOUT_SECONDS: Final = 10.0
 _HTTP2: Final = ["h2"]
-_CIPHERS: Final = "HIGH:!aNULL:!PSK:!SRP:@SECLEVEL=2"
+_CIPHERS: Final = "HIGH:!aNULL:!PSK:!SRP:!kDHE"
 """Cipher list for checks.
 
-Python's default does not have ciphers that Consul offers: those with SHA-1 as MAC or with RSA key exchange.
+Python's default does not have ciphers that Consul offers: those with SHA-1 as MAC or with RSA key exchange. Consul does not offer
+DHE, so a server that prefers it works with Consul even if OpenSSL rejects its parameters.
 """
+_OP_LEGACY_SERVER_CONNECT: Final = 0x4
+"""Option that accepts servers without secure renegotiation (RFC 5746). `ssl` has a name for it from Python 3.12."""
 
 
 class AgentTls(msgspec.Struct, frozen=True):
@@ -87,8 +90,10 @@ class TlsContexts:
             require_free_descriptor()
             context.load_default_certs()
             require_free_descriptor()
-        # Accept the servers that Consul accepts.
-        context.set_ciphers(_CIPHERS)
+        # Accept the servers that Consul accepts. Level 1 is the lowest that rejects certificates signed with MD5 or SHA-1.
+        context.set_ciphers(f"{_CIPHERS}:@SECLEVEL={0 if skip_verify else 1}")
+        context.minimum_version = ssl.TLSVersion.TLSv1_2
+        context.options |= _OP_LEGACY_SERVER_CONNECT
         context.verify_flags = context.verify_flags & ~ssl.VERIFY_X509_STRICT | ssl.VERIFY_X509_PARTIAL_CHAIN
         if agent.cert_file:
             context.load_cert_chain(agent.cert_file, agent.key_file or None)

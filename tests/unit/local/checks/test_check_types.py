@@ -215,7 +215,8 @@ async def test_tcp_check_verifies_tls_certificate(tmp_path: Path) -> None:
     try:
         assert (await TcpProbe(address, TIMEOUT, trusting, "server.test").run()).status == "passing"
         refused = await TcpProbe(address, TIMEOUT, ssl.create_default_context(), "server.test").run()
-        assert refused == ("critical", "tls: CERTIFICATE_VERIFY_FAILED")
+        assert refused.status == "critical"
+        assert refused.output.startswith("x509: [SSL: CERTIFICATE_VERIFY_FAILED] certificate verify failed: unable to get local")
     finally:
         server.close()
     async with tcp_server(handle) as plain:

@@ -86,7 +86,7 @@ async def test_http2_checks_verify_tls_certificate(tmp_path: Path) -> None:
         untrusting = TlsContexts().context(CheckSpec(), http2=True)
         refused = await GrpcProbe(address, TIMEOUT, untrusting, "server.test").run()
         assert refused.status == "critical"
-        assert "transport: Error while dialing tls: CERTIFICATE_VERIFY_FAILED" in refused.output
+        assert "transport: Error while dialing x509: [SSL: CERTIFICATE_VERIFY_FAILED]" in refused.output
         unverified = TlsContexts().context(CheckSpec(tls_skip_verify=True), http2=True)
         assert (await GrpcProbe(address, TIMEOUT, unverified).run()).status == "passing"
 

@@ -17,7 +17,7 @@ import uvloop
 from hypothesis import given
 from hypothesis import strategies as st
 
-from discovery.local.checks import http_connection
+from discovery.local.checks import http_connection, open_connection
 from discovery.local.checks.http import HttpProbe
 from discovery.local.checks.http_request import create_request
 from discovery.local.checks.http_response import BodyReader, Head, HeadReader
@@ -239,7 +239,7 @@ async def test_address_that_does_not_respond_does_not_delay_the_next(monkeypatch
             async def resolve(*_: object) -> list[tuple[str, int]]:
                 return [("127.0.0.1", closed_port()), full.getsockname(), ("127.0.0.1", target.port)]
 
-            monkeypatch.setattr(http_connection, "resolve", resolve)
+            monkeypatch.setattr(open_connection, "resolve", resolve)
             assert (await http_check(CheckSpec(http="http://a.test"), timeout=3600)).status == "passing"
 
 
@@ -261,7 +261,7 @@ async def test_failed_handshake_is_reported_if_the_other_address_refuses(positio
         async def resolve(*_: object) -> list[tuple[str, int]]:
             return addresses
 
-        monkeypatch.setattr(http_connection, "resolve", resolve)
+        monkeypatch.setattr(open_connection, "resolve", resolve)
         result = await http_check(CheckSpec(http="https://a.test"))
     assert result.output.startswith('Get "https://a.test": tls: ')
     assert len(hellos) == 1
