@@ -172,7 +172,7 @@ async def test_forgeable_certificate_passes_only_without_verification(
 async def test_server_that_prefers_weak_dh_parameters_passes(tmp_path: Path) -> None:
     served = serve_certificate(*issue_rsa(tmp_path), "DHE-RSA-AES128-SHA:AES128-SHA")
     run_openssl(tmp_path, "dhparam -dsaparam -out dh.pem 1024")
-    served.load_dh_params(tmp_path / "dh.pem")
+    served.load_dh_params(str(tmp_path / "dh.pem"))
     context = create_context(tmp_path / "ca.pem")
     async with run_target(tls=served) as target:
         assert (await check("http", f"127.0.0.1:{target.port}", context)).status == "passing"
