@@ -221,5 +221,7 @@ def convert_error(address: str, error: OSError) -> DialError:
     """Return the exception for a failed TCP connection or TLS handshake. Raises `NotStarted` if the agent is the cause."""
     if isinstance(error, tls.SSLError):
         return DialError(f"{'x509' if isinstance(error, tls.SSLCertVerificationError) else 'tls'}: {error}")
-    kind = ConnectTimeout if isinstance(error, TimeoutError) else ConnectReset if isinstance(error, _RESETS) else DialError
-    return kind(dial_error(address, error))
+    text = dial_error(address, error)
+    if isinstance(error, TimeoutError):
+        return ConnectTimeout(text)
+    return ConnectReset(text) if isinstance(error, _RESETS) else DialError(text)

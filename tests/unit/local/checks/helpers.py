@@ -1,17 +1,32 @@
 """Definitions and TCP servers for the tests of health checks."""
 
 import asyncio
+import functools
 import socket
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from contextlib import asynccontextmanager
+from typing import Any
 
 import pytest
+import uvloop
 
 from discovery.local.checks.http import HttpProbe
 from discovery.local.checks.result import Result
 from discovery.model.definitions import CheckSpec
+from discovery.tasks.event_loop import EventLoop
 
 TIMEOUT = 30.0
+
+
+def on_both_loops(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., None]:
+    """Run a test on the event loop of agents and on that of simulations, whose transports differ."""
+
+    @functools.wraps(test)
+    def run(**fixtures: object) -> None:
+        uvloop.run(asyncio.wait_for(test(**fixtures), 2 * TIMEOUT), loop_factory=EventLoop)
+        asyncio.run(asyncio.wait_for(test(**fixtures), 2 * TIMEOUT))
+
+    return run
 
 
 def closed_port(kind: socket.SocketKind = socket.SOCK_STREAM) -> int:

@@ -23,10 +23,9 @@ from discovery.local.checks.tls import AgentTls, TlsContexts
 from discovery.model.definitions import CheckSpec
 from tests.framework.certificates import Authority
 
-from .helpers import TIMEOUT, closed_port, tcp_server
+from .helpers import TIMEOUT, closed_port, on_both_loops, tcp_server
 from .helpers import remove_proxies as remove_proxies
 from .odd_cases import BODY, OK, Reply, run_target
-from .test_http_client import on_both_loops
 
 KINDS = ["tcp", "http", "grpc", "h2ping"]
 

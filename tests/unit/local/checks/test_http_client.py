@@ -2,18 +2,15 @@
 
 import asyncio
 import contextlib
-import functools
 import gzip
 import socket
 import ssl
 import struct
-from collections.abc import AsyncIterator, Callable, Coroutine
+from collections.abc import AsyncIterator, Callable
 from itertools import pairwise
 from pathlib import Path
-from typing import Any
 
 import pytest
-import uvloop
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -23,7 +20,6 @@ from discovery.local.checks.http_request import create_request
 from discovery.local.checks.http_response import BodyReader, Head, HeadReader
 from discovery.local.checks.open_connection import address_rule
 from discovery.model.definitions import CheckSpec
-from discovery.tasks.event_loop import EventLoop
 from discovery.validation.check_targets import HttpError, parse_url
 from tests.framework.certificates import Authority
 
@@ -31,23 +27,13 @@ from .helpers import (
     TIMEOUT,
     closed_port,
     http_check,
+    on_both_loops,
     remove_proxies,  # noqa: F401 (fixture)
     tcp_server,
 )
 from .odd_cases import BODY, CHUNKED, OK, ORIGIN, STALL, run_target
 
 GZIP = b"Content-Encoding: gzip\r\n"
-
-
-def on_both_loops(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., None]:
-    """Run a test on the event loop of agents and on that of simulations, whose transports differ."""
-
-    @functools.wraps(test)
-    def run(**fixtures: object) -> None:
-        uvloop.run(asyncio.wait_for(test(**fixtures), 2 * TIMEOUT), loop_factory=EventLoop)
-        asyncio.run(asyncio.wait_for(test(**fixtures), 2 * TIMEOUT))
-
-    return run
 
 
 @pytest.fixture
