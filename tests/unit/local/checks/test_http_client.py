@@ -2,28 +2,24 @@
 
 import asyncio
 import contextlib
-import functools
 import gzip
 import socket
 import ssl
 import struct
-from collections.abc import AsyncIterator, Callable, Coroutine
+from collections.abc import AsyncIterator, Callable
 from itertools import pairwise
 from pathlib import Path
-from typing import Any
 
 import pytest
-import uvloop
 from hypothesis import given
 from hypothesis import strategies as st
 
-from discovery.local.checks import http_connection
+from discovery.local.checks import http_connection, open_connection
 from discovery.local.checks.http import HttpProbe
 from discovery.local.checks.http_request import create_request
 from discovery.local.checks.http_response import BodyReader, Head, HeadReader
 from discovery.local.checks.open_connection import address_rule
 from discovery.model.definitions import CheckSpec
-from discovery.tasks.event_loop import EventLoop
 from discovery.validation.check_targets import HttpError, parse_url
 from tests.framework.certificates import Authority
 
@@ -31,23 +27,13 @@ from .helpers import (
     TIMEOUT,
     closed_port,
     http_check,
+    on_both_loops,
     remove_proxies,  # noqa: F401 (fixture)
     tcp_server,
 )
 from .odd_cases import BODY, CHUNKED, OK, ORIGIN, STALL, run_target
 
 GZIP = b"Content-Encoding: gzip\r\n"
-
-
-def on_both_loops(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., None]:
-    """Run a test on the event loop of agents and on that of simulations, whose transports differ."""
-
-    @functools.wraps(test)
-    def run(**fixtures: object) -> None:
-        uvloop.run(asyncio.wait_for(test(**fixtures), 2 * TIMEOUT), loop_factory=EventLoop)
-        asyncio.run(asyncio.wait_for(test(**fixtures), 2 * TIMEOUT))
-
-    return run
 
 
 @pytest.fixture
@@ -239,7 +225,7 @@ async def test_address_that_does_not_respond_does_not_delay_the_next(monkeypatch
             async def resolve(*_: object) -> list[tuple[str, int]]:
                 return [("127.0.0.1", closed_port()), full.getsockname(), ("127.0.0.1", target.port)]
 
-            monkeypatch.setattr(http_connection, "resolve", resolve)
+            monkeypatch.setattr(open_connection, "resolve", resolve)
             assert (await http_check(CheckSpec(http="http://a.test"), timeout=3600)).status == "passing"
 
 
@@ -261,7 +247,7 @@ async def test_failed_handshake_is_reported_if_the_other_address_refuses(positio
         async def resolve(*_: object) -> list[tuple[str, int]]:
             return addresses
 
-        monkeypatch.setattr(http_connection, "resolve", resolve)
+        monkeypatch.setattr(open_connection, "resolve", resolve)
         result = await http_check(CheckSpec(http="https://a.test"))
     assert result.output.startswith('Get "https://a.test": tls: ')
     assert len(hellos) == 1
