@@ -77,6 +77,7 @@ nav:
   - Operations:
       - operations/deploy.md
       - operations/capacity-planning.md
+      - operations/networking.md
       - operations/automation.md
       - operations/servers.md
       - operations/agents.md

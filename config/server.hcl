@@ -8,8 +8,8 @@ domain     = "consul"
 data_dir   = "/var/lib/discovery"
 retry_join = ["10.0.0.11", "10.0.0.12", "10.0.0.13"]
 
-# Address for other agents. A template selects the private address of the machine.
-bind_addr = "{{ GetPrivateIP }}"
+# Address for other agents. GetRouteIP selects the one from which this machine reaches the servers.
+bind_addr = "{{ GetRouteIP }}"
 
 # All TLS connections need a certificate from the cluster's CA on both sides.
 tls {

@@ -8,13 +8,15 @@ from collections.abc import Callable
 from functools import cache
 from typing import Final
 
-from .address_templates.expand import NoAddressError, TemplateError, expand_addresses
+from .address_templates.expand import NoAddressError, TemplateError, expand, expand_addresses
 from .address_templates.interfaces import InterfaceAddress, list_interfaces
 from .cloud_join import is_cloud_join
 from .decode import Settings
 from .error_collector import ErrorCollector
 
 UNIX_PREFIX: Final = "unix://"
+ROUTE_TEMPLATE: Final = "{{ GetRouteIP }}"
+"""Template for the address from which this machine reaches its servers (`daemon/route_address.py`)."""
 _TEMPLATE_START: Final = "{{"
 
 
@@ -22,15 +24,21 @@ class AddressResolver:
     """Reader of the address keys in merged settings. It reports invalid values to `errors`.
 
     As in Consul, a template that finds no address gives an empty value, so that the key's default applies. This adds to
-    `warnings`.
+    `warnings`, as does a template that finds nothing next to other addresses. `route_ip` is that of `Sources`.
     """
 
     def __init__(
-        self, settings: Settings, errors: ErrorCollector, interfaces: Callable[[], list[InterfaceAddress]] = list_interfaces
+        self,
+        settings: Settings,
+        errors: ErrorCollector,
+        interfaces: Callable[[], list[InterfaceAddress]] = list_interfaces,
+        route_ip: str = "",
     ) -> None:
         self._settings = settings
         self._errors = errors
         self.interfaces = cache(interfaces)
+        self._route_ip = route_ip
+        self.uses_route_ip = False
         self.warnings: list[str] = []
         self._without_address: dict[str, str] = {}
 
@@ -96,14 +104,26 @@ class AddressResolver:
     def _expand(self, key: str, text: str) -> str:
         if _TEMPLATE_START not in text:
             return text.strip()
+        location = self._errors.describe_location(key)
+        warnings: list[str] = []
+        incomplete = f'{key}: a template in "{text}" finds no address, so only the other addresses are used{location}'
         try:
-            return expand_addresses(text, self.interfaces)
+            result = expand_addresses(
+                text, self.interfaces, {"GetRouteIP": self._get_route_ip}, lambda: warnings.append(incomplete)
+            )
         except NoAddressError as error:
             self._without_address[key] = str(error)
-            self.warnings.append(f'{key}: "{text}" is ignored: {error}{self._errors.describe_location(key)}')
+            self.warnings.append(f'{key}: "{text}" is ignored: {error}{location}')
         except (TemplateError, OSError) as error:
             self._add_error(key, f': error parsing "{text}": {error}')
+        else:
+            self.warnings += warnings
+            return result
         return ""
+
+    def _get_route_ip(self) -> str:
+        self.uses_route_ip = True
+        return self._route_ip or expand("{{ or GetPrivateIP GetPublicIP `127.0.0.1` }}", self.interfaces)
 
     def _add_error(self, key: str, text: str) -> None:
         self._errors.add(key + text, key)

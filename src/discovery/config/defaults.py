@@ -219,7 +219,12 @@ def _detect_address(bind: str, errors: ErrorCollector, resolver: AddressResolver
             "bind_addr",
         )
     else:
-        errors.add(f"No {kind} address found", "bind_addr")
+        others = [str(each.address) for each in resolver.interfaces() if each.up and not each.loopback]
+        errors.add(
+            f"No {kind} address found. Set bind_addr to the address at which other agents reach this machine. "
+            f"Found: {', '.join(others) or 'none'}",
+            "bind_addr",
+        )
     return _PLACEHOLDER_ADDRESS
 
 

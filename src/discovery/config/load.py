@@ -69,6 +69,11 @@ class Sources(msgspec.Struct, frozen=True, kw_only=True):
 
     `validate -partial` uses them in place of the files that it was not given.
     """
+    route_ip: str = ""
+    """Value of the template function `GetRouteIP`, which the agent chooses once at its start.
+
+    While it is empty, another address of the machine stands in, so that validation needs neither routes nor name lookups.
+    """
 
     @property
     def replaces_etcd(self) -> bool:
@@ -93,6 +98,10 @@ class LoadedConfig(msgspec.Struct, frozen=True):
     """Where each block of a list was written, such as each service."""
     checksums: Mapping[str, str] = msgspec.field(default_factory=dict)
     """Checksum of each file that is not blank, by its absolute path. `doctor` compares them with those of the running agent."""
+    uses_route_ip: bool = False
+    """Whether a template has called `GetRouteIP`."""
+    empty_templates: tuple[str, ...] = ()
+    """The items of `warnings` that are about address templates without a result."""
 
     def describe_location(self, *keys: str) -> str:
         """Return ` (location)` of the first of `keys` that was set, or an empty string if all have their defaults."""
@@ -132,7 +141,7 @@ def load(
     secrets = find_secrets(settings)
     while True:
         errors = ErrorCollector(settings)
-        resolver = AddressResolver(settings, errors, interfaces)
+        resolver = AddressResolver(settings, errors, interfaces, sources.route_ip)
         options = apply_defaults(features, settings, errors, resolver, dev=sources.dev)
         errors.raise_if_any()
         validate(options, settings, errors)
@@ -153,7 +162,17 @@ def load(
     watched = versions if options.auto_reload_config else {}
     options = resolve_recursors(_select_cloud_joins(options), warnings)
     items = {key: setting.items for key, setting in settings.items() if setting.items}
-    return LoadedConfig(options, tuple(dict.fromkeys(warnings)), locations, secrets, watched, items, _compute_checksums(texts))
+    return LoadedConfig(
+        options,
+        tuple(dict.fromkeys(warnings)),
+        locations,
+        secrets,
+        watched,
+        items,
+        _compute_checksums(texts),
+        uses_route_ip=resolver.uses_route_ip,
+        empty_templates=tuple(dict.fromkeys(resolver.warnings)),
+    )
 
 
 def _compute_checksums(files: Sequence[SourceText]) -> dict[str, str]:

@@ -211,6 +211,7 @@ class Agent:
         self._sources = sources
         self._loaded = loaded
         self._options_at_start = loaded.options
+        self._empty_templates_at_start = loaded.empty_templates
         self.options = loaded.options
         self.logs = logs
         self.rng = runtime.current().rng
@@ -696,7 +697,11 @@ class Agent:
         await self._tokens.wait_until_stored()
 
     def describe_loaded_config(self) -> dict[str, object]:
-        return {"Checksums": dict(self._loaded.checksums), "NeedsRestart": self.list_keys_awaiting_restart()}
+        return {
+            "Checksums": dict(self._loaded.checksums),
+            "NeedsRestart": self.list_keys_awaiting_restart(),
+            "EmptyTemplates": list(self._empty_templates_at_start),
+        }
 
     def list_keys_awaiting_restart(self) -> list[str]:
         changed = find_keys_requiring_restart(self._options_at_start, self._loaded.options)

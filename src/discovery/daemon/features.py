@@ -99,7 +99,10 @@ class AgentContext(Protocol):
         """Replace a token of this agent. Raises `DiscoveryError`."""
 
     def describe_loaded_config(self) -> dict[str, object]:
-        """Return the `Checksums` of the files that were loaded last, and in `NeedsRestart` the keys that are not applied."""
+        """Return the `Checksums` of the files that were loaded last, and in `NeedsRestart` the keys that are not applied.
+
+        `EmptyTemplates` has the warnings about address templates that found nothing at the start.
+        """
 
     def list_keys_awaiting_restart(self) -> list[str]:
         """Return the configuration keys that have changed since the start, and that only a restart applies."""

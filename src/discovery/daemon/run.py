@@ -38,6 +38,7 @@ from .errors import StartFailed
 from .gossip.keyring import KeyringError
 from .identity import IdentityError
 from .monitors.garbage_collection import configure_collector
+from .route_address import load_with_address
 
 _log = logging.getLogger(__name__)
 
@@ -71,6 +72,11 @@ def run_agent(schema: Schema, sources: Sources, loaded: LoadedConfig, *, is_stan
         os.environ["HOME"] = "/"
     configure_collector()
     try:
+        try:
+            sources, loaded = load_with_address(schema.features, sources, loaded)
+        except ConfigError as error:
+            print(f"==> Error starting agent: {redact(str(error))}", file=sys.stderr, flush=True)
+            return 1
         return uvloop.run(_Process(schema, sources, loaded, logs, os._exit).run(is_standby=is_standby), loop_factory=EventLoop)
     except Exception:
         # The traceback of the interpreter could contain secrets. The log hides them.

@@ -68,16 +68,23 @@ MACHINES = {
     """,
 }
 """Commands that prepare a machine as it is before the recipe."""
-CHECKS = """
+CHECKS = f"""
 diff -I '^# Do not edit' "/etc/discovery/resolver/$program.conf" "$(find /etc -name discovery.conf)"
 getent hosts other.example | grep 198.18.0.1
 if getent hosts unknown.service.consul; then exit 1; fi
+nsenter --net=/proc/self/fd/9 dig @172.17.0.1 +short web.service.consul | grep -x {ADDRESS}
 """
 
 
 def read_recipe(page: Path, heading: str) -> str:
     """Return the first block with the language `bash` below a heading."""
     return re.findall(rf"(?s)## {heading}\n.*?```bash\n(.*?)```", page.read_text())[0]
+
+
+def read_container_files() -> str:
+    """Return commands that write the files with which the resolvers also listen on Docker's bridge."""
+    files = re.findall(r"(?s)add `(/etc/\S+)`:\n\n```\w+\n(.*?)```", (DOCS / "operations/networking.md").read_text())
+    return "".join(f"mkdir -p {Path(path).parent}\necho {shlex.quote(text)} >{path}\n" for path, text in files)
 
 
 def test_recipes_let_curl_reach_a_service_by_its_name(tmp_path: Path) -> None:
@@ -90,7 +97,10 @@ def test_recipes_let_curl_reach_a_service_by_its_name(tmp_path: Path) -> None:
     recipes.append(("systemd-resolved", read_recipe(CLUSTER_PAGE, "Connect the resolver")))
     with network(1) as hosts:
         upstream = [*hosts.prefix(0), str(paths["dnsmasq"]), "--conf-file=/dev/null", "--pid-file=", "--no-resolv"]
+        hosts.configure(0, "addr add 172.17.0.2/16 dev eth0")
         commands = [
+            # The other host also plays a container. The machines have their own /run, so they get its namespace as a descriptor.
+            f"ip addr add 172.17.0.1/16 dev bridge0; exec 9<{hosts.path(0)}",
             shlex.join([*upstream, "--local=/example/", "--host-record=other.example,198.18.0.1"]),
             f'discovery() {{ PYTHONPATH={shlex.quote(str(ROOT / "src"))} python -m discovery "$@"; }}',
             START_AGENT,
@@ -103,7 +113,7 @@ def test_recipes_let_curl_reach_a_service_by_its_name(tmp_path: Path) -> None:
                 "path": paths[program],
             }
             script = tmp_path / f"{number}.sh"
-            script.write_text(BOOT + MACHINES[program] + "\n" + recipe + CHECKS)
+            script.write_text(BOOT + MACHINES[program] + "\n" + read_container_files() + recipe + CHECKS)
             machine = ["unshare", "--mount", "--uts", "--pid", "--fork", "--mount-proc", "bash", str(script), f"host{number}"]
             commands.append(shlex.join(["env", *(f"{name}={value}" for name, value in variables.items()), *machine]))
         run_commands(add_programs_to_path("\n".join(commands)), tmp_path, timeout_seconds=90)

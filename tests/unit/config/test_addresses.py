@@ -14,6 +14,7 @@ from .helpers import BASE, LOOPBACK, MACHINE, interface, load_fragments, load_op
 DATA = 'data_dir = "/d" node_name = "n"\n'
 
 NOTHING = '"{{ GetInterfaceIP `no` }}"'
+REMEDY = "Set bind_addr to the address at which other agents reach this machine."
 
 
 def detect_address(interfaces: list[InterfaceAddress], bind: str = "0.0.0.0") -> str:
@@ -37,7 +38,9 @@ def test_only_private_address_is_advertised(cidr: str) -> None:
     "cidr", ["100.128.0.1/10", "172.32.0.1/12", "192.88.99.1/24", "198.18.0.1/15", "8.8.8.8/8", "240.0.0.1/8"]
 )
 def test_public_address_is_not_advertised_by_default(cidr: str) -> None:
-    assert read_detection_error([*LOOPBACK, interface("a", cidr)]) == "No private IPv4 address found (flags-1.hcl:1:1)"
+    assert read_detection_error([*LOOPBACK, interface("a", cidr)]) == (
+        f"No private IPv4 address found. {REMEDY} Found: {cidr.partition('/')[0]} (flags-1.hcl:1:1)"
+    )
 
 
 def test_private_address_is_advertised_without_configuration() -> None:
@@ -69,7 +72,9 @@ def test_only_public_ipv6_address_is_advertised(bind: str) -> None:
 
 @pytest.mark.parametrize("cidr", ["2001:db8::1/64", "fd00::1/64", "fe80::1/64", "fec0::1/64"])
 def test_private_ipv6_address_is_not_advertised_by_default(cidr: str) -> None:
-    assert read_detection_error([*LOOPBACK, interface("a", cidr)], "::") == "No public IPv6 address found (flags-1.hcl:1:1)"
+    assert read_detection_error([*LOOPBACK, interface("a", cidr)], "::") == (
+        f"No public IPv6 address found. {REMEDY} Found: {cidr.partition('/')[0]} (flags-1.hcl:1:1)"
+    )
 
 
 def test_unreadable_interfaces_are_reported() -> None:
@@ -137,7 +142,7 @@ def test_invalid_bind_addresses_are_refused(text: str, message: str) -> None:
             'retry_join: error parsing "{{ foo }}": unknown function foo; expected one of GetAllInterfaces, '
             "GetDefaultInterfaces, GetPrivateInterfaces, GetPublicInterfaces, GetPrivateIP, GetPrivateIPs, GetPublicIP, "
             "GetPublicIPs, GetInterfaceIP, GetInterfaceIPs, include, exclude, sort, limit, offset, unique, math, attr, join, "
-            "and, or, not, len, index, slice, print, println, printf, eq, ne, lt, le, gt, ge",
+            "GetRouteIP, and, or, not, len, index, slice, print, println, printf, eq, ne, lt, le, gt, ge",
         ),
     ],
 )
@@ -223,6 +228,19 @@ def test_template_without_result_is_ignored_with_a_warning(key: str, text: str) 
 def test_template_without_result_must_not_expose_a_port(key: str, text: str) -> None:
     with pytest.raises(ConfigError, match=f"{key} cannot be empty: the template finds no address"):
         load_options(text.replace("NOTHING", NOTHING))
+
+
+@pytest.mark.parametrize(
+    ("template", "is_reported"),
+    [
+        ("{{ GetInterfaceIP `no` }}", True),
+        ("{{ range GetAllInterfaces | include `name` `no` }}{{ .Address }} {{ end }}", True),
+        ("{{ $a := GetInterfaceIP `no` }}{{ or $a GetPrivateIP }}", False),
+    ],
+)
+def test_template_without_result_next_to_an_address_gives_a_warning(template: str, is_reported: bool) -> None:
+    loaded = load_fragments(BASE, f'client_addr = "127.0.0.1 {template}"')
+    assert any(each.startswith("client_addr") and "finds no address" in each for each in loaded.warnings) == is_reported
 
 
 def test_template_can_return_several_hosts() -> None:

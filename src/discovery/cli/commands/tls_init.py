@@ -29,6 +29,7 @@ from discovery.cli.init.cluster_files import (
 from discovery.cli.init.recommended_config import Cluster, format_tls
 from discovery.cli.output import FORMAT, print_result
 from discovery.cli.values import read_file
+from discovery.config.addresses import ROUTE_TEMPLATE
 
 # Less strict than in `init`, because the directories of earlier runs have these names.
 _DNS_NAME: Final = re.compile(r"(?!-)[A-Za-z0-9-]+(\.[A-Za-z0-9-]+)*")
@@ -100,7 +101,7 @@ def _format_configuration(args: Arguments, host: str, role: str, gossip_key: str
         domain=f"domain     = {json.dumps(domain)}\n" if domain != "consul" else "",
         server=f"server     = true\n\nbootstrap_expect = {len(servers)}\n" if role == "server" else "",
         servers=json.dumps(servers),
-        address=json.dumps(host if is_ip(host) else "{{ GetPrivateIP }}"),
+        address=json.dumps(host if is_ip(host) else ROUTE_TEMPLATE),
         gossip_key=json.dumps(gossip_key),
         tls=format_tls(args.text("config-dir").rstrip("/")),
     )

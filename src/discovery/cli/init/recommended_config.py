@@ -9,12 +9,13 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from discovery.config.addresses import ROUTE_TEMPLATE
+
 HTTPS_PORT: Final = 8501
 SITE_FILE: Final = "site.hcl"
 """The operator's file in the directory of an agent. Its name sorts after those of the generated files, so its values win."""
 NOTICE: Final = '# Do not edit: "discovery init" replaces this file.'
 _MONITORING_FOLDER: Final = Path(__file__).with_name("monitoring")
-_PRIVATE_IPV6: Final = '{{ GetPrivateInterfaces | include "type" "IPv6" | attr "address" }}'
 
 
 class Cluster(NamedTuple):
@@ -61,7 +62,7 @@ domain     = {domain}
 data_dir   = "/var/lib/discovery"
 retry_join = {servers}
 
-# Address for other agents. A template selects the private address of the machine.
+# Address for other agents. GetRouteIP selects the one from which this machine reaches the servers.
 bind_addr = {address}
 
 # All TLS connections need a certificate from the cluster's CA on both sides.
@@ -133,7 +134,7 @@ _SITE: Final = """\
 # The agent reads it after {role}.hcl and secrets.hcl. A value here replaces theirs, and a list is added to theirs.
 # To use a suggestion, remove the "#" before it, and restart the agent. Write each block, such as backup, only once.
 
-# Address for other agents, if the machine has several private addresses.
+# Address for other agents, if the agent cannot choose one, or should use another.
 #bind_addr = "{{{{ GetInterfaceIP `eth0` }}}}"
 """
 _SITE_BY_ROLE: Final = {
@@ -252,7 +253,7 @@ def format_configuration(cluster: Cluster, role: str, *, address: str = "", name
         datacenter=json.dumps(cluster.datacenter),
         domain=json.dumps(cluster.domain),
         servers=json.dumps(cluster.servers),
-        address=json.dumps(address or (_PRIVATE_IPV6 if is_ipv6 else "{{ GetPrivateIP }}")),
+        address=json.dumps(address or ROUTE_TEMPLATE),
     )
     if cluster.primary:
         text += _SECONDARY.format(primary=json.dumps(cluster.primary))

@@ -30,17 +30,31 @@ class NoAddressError(TemplateError):
     """Template that finds no address."""
 
 
-def expand(text: str, interfaces: Callable[[], Interfaces]) -> str:
-    """Replace the templates in `text`. Call `interfaces` only if there is a template. Raise `TemplateError`."""
+def expand(
+    text: str,
+    interfaces: Callable[[], Interfaces],
+    extra_functions: Functions | None = None,
+    on_blank: Callable[[], object] = lambda: None,
+) -> str:
+    """Replace the templates in `text`. Call `interfaces` only if there is a template. Raise `TemplateError`.
+
+    `on_blank` is called for each template in `text` that finds nothing.
+    """
     if "{{" not in text:
         return text.strip()
     found = interfaces()
-    return render(text, found, _create_functions(found), _read_fields).strip()
+    functions = {**_create_functions(found), **(extra_functions or {})}
+    return render(text, found, functions, _read_fields, on_blank).strip()
 
 
-def expand_addresses(text: str, interfaces: Callable[[], Interfaces]) -> str:
-    """Replace the address templates in `text`. Raise `NoAddressError` if the result is empty, or a port without a host."""
-    result = expand(text, interfaces)
+def expand_addresses(
+    text: str,
+    interfaces: Callable[[], Interfaces],
+    extra_functions: Functions | None = None,
+    on_blank: Callable[[], object] = lambda: None,
+) -> str:
+    """Replace the templates like `expand`. Raise `NoAddressError` if the result is empty, or a port without a host."""
+    result = expand(text, interfaces, extra_functions, on_blank)
     if "{{" in text and any(_EMPTY_HOST.fullmatch(word) for word in result.split() or [""]):
         raise NoAddressError("the template finds no address")
     return result

@@ -58,14 +58,24 @@ class _Action(NamedTuple):
     otherwise: Sequence["str | _Action"] = ()
 
 
-def render(text: str, data: object, functions: Functions, read_fields: _FieldReader) -> str:
-    """Return the output of a template whose dot is `data`. `read_fields` returns the fields of a value. Raise `TemplateError`."""
+def render(text: str, data: object, functions: Functions, read_fields: _FieldReader, on_blank: Callable[[], object]) -> str:
+    """Return the output of a template whose dot is `data`. Raise `TemplateError`.
+
+    `read_fields` returns the fields of a value. `on_blank` is called for each top-level action that prints nothing, unless it is
+    an assignment.
+    """
     functions = {**functions, **_BUILTINS}
     nodes, end = _Parser(text, functions).parse_list(0, is_in_range=False)
     if end:
         raise TemplateError(f"unexpected {{{{{end[0]}}}}}")
     interpreter = _Interpreter(functions, read_fields)
-    interpreter.run(nodes, ChainMap({".": data, "$": data}))
+    scope = ChainMap({".": data, "$": data})
+    for node in nodes:
+        start = len(interpreter.output)
+        interpreter.run([node], scope)
+        may_print = isinstance(node, _Action) and (node.keyword or not node.pipeline.variables)
+        if may_print and not "".join(interpreter.output[start:]).strip():
+            on_blank()
     return "".join(interpreter.output)
 
 

@@ -1,6 +1,7 @@
 """Addresses of the network interfaces of this machine."""
 
 import ipaddress
+import os
 import socket
 from pathlib import Path
 from typing import TypeAlias
@@ -22,6 +23,7 @@ class InterfaceAddress(msgspec.Struct, frozen=True):
     broadcast: bool = False
     point_to_point: bool = False
     multicast: bool = False
+    bridge: bool = False
 
 
 def list_interfaces() -> list[InterfaceAddress]:
@@ -51,6 +53,7 @@ def list_interfaces() -> list[InterfaceAddress]:
                 broadcast="broadcast" in flags,
                 point_to_point="pointopoint" in flags,
                 multicast="multicast" in flags,
+                bridge=os.path.exists(f"/sys/class/net/{name}/bridge"),
             )
             for entry in entries
             if entry.family in (socket.AF_INET, socket.AF_INET6) and entry.netmask

@@ -25,7 +25,8 @@ from discovery.telemetry.rate_limited_log import RateLimitedLog
 from . import keyring
 from .tag_limit import fit_tags, reserve_later_tags
 
-_LAN_FILES: Final = ("serf/local.snapshot", LAN_KEYRING)
+LAN_SNAPSHOT: Final = "serf/local.snapshot"
+_LAN_FILES: Final = (LAN_SNAPSHOT, LAN_KEYRING)
 _WAN_FILES: Final = ("serf/remote.snapshot", "serf/remote.keyring")
 
 OnEvent = Callable[[Event], None]

@@ -10,6 +10,7 @@ from discovery.api_client.client import RequestError, StatusError
 from discovery.base.release import RELEASE_TAG
 from discovery.config.sources.tree import ConfigError
 from discovery.config.warnings import EXPECTED_SERVERS_NOTICE
+from discovery.daemon import route_address
 from discovery.daemon.certificates import read_certificates
 from discovery.daemon.monitors.certificate_files import WARNING_DAYS, Expiry, read_expiry
 from discovery.transport.tls_handshake import FAILED_HANDSHAKE
@@ -41,6 +42,23 @@ def check_configuration(target: Target) -> Findings:
     else:
         yield Finding(Level.SKIPPED, "No configuration was given.", "Pass the agent's options, such as -config-dir.")
     yield from _check_loaded(target)
+    yield from _check_route_address(target)
+
+
+def _check_route_address(target: Target) -> Findings:
+    """Check the address that `GetRouteIP` has given the agent, or would give it at a start."""
+    if not (target.config and target.config.uses_route_ip):
+        return
+    options = target.config.options
+    servers = route_address.list_servers(options)
+    running = target.description.get("DebugConfig", {}).get("BindAddr")
+    try:
+        address = route_address.choose_address(servers, running or route_address.read_previous_address(options))
+    except ConfigError as error:
+        yield Finding(Level.ERROR, f"{error}.", "If a route or a name is missing, add it instead.")
+        return
+    if text := route_address.describe_other_route(address, servers):
+        yield Finding(Level.WARNING, f"{text}.", f"{route_address.REMEDY}.")
 
 
 def _check_loaded(target: Target) -> Findings:
@@ -52,6 +70,10 @@ def _check_loaded(target: Target) -> Findings:
         yield Finding(Level.WARNING, text, 'Run "discovery reload". If a new file is still listed, pass its path to the agent.')
     if keys := loaded["NeedsRestart"]:
         yield Finding(Level.WARNING, f"A reload could not apply these changes: {format_names(keys)}.", "Restart the agent.")
+    # The interface may exist by now, so that the files alone give no warning.
+    for text in loaded.get("EmptyTemplates", ()):
+        if not (target.config and text in target.config.warnings):
+            yield Finding(Level.WARNING, f"When the agent started: {text}", "Restart the agent once the interface is up.")
 
 
 def _compare_files(present: Mapping[str, str], loaded: Mapping[str, str]) -> Iterator[str]:

@@ -1,0 +1,170 @@
+"""Value of the template function `GetRouteIP`: the address from which this machine reaches its servers.
+
+The first rule that applies decides:
+
+1. The address of the previous run remains while the machine has it, so that new files or routes never move a working node.
+2. The machine's only private address is used. A bridge doesn't count, because Docker's may be up before the real interface.
+3. The routing table has a source address for each server. A public one is no answer for a private server: it means that only the
+   default route matches so far.
+
+No packet is sent to a server. Name lookups block, so the agent chooses before its event loop starts. A reload keeps the result.
+"""
+
+import logging
+import socket
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from ipaddress import ip_address
+from pathlib import Path
+from typing import Final
+
+from msgspec.structs import replace
+
+from discovery.config.address_templates.interfaces import InterfaceAddress, IpAddress, list_interfaces
+from discovery.config.addresses import is_ip, is_unspecified
+from discovery.config.cloud_join import is_cloud_join
+from discovery.config.load import LoadedConfig, Sources, load
+from discovery.config.options import Options, Ports
+from discovery.config.sources.tree import ConfigError
+from discovery.gossip.snapshot import Snapshot
+from discovery.membership.pool import split_address
+from discovery.model.feature import Feature
+from discovery.tasks.resolver import get_family
+from discovery.telemetry import fields
+
+from .gossip.pools import LAN_SNAPSHOT
+
+_log = logging.getLogger(__name__)
+
+REMEDY: Final = "Set bind_addr to the address at which other agents reach this machine, and restart the agent"
+_RETRY_SECONDS: Final = 1.0
+_ATTEMPTS_PER_LOG_LINE: Final = 30
+_MAX_AMBIGUOUS_ATTEMPTS: Final = 10
+"""Number of ambiguous results after which the agent stops. During a boot, the routes to the servers may appear one by one."""
+_PREFER_STABLE_SOURCE: Final = (socket.IPPROTO_IPV6, 72, 2)
+"""Linux's `IPV6_ADDR_PREFERENCES` with `IPV6_PREFER_SRC_PUBLIC` (RFC 5014). A temporary address expires within days."""
+
+
+class NoRouteError(ConfigError):
+    """Missing route or name, which may still appear."""
+
+
+def load_with_address(features: Sequence[Feature], sources: Sources, loaded: LoadedConfig) -> tuple[Sources, LoadedConfig]:
+    """Return the sources and the configuration with the final value of `GetRouteIP`. Blocks, and raises `ConfigError`."""
+    options = loaded.options
+    if not loaded.uses_route_ip:
+        # A reload may read files that use the function. By the first rule, a restart would keep this address.
+        current = options.advertise_addr if is_unspecified(options.bind_addr) else options.bind_addr
+        return replace(sources, route_ip=current), loaded
+    previous = read_previous_address(options)
+    sources = replace(sources, route_ip=_wait_for_address(options, previous))
+    loaded = load(features, sources)
+    if previous and previous != loaded.options.advertise_addr:
+        _log.warning("the address of this node has changed", extra=fields(old=previous, new=loaded.options.advertise_addr))
+    # A restart must not wait for a name server. `doctor` also compares the routes to named servers.
+    elif previous == sources.route_ip and (text := describe_other_route(previous, list(filter(is_ip, list_servers(options))))):
+        _log.warning("the node keeps its previous address", extra=fields(problem=text, action=REMEDY))
+    return sources, loaded
+
+
+def _wait_for_address(options: Options, previous: str) -> str:
+    attempts = ambiguous_attempts = 0
+    while True:
+        try:
+            return choose_address(list_servers(options), previous)
+        except NoRouteError as error:
+            if attempts % _ATTEMPTS_PER_LOG_LINE == 0:
+                _log.warning("waiting for a route to the servers, will retry", extra=fields(error=error))
+        except ConfigError:
+            ambiguous_attempts += 1
+            if ambiguous_attempts == _MAX_AMBIGUOUS_ATTEMPTS:
+                raise
+        attempts += 1
+        time.sleep(_RETRY_SECONDS)
+
+
+def read_previous_address(options: Options) -> str:
+    """Return the address that this node advertised in its previous run, or an empty string if that is unknown."""
+    snapshot = Snapshot(keep_on_leave=True)
+    with suppress(OSError, ValueError), Path(options.data_dir, LAN_SNAPSHOT).open(encoding="utf-8", errors="replace") as file:
+        snapshot.read(file)
+    return snapshot.nodes.get(options.node_name, ("", 0))[0]
+
+
+def list_servers(options: Options) -> list[str]:
+    """Return the hosts of the join addresses, without cloud auto-join entries. The join reports invalid addresses."""
+    hosts = []
+    for address in (*options.retry_join, *options.start_join):
+        with suppress(ValueError):
+            if not is_cloud_join(address):
+                hosts.append(split_address(address, 0)[0])
+    return hosts
+
+
+def choose_address(servers: Sequence[str], previous: str) -> str:
+    """Apply the module's rules once. Raise `NoRouteError`, or `ConfigError` if the result is ambiguous."""
+    try:
+        own = [each for each in list_interfaces() if each.up and not (each.address.is_loopback or each.address.is_link_local)]
+    except OSError as error:
+        raise ConfigError(f"Cannot list the addresses of this machine: {error.strerror}. {REMEDY}") from None
+    if any(str(each.address) == previous for each in own):
+        return previous
+    versions = {ip_address(host).version for host in servers if is_ip(host)}
+    private = [each for each in own if not each.address.is_global and (not versions or each.address.version in versions)]
+    if len(private) == 1 and not private[0].bridge:
+        return str(private[0].address)
+    routes, problems = _find_routes(servers)
+    if len(routes) == 1:
+        return next(iter(routes))
+    found = f"This machine has {_format_interfaces(own)}. {REMEDY}"
+    if problems and not routes:
+        raise NoRouteError(f"No route to a server: {'; '.join(problems)}. {found}")
+    reason = ", ".join(f"{server} is reached from {source}" for source, server in routes.items())
+    raise ConfigError(f"Cannot choose an address to advertise: {reason or 'retry_join names no other machine'}. {found}")
+
+
+def describe_other_route(address: str, servers: Sequence[str]) -> str:
+    """Return a sentence if this machine reaches the servers only from addresses other than `address`, or an empty string."""
+    routes, _ = _find_routes(servers)
+    if not routes or address in routes:
+        return ""
+    return f"The agent uses {address}, but this machine reaches the servers from {', '.join(routes)}"
+
+
+def _find_routes(servers: Sequence[str]) -> tuple[dict[str, str], list[str]]:
+    """Return the source addresses with one server for each, and the problems of the other servers. IPv4 is preferred."""
+    routes: dict[IpAddress, str] = {}
+    problems = []
+    for server in servers:
+        try:
+            targets = [ip_address(found[4][0]) for found in socket.getaddrinfo(server, None, type=socket.SOCK_DGRAM)]
+        except (OSError, ValueError) as error:
+            problems.append(f"cannot resolve {server}: {error}")
+            continue
+        # Many hosts files map the machine's own name to a loopback address.
+        for target in (each for each in targets if not each.is_loopback):
+            try:
+                source = _find_source(target)
+            except OSError as error:
+                problems.append(f"{target}: {error.strerror}")
+                continue
+            if source.is_link_local or source.is_loopback or (source.is_global and not target.is_global):
+                problems.append(f"{target} would be reached from {source}, expected a private address")
+            else:
+                routes.setdefault(source, server)
+    version = min((source.version for source in routes), default=0)
+    return {str(source): server for source, server in routes.items() if source.version == version}, problems
+
+
+def _find_source(target: IpAddress) -> IpAddress:
+    """Return the source address of packets to `target`. Connecting a UDP socket sends nothing. Raises `OSError`."""
+    with socket.socket(get_family(str(target)), socket.SOCK_DGRAM) as probe:
+        with suppress(OSError):
+            probe.setsockopt(*_PREFER_STABLE_SOURCE)
+        probe.connect((str(target), Ports().serf_lan))
+        return ip_address(probe.getsockname()[0])
+
+
+def _format_interfaces(interfaces: Sequence[InterfaceAddress]) -> str:
+    return ", ".join(f"{each.address} ({each.name})" for each in interfaces) or "no address"
