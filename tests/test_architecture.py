@@ -45,6 +45,8 @@ SYSTEM_USES = {
     "telemetry.log_writer": {"threading.Thread"},
     # The message to systemd needs the clock of the machine.
     "daemon.agent": {"time.monotonic_ns"},
+    # The agent waits for its address before the event loop starts.
+    "daemon.route_address": {"time.sleep"},
     # These threads and the name of a temporary file do not change what the agent reads.
     "storage.checkpoints": {"threading.Thread"},
     "storage.files": {"os.urandom", "threading.Thread", "time.sleep"},
@@ -265,6 +267,7 @@ LOOKUP_EXCEPTIONS = {
     "local.checks.open_connection": {"getservbyname", "create_connection"},
     # The configuration is loaded before the event loop starts, and in a thread on a reload.
     "config.tolerance": {"getaddrinfo"},
+    "daemon.route_address": {"getaddrinfo"},
     "features.etcd.settings.peers": {"getaddrinfo"},
     # All remaining calls get IP addresses.
     "dns.recursor": {"open_connection"},
