@@ -734,6 +734,19 @@ tests:
     exp_samples:
     - labels: '{alertname="DiscoveryClientDiskFailing",datacenter="bad"}'
       value: 1
+- name: DiscoveryRegistrationRejected
+  interval: 1m
+  input_series:
+  - series: consul_members_problems{job="discovery",datacenter="bad",problem="sync"}
+    values: 1x30
+  - series: consul_members_problems{job="discovery",datacenter="good",problem="sync"}
+    values: 0x15 1x14
+  promql_expr_test:
+  - expr: count by (alertname, datacenter) (ALERTS{alertstate="firing",severity!="none"})
+    eval_time: 20m
+    exp_samples:
+    - labels: '{alertname="DiscoveryRegistrationRejected",datacenter="bad"}'
+      value: 1
 - name: DiscoveryManyNodesFailed
   interval: 1m
   input_series:

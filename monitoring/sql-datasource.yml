@@ -13,7 +13,9 @@ datasources:
       sslmode: verify-full
       tlsConfigurationMethod: file-path
       sslRootCertFile: /etc/grafana/consul-agent-ca.pem
-      # If the agent has `verify_incoming`, also set sslCertFile and sslKeyFile.
+      # A client certificate, which an agent with `verify_incoming` requires. `discovery init` enables that setting.
+      sslCertFile: /etc/grafana/agent.pem
+      sslKeyFile: /etc/grafana/agent-key.pem
     secureJsonData:
       # Every viewer of Grafana can send any statement. Use a token that can only read.
       password: $DISCOVERY_GRAFANA_TOKEN

@@ -7,6 +7,9 @@ Services and nodes:
   DiscoveryServiceGone:
     meaning: The last instance of a service was deregistered. The alert resolves on its own after an hour.
     action: Start the service again. If some services come and go by design, silence the alert for their names.
+  DiscoveryRegistrationRejected:
+    meaning: The servers keep rejecting an agent's node, service or check, often because its token is gone.
+    action: Find the nodes with `discovery status`, and run `discovery doctor` there.
   DiscoveryServicesOmitted:
     meaning: Some services have no health metrics, because there are more than 2,000 services or their names are too long. `DiscoveryServiceGone` can't fire in this state.
     action: Look for unwanted registrations with `discovery catalog services`.

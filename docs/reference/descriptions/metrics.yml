@@ -131,7 +131,7 @@ Gossip and membership:
   members.servers: Servers that are alive.
   members.clients: Clients that are alive.
   members.failed_clients: Clients in the failed state.
-  members.problems: Live clients that report a persistent problem through gossip. At most about ten clients report each problem.
+  members.problems: Live agents that report a persistent problem through gossip. At most about ten report each problem.
   memberlist.health.score: How well this agent keeps up with gossip. 0 is healthy, and higher is worse.
   memberlist.degraded.probe: Probes sent while this agent's own health score was degraded.
   memberlist.probeNode: Time to probe another member.

@@ -40,7 +40,7 @@ from discovery.model.feature import Schema
 from discovery.model.lookups import LookupCounter
 from discovery.model.rpc import methods
 from discovery.model.rpc.requests import CoordinateUpdateRequest, LivenessReport
-from discovery.model.server_members import RESTART_TAG, SYNCED_TAG
+from discovery.model.server_members import PROBLEMS_TAG, RESTART_TAG, SYNC_REJECTED, SYNCED_TAG
 from discovery.replication.raft_node import Storage, open_storage
 from discovery.server.external_files import load_local_files
 from discovery.storage.errors import DataDirectoryOwnerMismatch, StorageError
@@ -75,11 +75,12 @@ from .errors import StartFailed, opening
 from .features import EnabledFeatures
 from .gossip.agent_gossip import GossipPools
 from .gossip.keyring import KeyringError
+from .gossip.tag_limit import list_allowed_problems
 from .gossip.user_events import UserEvents
 from .identity import DataDirectory, create_volatile_node_id, explain_other_owner
 from .mode import AgentMode
 from .monitors.certificate_files import CertificateMonitor
-from .monitors.client_problems import NEW_CLUSTER, PROBLEMS_TAG, announce_problems
+from .monitors.client_problems import NEW_CLUSTER, announce_problems
 from .monitors.garbage_collection import collect_when_grown
 from .monitors.loop_lag import LoopLagMonitor
 from .monitors.memory_limit import MemoryLimitMonitor
@@ -515,14 +516,16 @@ class Agent:
                 self.tasks.spawn(keep_running(export_metrics, self.metrics, protocol, address, telemetry.dogstatsd_tags))
         self._start_auto_reload()
         self.tasks.spawn(keep_running(collect_when_grown, self.metrics))
-        if not self.options.server:
-            set_tag = partial(self.gossip.lan.set_tag, PROBLEMS_TAG)
-            self.tasks.spawn(keep_running(announce_problems, self.metrics, self._find_problems, self.gossip.members, set_tag))
+        set_tag = partial(self.gossip.lan.set_tag, PROBLEMS_TAG)
+        names = list_allowed_problems(self._schema, self.options, self.node_id)
+        self.tasks.spawn(keep_running(announce_problems, self.metrics, self._find_problems, self.gossip.members, set_tag, names))
         if not self.options.disable_coordinates:
             self.tasks.spawn(keep_running(self._send_coordinates))
 
     async def _find_problems(self) -> set[str]:
-        problems = {"disk": not await self.local.can_write_files(), NEW_CLUSTER: await self.mode.cluster.refresh()}
+        problems = {SYNC_REJECTED: self.syncer.has_lasting_rejection()}
+        if not self.options.server:
+            problems |= {"disk": not await self.local.can_write_files(), NEW_CLUSTER: await self.mode.cluster.refresh()}
         return {name for name, is_present in problems.items() if is_present}
 
     def _start_local_state(self) -> None:

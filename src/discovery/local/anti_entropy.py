@@ -62,6 +62,7 @@ from discovery.telemetry import Counter, Metrics, fields
 from .diff import CatalogView, NodeIdentity, normalize_check, normalize_service
 from .entries import FILE, Change
 from .order import Batch, Outcome, PushAbandoned, Steps, SyncOrder, Update, Withdrawn, list_checks
+from .rejections import CATALOG_READ, Rejections
 from .services import LocalState
 
 _log = logging.getLogger(__name__)
@@ -155,6 +156,7 @@ class Syncer:
 
         The key identifies the updated record and the token.
         """
+        self._rejections = Rejections()
         self._registered: set[str] = set()
         """Folded IDs of the services that this agent had at its start, or has registered since."""
         self._errors: list[DiscoveryError] = []
@@ -260,6 +262,12 @@ class Syncer:
     def set_identity(self, identity: NodeIdentity) -> None:
         """Replace the node entry. The next sync copies it to the catalog."""
         self._order.identity = identity
+
+    def has_lasting_rejection(self) -> bool:
+        """Return whether the servers keep rejecting the node, a service or a check, for any reason."""
+        if self._rejections:
+            self._rejections.retain(self._order.plan(), self._order.identity.name)
+        return self._rejections.has_lasting()
 
     # --- Schedule ----------------------------------------------------------------------------------------------------
 
@@ -374,10 +382,12 @@ class Syncer:
         except DiscoveryError as error:
             self._order.rejected_syncs = 0
             if is_lasting_refusal(error):
+                self._rejections.record(CATALOG_READ, error, asyncio.get_running_loop().time())
                 # The tokens of the services may still be valid.
                 self._order.add_unreadable()
                 await self._push()
             raise
+        self._rejections.forget(CATALOG_READ)
         # The leader registers a returning member by itself, but only the agent sets tagged addresses.
         may_be_hidden = view.node is None and self._local.is_acl_enabled and not self._tokens.node_token
         is_registered = may_be_hidden or bool(view.services or (view.node and view.node.tagged_addresses))
@@ -624,6 +634,7 @@ class Syncer:
             else:
                 await self._delegate.call(methods.CATALOG_DEREGISTER, self._add_author(request))
         except DiscoveryError as error:
+            self._rejections.record((subject, key), error, asyncio.get_running_loop().time())
             if is_lasting_refusal(error):
                 denied.inc()
                 self._refused[action, subject, key, request.token] = (request, Outcome.REFUSED)
@@ -640,6 +651,7 @@ class Syncer:
                 self._errors.append(error)
                 self._late_updates_until = asyncio.get_running_loop().time() + _LATE_UPDATE_SECONDS
                 return Outcome.UNKNOWN
+        self._rejections.forget((subject, key))
         if isinstance(request, RegisterRequest) and not (request.skip_node_update and self._has_logged_node):
             self._log_synced_node()
         if subject != "Node":

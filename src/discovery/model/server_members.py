@@ -51,6 +51,11 @@ RECONNECT_TIMEOUT_TAG: Final = "rc_tm"
 RESTART_TAG: Final = "restart"
 """Gossip tag of an agent that is about to stop, and expects to start again. Consul has no such tag."""
 
+PROBLEMS_TAG: Final = "problems"
+"""Gossip tag with the names of an agent's lasting problems, separated by spaces. Consul has no such tag."""
+SYNC_REJECTED: Final = "sync"
+"""Problem of an agent whose node, services or checks the servers keep rejecting."""
+
 START_TAG: Final = "run"
 """Gossip tag with a random value that a server chooses at each start, because gossip does not notice a fast restart."""
 

@@ -355,7 +355,7 @@ class Metrics:
         self.members_servers = self._optional_gauge("members.servers", "Number of live servers", datacenter=datacenter)
         self.members_failed_clients = self._gauge_family("members.failed_clients", "Number of failed clients", "datacenter")
         self.members_problems = self._gauge_family(
-            "members.problems", "Number of live clients that announce a lasting problem", "datacenter", "problem"
+            "members.problems", "Number of live agents that announce a lasting problem", "datacenter", "problem"
         )
 
     def _declare_rpc(self) -> None:

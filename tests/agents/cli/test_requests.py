@@ -547,10 +547,11 @@ def test_invalid_service_file_prevents_all_registrations(fake_agent: FakeAgent, 
     assert result.err.startswith("Error: failed to parse bad.hcl: 1 error occurred:\n\t* invalid config key service.nam")
 
 
-def test_service_files_with_other_extensions_are_skipped(fake_agent: FakeAgent, tmp_path: Path) -> None:
+@pytest.mark.parametrize("command", ["register", "deregister"])
+def test_service_file_with_another_extension_is_an_error(fake_agent: FakeAgent, tmp_path: Path, command: str) -> None:
     (tmp_path / "svc.conf").write_text('service { name = "x" }')
-    result = fake_agent.run("services", "register", "svc.conf", folder=tmp_path)
-    assert result == (0, "", "skipping file svc.conf, extension must be .hcl or .json\n")
+    result = fake_agent.run("services", command, "svc.conf", folder=tmp_path)
+    assert result == (1, "", "Error: file svc.conf has unknown extension; must be .hcl or .json, or config format must be set\n")
 
 
 def test_autopilot_set_config_changes_only_given_fields(fake_agent: FakeAgent) -> None:

@@ -140,6 +140,18 @@ def _find_dns_token(site: Site) -> str:
     return f"acl/token/{call(site.leader, 'GET', 'acl/token/self', token=secret)[1]['AccessorID']}"
 
 
+def _delete_service_token(site: Site) -> None:
+    """Delete the token of an instance of `pay`, whose check then fails once and recovers."""
+    client = site.clients[0]
+    token = site.call(site.leader, "PUT", "acl/token", {"ServiceIdentities": [{"ServiceName": "pay"}]})
+    check = {"TTL": "1h", "Status": "passing"}
+    client.http("PUT", f"/v1/agent/service/register?token={token['SecretID']}", {"Name": "pay", "Check": check})
+    site.call(site.leader, "DELETE", f"acl/token/{token['AccessorID']}")
+    site.call(client, "PUT", "agent/check/fail/service:pay")
+    until(lambda: not site.call(site.leader, "GET", "catalog/service/pay"), "the withdrawal of pay")
+    site.call(client, "PUT", "agent/check/pass/service:pay")
+
+
 def _break_log_file(site: Site) -> None:
     client = site.clients[0]
     client.kill()
@@ -181,6 +193,7 @@ OUTAGES: Final[dict[str, Callable[[Site], object]]] = {
     "client RPC blocked": lambda site: current_links().silence(site.clients[0], site.servers, port=SERVER_PORT),
     "DNS token denied": lambda site: site.call(site.leader, "PUT", _find_dns_token(site), {"Policies": []}),
     "DNS token deleted": lambda site: site.call(site.leader, "DELETE", _find_dns_token(site)),
+    "service token deleted": _delete_service_token,
     "client drops logs": _break_log_file,
     "client disk hung": lambda site: _hang_disks(site.clients[0]),
     "client disk full": lambda site: disk_of(site.clients[0]).fill(),

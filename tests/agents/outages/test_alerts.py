@@ -31,6 +31,7 @@ ALERTS = {
     "client RPC blocked": (8, {"DiscoveryDnsStale", "DiscoveryRequestsFailing"}),
     "DNS token denied": (5, {"DiscoveryDnsTokenDenied"}),
     "DNS token deleted": (5, {"DiscoveryDnsFailing"}),
+    "service token deleted": (12, {"DiscoveryRegistrationRejected"}),
     "client drops logs": (6, {"DiscoveryLogsDropped"}),
     "client disk hung": (6, {"DiscoveryClientDiskFailing"}),
     "client disk full": (6, {"DiscoveryClientDiskFailing"}),
@@ -78,6 +79,7 @@ def test_outage_raises_its_alerts(tmp_path: Path, outage: str) -> None:
     minutes, expected = ALERTS[outage]
     firing, _ = observe(tmp_path, OUTAGES[outage], minutes)
     assert expected <= firing
+    assert ("DiscoveryRegistrationRejected" in firing) == (outage == "service token deleted")
 
 
 @pytest.mark.long

@@ -10,11 +10,13 @@ from typing import Any
 import pytest
 
 from tests.agents.outages.scenarios import OUTAGES, Site, run_site
-from tests.framework.agents import SEEDS, Agent, BackEnd, current_back_end
+from tests.framework.agents import HTTP_PORT, SEEDS, Agent, BackEnd, current_back_end
 from tests.framework.command_line import run_in_process
+from tests.framework.operations.acls import call
 from tests.framework.plugins.tiers import split_cases
 from tests.framework.virtual.agents import run_virtual_agents
 from tests.framework.virtual.doctor import on_machine_of
+from tests.framework.waiting import until
 
 HUNG_DISK = "error disk: A disk on this machine is hung"
 NO_QUORUM = "error raft: The cluster has no leader.* can reach 1 of 3 servers"
@@ -34,6 +36,7 @@ FIRST_FINDINGS = {
     "majority of logs corrupt": {"client": "error raft: .*no vote because the log was lost"},
     "DNS token denied": {"client": "error dns: .*acl.tokens.dns"},
     "DNS token deleted": {"client": "error tokens: The servers do not know acl.tokens.dns"},
+    "service token deleted": {"client": "error services: Local services are missing from the catalog: pay"},
     "state differs": {"client": "error raft: The data on {follower.name} differed"},
     "leader disk full": {"client": "error servers: Server {leader.name}: its disk is almost full"},
     "all servers low on memory": {"client": "error servers: Server s1, s2, s3: its memory is low"},
@@ -96,6 +99,41 @@ def test_server_names_a_client_that_announces_a_problem(tmp_path: Path) -> None:
         assert read_report(site, site.leader).startswith("warning clients: These clients report persistent problems (disk): c1.")
         site.clients[0].kill()
         site.run_applications(30)
+        assert "ok clients: " in read_report(site, site.leader)
+
+
+def test_rejected_registrations_are_visible_on_other_machines_until_they_are_fixed(tmp_path: Path) -> None:
+    with run_site(tmp_path) as site:
+        client, server = site.clients[0], site.followers[0]
+
+        def read_status(*arguments: str) -> tuple[int, list[str]]:
+            with on_machine_of(site.clients[1]):
+                address = f"-http-addr={site.clients[1].address}:{HTTP_PORT}"
+                result = run_in_process("status", address, f"-token={site.token}", *arguments)
+            return result.code, re.findall(r"keep rejecting registrations from (.*?)\.", result.out)
+
+        token = site.call(site.leader, "PUT", "acl/token", {"ServiceIdentities": [{"ServiceName": "pay"}]})
+        until(lambda: call(server, "PUT", "agent/service/register", {"Name": "pay"}, token["SecretID"])[0] == 200, "the token")
+        site.call(site.leader, "DELETE", f"acl/token/{token['AccessorID']}")
+        site.call(site.leader, "PUT", "catalog/deregister", {"Node": server.name, "ServiceID": "pay"})
+        OUTAGES["service token deleted"](site)
+        site.run_applications(90)
+        assert read_status() == (0, [])
+
+        site.run_applications(400)
+        assert read_status() == (3, [f"c1 and {server.name}"])
+        assert read_status("web") == (0, [f"c1 and {server.name}"])
+        expected = (
+            f"warning clients: The servers keep rejecting the node, a service or a check of these agents: c1, {server.name}."
+        )
+        assert re.match(expected, read_report(site, site.leader))
+        members = site.call(site.leader, "GET", "agent/members")
+        assert {each["Tags"].get("problems") for each in members} == {None, "sync"}
+
+        site.call(client, "PUT", "agent/service/register", {"Name": "pay"})
+        site.call(server, "PUT", "agent/service/deregister/pay")
+        site.run_applications(135)
+        assert read_status() == (0, [])
         assert "ok clients: " in read_report(site, site.leader)
 
 

@@ -106,14 +106,15 @@ def test_status_has_a_line_about_callers(agents: tuple[Agent, Agent]) -> None:
     assert "Callers" not in run(client, "status c1.node.consul").out
 
 
-def test_mistyped_name_gets_a_warning(agents: tuple[Agent, Agent]) -> None:
+def test_mistyped_name_is_an_error(agents: tuple[Agent, Agent]) -> None:
     _, client = agents
-    assert [run(client, f"callers {question}").err for question in ("onyl", "-node=c2", "idle", "-node=s1")] == [
-        "Warning: the catalog has no service onyl that your token can read.\n",
-        "Warning: the catalog has no node c2 that your token can read.\n",
-        "",
-        "",
-    ]
+    for question, subject in (("onyl", "service onyl"), ("-format=json onyl", "service onyl"), ("-node=c2", "node c2")):
+        result = run(client, f"callers {question}")
+        assert (result.code, result.out) == (1, "")
+        assert f"the catalog has no {subject} that your token can read" in result.err
+    for question in ("idle", "-node=s1"):
+        result = run(client, f"callers {question}")
+        assert (result.code, result.err) == (0, "")
 
 
 def test_commands_are_no_callers(agents: tuple[Agent, Agent]) -> None:

@@ -209,7 +209,7 @@ def test_charts_combine_servers_show_gaps_and_follow_keyboard(tab: Tab, shop: Ag
 
 def test_features_that_are_off_have_one_line(tab: Tab, shop: Agent) -> None:
     tab.open(shop, "dc1/overview/server-status")
-    tab.expect_text("The servers have no zones.", "No server makes backups.", "Root of the mesh has", "The servers use no TLS.")
+    tab.expect_text("The servers have no zones.", "No server makes backups.", "Mesh root CA has", "The servers use no TLS.")
 
 
 def test_peers_show_their_last_contact_and_their_services(tab: Tab, cluster: Cluster) -> None:

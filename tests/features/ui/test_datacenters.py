@@ -50,7 +50,7 @@ def go_back_between_steps(tab: Tab) -> None:
     until(lambda: tab.page.title() and delayed, "the first request of the move")
     tab.page.evaluate("history.go(-2)")
     wait_for_message(tab, "At least 0 of 1 steps were done.")
-    tab.expect_text("dc1, answered by")
+    tab.expect_text("dc1, served by")
     expect(tab.dialog).to_have_count(0)
     delayed[0].abort()
 
@@ -66,7 +66,7 @@ def test_reads_and_writes_go_to_selected_datacenter(tab: Tab, agent: Agent, tmp_
         wait_for_message(tab, "You have left dc1")
         expect(tab.dialog).to_have_count(0)
         tab.page.go_back()
-        tab.expect_text("dc1, answered by")
+        tab.expect_text("dc1, served by")
         switch_while_dialog_loads(tab)
         expect(tab.dialog).to_contain_text("You have left dc1")
         tab.button("Close").click()

@@ -17,7 +17,7 @@ _PAGES = {
     "services": "3 services are degraded.",
     "services/payments?selected=web-03%2Fpayments-3": "1 selected",
     "services/payments/instances/web-03/payments-3": TIMEOUT_OUTPUT,
-    "nodes": "Node db-03 stopped answering",
+    "nodes": "Node db-03 became unreachable",
     "nodes/web-01/lock-sessions": "jobs/export/lock",
     "kv/jobs/export/lock/edit": "Locked by nightly export on web-01",
     "overview/server-status": "server-1 leads. No server can fail without losing quorum.",
@@ -46,8 +46,8 @@ def test_phone_shows_what_is_down_since_when_and_why(tab: Tab, shop: Agent) -> N
     tab.page.set_viewport_size({"width": 390, "height": 844})
     tab.page.add_init_script("const now = Date.now; Date.now = () => now() + 5 * 86400e3;")
     tab.open(shop, "")
-    expect(tab.sentence).to_have_text(re.compile(r"3 services are degraded\. Node db-03 stopped answering at \d\d:\d\d\."))
-    reasons = ["/health: 503, no connection", "db-03 does not answer", "/health: no answer in time", "Heap 91 %", "Rolling out"]
+    expect(tab.sentence).to_have_text(re.compile(r"3 services are degraded\. Node db-03 became unreachable at \d\d:\d\d\."))
+    reasons = ["/health: 503, no connection", "db-03 is unreachable", "/health: timed out", "Heap 91 %", "Rolling out"]
     expect(tab.rows).to_contain_text(reasons)
     expect(tab.rows.nth(2)).to_be_in_viewport()
     expect(tab.rows.nth(2)).to_have_text(re.compile(r"payments.*3 of 12 critical.*\d (s|min)$"))

@@ -128,7 +128,7 @@ def test_empty_read_only_page_survives_restart_of_agent(tab: Tab, tmp_path: Path
         tab.activate("Try again")
         server.flags = ("-dev",)
         register(server.start().ready(), instance("web"))
-        expect(tab.sentence).to_have_text("All 2 services are well.")
+        expect(tab.sentence).to_have_text("All 2 services are healthy.")
         expect(tab.page.locator(".not-live, .notice")).to_have_count(0)
 
 

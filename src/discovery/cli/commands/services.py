@@ -2,6 +2,7 @@
 
 import sys
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any, Final
 
 from discovery.cli.action import Action, Group, LazyCommand
@@ -67,10 +68,14 @@ def _warn(text: str) -> None:
 
 def _read_files(names: tuple[str, ...], warn: Callable[[str], object] = lambda text: None) -> list[dict[str, Any]]:
     """Return the service definitions of all files. An error in any file ends the command before the first request."""
-    # That module loads the configuration package, which would double the time of a registration by flags.
-    from discovery.cli.service_files import read_definitions
+    # Loading the configuration package would double the time of a registration by flags.
+    from discovery.config.load import read_services
+    from discovery.config.sources.tree import ConfigError
 
-    return [service for name in names for service in read_definitions(name, warn)]
+    try:
+        return [service for name in names for service in read_services(Path(name), warn)]
+    except ConfigError as error:
+        raise CommandError(f"Error: {error}") from None
 
 
 def _create_from_flags(args: Arguments) -> dict[str, Any]:

@@ -34,18 +34,20 @@ class SourceText(msgspec.Struct, frozen=True):
 def read_files(paths: tuple[Path, ...], chosen_format: str, skipped: list[str]) -> Iterator[SourceText]:
     """Read the configuration files in `paths`. Raise `ConfigError`.
 
-    The files of a directory are read in the bytewise order of their names. Unless `chosen_format` is set, files that do not end
-    in `.hcl` or `.json` are skipped, and a warning for each is added to `skipped`.
+    The files of a directory are read in the bytewise order of their names. Unless `chosen_format` is set, a file must end in
+    `.hcl` or `.json`. Any other file is an error if `paths` names it, and is otherwise skipped with a warning in `skipped`.
     """
     for path in _list_files(paths):
         if file_format := _find_format(path, chosen_format):
             yield SourceText(str(path), file_format, read_text(path))
+        elif path in paths:
+            raise ConfigError(f"file {path} has unknown extension; must be .hcl or .json, or config format must be set")
         else:
             skipped.append(f"skipping file {path}, extension must be .hcl or .json, or config format must be set")
 
 
 def _find_format(path: Path, chosen_format: str) -> str:
-    """Return the format of a file, or an empty string if the file is skipped."""
+    """Return the format of a file, or an empty string if it is unknown."""
     extension = path.suffix.removeprefix(".")
     return chosen_format or (extension if extension in FORMATS else "")
 

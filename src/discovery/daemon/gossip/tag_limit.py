@@ -4,7 +4,8 @@ from typing import Final
 
 from discovery.config.options import Options
 from discovery.daemon.errors import StartFailed
-from discovery.daemon.monitors.client_problems import PROBLEMS, PROBLEMS_TAG
+from discovery.daemon.monitors.client_problems import PROBLEMS, SERVER_PROBLEMS
+from discovery.daemon.settings import gossip_tags
 from discovery.gossip.serf import MAX_CLUSTER_BYTES, MEMBER_OF_TAG
 from discovery.gossip.serf_messages import MAX_META_BYTES, measure_tags
 from discovery.model.feature import Schema
@@ -14,6 +15,7 @@ from discovery.model.server_members import (
     CLUSTER_TAG,
     GROUP_NAME,
     GROUPED_CAPABILITIES,
+    PROBLEMS_TAG,
     START_TAG,
     SYNCED_TAG,
 )
@@ -32,22 +34,32 @@ def reserve_later_tags(schema: Schema, options: Options) -> dict[str, str]:
         lengths[MEMBER_OF_TAG] = MAX_CLUSTER_BYTES
     if options.server:
         lengths |= {feature.client_tag: 1 for feature in schema.features if feature.client_tag}
-    else:
-        lengths[PROBLEMS_TAG] = len(" ".join(PROBLEMS))
+    lengths[PROBLEMS_TAG] = len(" ".join(SERVER_PROBLEMS if options.server else PROBLEMS))
     if options.callers.enabled:
         lengths["callers"] = 2 if options.server else 24
     return {name: "0" * length for name, length in lengths.items()}
+
+
+def list_allowed_problems(schema: Schema, options: Options, node_id: str) -> tuple[str, ...]:
+    """Return the problems that this agent may announce, which are none if its tags have no space for them."""
+    later = reserve_later_tags(schema, options)
+    if measure_tags(fit_tags(gossip_tags(schema, options, node_id), later) | later) > MAX_META_BYTES:
+        return ()
+    return SERVER_PROBLEMS if options.server else PROBLEMS
 
 
 def fit_tags(tags: dict[str, str], later: dict[str, str]) -> dict[str, str]:
     """Return `tags` in a form that leaves space for `later`. Raises `StartFailed`.
 
     If they are too large, `GROUP_NAME` replaces the names of `GROUPED_CAPABILITIES`, and if necessary `START_TAG` is left out.
+    Before that, a server gives up the space for `PROBLEMS_TAG`, which only causes warnings.
     """
     if measure_tags(tags | later) <= MAX_META_BYTES:
         return tags
     names = [name for name in tags[CAPABILITIES_TAG].split() if name not in GROUPED_CAPABILITIES]
     tags = tags | {CAPABILITIES_TAG: " ".join([*names, GROUP_NAME])}
+    if tags["role"] == "consul":
+        later = {name: value for name, value in later.items() if name != PROBLEMS_TAG}
     if measure_tags(tags | later) > MAX_META_BYTES:
         tags.pop(START_TAG, None)
     size = measure_tags(tags | later)

@@ -1,7 +1,8 @@
-"""Announcement of a client agent's lasting problems in a gossip tag, which the servers count for Prometheus.
+"""Announcement of an agent's lasting problems in a gossip tag, which the servers count for Prometheus.
 
 Prometheus cannot scrape clients, because they listen only on loopback. A report over RPC would fail together with the lookups,
-and would need a valid token. A tag needs neither, and a healthy client sends nothing.
+and would need a valid token. A tag needs neither, and a healthy client sends nothing. Servers export their own counters, so
+they announce only `SERVER_PROBLEMS`.
 
 Each change of a tag travels to all members, so changes must stay rare even if the whole fleet has a problem:
 
@@ -16,12 +17,10 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Final
 
-from discovery.model.server_members import ALIVE, Member
+from discovery.model.server_members import ALIVE, PROBLEMS_TAG, SYNC_REJECTED, Member
 from discovery.tasks import runtime
 from discovery.telemetry import Metrics
 
-PROBLEMS_TAG: Final = "problems"
-"""Gossip tag with names from `PROBLEMS`, separated by spaces. Consul has no such tag."""
 MAX_ANNOUNCERS: Final = 10
 _CHECK_SECONDS: Final = 60.0
 _SPREAD_SECONDS_PER_MEMBER: Final = 0.1
@@ -35,7 +34,8 @@ _COUNTERS: Final[dict[str, Callable[[Metrics], float]]] = {
 """Problems that a check finds if their counter has risen."""
 NEW_CLUSTER: Final = "lost"
 """Problem of a client that distrusts the servers, because they have lost their data."""
-PROBLEMS: Final = (*_COUNTERS, "disk", NEW_CLUSTER)
+PROBLEMS: Final = (*_COUNTERS, "disk", NEW_CLUSTER, SYNC_REJECTED)
+SERVER_PROBLEMS: Final = (SYNC_REJECTED,)
 
 
 def count_announcers(list_members: Callable[[], Iterable[Member]], problem: str) -> int:
@@ -47,6 +47,7 @@ async def announce_problems(
     find_others: Callable[[], Awaitable[set[str]]],
     list_members: Callable[[], Sequence[Member]],
     set_tag: Callable[[str], None],
+    allowed: Sequence[str] = PROBLEMS,
 ) -> None:
     """Keep the value of `PROBLEMS_TAG` up to date until cancelled. `find_others` returns the problems without a counter."""
     announced: set[str] = set()
@@ -55,7 +56,7 @@ async def announce_problems(
         totals = {problem: read(metrics) for problem, read in _COUNTERS.items()}
         await asyncio.sleep(_CHECK_SECONDS)
         current = {problem for problem, read in _COUNTERS.items() if read(metrics) > totals[problem]}
-        current |= await find_others()
+        current = (current | await find_others()) & set(allowed)
         announced &= current | previous
         # Lost data does not come back by itself, so it needs no second check.
         if new := (current & (previous | {NEW_CLUSTER})) - announced:

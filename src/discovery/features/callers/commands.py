@@ -1,6 +1,5 @@
 """`callers`: who uses a service, what a node uses, and which services or names are left over."""
 
-import sys
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Final
@@ -36,21 +35,27 @@ def _show_callers(args: Arguments) -> None:
     client = create_client(args)._replace(empty_results=None)
     with error_context("Error reading the callers"):
         answer = client.get(callers.PATH, {**question, "since": args.text("since")}).json()
-    parts = [_format_findings(args, answer), escape_unprintable(callers.describe_coverage(answer)), _format_lacking(answer)]
-    print_result(args, "\n\n".join(filter(None, parts)), answer)
     name = "".join(args.positional) or args.text("node")
     if name and not answer["Callers"] and not answer["Hidden"]:
-        _warn_if_unregistered(client, "service" if args.positional else "node", name)
+        _check_registered(client, "service" if args.positional else "node", name)
+    parts = [_format_findings(args, answer), escape_unprintable(callers.describe_coverage(answer)), _format_lacking(answer)]
+    print_result(args, "\n\n".join(filter(None, parts)), answer)
 
 
-def _warn_if_unregistered(client: Client, kind: str, name: str) -> None:
-    """Print a warning if the catalog does not have a service or node, because a mistyped name looks like an unused one."""
+def _check_registered(client: Client, kind: str, name: str) -> None:
+    """Raise `CommandError` if the catalog does not have a service or node, because a typo looks like an unused name."""
     is_dns_name = kind == "service" and "." in name
     path = "internal/ui/dns-status" if is_dns_name else f"catalog/{kind}"
     with suppress(RequestError):
         found = client._replace(timeout_seconds=_CATALOG_SECONDS).get(f"/v1/{path}/{name}", {"stale": True}).json()
         if not (found["Instances"] if is_dns_name else found):
-            print(f"Warning: the catalog has no {kind} {escape_unprintable(name)} that your token can read.", file=sys.stderr)
+            advice = f'Check the name with "discovery catalog {kind}s".'
+            if kind == "service":
+                advice += " For a prepared query, pass NAME.query.consul."
+            raise CommandError(
+                f"No lookups were recorded, and the catalog has no {kind} {escape_unprintable(name)} that your token can read. "
+                f"{advice}"
+            )
 
 
 def _format_findings(args: Arguments, answer: Json) -> str:

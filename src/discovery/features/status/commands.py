@@ -24,6 +24,7 @@ from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.cli.output import FORMAT, escape_unprintable, format_table, is_json, print_result
 from discovery.cli.terminal import Colour, colourize
 from discovery.model.records import PING_CHECK_ID, SERF_CHECK_ID
+from discovery.model.server_members import ALIVE, PROBLEMS_TAG, SYNC_REJECTED
 
 from .schema import DEGRADED, DOWN
 
@@ -78,6 +79,7 @@ def _read_dns_report(client: Client, name: str) -> _Json:
     """Return the document of `-format=json`. Without an answer from the agent, it has only `Status` and `Summary`."""
     try:
         reply: _Json = client.get(f"/v1/internal/ui/dns-status/{name}").json()
+        reply["RejectedNodes"] = _read_rejected_nodes(client, reply.get("Datacenter", "")) if reply.get("Service") else []
     except RequestError as error:
         is_old = isinstance(error, StatusError) and error.status == 404
         reason = "The agent must run a discovery version newer than 0.3." if is_old else _describe_failure(error)
@@ -125,6 +127,7 @@ def _format_dns_report(report: _Json) -> str:
     if (unlisted := report.get("Instances", 0) - report.get("Returned", 0) - len(obstacles)) > 0:
         lines.append(f"Excluded: {_count(unlisted, 'more instance', 'more instances')}.")
     lines += [f"Not checked: {each}" for each in report.get("NotExamined", [])]
+    lines += _format_rejections(report)
     if "Callers" in report:
         lines.append(f"Callers: {report['Callers']['Summary']}")
     headline = colourize(escape_unprintable(report["Summary"]), _COLOURS[report["Status"]], sys.stdout)
@@ -141,6 +144,7 @@ def _read_report(client: Client) -> _Json:
     health: _Json = {}
     closed: list[_Json] = []
     peers: list[_Json] = []
+    rejected: list[str] = []
     try:
         leader = client.get("/v1/status/leader").json()
         if not leader:
@@ -151,6 +155,7 @@ def _read_report(client: Client) -> _Json:
         cluster = _read_cluster(client, leader) if leader else None
         closed = _read_closed_proxies(client)
         peers = _read_failing_peers(client)
+        rejected = _read_rejected_nodes(client, str(client.scope.get("dc", "")))
     except RequestError as error:
         unknown.append(_describe_failure(error))
     if health.get("IsPartial"):
@@ -161,7 +166,7 @@ def _read_report(client: Client) -> _Json:
     services = sorted((_describe_service(row) for row in rows if "Problem" in row), key=_rank_service)
     nodes = _describe_nodes(health.get("FailedNodes", []), services)
     found = {service["Status"] for service in services}
-    is_degraded = DEGRADED in found or nodes or peers or (cluster and cluster["UnhealthyServers"])
+    is_degraded = DEGRADED in found or nodes or peers or rejected or (cluster and cluster["UnhealthyServers"])
     if unknown:
         status = _UNKNOWN
     elif DOWN in found or closed:
@@ -179,7 +184,20 @@ def _read_report(client: Client) -> _Json:
         "FailedNodes": nodes,
         "ClosedProxies": closed,
         "FailingPeers": peers,
+        "RejectedNodes": rejected,
     }
+
+
+def _read_rejected_nodes(client: Client, datacenter: str) -> list[str]:
+    """Return the agents that announce rejected registrations. Gossip has only those of the agent's own datacenter."""
+    members = client._replace(empty_results=None).get("/v1/agent/members", {"filter": f'"{PROBLEMS_TAG}" in Tags'}).json()
+    return sorted(
+        each["Name"]
+        for each in members
+        if each["Status"] == ALIVE
+        and SYNC_REJECTED in each["Tags"].get(PROBLEMS_TAG, "").split()
+        and datacenter in ("", each["Tags"].get("dc"))
+    )
 
 
 def _read_closed_proxies(client: Client) -> list[_Json]:
@@ -270,6 +288,7 @@ def _format_report(report: _Json) -> str:
     headline = colourize(escape_unprintable(" ".join(_list_sentences(report))), _COLOURS[report["Status"]], sys.stdout)
     cluster = report["Cluster"]
     remarks = [*report["Unknown"], *([_format_cluster(cluster), *cluster.get("Problems", ())] if cluster else [])]
+    remarks += _format_rejections(report)
     services = [
         (each["Name"], each["Status"], f"{each['Healthy']} of {each['Instances']}", _format_since(each), _format_cause(each))
         for each in report["Services"]
@@ -309,6 +328,14 @@ def _list_sentences(report: _Json) -> Iterator[str]:
         yield f"Services shared with {format_names(peers)} may be out of date."
     if not (report["Unknown"] or down or degraded or closed):
         yield f"No service is down or degraded ({report['TotalServices']} registered)."
+
+
+def _format_rejections(report: _Json) -> Iterator[str]:
+    if nodes := report.get("RejectedNodes"):
+        yield (
+            f"Instances may be missing, because the servers keep rejecting registrations from {format_names(nodes)}. "
+            'Run "discovery doctor" there.'
+        )
 
 
 def _format_cluster(cluster: _Json) -> str:
@@ -363,10 +390,10 @@ STATUS: Final = Action(
         ),
     ),
     "A service is down if it has no healthy instances, and degraded if some are critical. The exit code is 2 if a service is "
-    "down or a proxy rejects all traffic, 3 if a service is degraded or a node, server or peering is unhealthy, and 0 "
-    "otherwise. It is 1 if the status is unknown because of an error, because there is no leader, or because the token cannot "
-    "read all services and nodes. NAME is a service or any DNS name. With NAME, the command explains why the agent does not "
-    "resolve it and how to fix that. The exit code is then 0 if the name resolves, 2 if it does not, and 1 if that is unknown. "
-    "The output also lists any recorded callers.",
+    "down or a proxy rejects all traffic, 3 if a service is degraded, a node, server or peering is unhealthy, or registrations "
+    "are rejected, and 0 otherwise. It is 1 if the status is unknown because of an error, because there is no leader, or "
+    "because the token cannot read all services and nodes. NAME is a service or any DNS name. With NAME, the command explains "
+    "why the agent does not resolve it and how to fix that. The exit code is then 0 if the name resolves, 2 if it does not, and "
+    "1 if that is unknown. The output also lists any recorded callers.",
     examples=("", "web", "green.web.service.consul"),
 )

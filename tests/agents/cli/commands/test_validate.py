@@ -64,7 +64,7 @@ def test_partial_checks_one_file_without_the_others(
 def test_config_format_applies_to_all_files(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     file = tmp_path / "a.conf"
     file.write_text(SERVER)
-    assert run(capsys, str(file))[0] == 1
+    assert run(capsys, str(file))[0] == run(capsys, "-partial", str(file))[0] == 1
     assert run(capsys, "-config-format=hcl", str(file))[0] == 0
     code, _, err = run(capsys, "-config-format", "yaml", str(file))
     assert (code, err) == (1, "Config validation failed: config: -config-format must be either 'hcl' or 'json'\n")

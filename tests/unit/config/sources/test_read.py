@@ -61,6 +61,13 @@ def test_files_with_other_extensions_are_skipped(tmp_path: Path) -> None:
     assert list_files(tmp_path) == (["a.hcl"], [expected.format(tmp_path / name) for name in ("b.txt", "c", "d.hcl~")])
 
 
+def test_named_file_with_another_extension_is_an_error(tmp_path: Path) -> None:
+    (file := tmp_path / "acl.conf").write_text("acl { enabled = true }")
+    expected = f"file {file} has unknown extension; must be .hcl or .json, or config format must be set"
+    assert read_error(file) == read_error(tmp_path, file) == expected
+    assert list_files(file, format="hcl") == (["acl.conf"], [])
+
+
 def test_skipped_files_cause_warnings(tmp_path: Path) -> None:
     (tmp_path / "notes.txt").write_text("")
     assert any("notes.txt" in warning for warning in load_fragments(BASE, paths=[tmp_path]).warnings)

@@ -9,13 +9,13 @@ from msgspec.structs import replace
 import discovery
 from discovery.config.options import Etcd, InternalRpcTls, Options, Ports, Tls
 from discovery.daemon.errors import StartFailed
-from discovery.daemon.gossip.tag_limit import fit_tags, reserve_later_tags
-from discovery.daemon.monitors.client_problems import PROBLEMS, PROBLEMS_TAG
+from discovery.daemon.gossip.tag_limit import fit_tags, list_allowed_problems, reserve_later_tags
+from discovery.daemon.monitors.client_problems import PROBLEMS
 from discovery.daemon.settings import gossip_tags
 from discovery.features.callers.record import TAG, digest
 from discovery.features.etcd.validation import _derive
 from discovery.gossip.serf_messages import encode_tags
-from discovery.model.server_members import GROUP_NAME, parse_capabilities
+from discovery.model.server_members import GROUP_NAME, PROBLEMS_TAG, parse_capabilities
 from discovery.replication.address_proofs import sign
 from tests.framework.schema import SCHEMA
 from tests.framework.server_rig import FakeMember
@@ -54,6 +54,9 @@ def test_largest_tags_fit_and_announce_all_capabilities(role: str, longest: int,
     for length in range(1, longest + 1):
         chosen = create_largest(role, length, callers=callers)
         tags = fit(chosen)
+        allowed = list_allowed_problems(SCHEMA, chosen, NODE_ID)
+        assert allowed or (role != "client" and length > 32)
+        tags |= {PROBLEMS_TAG: " ".join(allowed)} if allowed else {}
         # An agent never has both of these tags.
         encode_tags(tags | later | {"synced": str(2**64 - 1)})
         encode_tags(tags | later | {"restart": "1"})

@@ -5,8 +5,8 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from functools import partial
 
-from discovery.daemon.monitors.client_problems import MAX_ANNOUNCERS, PROBLEMS_TAG, announce_problems, count_announcers
-from discovery.model.server_members import FAILED
+from discovery.daemon.monitors.client_problems import MAX_ANNOUNCERS, announce_problems, count_announcers
+from discovery.model.server_members import FAILED, PROBLEMS_TAG
 from discovery.telemetry import Metrics
 from tests.framework.server_rig import FakeMember
 from tests.framework.virtual.event_loop import in_virtual_time

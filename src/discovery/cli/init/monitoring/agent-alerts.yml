@@ -325,6 +325,14 @@ groups:
     annotations:
       summary: A client cannot write to its data directory
       description: Check whether the disk is full or hung. Affected clients have "disk" in the "problems" tag in "discovery members -detailed".
+  - alert: DiscoveryRegistrationRejected
+    expr: max by (job, datacenter) ({job="discovery",__name__=~"consul_(.+_)?members_problems",problem="sync"}) > 0
+    for: 5m
+    labels:
+      severity: warning
+    annotations:
+      summary: The servers keep rejecting an agent's node, service or check, so instances may be missing
+      description: Find the nodes with "discovery status", and run "discovery doctor" there.
   # Failed members stay listed for days, so only recent failures count. The leader's view decides, because an isolated
   # server sees all clients as failed. A quarter of the remaining clients is a fifth of all.
   - alert: DiscoveryManyNodesFailed

@@ -10,13 +10,13 @@ from discovery.cli.commands.operator import describe_problems
 from discovery.cli.commands.operator_replication import REPLICATION_PATH, advise_consent, has_problem
 from discovery.cli.commands.operator_state import advise_repair
 from discovery.config.options import Ports
-from discovery.daemon.monitors.client_problems import NEW_CLUSTER, PROBLEMS_TAG
+from discovery.daemon.monitors.client_problems import NEW_CLUSTER
 from discovery.features.diagnostics.blocking_calls import map_in_parallel
 from discovery.features.diagnostics.connections import try_connections
 from discovery.membership.pool import split_address
 from discovery.model.records import COMMITS_STALLED
 from discovery.model.rpc.state_comparison import AGREES, DIFFERS, UNKNOWN
-from discovery.model.server_members import is_read_replica
+from discovery.model.server_members import PROBLEMS_TAG, SYNC_REJECTED, is_read_replica
 from discovery.telemetry.process_memory import LOW_MEMORY_PROBLEM
 
 from .agent import NEW_CLUSTER_ACTION
@@ -24,6 +24,7 @@ from .findings import SUBJECTS, Finding, Findings, Level, format_names
 from .gossip import read_ack
 from .ports import has_closed_port
 from .ranges import check_ranges
+from .services import FIND_REJECTION
 from .target import Target, read_if_supported
 
 _CHECK_JOIN: Final = (
@@ -87,12 +88,18 @@ def check_servers(target: Target) -> Findings:
 def check_clients(target: Target) -> Findings:
     announcers = [each for each in target.members if each.status == "alive" and each.tags.get(PROBLEMS_TAG)]
     for member in announcers:
-        if NEW_CLUSTER in member.tags[PROBLEMS_TAG].split() and not target.has_new_cluster:
+        problems = member.tags[PROBLEMS_TAG].split()
+        if NEW_CLUSTER in problems and not target.has_new_cluster:
             text = f"These clients distrust the servers as a new cluster, and keep their last DNS answers: {SUBJECTS}."
             yield Finding(Level.WARNING, text, f"Check that data is missing. {NEW_CLUSTER_ACTION}", member.name, is_failure=True)
             continue
-        text = f"These clients report persistent problems ({member.tags[PROBLEMS_TAG]}): {SUBJECTS}."
-        yield Finding(Level.WARNING, text, "Run this command there.", member.name, is_symptom=True, is_failure=True)
+        if SYNC_REJECTED in problems:
+            text = f"The servers keep rejecting the node, a service or a check of these agents: {SUBJECTS}."
+            action = f"Instances may be missing from the catalog. Run this command there. {FIND_REJECTION}"
+            yield Finding(Level.WARNING, text, action, member.name, is_symptom=True, is_failure=True)
+        if others := " ".join(each for each in problems if each != SYNC_REJECTED):
+            text = f"These clients report persistent problems ({others}): {SUBJECTS}."
+            yield Finding(Level.WARNING, text, "Run this command there.", member.name, is_symptom=True, is_failure=True)
     if target.members and not announcers:
         yield Finding(Level.OK, "No clients report persistent problems.")
 

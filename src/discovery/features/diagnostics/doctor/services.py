@@ -14,6 +14,9 @@ from .findings import SUBJECTS, Finding, Findings, Level, format_names
 from .peerings import check_peerings
 from .target import Target, read_if_supported
 
+FIND_REJECTION: Final = (
+    'For the reason, search the agent log for "blocked by ACLs", "rejected by the servers" or "failed to sync changes".'
+)
 _SYNC_SECONDS: Final = 1.0
 """Time that a new service or result gets to reach the catalog."""
 
@@ -52,12 +55,11 @@ def _check_registrations(target: Target) -> Findings:
         time.sleep(_SYNC_SECONDS)
         missing = _find_missing(target, node, missing & _list_local(target))
         outdated = _find_outdated(target, node, outdated)
-    action = 'For the reason, search the agent log for "rejected by the servers" or "failed to sync changes".'
+    action = FIND_REJECTION
     if target.has_acls:
         action = (
             "Give each service a token with service:write: register it again with one, or, for a file, set its token or "
-            "acl.tokens.config_file_service_registration, and reload. "
-            'For the reason, search the agent log for "blocked by ACLs", "rejected by the servers" or "failed to sync changes".'
+            f"acl.tokens.config_file_service_registration, and reload. {FIND_REJECTION}"
         )
     if missing:
         yield Finding(Level.ERROR, f"Local services are missing from the catalog: {format_names(missing)}.", action)

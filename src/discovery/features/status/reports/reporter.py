@@ -106,7 +106,7 @@ def _list_certificates(metrics: Metrics) -> Iterator[CertificateState]:
     if seconds_left := metrics.read_gauge("mesh.active-root-ca.expiry"):
         days_left = seconds_left / _DAY_SECONDS
         action = "rotate the root in the primary datacenter" if days_left < _MESH_ROOT_WARNING_DAYS else ""
-        yield CertificateState(subject="Root of the mesh", days_left=days_left, action=action)
+        yield CertificateState(subject="Mesh root CA", days_left=days_left, action=action)
 
 
 def _read_backup(metrics: Metrics) -> BackupState | None:

@@ -93,7 +93,7 @@ function Footer({ datacenter }) {
       <span class="hint"><kbd>x</kbd> select</span>
       <span class="hint"><kbd>g</kbd> go to</span>
       <button class="hint" onClick=${() => loadDialog("help")}><kbd>?</kbd> all keys</button>
-      <span class="end cut">${datacenter}, answered by ${agent.node}</span>
+      <span class="end cut">${datacenter}, served by ${agent.node}</span>
       <a href=${link("settings")}>Settings</a>
     </footer>`;
 }

@@ -20,7 +20,7 @@ function describeEvent(change) {
   if (kind === "key") return action === "deleted" ? "deleted" : "written";
   if (kind !== "check") return CATALOG_ACTIONS[action] + (status ? `, ${describeProblem(change)}` : "");
   if (action === "deleted") return previous === "maintenance" ? "maintenance ended" : `check “${change.Name}” removed`;
-  if (change.CheckID === AGENT_CHECK) return status === "passing" ? "is back" : "failed: does not answer its peers";
+  if (change.CheckID === AGENT_CHECK) return status === "passing" ? "is back" : "failed: unreachable by its peers";
   return status === "passing" ? `passing, was ${previous}` : describeProblem(change);
 }
 

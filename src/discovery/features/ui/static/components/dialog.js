@@ -47,7 +47,7 @@ export function copy(text) {
     event.preventDefault();
   }
   document.addEventListener("copy", supply);
-  notify(document.execCommand("copy") ? "Copied." : "The browser refused to copy.");
+  notify(document.execCommand("copy") ? "Copied." : "The browser denied clipboard access.");
   document.removeEventListener("copy", supply);
 }
 

@@ -21,7 +21,7 @@ function transferLeadership({ key, id }) {
 }
 
 function describeRole(server, leader) {
-  if (!server.answers) return "Does not answer";
+  if (!server.answers) return "Unreachable";
   // Gossip detects a failure later than Raft loses its leader.
   if (!leader) return "No failure seen";
   if (!server.isVoter) return server.isReadReplica ? "Read replica" : "Non-voter";

@@ -14,10 +14,10 @@ const SHORT_FORMS = [
   [/^HTTP \w+ (\S+): (\d+) .*?Output: ?/, "$1: $2, "],
   [/^[A-Z]\w+ "(http\S+)": /, "$1: "],
   [/^https?:\/\/[^/\s]+(\/[^?\s]*)\S*: /, "$1: "],
-  [/(context deadline exceeded|i\/o timeout|Timed out \().*/, "no answer in time"],
+  [/(context deadline exceeded|i\/o timeout|Timed out \().*/, "timed out"],
   [/(?:dial|read) (?:tcp|udp) \S+:(\d+): (?:connect: |read: )?(.*)/, "$2 on port $1"],
   [/dial \w+: lookup (\S+): no such host/, "unknown host $1"],
-  [/^TTL expired.*/, "No report in time (TTL expired)"],
+  [/^TTL expired.*/, "TTL expired"],
   [/^rpc error: code = (\w+) desc = /, "gRPC $1: "],
   [/^gRPC \S+ serving status: /, "gRPC: "],
   [/^Maintenance mode is enabled .* no reason was provided.*/, "No reason given"],
@@ -37,7 +37,7 @@ export const compareImpact = (a, b) =>
   (a.isNode ? Number(hasFailedNode(b)) - Number(hasFailedNode(a)) : 0) ||
   lostShare(b) - lostShare(a);
 
-/** Return whether the problem of a row is a node that does not answer. */
+/** Return whether the problem of a row is a node that is unreachable. */
 export const hasFailedNode = (row) => row.problem?.CheckID === AGENT_CHECK;
 
 /** Return the words that follow "2 of 6". */
@@ -53,7 +53,7 @@ export const checkOutput = (check) => check.Output || check.Notes || "";
 
 /** Return the reason for the state of a check in a few words. */
 export function shortReason(check) {
-  if (check.CheckID === AGENT_CHECK) return `Node ${check.Node} does not answer`;
+  if (check.CheckID === AGENT_CHECK) return `Node ${check.Node} is unreachable`;
   const [line] = checkOutput(check).trim().slice(0, MAX_REASON_LENGTH).split(/\r?\n/);
   const reason = SHORT_FORMS.reduce((text, [pattern, short]) => text.replace(pattern, short), line) || `Check “${check.Name}”`;
   return check.OfSidecar ? `Sidecar: ${reason}` : reason;

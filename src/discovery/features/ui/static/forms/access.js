@@ -119,7 +119,7 @@ function describe(object) {
 
 const Secret = ({ token }) => html`
   <${Dialog} title="Secret of the new token">
-    <p>Copy it now. This interface does not show it again.</p>
+    <p>Copy it now. The web UI does not show it again.</p>
     <${Code} text=${token.SecretID} />
     <p class="quiet">Logs and lists name the token by its accessor, <code>${token.AccessorID}</code>.</p>
     <${CloseButton} />

@@ -47,7 +47,7 @@ function Members({ members, hasAllMembers }) {
       ${Tags.role === "consul" ? "Server" : "Client"}, ${MEMBER_STATES[Status]}
     </span>
     <span class="cut quiet">${hostAndPort(Addr, Port)}, ${describeRelease(Tags)}</span>`;
-  const remark = "Of other datacenters, an agent knows at most the servers. The page Nodes shows the clients too.";
+  const remark = "Of other datacenters, an agent knows at most the servers. The Nodes page shows the clients too.";
   return html`
     ${!hasAllMembers && html`<${Empty} text=${remark} />`}
     <${List} items=${items} label="Members" kind="plain" renderRow=${renderRow}

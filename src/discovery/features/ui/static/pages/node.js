@@ -40,7 +40,7 @@ function NodeHeadline({ name, node, checks, instances }) {
   const more = [{ label: "Run checks now", shortcut: "r", run: () => runChecks(checks) }];
   return html`
     <${Headline} title=${name} bold=${name} parents=${[["Nodes", link("nodes")]]}
-      text=" ${hasFailed ? `stopped answering${atTime(agentCheck.StatusChangedAt)}` : condition}."
+      text=" ${hasFailed ? `became unreachable${atTime(agentCheck.StatusChangedAt)}` : condition}."
       actions=${agentCheck && html`<${NodeActions} nodes=${nodes} more=${more} />`}>
       It has ${count(instances.length, "instance")}${critical > 0 && `, ${number(critical)} critical`}.
     <//>`;

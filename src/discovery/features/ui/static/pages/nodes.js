@@ -13,13 +13,13 @@ const renderRow = (row) => renderSummary(row, link("nodes", row.key), row.addres
 /** Return whether a check of the node itself is critical, which removes all its instances from the results. */
 const failsOwnCheck = (row) => row.state === "critical" && !row.problem.ServiceID;
 
-/** Return the headline for the nodes that do not answer, or else for those that fail a check of their own. */
+/** Return the headline for the nodes that are unreachable, or else for those that fail a check of their own. */
 function describeNodes(rows, failed) {
   const { length: total } = rows;
   if (failed.length) {
     const [{ key, problem, since }] = failed;
     const check = failed.length === 1 && problem.Name ? `the check “${problem.Name}”` : "a check";
-    const event = hasFailedNode(failed[0]) ? "stopped answering" : `failed ${check}`;
+    const event = hasFailedNode(failed[0]) ? "became unreachable" : `failed ${check}`;
     if (failed.length === 1) return { bold: `Node ${key} ${event}`, text: `${atTime(since)}.` };
     return { bold: `${number(failed.length)} of ${number(total)} nodes ${event}.` };
   }

@@ -16,8 +16,8 @@ const nameRows = (rows) => listNames(rows.map((row) => row.key));
 
 function describeFailedNodes(nodes) {
   const areSilent = nodes.every((node) => node.CheckID === AGENT_CHECK);
-  if (nodes.length > 1) return ` ${number(nodes.length)} nodes ${areSilent ? "stopped answering" : "have a critical check"}.`;
-  const event = areSilent ? "stopped answering" : "failed a check";
+  if (nodes.length > 1) return ` ${number(nodes.length)} nodes ${areSilent ? "became unreachable" : "have a critical check"}.`;
+  const event = areSilent ? "became unreachable" : "failed a check";
   return nodes.map(({ Node, Since }) => html` Node <span class="word">${Node}</span> ${event}${atTime(Since)}.`);
 }
 
@@ -29,7 +29,7 @@ function describeNodeCauses(rows, failedNodes) {
   causes.sort((a, b) => b.services.length - a.services.length);
   const describe = ({ check, services }) => html`
     <a class="word" href=${link("nodes", check.Node)}>${check.Node}</a>${" "}
-    ${check.CheckID === AGENT_CHECK ? "does not answer" : `reports “${shortReason(check).slice(0, 80)}”`}
+    ${check.CheckID === AGENT_CHECK ? "is unreachable" : `reports “${shortReason(check).slice(0, 80)}”`}
     ${services.length > 0 && `, which affects ${nameRows(services)}`}.${" "}`;
   const more = causes.length - MAX_CAUSES;
   return html`
@@ -39,8 +39,8 @@ function describeNodeCauses(rows, failedNodes) {
 
 function describeWell(total, isPartial) {
   if (!total) return "There are no services to show.";
-  if (isPartial) return `The ${count(total, "visible service is", "visible services are")} well.`;
-  return total > 1 ? `All ${number(total)} services are well.` : "The only service is well.";
+  if (isPartial) return `The ${count(total, "visible service is", "visible services are")} healthy.`;
+  return total > 1 ? `All ${number(total)} services are healthy.` : "The only service is healthy.";
 }
 
 /** Return the sentences about the services with problems, the most important one first. */
