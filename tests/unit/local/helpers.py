@@ -239,6 +239,26 @@ def create_syncer(local: LocalState, catalog: Catalog, *, nodes: int = 3, seed: 
     )
 
 
+class Agent:
+    """Local state with a syncer that has finished its first full sync."""
+
+    def __init__(self, catalog: Catalog, **options: Any) -> None:
+        self.catalog = catalog
+        self.local: LocalState = create_local_state(catalog)
+        self.local.start([], [])
+        self.syncer: Syncer = create_syncer(self.local, catalog, **options)
+
+    async def __aenter__(self) -> "Agent":
+        self.syncer.start()
+        await run_ready_tasks()
+        self.catalog.clear_calls()
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.syncer.stop()
+        await self.local.close()
+
+
 def read_files(folder: Path) -> dict[str, str]:
     """Return the content of all registration files, by path."""
     found = {str(path.relative_to(folder)): path.read_text() for path in folder.rglob("*") if path.is_file()}

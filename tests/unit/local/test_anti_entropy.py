@@ -11,36 +11,15 @@ import pytest
 from discovery.acl.identity import PermissionDenied, TokenUnchecked
 from discovery.acl.settings import TokenSlots
 from discovery.base.errors import NoLeader, NoServers, RemoteError, RequestFailed
-from discovery.local.anti_entropy import Syncer, scale_factor
-from discovery.local.services import LocalState
+from discovery.local.anti_entropy import scale_factor
 from discovery.model.definitions import CheckSpec, ServiceSpec
 from discovery.model.records import HealthCheck, Node, NodeService, Record
 from discovery.model.rpc import methods
 from discovery.model.rpc.requests import DeregisterRequest, NodeSpecificRequest, RegisterRequest
 from discovery.syntax.duration import Duration
-from tests.unit.local.helpers import IDENTITY, Catalog, create_local_state, create_syncer, now, run_ready_tasks, simulate
+from tests.unit.local.helpers import IDENTITY, Agent, Catalog, now, run_ready_tasks, simulate
 
 TTL = Duration.from_seconds(100_000)
-
-
-class Agent:
-    """Local state with a syncer that has finished its first full sync."""
-
-    def __init__(self, catalog: Catalog, **options: Any) -> None:
-        self.catalog = catalog
-        self.local: LocalState = create_local_state(catalog)
-        self.local.start([], [])
-        self.syncer: Syncer = create_syncer(self.local, catalog, **options)
-
-    async def __aenter__(self) -> "Agent":
-        self.syncer.start()
-        await run_ready_tasks()
-        self.catalog.clear_calls()
-        return self
-
-    async def __aexit__(self, *_: object) -> None:
-        await self.syncer.stop()
-        await self.local.close()
 
 
 def test_first_full_sync_registers_node_and_removes_stale_entries() -> None:

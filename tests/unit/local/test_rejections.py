@@ -9,9 +9,9 @@ from discovery.acl.identity import PermissionDenied
 from discovery.base.errors import DiscoveryError, InvalidRequest, LowMemory, NoLeader, NoServers, OutcomeUnknown
 from discovery.model.definitions import CheckSpec, ServiceSpec
 from discovery.model.rpc import methods
+from discovery.syntax.duration import Duration
 from tests.framework.virtual.event_loop import in_virtual_time
-from tests.unit.local.helpers import IDENTITY, Catalog
-from tests.unit.local.test_anti_entropy import TTL, Agent
+from tests.unit.local.helpers import IDENTITY, Agent, Catalog
 
 CHANGES = {
     "service": lambda agent: agent.local.add_service(ServiceSpec(name="new")),
@@ -31,7 +31,7 @@ def fail_writes(agent: Agent, error: DiscoveryError | None) -> None:
 @in_virtual_time
 async def test_any_repeated_rejection_is_reported_until_it_ends(change: str, error: DiscoveryError) -> None:
     async with Agent(Catalog()) as agent:
-        agent.local.add_service(ServiceSpec(name="web", check=CheckSpec(ttl=TTL)))
+        agent.local.add_service(ServiceSpec(name="web", check=CheckSpec(ttl=Duration.from_seconds(100_000))))
         await agent.syncer.wait_for_sync()
         fail_writes(agent, error)
         CHANGES[change](agent)
