@@ -165,6 +165,12 @@ class Client(NamedTuple):
         description: AgentDescription = self.get("/v1/agent/self").json()
         return description
 
+    def read_certificate(self) -> bytes:
+        """Return the agent's TLS certificate in DER format, without sending a request. Raises `RequestError`."""
+        with self._translate_errors("GET", "/"), self._open("GET", "/")[1] as connection:
+            assert isinstance(connection, ssl.SSLSocket)
+            return connection.getpeercert(binary_form=True) or b""
+
     def put(self, path: str, body: object = None, params: Params | None = None) -> Response:
         """Send a PUT request. `body` is bytes, an open file, or a value that is encoded as JSON."""
         return self._request("PUT", path, params or {}, body, (200,))

@@ -1,26 +1,32 @@
 """CAs and certificates in files, for the commands below `tls`.
 
-Keys use the elliptic curve P-256. Names follow Consul's checks: `server.<datacenter>.<domain>` identifies a server.
+New keys use the elliptic curve P-256. Names follow Consul's checks: `server.<datacenter>.<domain>` identifies a server.
+
+The file of an intermediate CA continues with its chain, up to the root. Agents trust only the root, and each certificate file
+contains the intermediates. So an intermediate can be replaced without a change to what the agents trust.
 
 Source: Consul documentation, "consul tls"; certificates as observed.
 """
 
 import datetime
+import functools
 import ipaddress
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
-from typing import Final, NamedTuple, cast
+from typing import Final, TypeAlias
 
 from cryptography import x509
-from cryptography.exceptions import UnsupportedAlgorithm
+from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes, serialization
-from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKeyTypes
 from cryptography.hazmat.primitives.serialization import pkcs12
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from discovery.storage.files import atomic_write
 from discovery.tasks import runtime
+from discovery.transport.tls import InvalidTls, TlsOptions, find_rejection
+from discovery.transport.tls_handshake import provide_file
 
 from .errors import CommandError
 from .values import read_file
@@ -43,12 +49,48 @@ BROWSER_PASSWORD: Final = "discovery"
 It is not a secret: the file's permissions protect the key, as they do for the PEM file.
 """
 
+_BACKDATING: Final = datetime.timedelta(minutes=1)
+"""Time before its creation from which a certificate is valid. Even on the same machine, OpenSSL's clock can lag behind ours."""
 
-class Authority(NamedTuple):
-    """CA certificate and key."""
+PrivateKey: TypeAlias = ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey
 
-    certificate: x509.Certificate
-    key: ec.EllipticCurvePrivateKey
+
+class Authority:
+    """CA certificate with its chain, and a key that is read only when the CA signs."""
+
+    def __init__(self, name: str, chain: Sequence[x509.Certificate], read_key: Callable[[], PrivateKey]) -> None:
+        self.name = name
+        self.certificate = chain[0]
+        self.roots = [one for one in chain if one.subject == one.issuer]
+        self.intermediates = [one for one in chain if one.subject != one.issuer]
+        self._read_key = read_key
+
+    @functools.cached_property
+    def key(self) -> PrivateKey:
+        """Private key. Raises `CommandError`."""
+        return self._read_key()
+
+    @functools.cached_property
+    def trust_files(self) -> dict[bytes, str]:
+        """Distinct contents of the `ca.pem` files of the agents in the current directory, each with one of its paths.
+
+        The CA's own root is included, because new agents will trust it.
+        """
+        paths = sorted(path for path in Path().glob("*/tls/ca.pem") if any(path.parents[1].glob("*.hcl")))
+        found = {read_file(str(path), "Error reading the trusted CAs"): str(path) for path in reversed(paths)}
+        return ({encode_certificates(*self.roots): f"the root in {self.name}"} if self.roots else {}) | found
+
+    def has_issued(self, certificate: x509.Certificate) -> bool:
+        """Return whether this CA itself signed a certificate, rather than another CA with the same root."""
+        try:
+            certificate.verify_directly_issued_by(self.certificate)
+        except (ValueError, TypeError, InvalidSignature):
+            return False
+        return True
+
+    def encode_with_chain(self, certificate: x509.Certificate) -> bytes:
+        """Return the content of the file for a certificate from this CA."""
+        return encode_certificates(certificate, *self.intermediates)
 
 
 # --- CAs ----------------------------------------------------------------------------------------------------
@@ -73,40 +115,38 @@ def create_authority(common_name: str, days: int, permitted_domains: Sequence[st
     if permitted_domains:
         permitted = [x509.DNSName(_validate_dns_name(domain)) for domain in permitted_domains]
         builder = builder.add_extension(x509.NameConstraints(permitted, None), critical=True)
-    return Authority(builder.sign(key, hashes.SHA256()), key)
+    return Authority("the new CA", [builder.sign(key, hashes.SHA256())], lambda: key)
 
 
 def load_authority(certificate_path: str, key_path: str) -> Authority:
-    """Read a CA and its key. Raise `CommandError` if they cannot be used or do not belong together."""
-    certificate_data = read_file(certificate_path, "Error reading CA")
-    key_data = read_file(key_path, "Error reading CA key")
-    authority = Authority(_parse_authority(certificate_path, certificate_data), _parse_key(key_path, key_data))
-    if authority.key.public_key() != authority.certificate.public_key():
-        raise CommandError(f"{key_path} is not the key of {certificate_path}")
-    return authority
-
-
-def load_key(path: str) -> ec.EllipticCurvePrivateKey:
-    """Read a private key. Raises `CommandError`."""
-    return _parse_key(path, read_file(path, "Error reading the key"))
-
-
-def _parse_authority(path: str, data: bytes) -> x509.Certificate:
+    """Read a CA and its chain, but not yet its key. Raises `CommandError`."""
     try:
-        return x509.load_pem_x509_certificate(data)
+        chain = x509.load_pem_x509_certificates(read_file(certificate_path, "Error reading CA"))
     except ValueError:
-        raise CommandError(f'{path} is not a PEM certificate. Pass the CA certificate that "tls ca create" wrote.') from None
+        raise CommandError(
+            f'{certificate_path} is not a PEM certificate. Pass the CA certificate that "tls ca create" wrote.'
+        ) from None
+
+    def read_key() -> PrivateKey:
+        key = load_key(key_path, "Error reading CA key")
+        if key.public_key() != chain[0].public_key():
+            advice = ". The signing CA must be the first certificate in that file." if chain[1:] else ""
+            raise CommandError(f"{key_path} is not the key of {certificate_path}{advice}")
+        return key
+
+    return Authority(certificate_path, chain, read_key)
 
 
-def _parse_key(path: str, data: bytes) -> ec.EllipticCurvePrivateKey:
+def load_key(path: str, context: str = "Error reading the key") -> PrivateKey:
+    """Read a private key. Raises `CommandError`."""
     try:
-        key = serialization.load_pem_private_key(data, password=None)
+        key = serialization.load_pem_private_key(read_file(path, context), password=None)
     except (ValueError, TypeError, UnsupportedAlgorithm):
         raise CommandError(
             f'{path} is not a PEM private key without a password. Pass the CA key that "tls ca create" wrote.'
         ) from None
-    if not isinstance(key, ec.EllipticCurvePrivateKey):
-        raise CommandError(f'{path} is not an elliptic curve key. Pass the CA key that "tls ca create" wrote.')
+    if not isinstance(key, PrivateKey):
+        raise CommandError(f"{path} is neither an ECDSA nor an RSA key. Use a key of one of these types.")
     return key
 
 
@@ -139,16 +179,51 @@ def sign_certificate(
     public_key: CertificatePublicKeyTypes,
     days: int,
 ) -> x509.Certificate:
-    """Create a certificate for an agent or a user. Raise `CommandError` if the CA has expired or may not sign `names`."""
+    """Create a certificate for an agent or a user. Raise `CommandError` if the agents would reject it."""
     if (end := authority.certificate.not_valid_after_utc) <= runtime.now():
         raise CommandError(
             f"The CA expired on {end:%Y-%m-%d}, so agents would reject its certificates. "
             'See "Recover from expired certificates" in docs/operations/rotate-credentials.md.'
         )
     _check_constraints(authority.certificate, names)
-    issuer_key = x509.AuthorityKeyIdentifier.from_issuer_public_key(
-        cast(ec.EllipticCurvePublicKey, authority.certificate.public_key())
-    )
+    # The certificate's own key may exist only on its host, so the handshake uses an equal certificate with a temporary key.
+    key = create_key()
+    sample = authority.encode_with_chain(_sign(authority, subject, names, usages, key.public_key(), days)) + encode_key(key)
+    for trusted, path in authority.trust_files.items():
+        if reason := _find_rejection(sample, trusted, usages):
+            raise CommandError(
+                f"Agents that trust {path} would reject a certificate for {subject.rfc4514_string()} from {authority.name}: "
+                f"{reason}. No files were changed. Sign with a CA whose root the agents trust, and append its chain to its file. "
+                'See "Use your own CA" in docs/operations/tls.md, or "Rotate the CA" in docs/operations/rotate-credentials.md.'
+            )
+    return _sign(authority, subject, names, usages, public_key, days)
+
+
+def _find_rejection(certificate_and_key: bytes, trusted: bytes, usages: Sequence[x509.ObjectIdentifier]) -> str:
+    """Return why an agent that trusts the CAs in `trusted` would reject a certificate in one of its usages."""
+    is_client = not usages or ExtendedKeyUsageOID.CLIENT_AUTH in usages
+    with provide_file(certificate_and_key) as cert_file, provide_file(trusted) as ca_file:
+        options = TlsOptions(ca_file=ca_file, cert_file=cert_file, verify_incoming=is_client, verify_outgoing=True)
+        try:
+            return find_rejection(options, is_server=ExtendedKeyUsageOID.SERVER_AUTH in usages)
+        except InvalidTls as error:
+            return str(error).replace(ca_file, "(the trusted CAs)").replace(cert_file, "(the new certificate)")
+
+
+def _sign(
+    authority: Authority,
+    subject: x509.Name,
+    names: Sequence[x509.GeneralName],
+    usages: Sequence[x509.ObjectIdentifier],
+    public_key: CertificatePublicKeyTypes,
+    days: int,
+) -> x509.Certificate:
+    try:
+        # CAs derive this identifier in different ways, and OpenSSL finds the issuer only by an equal one.
+        identifier = authority.certificate.extensions.get_extension_for_class(x509.SubjectKeyIdentifier).value
+    except x509.ExtensionNotFound:
+        identifier = x509.SubjectKeyIdentifier.from_public_key(authority.certificate.public_key())
+    issuer_key = x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(identifier)
     builder = (
         _create_builder(subject, public_key, x509.random_serial_number(), days)
         .issuer_name(authority.certificate.subject)
@@ -156,8 +231,9 @@ def sign_certificate(
         .add_extension(_create_key_usage(ca=False), critical=True)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(public_key), critical=False)
         .add_extension(issuer_key, critical=False)
-        .add_extension(x509.SubjectAlternativeName(names), critical=False)
     )
+    if names:
+        builder = builder.add_extension(x509.SubjectAlternativeName(names), critical=False)
     if usages:
         builder = builder.add_extension(x509.ExtendedKeyUsage(usages), critical=False)
     return builder.sign(authority.key, hashes.SHA256())
@@ -170,7 +246,7 @@ def _create_builder(subject: x509.Name, public_key: CertificatePublicKeyTypes, s
     try:
         end = now + datetime.timedelta(days=days)
         builder = x509.CertificateBuilder().subject_name(subject).public_key(public_key).serial_number(serial)
-        return builder.not_valid_before(now).not_valid_after(end)
+        return builder.not_valid_before(now - _BACKDATING).not_valid_after(end)
     except (OverflowError, ValueError):
         raise CommandError(f"-days={days} is too long") from None
 
@@ -217,31 +293,31 @@ def _is_within(name: str, domains: list[str]) -> bool:
 # --- Files ----------------------------------------------------------------------------------------------------------
 
 
-def encode_key(key: ec.EllipticCurvePrivateKey) -> bytes:
+def encode_key(key: PrivateKey) -> bytes:
     form = serialization.PrivateFormat.TraditionalOpenSSL
     protection = serialization.NoEncryption()
     return key.private_bytes(serialization.Encoding.PEM, form, protection)
 
 
-def encode_certificate(certificate: x509.Certificate) -> bytes:
-    return certificate.public_bytes(serialization.Encoding.PEM)
+def encode_certificates(*certificates: x509.Certificate) -> bytes:
+    return b"".join(one.public_bytes(serialization.Encoding.PEM) for one in certificates)
 
 
-def encode_for_browser(certificate: x509.Certificate, key: ec.EllipticCurvePrivateKey) -> bytes:
-    """Return a certificate and its key as PKCS #12, with the older algorithms that more systems can import."""
+def encode_for_browser(certificate: x509.Certificate, key: PrivateKey, authority: Authority) -> bytes:
+    """Return a certificate with its chain and key as PKCS #12, with the older algorithms that more systems can import."""
     builder = serialization.PrivateFormat.PKCS12.encryption_builder().hmac_hash(hashes.SHA1())
     protection = builder.key_cert_algorithm(pkcs12.PBES.PBESv1SHA1And3KeyTripleDESCBC).build(BROWSER_PASSWORD.encode())
-    return pkcs12.serialize_key_and_certificates(b"discovery operator", key, certificate, None, protection)
+    return pkcs12.serialize_key_and_certificates(b"discovery operator", key, certificate, authority.intermediates, protection)
 
 
-def save_pair(certificate: x509.Certificate, key: ec.EllipticCurvePrivateKey, stem: str) -> tuple[Path, Path]:
+def save_pair(certificate: bytes, key: PrivateKey, stem: str) -> tuple[Path, Path]:
     """Write `<stem>.pem` and `<stem>-key.pem`, and return their paths. Raise `CommandError` if one of them exists."""
     certificate_path = Path(f"{stem}.pem")
     key_path = Path(f"{stem}-key.pem")
     for path in (certificate_path, key_path):
         if path.exists():
             raise CommandError(f"{path} already exists.")
-    write_new_file(certificate_path, encode_certificate(certificate), CERTIFICATE_MODE)
+    write_new_file(certificate_path, certificate, CERTIFICATE_MODE)
     write_new_file(key_path, encode_key(key), SECRET_MODE)
     return certificate_path, key_path
 

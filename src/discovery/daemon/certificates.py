@@ -3,6 +3,7 @@
 They have one owner, so that a reload reads and checks all files first, and then replaces either all contexts or none.
 """
 
+import logging
 import os
 import ssl
 from collections.abc import Callable
@@ -18,17 +19,25 @@ from discovery.config.sources.read import FileVersions, read_file_versions
 from discovery.config.sources.tree import ConfigError
 from discovery.local.checks.tls import AgentTls
 from discovery.local.checks.tls import TlsContexts as CheckContexts
+from discovery.telemetry import fields
 from discovery.transport.tls import (
     InvalidTls,
     PortableTls,
     Tls,
     TlsContexts,
     TlsOptions,
+    find_rejection,
     list_certificate_files,
     read_contexts,
 )
 from discovery.transport.tls_handshake import load_issued_certificate
 
+_log = logging.getLogger(__name__)
+
+REJECTION_ACTION: Final = (
+    "Unless the other agents trust different CAs, put the root CA in ca_file, and a valid certificate followed by its "
+    'intermediate CAs in cert_file. See "Troubleshoot TLS errors" in docs/operations/tls.md.'
+)
 _OTHER_KEYS: Final = {"verify_incoming": ("verify_incoming_rpc",)}
 """Additional top-level configuration keys that can set a TLS option. The dict's key is the name of that option."""
 
@@ -44,6 +53,8 @@ class Contexts(msgspec.Struct, frozen=True):
     checks: CheckContexts
     files: FileVersions
     """Versions of the certificate files, recorded before the files were read, so that no later change is missed."""
+    rejection: str
+    """Result of `describe_rejection`."""
 
 
 class _Issued(msgspec.Struct, frozen=True):
@@ -62,6 +73,11 @@ class Certificates:
         self._contexts = contexts
         self._issued: _Issued | None = None
         self._callbacks: list[Callable[[], None]] = []
+        self._warn_of_rejection()
+
+    def _warn_of_rejection(self) -> None:
+        if problem := self._contexts.rejection:
+            _log.warning("other agents may reject the certificate", extra=fields(problem=problem, action=REJECTION_ACTION))
 
     def on_change(self, callback: Callable[[], None]) -> None:
         """Call `callback` after each `replace` and `use_issued`."""
@@ -76,6 +92,7 @@ class Certificates:
         self._complete(contexts)
         self.rpc.replace(contexts.rpc)
         self._contexts = contexts
+        self._warn_of_rejection()
         self._notify()
 
     def use_issued(self, certificate: str, key: str, *, check_names: bool) -> None:
@@ -180,7 +197,22 @@ def read_certificates(loaded: LoadedConfig) -> Contexts:
         sql=contexts.get("tls.sql"),
         checks=_read_for_checks(loaded.options, loaded),
         files=files,
+        rejection=describe_rejection(loaded.options),
     )
+
+
+def describe_rejection(options: Options) -> str:
+    """Return why agents with the same settings would reject this agent's RPC certificate, or an empty string.
+
+    This is never an error, because the other agents may trust different CAs.
+    """
+    rpc = rpc_options(options)
+    try:
+        reason = find_rejection(rpc, is_server=options.server)
+    except InvalidTls:
+        # The callers report missing and unusable files separately.
+        return ""
+    return reason and f"Agents that trust {rpc.ca_file or rpc.ca_path} reject {rpc.cert_file}: {reason}."
 
 
 def check_installed_certificates(loaded: LoadedConfig) -> list[str]:

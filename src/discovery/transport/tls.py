@@ -28,6 +28,7 @@ from .tls_handshake import (
     AlertingContext,
     Authority,
     TlsFailure,
+    describe_tls_error,
     is_from_added_authority,
     list_authorities,
     load_issued_certificate,
@@ -50,6 +51,8 @@ _NOT_PEM: Final = "it is not in PEM, or the key is missing or encrypted"
 _FAILURE_SECONDS: Final = 300.0
 """Time for which a failed handshake is reported. An agent tries again much sooner."""
 _MAX_FAILED_HOSTS: Final = 32
+_HANDSHAKE_ROUNDS: Final = 3
+"""Maximum number of turns that each side needs to complete a handshake."""
 
 
 class TlsOptions(msgspec.Struct, frozen=True, kw_only=True):
@@ -160,8 +163,7 @@ def read_contexts(options: TlsOptions) -> TlsContexts:
     if options.issues_certificates and has_certificate:
         incoming.intermediates = _read_intermediates(options.cert_file)
     if options.verify_outgoing or options.verify_server_hostname:
-        own = msgspec.structs.replace(options, cert_file=options.client_cert_file, key_file=options.client_key_file)
-        outgoing = _create_context(ssl.PROTOCOL_TLS_CLIENT, own if own.cert_file else options)
+        outgoing = _create_outgoing_context(options)
         outgoing.check_hostname = options.verify_server_hostname or options.verify_server_address
     if has_certificate:
         _check_own_name(options)
@@ -325,6 +327,38 @@ def _check_own_name(options: TlsOptions) -> None:
             f"{options.cert_file} does not contain the name {name}, so other servers reject the Raft connections of this one: "
             'create a certificate with "discovery tls cert create -server", or set verify_raft_hostname = false on all servers',
         )
+
+
+def find_rejection(options: TlsOptions, *, is_server: bool) -> str:
+    """Return why a peer with the same options would reject the certificate in `options`, or an empty string.
+
+    A handshake in memory decides this, so the rules are those of a real connection. Only a server also presents its certificate
+    to incoming connections. This function reads files, and raises `InvalidTls` if they are unusable.
+    """
+    if not (options.cert_file and (options.verify_outgoing or options.verify_server_hostname)):
+        return ""
+    incoming = _create_context(ssl.PROTOCOL_TLS_SERVER, options)
+    incoming.verify_mode = ssl.CERT_REQUIRED if options.verify_incoming else ssl.CERT_NONE
+    outgoing = _create_outgoing_context(options)
+    outgoing.check_hostname = is_server and options.verify_server_hostname
+    outgoing.verify_mode = ssl.CERT_REQUIRED if is_server else ssl.CERT_NONE
+    requests, replies = ssl.MemoryBIO(), ssl.MemoryBIO()
+    client = outgoing.wrap_bio(replies, requests, server_hostname=_server_name(options) if outgoing.check_hostname else None)
+    server = incoming.wrap_bio(requests, replies, server_side=True)
+    try:
+        for session in (client, server) * _HANDSHAKE_ROUNDS:
+            with suppress(ssl.SSLWantReadError):
+                session.do_handshake()
+    except ssl.SSLCertVerificationError as error:
+        return error.verify_message.rstrip(".")
+    except ssl.SSLError as error:
+        return describe_tls_error(error, verified_by="").reason
+    return ""
+
+
+def _create_outgoing_context(options: TlsOptions) -> AlertingContext:
+    own = msgspec.structs.replace(options, cert_file=options.client_cert_file, key_file=options.client_key_file)
+    return _create_context(ssl.PROTOCOL_TLS_CLIENT, own if own.cert_file else options)
 
 
 def _create_context(protocol: int, options: TlsOptions) -> AlertingContext:

@@ -5,16 +5,17 @@ from pathlib import Path
 from typing import Final
 
 from cryptography import x509
-from cryptography.hazmat.primitives.asymmetric import ec
 
 from discovery.cli.action import Action, Group, LazyCommand
 from discovery.cli.certificates import (
     ROLES,
     USAGES,
+    PrivateKey,
     create_alternative_names,
     create_authority,
     create_key,
     create_name,
+    encode_certificates,
     load_authority,
     save_pair,
     sign_certificate,
@@ -30,7 +31,7 @@ _SERVER_WARNING: Final = """\
     key of the CA."""
 
 
-def _save_certificate(args: Arguments, certificate: x509.Certificate, key: ec.EllipticCurvePrivateKey, stem: str) -> None:
+def _save_certificate(args: Arguments, certificate: bytes, key: PrivateKey, stem: str) -> None:
     certificate_path, key_path = save_pair(certificate, key, stem)
     print_result(
         args, f"==> Saved {certificate_path}\n==> Saved {key_path}", {"Certificate": str(certificate_path), "Key": str(key_path)}
@@ -48,7 +49,7 @@ def _create_ca(args: Arguments) -> None:
     if not uri.isascii():
         raise CommandError("-cluster-id and -domain must consist of ASCII characters")
     authority = create_authority(args.text("common-name"), args.number("days"), constraints, uri)
-    _save_certificate(args, authority.certificate, authority.key, f"{domain}-agent-ca")
+    _save_certificate(args, encode_certificates(authority.certificate), authority.key, f"{domain}-agent-ca")
 
 
 def _create_certificate(args: Arguments) -> None:
@@ -60,6 +61,8 @@ def _create_certificate(args: Arguments) -> None:
     ca_path = args.text("ca").replace("#DOMAIN#", domain)
     key_path = args.text("key").replace("#DOMAIN#", domain)
     authority = load_authority(ca_path, key_path)
+    # Like Consul, report an unusable key before any other output.
+    _ = authority.key
     if not is_json(args):
         if role == "server":
             print(_SERVER_WARNING)
@@ -70,7 +73,7 @@ def _create_certificate(args: Arguments) -> None:
     subject = create_name(common_name)
     days = args.number("days")
     certificate = sign_certificate(authority, subject, names, USAGES[role], key.public_key(), days)
-    _save_certificate(args, certificate, key, _find_free_stem(f"{datacenter}-{role}-{domain}"))
+    _save_certificate(args, authority.encode_with_chain(certificate), key, _find_free_stem(f"{datacenter}-{role}-{domain}"))
 
 
 def _get_role(args: Arguments) -> str:

@@ -21,6 +21,7 @@ from discovery.cli.init.cluster_files import (
     check_names,
     create_gossip_key,
     create_tls_files,
+    ignore_secrets,
     is_ip,
     list_hosts,
     open_authority,
@@ -73,6 +74,7 @@ def _init(args: Arguments) -> None:
     write_new_files(files)
     result = {"CA": f"{args.text('domain')}-agent-ca.pem", "Servers": servers, "Clients": clients, "Created": created}
     print_result(args, f"{_describe(args, created)}\n==> {_ADVICE}", result)
+    ignore_secrets()
 
 
 def _check_arguments(args: Arguments, servers: Sequence[str], clients: Sequence[str]) -> None:

@@ -10,13 +10,11 @@ from pathlib import Path
 from typing import Final
 
 from cryptography import x509
-from cryptography.exceptions import InvalidSignature
 
 from discovery.cli.action import Action
 from discovery.cli.certificates import (
     BROWSER_FILE,
     Authority,
-    encode_certificate,
     encode_for_browser,
     load_authority,
     load_key,
@@ -24,7 +22,7 @@ from discovery.cli.certificates import (
     sign_certificate,
 )
 from discovery.cli.errors import CommandError
-from discovery.cli.flags import Arguments, Flag, FlagType
+from discovery.cli.flags import Arguments, Flag, FlagType, program_name
 from discovery.cli.output import FORMAT, print_result
 from discovery.cli.values import read_file
 from discovery.model.certificate_roles import is_authority
@@ -35,19 +33,25 @@ _BUNDLE_SUFFIXES: Final = (".p12", ".pfx")
 
 
 def _renew(args: Arguments) -> None:
-    paths, others = (args.positional, {}) if args.positional else _find_certificates(args.text("ca"))
+    authority = load_authority(args.text("ca"), args.text("key"))
+    paths, others = (args.positional, {}) if args.positional else _find_certificates(authority)
     if not paths:
         raise CommandError("No certificate found. Pass the files, or run the command in the directory of `discovery init`.")
-    authority = load_authority(args.text("ca"), args.text("key"))
     certificates = {path: _read_certificate(path) for path in paths}
     limit = args.number("expires-within")
     latest = runtime.now() + datetime.timedelta(days=limit)
     due = {path: former for path, former in certificates.items() if not limit or former.not_valid_after_utc <= latest}
+    if not args.positional and (foreign := [path for path, former in due.items() if not authority.has_issued(former)]):
+        raise CommandError(
+            f"{foreign[0]} is from {due[foreign[0]].issuer.rfc4514_string()}, not from the CA in {authority.name}. "
+            "No files were changed. Renew it with the CA that issued it. To switch to this CA instead, name the files: "
+            f"{program_name()} tls cert renew {'*/tls/agent.pem' if foreign[1:] else foreign[0]}"
+        )
     renewed = {path: _sign_again(former, authority, args.number("days")) for path, former in due.items()}
-    files = {Path(path): encode_certificate(certificate) for path, certificate in renewed.items()}
+    files = {Path(path): authority.encode_with_chain(certificate) for path, certificate in renewed.items()}
     for path, certificate in list(renewed.items()):
         if bundle := _find_browser_file(Path(path)):
-            files[bundle] = encode_for_browser(certificate, load_key(str(Path(path).with_name("agent-key.pem"))))
+            files[bundle] = encode_for_browser(certificate, load_key(str(Path(path).with_name("agent-key.pem"))), authority)
             renewed[str(bundle)] = certificate
     for file, data in files.items():
         replace_file(file, data)
@@ -63,14 +67,13 @@ def _renew(args: Arguments) -> None:
     print_result(args, "\n".join(lines), rows)
 
 
-def _find_certificates(authority_path: str) -> tuple[Sequence[str], dict[str, str]]:
+def _find_certificates(authority: Authority) -> tuple[Sequence[str], dict[str, str]]:
     """Return the certificate files to renew below the current directory, and the reason for each file that is skipped.
 
-    The hosts' own certificates are always renewed. Any other certificate is renewed only if the hosts already trust the CA
-    that issued it. Otherwise the renewal would give the certificate's owner access to the cluster.
+    The hosts' own certificates are never skipped, because the cluster fails if they expire. Any other certificate is renewed only
+    if this CA issued it. Otherwise the renewal could give the certificate's owner access to the cluster.
     """
     hosts = set(Path().glob("*/tls/agent.pem"))
-    trusted = [one for path in (Path(authority_path), *Path().glob("*/tls/ca.pem")) for one in _read_all(path)]
     paths = []
     others = {}
     for path in sorted(path for path in Path().rglob("*") if path.suffix in (*_PEM_SUFFIXES, *_BUNDLE_SUFFIXES)):
@@ -82,12 +85,12 @@ def _find_certificates(authority_path: str) -> tuple[Sequence[str], dict[str, st
                 others[str(path)] = "is a PKCS #12 file. Create it again from the renewed certificate."
         elif all(map(is_authority, found)):
             continue
-        elif path.read_bytes().count(b"-----BEGIN") > 1:
+        elif _has_other_content(path):
             others[str(path)] = "contains more than a certificate. Create it again from the renewed certificate."
-        elif any(_is_issued_by(found[0], authority) for authority in trusted):
+        elif authority.has_issued(found[0]):
             paths.append(str(path))
         else:
-            others[str(path)] = "is from a CA that the hosts do not trust. To give it access, pass it as FILE."
+            others[str(path)] = "is from another CA. To replace it and give it access to the cluster, pass it as FILE."
     return paths, others
 
 
@@ -105,12 +108,9 @@ def _read_all(path: Path) -> list[x509.Certificate]:
         return []
 
 
-def _is_issued_by(certificate: x509.Certificate, authority: x509.Certificate) -> bool:
-    try:
-        certificate.verify_directly_issued_by(authority)
-    except (ValueError, TypeError, InvalidSignature):
-        return False
-    return True
+def _has_other_content(path: Path) -> bool:
+    """Return whether a file contains more than one certificate and its chain, such as a key that a renewal would delete."""
+    return path.read_bytes().count(b"-----BEGIN") > 1 + sum(map(is_authority, _read_all(path)[1:]))
 
 
 def _read_certificate(path: str) -> x509.Certificate:
@@ -121,6 +121,8 @@ def _read_certificate(path: str) -> x509.Certificate:
         raise CommandError(f"{path} is not a PEM certificate") from None
     if is_authority(certificate):
         raise CommandError(f"{path} is a CA. docs/operations/rotate-credentials.md explains how to replace it.")
+    if _has_other_content(Path(path)):
+        raise CommandError(f"{path} contains more than a certificate and its chain. Put the certificate in a file of its own.")
     return certificate
 
 
@@ -146,9 +148,10 @@ RENEW: Final = Action(
         FORMAT,
         Flag("days", FlagType.INT, "Number of days that the certificate is valid.", default=365),
         Flag("expires-within", FlagType.UINT, "Renew only certificates that expire within this many days. 0 renews all of them."),
-        Flag("ca", help="CA certificate file.", default="consul-agent-ca.pem"),
+        Flag("ca", help="CA certificate file. An intermediate CA must be followed by its chain.", default="consul-agent-ca.pem"),
         Flag("key", help="CA private key file.", default="consul-agent-ca-key.pem"),
     ),
     "Without FILE, it renews all of the cluster's certificates in this directory and its subdirectories, and lists any it "
-    "skips. Agents pick up renewed certificates without a restart.",
+    "skips. It replaces a certificate from another CA only if you pass it as FILE, and writes nothing that the agents in this "
+    "directory would reject. Agents pick up renewed certificates without a restart.",
 )

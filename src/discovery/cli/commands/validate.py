@@ -11,7 +11,7 @@ from discovery.cli.errors import CommandError
 from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.config.load import Sources, load
 from discovery.config.sources.tree import ConfigError
-from discovery.daemon.certificates import check_installed_certificates, read_certificates
+from discovery.daemon.certificates import REJECTION_ACTION, check_installed_certificates, describe_rejection, read_certificates
 from discovery.daemon.preflight import check_data_dir, check_definitions, find_unusable_paths
 
 _FLAGS: Final = (
@@ -56,6 +56,8 @@ def _run(parsed: Arguments) -> int:
     if not parsed.flag("quiet"):
         for warning in (*loaded.warnings, *(f"{text}. An agent of this user would not start." for text in (*absent, *unusable))):
             print(warning, file=sys.stderr)
+        if not is_partial and (rejection := describe_rejection(loaded.options)):
+            print(rejection, REJECTION_ACTION, file=sys.stderr)
         print("Configuration is valid!")
     return 0
 

@@ -4,6 +4,7 @@ import base64
 import ipaddress
 import os
 import re
+import sys
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
@@ -18,10 +19,11 @@ from discovery.cli.certificates import (
     create_authority,
     create_key,
     create_name,
-    encode_certificate,
+    encode_certificates,
     encode_for_browser,
     encode_key,
     load_authority,
+    replace_file,
     sign_certificate,
     write_new_file,
 )
@@ -39,6 +41,24 @@ SHARED_CLIENT: Final = "client"
 _GOSSIP_KEY_BYTES: Final = 32
 _DATACENTER: Final = re.compile(r"[a-z0-9_-]+")
 _CA_DAYS: Final = 1825
+_IGNORE_FILE: Final = Path(".gitignore")
+_IGNORE_HEADING: Final = b"# Secrets of the discovery cluster. They need a backup outside git.\n"
+_IGNORED: Final = b"""\
+*cluster.json*
+*secrets.hcl*
+*-key.pem*
+*.key
+*.p12
+*.token
+*.snap
+/replaced_*/
+/retired_*/
+# Your own configuration files, such as service definitions, may contain tokens. Add a line with "!" for each one that does not.
+/*/*.hcl
+/*/*.json
+!/*/site.hcl
+!/*/dashboard.json
+"""
 
 Files = dict[Path, bytes]
 
@@ -97,7 +117,7 @@ def open_authority(domain: str, *, may_create: bool) -> tuple[Authority, Files]:
     if not may_create or certificate.exists() or key.exists():
         return load_authority(str(certificate), str(key)), {}
     authority = create_authority("", _CA_DAYS)
-    return authority, {key: encode_key(authority.key), certificate: encode_certificate(authority.certificate)}
+    return authority, {key: encode_key(authority.key), certificate: encode_certificates(authority.certificate)}
 
 
 def create_tls_files(
@@ -105,11 +125,17 @@ def create_tls_files(
 ) -> Files:
     """Return the TLS files to write to a host's directory. Raises `CommandError`.
 
-    The files are the CA's certificate, and a new key with its certificate if the directory has none yet.
+    The files are the root CA's certificate, and a new key with its certificate, as far as the directory does not have them.
     """
     key_path = Path(folder, "tls/agent-key.pem")
     certificate_path = Path(folder, "tls/agent.pem")
-    files = {Path(folder, "tls/ca.pem"): encode_certificate(authority.certificate)}
+    trust_path = Path(folder, "tls/ca.pem")
+    files = {} if trust_path.exists() else {trust_path: encode_certificates(*authority.roots)}
+    if files and not authority.roots:
+        raise CommandError(
+            f"{authority.name} has no root CA, which the agents need to verify certificates. "
+            "Append the chain of the intermediate CA to that file, including the self-signed root."
+        )
     if key_path.exists() != certificate_path.exists():
         raise CommandError(f"{folder}/tls has only one of agent.pem and agent-key.pem. Delete it to get a new pair.")
     if key_path.exists():
@@ -124,11 +150,39 @@ def create_tls_files(
         raise CommandError(f"A certificate for {folder} would let {agent}. Use its address.")
     names = create_alternative_names([host for host in hosts if not is_ip(host)], filter(is_ip, hosts))
     key = create_key()
+    try:
+        _ = authority.key
+    except CommandError as error:
+        raise CommandError(f"{error}\n{folder} needs a new certificate, so provide the CA key for this run.") from None
     certificate = sign_certificate(authority, create_name(common_name), names, USAGES[role], key.public_key(), days)
-    files |= {key_path: encode_key(key), certificate_path: encode_certificate(certificate)}
+    files |= {key_path: encode_key(key), certificate_path: authority.encode_with_chain(certificate)}
     if for_browser:
-        files[Path(folder, BROWSER_FILE)] = encode_for_browser(certificate, key)
+        files[Path(folder, BROWSER_FILE)] = encode_for_browser(certificate, key, authority)
     return files
+
+
+def ignore_secrets() -> None:
+    """Add the files with secrets to `.gitignore`, and tell the operator. Raises `CommandError`.
+
+    This happens only once, so that the operator can change the rules, for example to commit encrypted secrets.
+    """
+    exists = _IGNORE_FILE.exists()
+    former = read_file(str(_IGNORE_FILE), "Error reading the ignored files") if exists else b""
+    if _IGNORE_HEADING.strip() in former:
+        return
+    # `tls init` puts the gossip key in these files.
+    public = b"" if Path(GOSSIP_KEY_FILE).exists() else b"!/*/server.hcl\n!/*/client.hcl\n"
+    rules = _IGNORE_HEADING + _IGNORED + public
+    if exists:
+        replace_file(_IGNORE_FILE, former + b"\n" + rules)
+    else:
+        write_new_files({_IGNORE_FILE: rules})
+    settings = f"{RECORD_FILE}, secrets.hcl, tokens" if public else "server.hcl, client.hcl"
+    print(
+        f"Note: {_IGNORE_FILE} now makes git ignore {settings}, keys, snapshots, and configuration files that you add.\n"
+        "      These files need a backup of their own. If git already tracks any, untrack them and rotate their secrets.",
+        file=sys.stderr,
+    )
 
 
 def write_new_files(files: Files) -> None:

@@ -4,16 +4,22 @@ The servers create the shared tokens from their configuration. The tokens of thi
 may add their hosts after the cluster has started.
 """
 
+import contextlib
+import os
+import sys
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from cryptography import x509
+
 from discovery.acl.identities import REPLICATION_POLICY
 from discovery.api_client.client import Client, RequestError, StatusError
 from discovery.api_client.endpoint import Endpoint, TlsFiles
+from discovery.api_client.errors import EndpointError
 from discovery.cli.client import CommandAdvisor
 from discovery.cli.commands.acl_setup import create_token
-from discovery.cli.init.cluster_files import read_setting
+from discovery.cli.init.cluster_files import list_hosts, read_setting
 from discovery.cli.init.recommended_config import format_https_address
 
 _TIMEOUT_SECONDS: Final = 10.0
@@ -40,11 +46,40 @@ def read_token(folder: str, datacenter: str) -> HostToken | None:
 
 
 def create_operator_client(operator: str, servers: Sequence[str], token: str) -> Client:
-    """Return a client for the first of `servers` that responds. `operator` is the directory with the certificate."""
+    """Return a client for the first of `servers` that responds. `operator` is the directory with the certificate.
+
+    If the CLI's address leads to one of `servers`, for example through a bastion host, the client tries that address first.
+    """
     files = TlsFiles(f"{operator}/tls/ca.pem", cert=f"{operator}/tls/agent.pem", key=f"{operator}/tls/agent-key.pem")
     addresses = [format_https_address(host) for host in servers]
-    endpoint = Endpoint(tls=files, token=token).move_to(addresses[0])._replace(servers=addresses)
-    return Client(endpoint, timeout_seconds=_TIMEOUT_SECONDS, advisor=CommandAdvisor())
+    client = Client(Endpoint(tls=files, token=token), timeout_seconds=_TIMEOUT_SECONDS, advisor=CommandAdvisor())
+    url = os.environ.get("CONSUL_HTTP_ADDR", "")
+    address = url.removeprefix("https://").rstrip("/")
+    endpoint = client.endpoint.move_to(addresses[0])
+    if url.startswith("https://") and address not in map(format_https_address, list_hosts("server")):
+        try:
+            tls = files._replace(server_name=os.environ.get("CONSUL_TLS_SERVER_NAME", ""))
+            tunnel = endpoint._replace(tls=tls).move_to(address)
+            _check_server(client._replace(endpoint=tunnel), servers)
+        except (RequestError, EndpointError) as error:
+            print(f"Warning: CONSUL_HTTP_ADDR is not used: {error}", file=sys.stderr)
+        else:
+            endpoint, addresses = tunnel, [address, *addresses]
+    return client._replace(endpoint=endpoint._replace(servers=addresses))
+
+
+def _check_server(client: Client, servers: Sequence[str]) -> None:
+    """Raise `RequestError` unless the agent has the key of one of `servers`.
+
+    A valid certificate is not enough to send the management token, because a company's clusters can have the same root CA and
+    the same names. Keys are compared because a renewal keeps them.
+    """
+    key = x509.load_der_x509_certificate(client.read_certificate()).public_key()
+    for host in servers:
+        with contextlib.suppress(OSError, ValueError):
+            if x509.load_pem_x509_certificate(Path(host, "tls/agent.pem").read_bytes()).public_key() == key:
+                return
+    raise RequestError(f"{client.endpoint.url} does not lead to {' or '.join(servers)}. Forward it to such a server.")
 
 
 def create_missing(tokens: Sequence[HostToken], servers: Sequence[str], operator: str, management: str) -> list[HostToken]:
@@ -54,9 +89,12 @@ def create_missing(tokens: Sequence[HostToken], servers: Sequence[str], operator
     none responds.
     """
     failure = RequestError("the primary datacenter has no server directory")
+    if not servers:
+        raise failure
     created = []
-    for host in servers:
-        client = create_operator_client(operator, [host], management)
+    first = create_operator_client(operator, servers, management)
+    for address in first.endpoint.servers or ():
+        client = first._replace(endpoint=first.endpoint.move_to(address))
         try:
             for token in tokens:
                 if create_host_token(client, token):

@@ -45,6 +45,7 @@ from discovery.cli.init.cluster_files import (
     check_names,
     create_gossip_key,
     create_tls_files,
+    ignore_secrets,
     is_ip,
     list_hosts,
     open_authority,
@@ -119,7 +120,7 @@ _NEXT_STEPS: Final = """\
       ssh -N -L 8500:127.0.0.1:8500 {server}
       http://localhost:8500/ui/
 
-    Without SSH, import {operator}/{browser_file} (password: {password}) and the CA {domain}-agent-ca.pem into your browser:
+    Without SSH, import {operator}/{browser_file} (password: {password}) and the CA {operator}/tls/ca.pem into your browser:
 
       https://{address}/ui/
 
@@ -197,6 +198,7 @@ def _init(args: Arguments) -> None:
         _retire(args, _require_record(args, former, "retire", "dc"))
     else:
         _write_datacenter(args, former)
+    ignore_secrets()
 
 
 def _write_datacenter(args: Arguments, former: _Record | None) -> None:

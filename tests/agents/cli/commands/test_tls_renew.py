@@ -30,9 +30,14 @@ def test_each_certificate_is_renewed_or_named(has_new_authority: bool, tmp_path:
         Path("consul-agent-ca.pem").unlink()
         Path("consul-agent-ca-key.pem").unlink()
         run("ca", "create")
+    run("cert", "create", "-server")
     before = {path: path.read_bytes() for path in Path().rglob("*.*")}
 
     named = [line.split()[3] for line in run("cert", "renew").splitlines()]
 
-    assert named == ["browser.p12", "foreign.pem", "with-key.pem"]
-    assert {str(path) for path, data in before.items() if path.read_bytes() != data} == {"dc1-cli-consul-0.pem", "host/moved.crt"}
+    own = {"dc1-cli-consul-0.pem", "host/moved.crt"}
+    assert set(named) == {"browser.p12", "foreign.pem", "with-key.pem"} | (own if has_new_authority else set())
+    if has_new_authority:
+        assert all(Path(name).read_bytes() == before[Path(name)] for name in own)
+        run("cert", "renew", *own)
+    assert {str(path) for path, data in before.items() if path.read_bytes() != data} == own | {"dc1-server-consul-0.pem"}

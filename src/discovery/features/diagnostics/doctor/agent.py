@@ -10,7 +10,7 @@ from discovery.api_client.client import RequestError, StatusError
 from discovery.base.release import RELEASE_TAG
 from discovery.config.sources.tree import ConfigError
 from discovery.config.warnings import EXPECTED_SERVERS_NOTICE
-from discovery.daemon.certificates import read_certificates
+from discovery.daemon.certificates import REJECTION_ACTION, read_certificates
 from discovery.daemon.monitors.certificate_files import WARNING_DAYS, Expiry, read_expiry
 from discovery.transport.tls_handshake import FAILED_HANDSHAKE
 
@@ -116,10 +116,13 @@ def check_certificates(target: Target) -> Findings:
     files: list[str] = []
     if target.config:
         try:
-            files += read_certificates(target.config).files
+            contexts = read_certificates(target.config)
         except ConfigError as error:
             yield Finding(Level.ERROR, str(error), "Fix the file or its permissions; see docs/operations/tls.md.")
             return
+        files += contexts.files
+        if contexts.rejection:
+            yield Finding(Level.WARNING, contexts.rejection, REJECTION_ACTION)
     yield from (_rate_certificate(expiry) for file in files for expiry in read_expiry(Path(file)))
     yield from check_handshakes(target)
     gauges = target.read_gauges("tls.certificate.days_left")

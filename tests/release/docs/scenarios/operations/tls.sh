@@ -1,21 +1,66 @@
-discovery init 10.0.0.1 10.0.0.2 10.0.0.3 >init.log
-openssl req -x509 -newkey rsa:2048 -nodes -subj '/CN=Example CA' -days 3650 -keyout my-ca-key.pem -out my-ca.pem
+# The life of a cluster with an offline root and an intermediate CA, while the client agents look up a service.
+offline=$(mktemp -d -p "$scratch")
+openssl req -x509 -newkey rsa:2048 -nodes -subj '/CN=Example root' -days 3650 -keyout "$offline/key.pem" -out root.pem
+create_intermediate() {
+    openssl req -x509 -nodes -subj "/CN=Example $1" -days 400 -CA root.pem -CAkey "$offline/key.pem" \
+        -keyout "$1-key.pem" -out "$1.pem" "${@:2}"
+}
+create_intermediate intermediate -newkey rsa:2048
+create_intermediate new-intermediate -newkey ec -pkeyopt ec_paramgen_curve:P-256
+rm -r "$offline"
+eval "copy_and_$(sed -n '/^distribute() {/,/^}/p' "$repository/docs/operations/rotate-credentials.md")"
+distribute() {
+    copy_and_distribute
+    sh operator/copy.sh client root@10.0.0.5 /etc/discovery
+    for host in $servers; do retry "presents_own_certificate $host"; done
+}
+presents_own_certificate() {
+    { openssl s_client -connect "$1:8501" -cert operator/tls/agent.pem -key operator/tls/agent-key.pem </dev/null || true; } |
+        openssl x509 | cmp - <(openssl x509 -in "$1/tls/agent.pem")
+}
+# DNS could return a stale result, so there is also a read that needs the leader.
+start_lookups() {
+    touch "$scratch/repeat"
+    (
+        set +x
+        while test -e "$scratch/repeat"; do
+            ssh "root@$1" dig @127.0.0.1 -p 8600 +short consul.service.consul | grep -x 10.0.0.[1-4] >/dev/null
+            ssh "root@$1" curl -sS --fail-with-body -H "'X-Consul-Token: $CONSUL_HTTP_TOKEN'" \
+                "'localhost:8500/v1/health/service/consul?consistent'" | jq -e 'length > 0' >/dev/null
+            sleep 0.2
+        done
+    ) &
+    lookups=$!
+}
+stop_lookups() {
+    rm "$scratch/repeat"
+    wait $lookups
+}
+#: after $ cat intermediate.pem
+servers="10.0.0.1 10.0.0.2 10.0.0.3"
+server_hcl='auto_encrypt { allow_tls = true }' start_cluster
+start_lookups 10.0.0.5
+#: after $ discovery init -overwrite
+servers+=" 10.0.0.4" clients=10.0.0.6
+cp 10.0.0.1/site.hcl 10.0.0.4/
+for host in 10.0.0.4 10.0.0.6; do start_agent $host $host; done
+retry 'has_voters server1 server2 server3 server4'
+retry 'discovery catalog nodes | grep app2'
 #: after ## Use your own CA
-# The second server has a certificate from an intermediate CA.
-openssl req -x509 -newkey rsa:2048 -nodes -subj '/CN=Example intermediate' -days 400 -CA my-ca.pem -CAkey my-ca-key.pem \
-    -keyout intermediate-key.pem -out intermediate.pem
-openssl x509 -x509toreq -copy_extensions copy -ext subjectAltName,extendedKeyUsage \
-    -in 10.0.0.2/tls/agent.pem -key 10.0.0.2/tls/agent-key.pem |
-    openssl x509 -req -copy_extensions copy -days 365 -CA intermediate.pem -CAkey intermediate-key.pem -out leaf.pem
-cat leaf.pem intermediate.pem >10.0.0.2/tls/agent.pem
-servers="10.0.0.1 10.0.0.2 10.0.0.3" server_hcl='auto_encrypt { allow_tls = true }' start_cluster
-(
-    . operator/env.sh
-    for host in 10.0.0.1 10.0.0.2 10.0.0.3; do discovery members -http-addr=https://$host:8501; done
-    retry 'discovery operator autopilot health | grep "Failure Tolerance: 1"'
-)
-discovery init -overwrite 10.0.0.1 10.0.0.2 10.0.0.3
-for file in */tls/ca.pem /etc/discovery/tls/ca.pem; do cmp my-ca.pem "$file"; done
+for file in */tls/agent.pem /etc/discovery/tls/agent.pem; do openssl x509 -noout -issuer -in "$file" | grep new-intermediate; done
+for file in */tls/ca.pem /etc/discovery/tls/ca.pem; do cmp root.pem "$file"; done
+for host in $servers $clients; do
+    ssh root@$host systemctl restart discovery
+    retry 'discovery operator autopilot health -format=json | jq -e ".Healthy and .FailureTolerance > 0"'
+    if [ $host != $clients ]; then (. operator/env.sh && wait_until_healthy $host); fi
+done
+retry 'ssh root@10.0.0.6 discovery catalog nodes -token=$CONSUL_HTTP_TOKEN | grep app2'
+stop_lookups
+start_lookups 10.0.0.6
+ssh root@10.0.0.5 systemctl restart discovery
+retry 'discovery kv put app/color red'
+stop_lookups
+if grep 'may reject' 10.*.log; then exit 1; fi
 #: after ## Distribute client certificates
 retry 'grep "certificate issued" 10.0.0.5.log'
 retry 'discovery kv put app/color blue'

@@ -1,0 +1,110 @@
+"""The cluster directory in a team's workflow: in git, and behind a bastion host."""
+
+import json
+import os
+import re
+import shutil
+import socket
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from discovery.api_client import client
+from discovery.api_client.endpoint import Endpoint
+from tests.framework.agents import fresh_address
+from tests.framework.command_line import Result, run_in_process
+from tests.framework.operations.acls import succeeds
+from tests.framework.operations.init_command import Start
+from tests.framework.operations.init_command import start as start
+from tests.framework.waiting import until
+
+SECRET = re.compile(rb'PRIVATE KEY|[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}|(?m:^|")[\w+/]{43}=')
+
+
+def init(folder: Path, *arguments: str, address: str = "") -> Result:
+    result = run_in_process("init", *arguments, folder=folder, variables={"CONSUL_HTTP_ADDR": address})
+    assert result.code == 0, result.err
+    return result
+
+
+def list_staged(folder: Path) -> set[str]:
+    """Run `git add -A`, check that it stages exactly the files without secrets, and return them."""
+    script = "git init -q . && git add -A && git ls-files"
+    variables = {"PATH": os.environ["PATH"]}
+    staged = set(subprocess.check_output(script, shell=True, cwd=folder, text=True, env=variables).splitlines())
+    assert [name for name in staged if name.endswith(".p12") or SECRET.search((folder / name).read_bytes())] == []
+    return staged
+
+
+def test_git_stages_no_secret(tmp_path: Path) -> None:
+    host = fresh_address()
+    assert "need a backup of their own" in init(tmp_path, "-client=web", host).err
+    init(tmp_path, "-dc=dc2", fresh_address())
+    token = (tmp_path / "operator/management.token").read_text().strip()
+    # The files that the documented procedures leave behind.
+    (tmp_path / "web/shop.hcl").write_text(f'service {{ name = "shop", token = "{token}" }}')
+    (tmp_path / "web/client.hcl").write_text(f'acl {{ tokens {{ default = "{token}" }} }}')
+    init(tmp_path, "-overwrite", "-discard-edits", host)
+    for name in ("consul-agent-ca-key.pem.1800000000", "shop.token", "backup.snap"):
+        shutil.copy(tmp_path / "consul-agent-ca-key.pem", tmp_path / name)
+    shared = {f"{host}/server.hcl", "web/client.hcl", "web/site.hcl", "web/tls/agent.pem", "prometheus/dashboard.json"}
+    assert list_staged(tmp_path) >= shared | {".gitignore", "checksums.json", "operator/env.sh"}
+
+
+def test_git_stages_no_secret_of_tls_init(tmp_path: Path) -> None:
+    assert run_in_process("tls", "init", "a", folder=tmp_path).code == 0
+    assert "a/tls/agent.pem" in list_staged(tmp_path)
+
+
+def test_existing_gitignore_is_extended_once(tmp_path: Path) -> None:
+    host, file = fresh_address(), tmp_path / ".gitignore"
+    init(tmp_path, host)
+    file.write_text("*.deb")
+    assert ".gitignore" in init(tmp_path, host).err
+    list_staged(tmp_path)
+    file.write_text(edited := file.read_text().replace("*.snap\n", ""))
+    assert ".gitignore" not in init(tmp_path, host).err
+    assert file.read_text() == edited
+    assert edited.startswith("*.deb\n")
+
+
+@pytest.mark.processes("real clock")
+def test_each_use_of_init_works_through_a_bastion(tmp_path: Path, start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
+    host, web, tunnel = fresh_address(), fresh_address(), "https://localhost:18501"
+    init(tmp_path, host)
+    server, record = start("s1", host), json.loads((tmp_path / "cluster.json").read_text())
+    until(lambda: succeeds(server, "GET", "acl/token/self", record["tokens"]["metrics"]), "the tokens")
+    connect = client._connect
+
+    def connect_through_tunnel(endpoint: Endpoint, timeout_seconds: float) -> socket.socket:
+        if endpoint.url != tunnel:
+            raise TimeoutError
+        assert endpoint.tls
+        return connect(
+            endpoint._replace(host=host, port=8501, tls=endpoint.tls._replace(server_name="localhost")), timeout_seconds
+        )
+
+    monkeypatch.setattr(client, "_connect", connect_through_tunnel)
+    result = json.loads(init(tmp_path, "-format=json", f"-client=web={web}", host, address=tunnel).out)
+    assert (result["CreatedTokens"], result["NotCompared"], result["ClusterDifferences"]) == (
+        ["Agent of node web in dc1"],
+        [],
+        [],
+    )
+    for flag, text in (
+        ("-create-tokens", "All tokens exist"),
+        ("-replace-token=dns", "new tokens"),
+        (f"-retire={web}", "Removed"),
+    ):
+        assert text in init(tmp_path, flag, address=tunnel).out
+
+    # Another cluster with the same CA and the same names must not send its management token there.
+    other = tmp_path / "other"
+    other.mkdir()
+    for path in tmp_path.glob("consul-agent-ca*.pem"):
+        shutil.copy(path, other)
+    init(other, host)
+    failure = run_in_process("init", "-create-tokens", folder=other, variables={"CONSUL_HTTP_ADDR": tunnel})
+    assert f"{tunnel} does not lead to {host}" in failure.err
+    assert "i/o timeout" in failure.err
