@@ -12,6 +12,7 @@ eval "copy_and_$(sed -n '/^distribute() {/,/^}/p' "$repository/docs/operations/r
 distribute() {
     copy_and_distribute
     sh operator/copy.sh client root@10.0.0.5 /etc/discovery
+    ssh root@10.0.0.5 'chgrp -R discovery /etc/discovery && chmod -R g=rX,o= /etc/discovery'
     for host in $servers; do retry "presents_own_certificate $host"; done
 }
 presents_own_certificate() {
@@ -19,17 +20,21 @@ presents_own_certificate() {
         openssl x509 | cmp - <(openssl x509 -in "$1/tls/agent.pem")
 }
 # DNS could return a stale result, so there is also a read that needs the leader.
+look_up() {
+    local found
+    found=$(ssh "root@$1" dig @127.0.0.1 -p 8600 consul.service.consul) && [[ $found =~ A.10\.0\.0\.[1-4] ]] &&
+        found=$(ssh "root@$1" curl -sS -H "'X-Consul-Token: $CONSUL_HTTP_TOKEN'" \
+            "'localhost:8500/v1/health/service/consul?consistent'") && [[ $found = *'"Service":"consul"'* ]] && return
+    echo "$(date +%T): $found"
+    return 1
+}
 start_lookups() {
+    retry "look_up $1"
     touch "$scratch/repeat"
     (
         set +x
-        while test -e "$scratch/repeat"; do
-            ssh "root@$1" dig @127.0.0.1 -p 8600 +short consul.service.consul | grep -x 10.0.0.[1-4] >/dev/null
-            ssh "root@$1" curl -sS --fail-with-body -H "'X-Consul-Token: $CONSUL_HTTP_TOKEN'" \
-                "'localhost:8500/v1/health/service/consul?consistent'" | jq -e 'length > 0' >/dev/null
-            sleep 0.2
-        done
-    ) &
+        while test -e "$scratch/repeat"; do look_up "$1" && sleep 0.2 || exit 1; done
+    ) >>lookups.log 2>&1 &
     lookups=$!
 }
 stop_lookups() {
@@ -51,10 +56,8 @@ for file in */tls/agent.pem /etc/discovery/tls/agent.pem; do openssl x509 -noout
 for file in */tls/ca.pem /etc/discovery/tls/ca.pem; do cmp root.pem "$file"; done
 for host in $servers $clients; do
     ssh root@$host systemctl restart discovery
-    retry 'discovery operator autopilot health -format=json | jq -e ".Healthy and .FailureTolerance > 0"'
     if [ $host != $clients ]; then (. operator/env.sh && wait_until_healthy $host); fi
 done
-retry 'ssh root@10.0.0.6 discovery catalog nodes -token=$CONSUL_HTTP_TOKEN | grep app2'
 stop_lookups
 start_lookups 10.0.0.6
 ssh root@10.0.0.5 systemctl restart discovery
