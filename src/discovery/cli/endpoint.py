@@ -86,6 +86,11 @@ def resolve_endpoint(args: Arguments) -> Endpoint:
     return endpoint._replace(servers=[url.partition("://")[2].rstrip("/") for url in urls])
 
 
+def resolve_default_endpoint() -> Endpoint:
+    """Return the endpoint of a command without flags. Raises `EndpointError`."""
+    return resolve_endpoint(Arguments({flag.name: "" for flag in AGENT_FLAGS}, (), frozenset(), ()))
+
+
 def resolve_tls_files(args: Arguments) -> TlsFiles:
     """Return the TLS settings from flags and environment, even if the HTTP API does not use them."""
     return _Settings(args, os.environ).tls()

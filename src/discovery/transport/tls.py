@@ -342,7 +342,8 @@ def find_rejection(options: TlsOptions, *, is_server: bool) -> str:
     outgoing = _create_outgoing_context(options)
     outgoing.check_hostname = is_server and options.verify_server_hostname
     outgoing.verify_mode = ssl.CERT_REQUIRED if is_server else ssl.CERT_NONE
-    requests, replies = ssl.MemoryBIO(), ssl.MemoryBIO()
+    requests = ssl.MemoryBIO()
+    replies = ssl.MemoryBIO()
     client = outgoing.wrap_bio(replies, requests, server_hostname=_server_name(options) if outgoing.check_hostname else None)
     server = incoming.wrap_bio(requests, replies, server_side=True)
     try:

@@ -5,7 +5,6 @@ may add their hosts after the cluster has started.
 """
 
 import contextlib
-import os
 import sys
 from collections.abc import Sequence
 from pathlib import Path
@@ -19,6 +18,7 @@ from discovery.api_client.endpoint import Endpoint, TlsFiles
 from discovery.api_client.errors import EndpointError
 from discovery.cli.client import CommandAdvisor
 from discovery.cli.commands.acl_setup import create_token
+from discovery.cli.endpoint import resolve_default_endpoint
 from discovery.cli.init.cluster_files import list_hosts, read_setting
 from discovery.cli.init.recommended_config import format_https_address
 
@@ -52,34 +52,43 @@ def create_operator_client(operator: str, servers: Sequence[str], token: str) ->
     """
     files = TlsFiles(f"{operator}/tls/ca.pem", cert=f"{operator}/tls/agent.pem", key=f"{operator}/tls/agent-key.pem")
     addresses = [format_https_address(host) for host in servers]
-    client = Client(Endpoint(tls=files, token=token), timeout_seconds=_TIMEOUT_SECONDS, advisor=CommandAdvisor())
-    url = os.environ.get("CONSUL_HTTP_ADDR", "")
-    address = url.removeprefix("https://").rstrip("/")
-    endpoint = client.endpoint.move_to(addresses[0])
-    if url.startswith("https://") and address not in map(format_https_address, list_hosts("server")):
-        try:
-            tls = files._replace(server_name=os.environ.get("CONSUL_TLS_SERVER_NAME", ""))
-            tunnel = endpoint._replace(tls=tls).move_to(address)
-            _check_server(client._replace(endpoint=tunnel), servers)
-        except (RequestError, EndpointError) as error:
-            print(f"Warning: CONSUL_HTTP_ADDR is not used: {error}", file=sys.stderr)
-        else:
-            endpoint, addresses = tunnel, [address, *addresses]
-    return client._replace(endpoint=endpoint._replace(servers=addresses))
+    endpoint = Endpoint(tls=files).move_to(addresses[0])
+    try:
+        if tunnel := _find_tunnel(files, servers):
+            endpoint = tunnel
+            addresses.insert(0, tunnel.authority)
+    except (RequestError, EndpointError) as error:
+        print(f"Warning: CONSUL_HTTP_ADDR is not used: {error}", file=sys.stderr)
+    return Client(endpoint._replace(token=token, servers=addresses), timeout_seconds=_TIMEOUT_SECONDS, advisor=CommandAdvisor())
 
 
-def _check_server(client: Client, servers: Sequence[str]) -> None:
-    """Raise `RequestError` unless the agent has the key of one of `servers`.
+def _find_tunnel(files: TlsFiles, servers: Sequence[str]) -> Endpoint | None:
+    """Return the CLI's first address that leads to one of `servers`, or None if the CLI connects directly or without TLS.
 
-    A valid certificate is not enough to send the management token, because a company's clusters can have the same root CA and
-    the same names. Keys are compared because a renewal keeps them.
+    The agent must have the key of such a server, which a renewal keeps. A valid certificate is not enough to send it the
+    management token, because a company's clusters can have the same root CA and the same names. Raises `RequestError` if no
+    address qualifies, and `EndpointError`.
     """
-    key = x509.load_der_x509_certificate(client.read_certificate()).public_key()
+    cli = resolve_default_endpoint()
+    addresses = cli.servers or [cli.authority]
+    if not cli.tls or set(addresses) & set(map(format_https_address, list_hosts("server"))):
+        return None
+    keys = []
     for host in servers:
         with contextlib.suppress(OSError, ValueError):
-            if x509.load_pem_x509_certificate(Path(host, "tls/agent.pem").read_bytes()).public_key() == key:
-                return
-    raise RequestError(f"{client.endpoint.url} does not lead to {' or '.join(servers)}. Forward it to such a server.")
+            keys.append(x509.load_pem_x509_certificate(Path(host, "tls/agent.pem").read_bytes()).public_key())
+    problems = []
+    for address in addresses:
+        tunnel = Endpoint(tls=files._replace(server_name=cli.tls.server_name)).move_to(address)
+        try:
+            certificate = Client(tunnel, timeout_seconds=_TIMEOUT_SECONDS).read_certificate()
+        except RequestError as error:
+            problems.append(str(error))
+            continue
+        if x509.load_der_x509_certificate(certificate).public_key() in keys:
+            return tunnel
+        problems.append(f"{tunnel.url} does not lead to {' or '.join(servers)}, so forward it there")
+    raise RequestError("; ".join(problems))
 
 
 def create_missing(tokens: Sequence[HostToken], servers: Sequence[str], operator: str, management: str) -> list[HostToken]:

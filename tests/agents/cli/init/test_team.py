@@ -99,6 +99,10 @@ def test_each_use_of_init_works_through_a_bastion(tmp_path: Path, start: Start, 
     ):
         assert text in init(tmp_path, flag, address=tunnel).out
 
+    # The CLI also uses the other addresses in this list.
+    variables = {"CONSUL_HTTP_ADDR": "https://localhost:1", "DISCOVERY_SERVERS": f"https://localhost:1 {tunnel}"}
+    assert run_in_process("init", "-create-tokens", folder=tmp_path, variables=variables) == (0, "==> All tokens exist.\n", "")
+
     # Another cluster with the same CA and the same names must not send its management token there.
     other = tmp_path / "other"
     other.mkdir()
