@@ -53,7 +53,7 @@ class Contexts(msgspec.Struct, frozen=True):
     checks: CheckContexts
     files: FileVersions
     """Versions of the certificate files, recorded before the files were read, so that no later change is missed."""
-    rejection: str
+    rejection: str = ""
     """Result of `describe_rejection`."""
 
 

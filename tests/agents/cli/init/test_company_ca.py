@@ -11,6 +11,7 @@ from unittest.mock import Mock
 import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import pkcs12
+from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from tests.framework.agents import Agent
 from tests.framework.certificates import Authority
@@ -116,7 +117,7 @@ def test_ca_key_is_needed_only_to_sign() -> None:
 @pytest.mark.parametrize("fault", ["none", "no root", "other root", "expired", "server usage", "client usage", "other name"])
 def test_validate_warns_of_what_a_peer_rejects(fault: str, is_server: bool, root: Authority, tmp_path: Path) -> None:
     signer = Authority(tmp_path, "team", root)
-    usages = {"server usage": x509.ExtendedKeyUsageOID.SERVER_AUTH, "client usage": x509.ExtendedKeyUsageOID.CLIENT_AUTH}
+    usages = {"server usage": ExtendedKeyUsageOID.SERVER_AUTH, "client usage": ExtendedKeyUsageOID.CLIENT_AUTH}
     name = "other" if fault == "other name" else SERVER_NAME
     certificate, key = signer.issue("agent", name, days=-1 if fault == "expired" else 1, usage=usages.get(fault))
     trusted = {"no root": signer, "other root": Authority(tmp_path, "other")}.get(fault, root)
