@@ -15,10 +15,10 @@ from discovery.gossip.members import Address
 from discovery.gossip.packets import Packet
 from discovery.gossip.swim import InboundStream, OutboundStream
 from discovery.tasks import OrderedSet, runtime
+from discovery.tasks.socket_state import is_closed_by_peer
 from discovery.telemetry import Metrics, fields
 from discovery.telemetry.logs import describe_error
 from discovery.telemetry.rate_limited_log import RateLimitedLog
-from discovery.transport.listeners.idle import is_closed_by_peer
 
 from .allowed_networks import AllowedNetworks
 from .stream_worker import StreamWorker

@@ -37,13 +37,13 @@ from typing import Final
 
 from discovery.base.identifiers import is_ipv6_wildcard, join_host_port, remove_mapped_prefix
 from discovery.tasks import BackgroundTasks, OrderedSet, cancel_task, client_address, get_scheduler, keep_running, start_task
+from discovery.tasks.socket_state import is_closed_by_peer
 from discovery.telemetry import fields
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 
 from .connection import Connection
 from .connection_types import CHILD_PROCESS, RAFT, TLS, TLS_INSECURE, UNSUPPORTED
 from .dialer import DIAL_TIMEOUT_SECONDS, configure_socket
-from .listeners.idle import is_closed_by_peer
 from .tls import Tls
 from .tls_handshake import HandshakeRefused, TlsFailure, accept_tls
 

@@ -64,10 +64,10 @@ from discovery.tasks import (
 )
 from discovery.tasks.request_budget import Owner, Reservation
 from discovery.tasks.response_memory import LARGE_BYTES, NO_SHARE, Share, response_share
+from discovery.tasks.socket_state import is_quiet
 from discovery.telemetry import fields
 from discovery.telemetry.delays import SLOW_SECONDS
 from discovery.telemetry.rate_limited_log import RateLimitedLog
-from discovery.transport.listeners.idle import is_quiet
 from discovery.transport.listeners.tls_listener import measure_connection
 
 from .aiohttp_bridge import AiohttpBridge, LazyServer, encode_part, encode_start

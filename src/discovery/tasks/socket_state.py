@@ -1,4 +1,4 @@
-"""Detection of connections that can be closed without losing data."""
+"""Checks of a connection's state in the kernel, which the event loop has not seen yet."""
 
 import select
 import socket
