@@ -38,7 +38,7 @@ class AddressResolver:
         self._errors = errors
         self.interfaces = cache(interfaces)
         self._route_ip = route_ip
-        self.uses_route_ip = False
+        self.route_ip_keys: set[str] = set()
         self.warnings: list[str] = []
         self._without_address: dict[str, str] = {}
 
@@ -109,7 +109,7 @@ class AddressResolver:
         incomplete = f'{key}: a template in "{text}" finds no address, so only the other addresses are used{location}'
         try:
             result = expand_addresses(
-                text, self.interfaces, {"GetRouteIP": self._get_route_ip}, lambda: warnings.append(incomplete)
+                text, self.interfaces, {"GetRouteIP": lambda: self._get_route_ip(key)}, lambda: warnings.append(incomplete)
             )
         except NoAddressError as error:
             self._without_address[key] = str(error)
@@ -121,8 +121,8 @@ class AddressResolver:
             return result
         return ""
 
-    def _get_route_ip(self) -> str:
-        self.uses_route_ip = True
+    def _get_route_ip(self, key: str) -> str:
+        self.route_ip_keys.add(key)
         return self._route_ip or expand("{{ or GetPrivateIP GetPublicIP `127.0.0.1` }}", self.interfaces)
 
     def _add_error(self, key: str, text: str) -> None:

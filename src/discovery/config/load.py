@@ -98,8 +98,8 @@ class LoadedConfig(msgspec.Struct, frozen=True):
     """Where each block of a list was written, such as each service."""
     checksums: Mapping[str, str] = msgspec.field(default_factory=dict)
     """Checksum of each file that is not blank, by its absolute path. `doctor` compares them with those of the running agent."""
-    uses_route_ip: bool = False
-    """Whether a template has called `GetRouteIP`."""
+    route_ip_keys: frozenset[str] = frozenset()
+    """Keys whose templates have called `GetRouteIP`."""
     empty_templates: tuple[str, ...] = ()
     """The items of `warnings` that are about address templates without a result."""
 
@@ -170,7 +170,7 @@ def load(
         watched,
         items,
         _compute_checksums(texts),
-        uses_route_ip=resolver.uses_route_ip,
+        route_ip_keys=frozenset(resolver.route_ip_keys),
         empty_templates=tuple(dict.fromkeys(resolver.warnings)),
     )
 

@@ -3,9 +3,11 @@
 The first rule that applies decides:
 
 1. The address of the previous run remains while the machine has it, so that new files or routes never move a working node.
-2. The machine's only private address is used. A bridge doesn't count, because Docker's may be up before the real interface.
+2. The machine's only private address is used. A bridge or a tunnel's single address doesn't count, because Docker or a VPN may be
+   up before the real interface.
 3. The routing table has a source address for each server. A public one is no answer for a private server: it means that only the
    default route matches so far.
+4. If the join addresses name no other machine, the only private address outside Docker's bridges is used.
 
 No packet is sent to a server. Name lookups block, so the agent chooses before its event loop starts. A reload keeps the result.
 """
@@ -13,9 +15,9 @@ No packet is sent to a server. Name lookups block, so the agent chooses before i
 import logging
 import socket
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from ipaddress import ip_address
+from ipaddress import ip_address, ip_network
 from pathlib import Path
 from typing import Final
 
@@ -42,6 +44,8 @@ _RETRY_SECONDS: Final = 1.0
 _ATTEMPTS_PER_LOG_LINE: Final = 30
 _MAX_AMBIGUOUS_ATTEMPTS: Final = 10
 """Number of ambiguous results after which the agent stops. During a boot, the routes to the servers may appear one by one."""
+_MAX_ATTEMPTS_FOR_PREVIOUS: Final = 30
+"""Number of attempts in which a missing interface may return. After a move, the first rule keeps the new address."""
 _PREFER_STABLE_SOURCE: Final = (socket.IPPROTO_IPV6, 72, 2)
 """Linux's `IPV6_ADDR_PREFERENCES` with `IPV6_PREFER_SRC_PUBLIC` (RFC 5014). A temporary address expires within days."""
 
@@ -53,26 +57,31 @@ class NoRouteError(ConfigError):
 def load_with_address(features: Sequence[Feature], sources: Sources, loaded: LoadedConfig) -> tuple[Sources, LoadedConfig]:
     """Return the sources and the configuration with the final value of `GetRouteIP`. Blocks, and raises `ConfigError`."""
     options = loaded.options
-    if not loaded.uses_route_ip:
+    if sources.route_ip:
+        return sources, loaded
+    if not loaded.route_ip_keys:
         # A reload may read files that use the function. By the first rule, a restart would keep this address.
         current = options.advertise_addr if is_unspecified(options.bind_addr) else options.bind_addr
         return replace(sources, route_ip=current), loaded
-    previous = read_previous_address(options)
-    sources = replace(sources, route_ip=_wait_for_address(options, previous))
-    loaded = load(features, sources)
-    if previous and previous != loaded.options.advertise_addr:
-        _log.warning("the address of this node has changed", extra=fields(old=previous, new=loaded.options.advertise_addr))
+    previous = find_previous_address(loaded)
+    sources = replace(sources, route_ip=_wait_for_address(list_servers(options), previous))
+    if previous and previous != sources.route_ip:
+        _log.warning("the address of this node has changed", extra=fields(old=previous, new=sources.route_ip))
     # A restart must not wait for a name server. `doctor` also compares the routes to named servers.
-    elif previous == sources.route_ip and (text := describe_other_route(previous, list(filter(is_ip, list_servers(options))))):
+    elif previous and (text := describe_other_route(previous, list(filter(is_ip, list_servers(options))))):
         _log.warning("the node keeps its previous address", extra=fields(problem=text, action=REMEDY))
-    return sources, loaded
+    return sources, load(features, sources)
 
 
-def _wait_for_address(options: Options, previous: str) -> str:
+def _wait_for_address(servers: Sequence[str], previous: str) -> str:
     attempts = ambiguous_attempts = 0
     while True:
         try:
-            return choose_address(list_servers(options), previous)
+            address = choose_address(servers, previous)
+            if previous and attempts < _MAX_ATTEMPTS_FOR_PREVIOUS and not _shares_subnet(address, [previous, *servers]):
+                raise NoRouteError(f"The previous address {previous} is missing. Unless it returns, the node moves to {address}")
+            _require_usable(address)
+            return address
         except NoRouteError as error:
             if attempts % _ATTEMPTS_PER_LOG_LINE == 0:
                 _log.warning("waiting for a route to the servers, will retry", extra=fields(error=error))
@@ -84,8 +93,29 @@ def _wait_for_address(options: Options, previous: str) -> str:
         time.sleep(_RETRY_SECONDS)
 
 
-def read_previous_address(options: Options) -> str:
-    """Return the address that this node advertised in its previous run, or an empty string if that is unknown."""
+def _shares_subnet(address: str, hosts: Sequence[str]) -> bool:
+    """Return whether the subnet of one of this machine's addresses contains any of `hosts`. Names are ignored."""
+    subnets = [ip_network((address, each.prefix), strict=False) for each in _list_own() if str(each.address) == address]
+    return any(ip_address(host) in subnet for host in hosts if is_ip(host) for subnet in subnets)
+
+
+def _require_usable(address: str) -> None:
+    """Raise `NoRouteError` while the kernel still checks that an IPv6 address is unique (RFC 4862, section 5.4)."""
+    try:
+        with socket.socket(get_family(address), socket.SOCK_DGRAM) as probe:
+            probe.bind((address, 0))
+    except OSError as error:
+        raise NoRouteError(f"Cannot use the address {address} yet: {error.strerror}") from None
+
+
+def find_previous_address(loaded: LoadedConfig) -> str:
+    """Return the address that the node should keep, or an empty string for a new node."""
+    options = loaded.options
+    if "advertise_addr" in loaded.locations and "advertise_addr" not in loaded.route_ip_keys:
+        # Other agents use that address. Behind NAT, it leads to the default interface, which `bind_addr` has at this point.
+        candidates = (options.advertise_addr, options.bind_addr)
+        own = {str(each.address) for each in _list_own()}
+        return next((each for each in candidates if each in own), "")
     snapshot = Snapshot(keep_on_leave=True)
     with suppress(OSError, ValueError), Path(options.data_dir, LAN_SNAPSHOT).open(encoding="utf-8", errors="replace") as file:
         snapshot.read(file)
@@ -104,57 +134,76 @@ def list_servers(options: Options) -> list[str]:
 
 def choose_address(servers: Sequence[str], previous: str) -> str:
     """Apply the module's rules once. Raise `NoRouteError`, or `ConfigError` if the result is ambiguous."""
-    try:
-        own = [each for each in list_interfaces() if each.up and not (each.address.is_loopback or each.address.is_link_local)]
-    except OSError as error:
-        raise ConfigError(f"Cannot list the addresses of this machine: {error.strerror}. {REMEDY}") from None
+    own = _list_own()
     if any(str(each.address) == previous for each in own):
         return previous
-    versions = {ip_address(host).version for host in servers if is_ip(host)}
+    targets, problems = _resolve(servers)
+    versions = {target.version for target in targets}
     private = [each for each in own if not each.address.is_global and (not versions or each.address.version in versions)]
-    if len(private) == 1 and not private[0].bridge:
+    if len(private) == 1 and not private[0].bridge and private[0].prefix < private[0].address.max_prefixlen:
         return str(private[0].address)
-    routes, problems = _find_routes(servers)
+    routes = _find_routes(targets, problems)
     if len(routes) == 1:
         return next(iter(routes))
     found = f"This machine has {_format_interfaces(own)}. {REMEDY}"
-    if problems and not routes:
+    if routes:
+        reason = ", ".join(f"{server} is reached from {source}" for source, server in routes.items())
+        raise ConfigError(f"Cannot choose an address to advertise: {reason}. {found}")
+    if problems:
         raise NoRouteError(f"No route to a server: {'; '.join(problems)}. {found}")
-    reason = ", ".join(f"{server} is reached from {source}" for source, server in routes.items())
-    raise ConfigError(f"Cannot choose an address to advertise: {reason or 'retry_join names no other machine'}. {found}")
+    candidates = [each.address for each in private if each.default or not each.bridge]
+    candidates = [each for each in candidates if each.version == 4] or candidates
+    if len(candidates) != 1:
+        raise ConfigError(f"Cannot choose an address to advertise: retry_join has no address of another machine. {found}")
+    return str(candidates[0])
+
+
+def _list_own() -> list[InterfaceAddress]:
+    try:
+        return [each for each in list_interfaces() if each.up and not (each.address.is_loopback or each.address.is_link_local)]
+    except OSError as error:
+        raise ConfigError(f"Cannot list the addresses of this machine: {error.strerror}. {REMEDY}") from None
 
 
 def describe_other_route(address: str, servers: Sequence[str]) -> str:
     """Return a sentence if this machine reaches the servers only from addresses other than `address`, or an empty string."""
-    routes, _ = _find_routes(servers)
+    routes = _find_routes(*_resolve(servers))
     if not routes or address in routes:
         return ""
     return f"The agent uses {address}, but this machine reaches the servers from {', '.join(routes)}"
 
 
-def _find_routes(servers: Sequence[str]) -> tuple[dict[str, str], list[str]]:
-    """Return the source addresses with one server for each, and the problems of the other servers. IPv4 is preferred."""
-    routes: dict[IpAddress, str] = {}
+def _resolve(servers: Sequence[str]) -> tuple[dict[IpAddress, str], list[str]]:
+    """Return the addresses of the servers, each with its server, and a text for each name that does not resolve."""
+    targets: dict[IpAddress, str] = {}
     problems = []
+    # Many hosts files map the machine's own name to a loopback address, or to its public one.
+    public = {each.address for each in _list_own() if each.address.is_global}
     for server in servers:
         try:
-            targets = [ip_address(found[4][0]) for found in socket.getaddrinfo(server, None, type=socket.SOCK_DGRAM)]
+            found = [ip_address(each[4][0]) for each in socket.getaddrinfo(server, None, type=socket.SOCK_DGRAM)]
         except (OSError, ValueError) as error:
             problems.append(f"cannot resolve {server}: {error}")
+        else:
+            targets |= {each: server for each in found if not each.is_loopback and (len(servers) == 1 or each not in public)}
+    return targets, problems
+
+
+def _find_routes(targets: Mapping[IpAddress, str], problems: list[str]) -> dict[str, str]:
+    """Return the source addresses with one server for each, preferring IPv4. Add the targets without a route to `problems`."""
+    routes: dict[IpAddress, str] = {}
+    for target, server in targets.items():
+        try:
+            source = _find_source(target)
+        except OSError as error:
+            problems.append(f"{target}: {error.strerror}")
             continue
-        # Many hosts files map the machine's own name to a loopback address.
-        for target in (each for each in targets if not each.is_loopback):
-            try:
-                source = _find_source(target)
-            except OSError as error:
-                problems.append(f"{target}: {error.strerror}")
-                continue
-            if source.is_link_local or source.is_loopback or (source.is_global and not target.is_global):
-                problems.append(f"{target} would be reached from {source}, expected a private address")
-            else:
-                routes.setdefault(source, server)
+        if source.is_link_local or source.is_loopback or (source.is_global and not target.is_global):
+            problems.append(f"{target} would be reached from {source}, expected a private address")
+        else:
+            routes.setdefault(source, server)
     version = min((source.version for source in routes), default=0)
-    return {str(source): server for source, server in routes.items() if source.version == version}, problems
+    return {str(source): server for source, server in routes.items() if source.version == version}
 
 
 def _find_source(target: IpAddress) -> IpAddress:

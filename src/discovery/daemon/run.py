@@ -71,6 +71,10 @@ def run_agent(schema: Schema, sources: Sources, loaded: LoadedConfig, *, is_stan
     if os.path.expanduser("~") == "~":
         os.environ["HOME"] = "/"
     configure_collector()
+    if loaded.route_ip_keys:
+        # The choice may take long, and the first process of a container ignores signals that have no handler.
+        for number in (signal.SIGTERM, signal.SIGUSR2):
+            signal.signal(number, lambda *_: os._exit(0))
     try:
         try:
             sources, loaded = load_with_address(schema.features, sources, loaded)

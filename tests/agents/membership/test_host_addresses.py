@@ -10,9 +10,11 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
+import msgspec
 import pytest
 
 from discovery.cli.init.command import INIT
+from discovery.features.migration.takeover.server_process import Overrides
 from tests.framework.agents import START_SECONDS, Agent
 from tests.framework.network import Network, can_create_namespaces, network
 from tests.framework.waiting import until
@@ -217,6 +219,66 @@ def test_new_files_keep_the_address_of_a_node_until_the_machine_loses_it(client:
     client.configure("link del docker0")
     assert client.start().wait_for_address() == CLIENT
     assert f"the address of this node has changed: old={BRIDGE} new={CLIENT}" in client.log()
+
+
+def test_restart_waits_for_the_late_interface_of_the_previous_address(client: Host) -> None:
+    client.add_interface("lan0", "192.168.1.5/24")
+    client.configure("route add default via 192.168.1.1")
+    initialize(client, SERVER)
+    assert client.start().wait_for_address() == CLIENT
+    client.stop()
+    client.configure("-4 addr flush dev eth0")
+    assert f"The previous address {CLIENT} is missing" in client.start().wait_for_log(WAITING)
+    client.signal(signal.SIGUSR2)
+    assert client.wait() == 0
+    client.start().wait_for_log(WAITING)
+    client.configure(f"addr add {CLIENT}/24 dev eth0")
+    assert client.wait_for_address() == CLIENT
+
+
+@pytest.mark.parametrize("other", ["100.100.1.2/32", "fd00::6/64 nodad"])
+def test_only_private_address_is_not_used_if_it_cannot_reach_the_servers(client: Host, other: str) -> None:
+    client.add_interface("vpn0", other)
+    client.configure("-4 addr flush dev eth0")
+    client.hosts_file.write_text(f"{SERVER} server.example.com\n")
+    initialize(client, "server.example.com")
+    client.start().wait_for_log(WAITING)
+    client.configure(f"addr add {CLIENT}/24 dev eth0")
+    assert client.wait_for_address() == CLIENT
+
+
+@pytest.mark.parametrize("names", [{"s1": "127.0.1.1"}, {"s1": PUBLIC, "s2": SERVER, "s3": "10.77.0.3"}])
+def test_own_name_in_the_hosts_file_does_not_decide(client: Host, names: dict[str, str]) -> None:
+    client.add_docker_and_internet()
+    client.hosts_file.write_text("".join(f"{address} {name}.example.com\n" for name, address in names.items()))
+    initialize(client, *(f"{name}.example.com" for name in names))
+    assert client.start().wait_for_address() == CLIENT
+
+
+@pytest.mark.parametrize(("advertised", "bound"), [("11.9.9.9", "192.168.1.5"), ("10.88.0.2", "10.88.0.2")])
+def test_listener_follows_an_explicit_advertised_address(client: Host, advertised: str, bound: str) -> None:
+    client.add_interface("lan0", "192.168.1.5/24")
+    client.add_interface("eth1", "10.88.0.2/24")
+    client.configure("route add default via 192.168.1.1")
+    initialize(client, SERVER)
+    client.set_site(f'advertise_addr = "{advertised}"')
+    client.start().wait_for_log(RUNNING)
+    assert f" {bound}:8301 " in subprocess.check_output([*client.prefix, "ss", "-Htln"], text=True)
+
+
+def test_server_of_a_migration_keeps_its_temporary_ports(client: Host) -> None:
+    assert INIT(["server.example.com"]) == 0
+    client.install("server.example.com")
+    overrides = Overrides(socket_path="http", joins=(), size=1, temporary_port=18300)
+    message = Path("overrides.json")
+    message.write_bytes(msgspec.json.encode(overrides))
+    command = [*client.prefix, *client.program, "migrate", "run-server", *client.command()[-3:]]
+    with message.open() as stdin, subprocess.Popen(command, stdin=stdin, stdout=subprocess.PIPE, text=True) as server:
+        try:
+            assert server.stdout
+            assert f"{CLIENT} (LAN: 18301" in next(line for line in server.stdout if "Cluster Addr" in line)
+        finally:
+            server.kill()
 
 
 def test_listen_address_on_a_late_bridge_is_reported_until_the_restart(client: Host) -> None:

@@ -4,6 +4,7 @@ import asyncio
 import socket
 import ssl as tls
 from contextlib import suppress
+from ipaddress import ip_address
 
 from discovery.tasks.resolver import get_family
 
@@ -32,7 +33,7 @@ class TcpProbe:
 
 
 class UdpProbe:
-    """Probe that fails only if the port is closed on all addresses, because a UDP service may ignore an unknown packet."""
+    """Probe that fails only if the port is closed, because a UDP service may ignore an unknown packet."""
 
     def __init__(self, address: str, timeout: float) -> None:
         self._address = address
@@ -47,8 +48,11 @@ class UdpProbe:
         deadline = asyncio.get_running_loop().time() + self._timeout
         for target in targets:
             try:
-                await _send_packet(target, deadline)
-                return passing(f"UDP connect {self._address}: Success")
+                has_replied = await _send_packet(target, deadline)
+                # A dead host is silent too, so silence does not outweigh a closed port.
+                is_refused = any(isinstance(each, ConnectionRefusedError) for each in failures.values())
+                if has_replied or not is_refused or ip_address(target[0]).is_loopback:
+                    return passing(f"UDP connect {self._address}: Success")
             except OSError as error:
                 # The traceback refers to this frame, which would be a reference cycle.
                 failures[target] = error.with_traceback(None)
@@ -58,8 +62,8 @@ class UdpProbe:
         return critical(dial_error(self._address, failure, "udp"))
 
 
-async def _send_packet(target: Target, deadline: float) -> None:
-    """Send an empty packet, and return after a response or at `deadline`. Raises `OSError` if the port is closed."""
+async def _send_packet(target: Target, deadline: float) -> bool:
+    """Send an empty packet, and return whether a response arrives before `deadline`. Raises `OSError` if the port is closed."""
     loop = asyncio.get_running_loop()
     with socket.socket(get_family(target[0]), socket.SOCK_DGRAM) as sock:
         sock.setblocking(False)
@@ -68,3 +72,5 @@ async def _send_packet(target: Target, deadline: float) -> None:
         with suppress(TimeoutError):
             async with asyncio.timeout_at(deadline):
                 await loop.sock_recv(sock, 1)
+                return True
+    return False

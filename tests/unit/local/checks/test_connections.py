@@ -127,6 +127,12 @@ async def test_udp_check_passes_if_one_address_responds(monkeypatch: pytest.Monk
         assert (await UdpProbe(f"a.test:{transport.get_extra_info('sockname')[1]}", TIMEOUT).run()).status == "passing"
 
 
+async def test_silent_remote_address_does_not_outweigh_a_closed_udp_port(monkeypatch: pytest.MonkeyPatch) -> None:
+    resolve_to(monkeypatch, "127.0.0.1", "10.5.0.10")
+    monkeypatch.setattr("discovery.local.checks.ports._send_packet", AsyncMock(side_effect=[ConnectionRefusedError(), False]))
+    assert (await UdpProbe("a.test:53", TIMEOUT).run()).status == "critical"
+
+
 async def test_unspecified_ipv6_address_reaches_an_ipv4_service() -> None:
     async with run_target() as target:
         assert (await check("tcp", f"[::]:{target.port}", None)).status == "passing"

@@ -47,13 +47,12 @@ def check_configuration(target: Target) -> Findings:
 
 def _check_route_address(target: Target) -> Findings:
     """Check the address that `GetRouteIP` has given the agent, or would give it at a start."""
-    if not (target.config and target.config.uses_route_ip):
+    if not (target.config and target.config.route_ip_keys):
         return
-    options = target.config.options
-    servers = route_address.list_servers(options)
+    servers = route_address.list_servers(target.config.options)
     running = target.description.get("DebugConfig", {}).get("BindAddr")
     try:
-        address = route_address.choose_address(servers, running or route_address.read_previous_address(options))
+        address = route_address.choose_address(servers, running or route_address.find_previous_address(target.config))
     except ConfigError as error:
         yield Finding(Level.ERROR, f"{error}.", "If a route or a name is missing, add it instead.")
         return

@@ -71,8 +71,7 @@ def migrate(args: Arguments) -> None:
     """Run all steps. Raises `ConfigError` and the errors in `steps.FAILURES`."""
     print_step(1, "Check the configuration and Consul's data")
     features = args.load_schema().features
-    sources = agent.create_sources(args)
-    loaded = load_checked(features, sources)
+    sources, loaded = load_checked(features, agent.create_sources(args))
     with error_context("cannot read from Consul. Check -http-addr, and with ACLs pass a management token"):
         # -datacenter is an option of the new server here.
         client = create_client(args)._replace(scope={}, timeout_seconds=TIMEOUT_SECONDS)

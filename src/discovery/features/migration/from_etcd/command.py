@@ -36,7 +36,7 @@ def migrate(args: Arguments) -> None:
     if sum(map(bool, (agent_flags, args.positional, args.text("manifest")))) > 1:
         raise CommandError("configure the new server in one way: with flags of agent, with -manifest, or with etcd's flags")
     etcd_command = [] if agent_flags else ["etcd", *_read_etcd_flags(args)]
-    loaded = load_checked(args.load_schema().features, create_server_sources(args._replace(positional=tuple(etcd_command))))
+    _, loaded = load_checked(args.load_schema().features, create_server_sources(args._replace(positional=tuple(etcd_command))))
     options = loaded.options
     if not options.etcd.enabled or options.dev_mode:
         raise CommandError("the new server would not keep etcd's data: pass -etcd-config or set etcd.enabled, without -dev")

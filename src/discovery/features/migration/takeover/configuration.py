@@ -10,6 +10,7 @@ from discovery.cli.flags import Arguments
 from discovery.config.load import LoadedConfig, Sources, load
 from discovery.config.options import Options
 from discovery.daemon.preflight import check_configuration, find_unusable_paths
+from discovery.daemon.route_address import load_with_address
 from discovery.features.etcd import commands as etcd_commands
 from discovery.model.feature import Feature
 
@@ -32,12 +33,12 @@ def check_http_access(options: Options) -> Iterator[str]:
         yield "http_config.allow_write_http_from and block_endpoints may reject this command: set them after the migration."
 
 
-def load_checked(features: Sequence[Feature], sources: Sources) -> LoadedConfig:
-    """Return the configuration, and print its warnings. Raises `ConfigError` and `CommandError`."""
-    loaded = load(features, sources)
+def load_checked(features: Sequence[Feature], sources: Sources) -> tuple[Sources, LoadedConfig]:
+    """Return the configuration with its final address, and print its warnings. Raises `ConfigError` and `CommandError`."""
+    sources, loaded = load_with_address(features, sources, load(features, sources))
     check_configuration(features, loaded)
     if unusable := list(find_unusable_paths(loaded)):
         raise CommandError("\n  - ".join(("create these paths as root, and give them to the user of this command:", *unusable)))
     for warning in loaded.warnings:
         print_detail(f"Warning: {warning}")
-    return loaded
+    return sources, loaded

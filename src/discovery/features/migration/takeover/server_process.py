@@ -15,6 +15,7 @@ from discovery.cli.commands.agent import FLAGS
 from discovery.cli.flags import Arguments
 from discovery.config.load import load
 from discovery.config.options import Backup, ListenAddresses, Options, Ports
+from discovery.daemon.route_address import load_with_address
 from discovery.daemon.run import run_agent
 from discovery.features.etcd import FEATURE as ETCD
 from discovery.features.mesh.ca.settings import PROVIDER
@@ -102,7 +103,8 @@ def apply_overrides(options: Options, overrides: Overrides) -> Options:
 def _run(args: Arguments) -> int:
     schema = args.load_schema()
     sources = create_server_sources(args)
-    loaded = load(schema.features, sources)
+    # Choosing the address loads the configuration again, which would discard the overrides.
+    sources, loaded = load_with_address(schema.features, sources, load(schema.features, sources))
     print(LOADED_LINE, flush=True)
     message = sys.stdin.buffer.read()
     if not message:
