@@ -143,6 +143,10 @@ def test_files_import_each_other_without_a_cycle() -> None:
 
 
 PRELOADED_IMPORTS = {
+    # Only a server needs these, and `run_agent` imports them for it before the event loop starts.
+    "daemon.agent": {"daemon.server_mode"},
+    "daemon.identity": {"storage.damaged_log", "storage.log"},
+    "daemon.run": {"daemon.server_mode"},
     # The validation of the configuration has imported it.
     "features.mesh.rpc": {"features.mesh.validation"},
     # `_LateProbe` loads the module from this table before it creates the probe.

@@ -19,7 +19,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from discovery.base.errors import DiscoveryError, RequestFailed
-from discovery.base.identifiers import ServerId, join_host_port
+from discovery.base.identifiers import join_host_port
 from discovery.base.limits import ClientQuota
 from discovery.base.redaction import Redactor
 from discovery.base.release import COMPATIBLE_VERSION
@@ -41,11 +41,6 @@ from discovery.model.lookups import LookupCounter
 from discovery.model.rpc import methods
 from discovery.model.rpc.requests import CoordinateUpdateRequest, LivenessReport
 from discovery.model.server_members import PROBLEMS_TAG, RESTART_TAG, SYNC_REJECTED, SYNCED_TAG
-from discovery.replication.raft_node import Storage, open_storage
-from discovery.server.external_files import load_local_files
-from discovery.storage.errors import DataDirectoryOwnerMismatch, StorageError
-from discovery.storage.force_configuration import can_vote
-from discovery.storage.replacement import set_aside
 from discovery.tasks import (
     CONFIG_THREADS,
     DATA_THREADS,
@@ -77,7 +72,7 @@ from .gossip.agent_gossip import GossipPools
 from .gossip.keyring import KeyringError
 from .gossip.tag_limit import list_allowed_problems
 from .gossip.user_events import UserEvents
-from .identity import DataDirectory, create_volatile_node_id, explain_other_owner
+from .identity import DataDirectory, create_volatile_node_id
 from .mode import AgentMode
 from .monitors.certificate_files import CertificateMonitor
 from .monitors.client_problems import NEW_CLUSTER, announce_problems
@@ -87,7 +82,6 @@ from .monitors.memory_limit import MemoryLimitMonitor
 from .monitors.slow_requests import SlowRequestLog
 from .preflight import check_configuration, check_data_dir
 from .request_limits import limit_requests, look_up_token
-from .server_mode import ServerMode
 
 _log = logging.getLogger(__name__)
 
@@ -280,11 +274,9 @@ class Agent:
             finish=self.finish,
         )
         self._features.prepare(self)
-        self.mode = await self._create_mode(data_dir)
+        self.mode = await self._create_server_mode(data_dir) if options.server else self._create_client_mode()
         self.delegate = self.mode.delegate
         self.server = self.mode.server
-        if self.server is not None and data_dir is not None:
-            self._cleanup.push_async_callback(self._set_log_aside, self.server.options.directory)
         self.local = LocalState(
             settings.local_settings(options, self.certificates.checks(), self.tokens),
             self.delegate,
@@ -384,42 +376,47 @@ class Agent:
         self._cleanup.callback(memory_limit.stop)
         return metrics
 
-    async def _create_mode(self, data_dir: Path | None) -> AgentMode:
-        options = self.options
-        tls = self.certificates.rpc
-        metrics = self.metrics
-        rng = self.rng
-        if options.server:
-            if data_dir is None:
-                directory = Path(self._cleanup.enter_context(tempfile.TemporaryDirectory(prefix="discovery-dev-")))
-            else:
-                directory = data_dir / "raft"
-            try:
-                storage = await DATA_THREADS.run(self._open_storage, directory, is_temporary=data_dir is None)
-            except DataDirectoryOwnerMismatch as error:
-                raise StartFailed(explain_other_owner(directory.parent, self.node_id, error.owner)) from None
-            return ServerMode(
-                self._schema,
-                options,
-                self.node_id,
-                directory,
-                storage,
-                self.gossip,
-                access=self.access,
-                tls=tls,
-                metrics=metrics,
-                rng=rng,
-                on_failure=self._on_server_failure,
-                restart_without_log=None if data_dir is None else self._schedule_restart,
-                on_consul_cluster=lambda: self.tasks.spawn(self._leave_consul_cluster()),
-            )
+    async def _create_server_mode(self, data_dir: Path | None) -> AgentMode:
+        # Imported here, so that a client does not load the server's packages.
+        from .server_mode import ServerMode, open_main_storage, set_log_aside
+
+        if data_dir is None:
+            directory = Path(self._cleanup.enter_context(tempfile.TemporaryDirectory(prefix="discovery-dev-")))
+        else:
+            directory = data_dir / "raft"
+        storage = await DATA_THREADS.run(
+            open_main_storage, self._schema, self.options, self.node_id, directory, is_successor=self._is_successor
+        )
+
+        @self._cleanup.push_async_callback
+        async def repair_before_restart() -> None:
+            if self.wants_restart:
+                await set_log_aside(directory, self.node_id)
+
+        return ServerMode(
+            self._schema,
+            self.options,
+            self.node_id,
+            directory,
+            storage,
+            self.gossip,
+            access=self.access,
+            tls=self.certificates.rpc,
+            metrics=self.metrics,
+            rng=self.rng,
+            on_failure=self._on_server_failure,
+            restart_without_log=None if data_dir is None else self._schedule_restart,
+            on_consul_cluster=lambda: self.tasks.spawn(self._leave_consul_cluster()),
+        )
+
+    def _create_client_mode(self) -> AgentMode:
         return ClientMode(
-            options,
+            self.options,
             self.gossip.members,
             access=self.access,
-            tls=tls,
-            metrics=metrics,
-            rng=rng,
+            tls=self.certificates.rpc,
+            metrics=self.metrics,
+            rng=self.rng,
             on_new_server=lambda: self.syncer.request_full_sync(),
             contact_hooks=ContactHooks(
                 is_suspect=self.gossip.lan.is_suspect,
@@ -434,23 +431,6 @@ class Agent:
             ),
             features=self._schema.features,
         )
-
-    def _open_storage(self, directory: Path, *, is_temporary: bool) -> Storage:
-        """Open the log and snapshots of the main Raft group.
-
-        If this server may not vote because data of the main group is missing, the files of the features' Raft groups may be
-        incomplete too. So each feature is then told not to trust its files.
-        """
-        storage = open_storage(self._schema, directory, ServerId(self.node_id), _log, is_temporary=is_temporary)
-        # A repair sets only the main log aside. The other files are those with which this process has just run.
-        is_trusted = is_temporary or self._is_successor or can_vote(storage.recovered)
-        try:
-            for files in () if is_trusted else load_local_files(self._schema.features):
-                files.distrust(self.options, directory)
-        except BaseException:
-            storage.log_store.close()
-            raise
-        return storage
 
     def _create_syncer(self) -> Syncer:
         options = self.options
@@ -663,19 +643,6 @@ class Agent:
             _log.warning("restarting to replace the state of this server, as an operator has requested")
             self.wants_restart = True
             self.finished.set_result(0)
-
-    async def _set_log_aside(self, directory: Path) -> None:
-        """Move the closed Raft log and the snapshots to another directory, if the agent restarts to repair its state.
-
-        This must run while the data directory is still locked.
-        """
-        if not self.wants_restart:
-            return
-        try:
-            folder = await DATA_THREADS.run(set_aside, directory, ServerId(self.node_id), "differing")
-            _log.warning("log and snapshots set aside, delete them when you no longer need them", extra=fields(folder=folder))
-        except (OSError, StorageError) as error:
-            _log.error("failed to set the log aside, check the disk and repeat the repair", extra=fields(error=error))
 
     def create_successor(self) -> "Agent":
         """Return a new agent with the current configuration and tokens, to start in this process after this agent has stopped."""

@@ -16,7 +16,7 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import AsyncExitStack, contextmanager
 from importlib import import_module
 from types import ModuleType
-from typing import Protocol
+from typing import TYPE_CHECKING, Protocol
 
 from discovery.acl.settings import AccessOptions, TokenSlots
 from discovery.config.options import Options
@@ -27,7 +27,6 @@ from discovery.local.services import LocalState
 from discovery.model.feature import Feature
 from discovery.model.lookups import LookupCounter
 from discovery.model.rpc.delegate import Delegate
-from discovery.server.context import ServerContext
 from discovery.tasks import BackgroundTasks, load_module
 from discovery.telemetry import Logs, Metrics
 from discovery.transport.grpc.calls import Router
@@ -37,6 +36,9 @@ from .errors import StartFailed
 from .gossip.agent_gossip import GossipPools
 from .gossip.user_events import UserEvents
 from .mode import AgentMode
+
+if TYPE_CHECKING:
+    from discovery.server.context import ServerContext
 
 
 class AgentContext(Protocol):
@@ -54,7 +56,7 @@ class AgentContext(Protocol):
     """Whether the agent has begun to leave or to stop. Its services may be missing from the catalog."""
     delegate: Delegate
     """Executes RPC methods for the agent itself."""
-    server: ServerContext | None
+    server: "ServerContext | None"
     """None on a client agent."""
     mode: AgentMode
     gossip: GossipPools

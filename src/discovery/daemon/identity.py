@@ -11,10 +11,8 @@ from pathlib import Path
 from typing import IO
 
 from discovery.base.errors import NEWER_FORMAT_ADVICE
-from discovery.storage.damaged_log import DamagedLog
 from discovery.storage.errors import CorruptLog
 from discovery.storage.files import LOG_FILE, atomic_write, make_directory, read_surviving_text, restrict_to_owner
-from discovery.storage.log import LogStore
 from discovery.tasks import runtime
 from discovery.telemetry import fields
 
@@ -163,6 +161,10 @@ class DataDirectory:
 
     def _read_log_owner(self) -> str:
         """Return the ID of the server whose Raft log is in the directory, or "" if none can be read. Raises `StorageError`."""
+        # Imported here, so that a client does not load Raft.
+        from discovery.storage.damaged_log import DamagedLog
+        from discovery.storage.log import LogStore
+
         file = self.path / "raft" / LOG_FILE
         if file.exists():
             with suppress(CorruptLog), closing(LogStore(file)) as log:

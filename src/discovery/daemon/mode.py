@@ -4,7 +4,7 @@ An agent runs in server mode (`ServerMode`) or in client mode (`ClientMode`). Th
 """
 
 from collections.abc import Mapping
-from typing import Protocol
+from typing import TYPE_CHECKING, Protocol
 
 from discovery.acl.resolver import Identities
 from discovery.config.options import Options
@@ -12,14 +12,16 @@ from discovery.dns.cluster_tracker import ClusterTracker
 from discovery.model.rpc.delegate import Delegate, DirectKeys, RequestLimit, WatchedReply
 from discovery.model.rpc.methods import Method, Reply, Request
 from discovery.model.server_members import Member
-from discovery.server.context import ServerContext
+
+if TYPE_CHECKING:
+    from discovery.server.context import ServerContext
 
 
 class AgentMode(Protocol):
     """Everything that differs between server agents and client agents."""
 
     @property
-    def server(self) -> ServerContext | None:
+    def server(self) -> "ServerContext | None":
         """What the server offers to features. None on a client."""
 
     @property

@@ -70,6 +70,9 @@ def run_agent(schema: Schema, sources: Sources, loaded: LoadedConfig, *, is_stan
     # The user of a container may have no home directory, and kubernetes-asyncio cannot be imported without one.
     if os.path.expanduser("~") == "~":
         os.environ["HOME"] = "/"
+    if loaded.options.server:
+        # Later, the import would block the event loop, and the collector would keep scanning its objects.
+        from . import server_mode  # noqa: F401
     configure_collector()
     if loaded.route_ip_keys:
         # The choice may take long, and the first process of a container ignores signals that have no handler.

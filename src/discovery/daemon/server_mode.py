@@ -1,4 +1,7 @@
-"""Agent in server mode: a server of the cluster, which stores the data and executes requests."""
+"""Agent in server mode: a server of the cluster, which stores the data and executes requests.
+
+Only a server imports this module, and with it Raft and the state store.
+"""
 
 import asyncio
 import logging
@@ -9,30 +12,67 @@ from pathlib import Path
 
 from discovery.acl.resolver import Identities
 from discovery.acl.settings import AccessOptions
-from discovery.base.identifiers import join_host_port
+from discovery.base.identifiers import ServerId, join_host_port
 from discovery.config.options import Options
 from discovery.dns.cluster_tracker import ClusterTracker
 from discovery.model.feature import Schema
 from discovery.model.rpc.delegate import Delegate, DirectKeys, RequestLimit, WatchedReply
 from discovery.model.rpc.methods import Method, Reply, Request
 from discovery.model.server_members import ALIVE, Member, find_servers
-from discovery.replication.raft_node import Storage
+from discovery.replication.raft_node import Storage, open_storage
 from discovery.server.execution.datacenters import WanPool
+from discovery.server.external_files import load_local_files
 from discovery.server.request_limits import LimitedDelegate
 from discovery.server.server import Gossip, Server
 from discovery.state.store import StateStore
-from discovery.tasks import runtime
-from discovery.telemetry import Metrics
+from discovery.storage.errors import DataDirectoryOwnerMismatch, StorageError
+from discovery.storage.force_configuration import can_vote
+from discovery.storage.replacement import set_aside
+from discovery.tasks import DATA_THREADS, runtime
+from discovery.telemetry import Metrics, fields
 from discovery.telemetry.instruments import Gauge
 from discovery.transport.tls import Tls
 
-from . import settings
+from . import server_settings, settings
 from .consul_servers import ConsulServerDetector
 from .dns_lookups import track_cluster
-from .errors import opening
+from .errors import StartFailed, opening
 from .gossip.agent_gossip import GossipPools
+from .identity import explain_other_owner
 from .monitors.client_problems import PROBLEMS, count_announcers
 from .monitors.service_health import list_health_series
+
+_log = logging.getLogger("discovery.daemon.agent")
+
+
+def open_main_storage(schema: Schema, options: Options, node_id: str, directory: Path, *, is_successor: bool) -> Storage:
+    """Open the log and snapshots of the main Raft group. Raises `StartFailed` and `StorageError`.
+
+    If this server may not vote because data of the main group is missing, the files of the features' Raft groups may be
+    incomplete too. So each feature is then told not to trust its files.
+    """
+    try:
+        storage = open_storage(schema, directory, ServerId(node_id), _log, is_temporary=options.dev_mode)
+    except DataDirectoryOwnerMismatch as error:
+        raise StartFailed(explain_other_owner(directory.parent, node_id, error.owner)) from None
+    # A repair sets only the main log aside. The other files are those with which this process has just run.
+    is_trusted = options.dev_mode or is_successor or can_vote(storage.recovered)
+    try:
+        for files in () if is_trusted else load_local_files(schema.features):
+            files.distrust(options, directory)
+    except BaseException:
+        storage.log_store.close()
+        raise
+    return storage
+
+
+async def set_log_aside(directory: Path, node_id: str) -> None:
+    """Move the closed Raft log and the snapshots to another directory. The data directory must still be locked."""
+    try:
+        target = await DATA_THREADS.run(set_aside, directory, ServerId(node_id), "differing")
+        _log.warning("log and snapshots set aside, delete them when you no longer need them", extra=fields(folder=target))
+    except (OSError, StorageError) as error:
+        _log.error("failed to set the log aside, check the disk and repeat the repair", extra=fields(error=error))
 
 
 class ServerMode:
@@ -63,7 +103,7 @@ class ServerMode:
         self._gossip = gossip
         self._server = Server(
             schema,
-            settings.server_options(options, node_id, directory, access),
+            server_settings.server_options(options, node_id, directory, access),
             storage,
             agent_options=options,
             gossip=Gossip(
@@ -171,7 +211,7 @@ class ServerMode:
         return {"consul": consul, "raft": replica.stats()}
 
     def reconfigure(self, options: Options) -> None:
-        self._server.set_snapshot_policy(settings.snapshot_policy(options))
+        self._server.set_snapshot_policy(server_settings.snapshot_policy(options))
         self._server.limits.reconfigure(options.limits.request_limits)
         self._server.memory.max_memory = options.limits.max_memory
         self._server.set_connection_limit(options.limits.rpc_max_conns_per_client)

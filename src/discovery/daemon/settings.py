@@ -3,7 +3,6 @@
 import re
 import ssl
 from collections.abc import Callable, Sequence
-from pathlib import Path
 from typing import Final
 
 import msgspec
@@ -11,7 +10,7 @@ from msgspec.structs import replace
 
 from discovery import __version__
 from discovery.acl.settings import AccessOptions, TokenSlots
-from discovery.base.identifiers import Address, ServerId, expand_wildcard
+from discovery.base.identifiers import expand_wildcard
 from discovery.base.release import COMPATIBLE_VERSION, RELEASE_TAG
 from discovery.config.log_subsystems import find_logger_name
 from discovery.config.options import Options
@@ -24,7 +23,7 @@ from discovery.local.diff import NodeIdentity
 from discovery.local.settings import Settings as LocalSettings
 from discovery.model.definitions import CheckSpec, ServiceSpec
 from discovery.model.feature import Feature, Schema
-from discovery.model.records import AGENT_META_KEY, AutopilotConfig, Locality
+from discovery.model.records import AGENT_META_KEY, Locality
 from discovery.model.server_members import (
     CAPABILITIES_TAG,
     CONNECT_CA_TAG,
@@ -34,10 +33,7 @@ from discovery.model.server_members import (
     RECONNECT_TIMEOUT_TAG,
     START_TAG,
 )
-from discovery.raft.core import Options as RaftOptions
-from discovery.replication.snapshots import SnapshotPolicy
-from discovery.server.options import COORDINATE_UPDATE_PERIOD
-from discovery.server.server import ServerOptions
+from discovery.raft.options import Options as RaftOptions
 from discovery.syntax.duration import Duration, decode_duration
 from discovery.tasks import runtime
 from discovery.telemetry import LogOptions
@@ -45,7 +41,6 @@ from discovery.transport.listeners.options import Listener
 
 from . import open_files
 
-_DEV_COORDINATE_UPDATE_PERIOD: Final = 0.1
 _UNIX: Final = "unix://"
 _MAX_DNS_SOCKETS: Final = 1024
 
@@ -171,37 +166,7 @@ def access_options(options: Options, tokens: TokenSlots) -> AccessOptions:
     )
 
 
-# --- Server ----------------------------------------------------------------------------------------------------------
-
-
-def server_options(options: Options, node_id: str, directory: Path, access: AccessOptions) -> ServerOptions:
-    return ServerOptions(
-        node_id=ServerId(node_id),
-        node_name=options.node_name,
-        datacenter=options.datacenter,
-        directory=directory,
-        bind_address=options.bind_addr,
-        advertise_address=options.advertise_addr,
-        port=options.ports.server,
-        advertise_port=options.derived.advertise_server_port,
-        requires_address_proofs=options.derived.requires_address_proofs,
-        bootstrap_expect=options.bootstrap_expect,
-        initial_members={name: Address(address) for name, address in options.derived.initial_members.items()},
-        is_read_replica=options.read_replica,
-        raft=raft_options(options),
-        snapshots=snapshot_policy(options),
-        rpc_hold_time=options.performance.rpc_hold_timeout,
-        default_query_time=options.default_query_time,
-        max_query_time=options.max_query_time,
-        session_ttl_min=options.session_ttl_min,
-        reconnect_timeout=options.reconnect_timeout,
-        limits=options.limits,
-        autopilot=autopilot_config(options),
-        access=access,
-        bootstrap_reset_file=None if options.dev_mode else directory.parent / "acl-bootstrap-reset",
-        token_use_file=None if options.dev_mode else directory.parent / "acl-token-use.json",
-        coordinate_update_period=_DEV_COORDINATE_UPDATE_PERIOD if options.dev_mode else COORDINATE_UPDATE_PERIOD,
-    )
+# --- Raft ------------------------------------------------------------------------------------------------------------
 
 
 def raft_options(options: Options) -> RaftOptions:
@@ -217,20 +182,6 @@ def raft_options(options: Options) -> RaftOptions:
         election_timeout=timeout,
         lease_timeout=default.lease_timeout * factor,
         write_timeout=default.write_timeout * max(1, factor),
-    )
-
-
-def autopilot_config(options: Options) -> AutopilotConfig:
-    values = msgspec.structs.asdict(options.autopilot)
-    durations = {key: Duration.from_seconds(values[key]) for key in ("last_contact_threshold", "server_stabilization_time")}
-    return AutopilotConfig(**values | durations)
-
-
-def snapshot_policy(options: Options) -> SnapshotPolicy:
-    return SnapshotPolicy(
-        threshold=options.raft_snapshot_threshold,
-        interval=options.raft_snapshot_interval,
-        trailing=options.raft_trailing_logs,
     )
 
 

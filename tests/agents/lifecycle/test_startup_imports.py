@@ -12,8 +12,9 @@ from pathlib import Path
 import pytest
 
 from discovery.features.mesh.xds.messages import LISTENERS
-from tests.framework.agents import HTTP_PORT, Agent
+from tests.framework.agents import HTTP_PORT, Agent, fresh_address
 from tests.framework.features.mesh.envoy import subscribe
+from tests.framework.operations.init_command import create_agent, init
 from tests.framework.waiting import TIMEOUT_SECONDS, until
 
 pytestmark = pytest.mark.processes("memory")
@@ -102,6 +103,28 @@ def test_plain_agent_loads_only_the_declarations_of_unused_features(agent: Agent
     assert {part.partition(".")[0] for part in parts} - enabled == {"agent_commands"}
     assert not parts & {"mesh.envoy", "mesh.xds", "mesh.proxy", "peering.state", "peering.rpc"}
     assert not re.findall(r"imported (google\.protobuf|yaml) ", agent.log())
+
+
+def test_client_does_not_load_the_packages_of_the_server(tmp_path: Path) -> None:
+    server_host, client_host = fresh_address(), fresh_address()
+    init(tmp_path, f"-client={client_host}", server_host)
+    server, client = create_agent(tmp_path, "server", server_host), create_agent(tmp_path, client_host, client_host)
+    client.program = [sys.executable, "-m", "tests.framework.instrumented.reporting_agent"]
+    token = f"token={(tmp_path / 'operator/management.token').read_text().strip()}"
+    service = {"Name": "web", "Check": {"HTTP": f"http://{client_host}:{HTTP_PORT}/v1/status/leader", "Interval": "1s"}}
+    try:
+        server.start().ready()
+        client.start().ready()
+        client.http("PUT", f"/v1/agent/service/register?{token}", service)
+        until(lambda: client.dns("web.service.consul").rr, "the instance in DNS")
+        client.http("PUT", f"/v1/agent/reload?{token}")
+        for path in ("agent/self?", "agent/metrics?format=prometheus&", "health/service/web?stale&"):
+            assert client.http("GET", f"/v1/{path}{token}")
+    finally:
+        client.kill()
+        server.kill()
+    modules = set(re.findall(r"imported discovery\.((?:raft|replication|server|state)\.\S+)", client.log()))
+    assert modules == {"raft.options", "state.lookup", "state.watches"}
 
 
 def test_first_configuration_entry_loads_its_package_in_a_thread(agent: Agent) -> None:

@@ -7,7 +7,7 @@ import pytest
 from discovery import __version__
 from discovery.acl.settings import AccessOptions, TokenSlots
 from discovery.config.options import Autopilot, InternalRpcTls, ListenAddresses, Performance, Ports, Tls, UnixSockets
-from discovery.daemon import certificates, settings
+from discovery.daemon import certificates, server_settings, settings
 from discovery.model.settings.sections import DnsConfig, HttpConfig
 from discovery.syntax.duration import Duration
 from tests.framework.schema import SCHEMA
@@ -49,14 +49,14 @@ def test_server_without_wan_pool_has_no_wan_tag() -> None:
 
 
 def test_raft_multiplier_and_directory_reach_server(tmp_path: Path) -> None:
-    made = settings.server_options(options(performance=Performance(raft_multiplier=3)), NODE_ID, tmp_path, AccessOptions())
+    made = server_settings.server_options(options(performance=Performance(raft_multiplier=3)), NODE_ID, tmp_path, AccessOptions())
     assert made.raft.raft_multiplier == 3
     assert made.directory == tmp_path
 
 
 def test_autopilot_options_reach_server(tmp_path: Path) -> None:
     given = Autopilot(cleanup_dead_servers=False, last_contact_threshold=0.5, redundancy_zone_tag="zone")
-    made = settings.server_options(options(autopilot=given), NODE_ID, tmp_path, AccessOptions()).autopilot
+    made = server_settings.server_options(options(autopilot=given), NODE_ID, tmp_path, AccessOptions()).autopilot
     assert (made.cleanup_dead_servers, made.redundancy_zone_tag) == (False, "zone")
     assert made.last_contact_threshold == Duration.from_seconds(0.5)
 

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from discovery.acl.settings import TokenSlots
 from discovery.base.identifiers import Address, ServerId
 from discovery.config.options import Options
-from discovery.daemon.settings import snapshot_policy
+from discovery.daemon.server_settings import snapshot_policy
 from discovery.features.ranges.schema.control import ReplicaReport
 from discovery.raft.options import Options as RaftOptions
 from discovery.server.context import ServerContext
