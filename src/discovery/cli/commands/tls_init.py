@@ -72,10 +72,10 @@ def _init(args: Arguments) -> None:
         files |= create_tls_files(cluster, authority, host, roles[host], args.number("days"))
         # Written last, because it marks the directory as complete.
         files[Path(host, f"{roles[host]}.hcl")] = _format_configuration(args, host, roles[host], gossip_key).encode()
+    ignore_secrets(has_secret_settings=True)
     write_new_files(files)
     result = {"CA": f"{args.text('domain')}-agent-ca.pem", "Servers": servers, "Clients": clients, "Created": created}
     print_result(args, f"{_describe(args, created)}\n==> {_ADVICE}", result)
-    ignore_secrets()
 
 
 def _check_arguments(args: Arguments, servers: Sequence[str], clients: Sequence[str]) -> None:

@@ -161,17 +161,17 @@ def create_tls_files(
     return files
 
 
-def ignore_secrets() -> None:
+def ignore_secrets(*, has_secret_settings: bool = False) -> None:
     """Add the files with secrets to `.gitignore`, and tell the operator. Raises `CommandError`.
 
     This happens only once, so that the operator can change the rules, for example to commit encrypted secrets.
+    `has_secret_settings` is for `tls init`, which puts the gossip key in `server.hcl` and `client.hcl`.
     """
     exists = _IGNORE_FILE.exists()
     former = read_file(str(_IGNORE_FILE), "Error reading the ignored files") if exists else b""
     if _IGNORE_HEADING.strip() in former:
         return
-    # `tls init` puts the gossip key in these files.
-    public = b"" if Path(GOSSIP_KEY_FILE).exists() else b"!/*/server.hcl\n!/*/client.hcl\n"
+    public = b"" if has_secret_settings else b"!/*/server.hcl\n!/*/client.hcl\n"
     rules = _IGNORE_HEADING + _IGNORED + public
     if exists:
         replace_file(_IGNORE_FILE, former + b"\n" + rules)

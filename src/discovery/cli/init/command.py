@@ -695,6 +695,8 @@ def _write_files(
     # Prometheus comes first, because its former servers are known only until env.sh is replaced.
     different = prometheus | {path: settings[path] for path, data in found.items() if data != settings[path]}
     replaced = different if overwrites else {}
+    # This comes first, because a run that fails later leaves its secrets in the directory.
+    ignore_secrets()
     write_new_files(new)
     if overwrites and edits:
         steps.append(f"The edited files were saved: {' '.join(map(str, save_copies(edits)))}")

@@ -7,11 +7,13 @@ import shutil
 import socket
 import subprocess
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 from discovery.api_client import client
 from discovery.api_client.endpoint import Endpoint
+from discovery.cli.errors import CommandError
 from tests.framework.agents import fresh_address
 from tests.framework.command_line import Result, run_in_process
 from tests.framework.operations.acls import succeeds
@@ -54,6 +56,15 @@ def test_git_stages_no_secret(tmp_path: Path) -> None:
 
 def test_git_stages_no_secret_of_tls_init(tmp_path: Path) -> None:
     assert run_in_process("tls", "init", "a", folder=tmp_path).code == 0
+    assert "a/tls/agent.pem" in list_staged(tmp_path)
+
+
+@pytest.mark.parametrize(("module", "command"), [("init.command", ["init"]), ("commands.tls_init", ["tls", "init"])])
+def test_git_stages_no_secret_of_a_failed_run(
+    module: str, command: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(f"discovery.cli.{module}.print_result", Mock(side_effect=CommandError("failed")))
+    assert run_in_process(*command, "a", folder=tmp_path).code == 1
     assert "a/tls/agent.pem" in list_staged(tmp_path)
 
 
