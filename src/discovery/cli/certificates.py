@@ -63,6 +63,8 @@ class Authority:
         self.certificate = chain[0]
         self.roots = [one for one in chain if one.subject == one.issuer]
         self.intermediates = [one for one in chain if one.subject != one.issuer]
+        self.trust_paths = sorted(Path().glob("*/tls/ca.pem"))
+        """Files that may contain the CAs that agents trust. Add others before the first signature."""
         self._read_key = read_key
 
     @functools.cached_property
@@ -72,11 +74,11 @@ class Authority:
 
     @functools.cached_property
     def trust_files(self) -> dict[bytes, str]:
-        """Distinct contents of the `ca.pem` files of the agents in the current directory, each with one of its paths.
+        """Distinct contents of the `trust_paths` that belong to an agent, each with one of its paths.
 
         The CA's own root is included, because new agents will trust it.
         """
-        paths = sorted(path for path in Path().glob("*/tls/ca.pem") if any(path.parents[1].glob("*.hcl")))
+        paths = [path for path in self.trust_paths if path.is_file() and any(path.absolute().parent.parent.glob("*.hcl"))]
         found = {read_file(str(path), "Error reading the trusted CAs"): str(path) for path in reversed(paths)}
         return ({encode_certificates(*self.roots): f"the root in {self.name}"} if self.roots else {}) | found
 

@@ -38,9 +38,10 @@ def _renew(args: Arguments) -> None:
     if not paths:
         raise CommandError("No certificate found. Pass the files, or run the command in the directory of `discovery init`.")
     certificates = {path: _read_certificate(path) for path in paths}
+    authority.trust_paths += [Path(path).with_name("ca.pem") for path in paths if Path(path).name == "agent.pem"]
     limit = args.number("expires-within")
     latest = runtime.now() + datetime.timedelta(days=limit)
-    due = {path: former for path, former in certificates.items() if not limit or former.not_valid_after_utc <= latest}
+    due = {path: one for path, one in certificates.items() if not limit or _find_end([one, *_read_all(Path(path))]) <= latest}
     if not args.positional and (foreign := [path for path, former in due.items() if not authority.has_issued(former)]):
         raise CommandError(
             f"{foreign[0]} is from {due[foreign[0]].issuer.rfc4514_string()}, not from the CA in {authority.name}. "
@@ -55,7 +56,8 @@ def _renew(args: Arguments) -> None:
             renewed[str(bundle)] = certificate
     for file, data in files.items():
         replace_file(file, data)
-    rows = [{"Certificate": path, "ValidUntil": f"{one.not_valid_after_utc:%Y-%m-%d}"} for path, one in renewed.items()]
+    ends = {path: _find_end([one, *authority.intermediates]) for path, one in renewed.items()}
+    rows = [{"Certificate": path, "ValidUntil": f"{end:%Y-%m-%d}"} for path, end in ends.items()]
     lines = [f"==> Renewed {row['Certificate']}, valid until {row['ValidUntil']}" for row in rows]
     if lines:
         lines.append("==> Copy each certificate to its host. A running agent uses it within a few seconds.")
@@ -65,6 +67,11 @@ def _renew(args: Arguments) -> None:
     for path, reason in others.items():
         print(f"==> Not renewed: {path} {reason}", file=sys.stderr)
     print_result(args, "\n".join(lines), rows)
+
+
+def _find_end(chain: Sequence[x509.Certificate]) -> datetime.datetime:
+    """Return when a certificate stops working, which is early if one of its intermediates expires first."""
+    return min(one.not_valid_after_utc for one in chain)
 
 
 def _find_certificates(authority: Authority) -> tuple[Sequence[str], dict[str, str]]:

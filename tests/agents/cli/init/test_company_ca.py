@@ -98,6 +98,21 @@ def test_renewal_changes_the_issuer_only_of_named_files_once_all_agents_trust_it
     assert list_issuers("a/tls/agent.pem") == ["root"]
 
 
+def test_renewal_from_another_directory_checks_the_agents_trust(root: Authority, monkeypatch: pytest.MonkeyPatch) -> None:
+    succeed("init", "a")
+    install(root)
+    monkeypatch.chdir("a")
+    command = (*RENEW, "-ca=../consul-agent-ca.pem", "-key=../consul-agent-ca-key.pem", "tls/agent.pem")
+    assert "Agents that trust tls/ca.pem would reject" in fail_without_changes(*command)
+
+
+def test_certificate_expires_with_its_intermediate(root: Authority, tmp_path: Path) -> None:
+    install(Authority(tmp_path, "team", root), root)
+    end = x509.load_pem_x509_certificate(Path("consul-agent-ca.pem").read_bytes()).not_valid_after_utc
+    succeed("init", "-days=20000", "a")
+    assert f"a/tls/agent.pem, valid until {end:%Y-%m-%d}" in succeed(*RENEW, "-days=20000", "-expires-within=19000").out
+
+
 def test_renewal_keeps_a_key_in_the_certificate_file(root: Authority) -> None:
     install(root)
     Path("both.pem").write_text("".join(Path(path).read_text() for path in root.issue("both")))
