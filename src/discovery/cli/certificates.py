@@ -61,8 +61,11 @@ class Authority:
     def __init__(self, name: str, chain: Sequence[x509.Certificate], read_key: Callable[[], PrivateKey]) -> None:
         self.name = name
         self.certificate = chain[0]
-        self.roots = [one for one in chain if one.subject == one.issuer]
         self.intermediates = [one for one in chain if one.subject != one.issuer]
+        roots = [one for one in chain if one.subject == one.issuer]
+        issuers = {one.issuer for one in (self.certificate, *self.intermediates)}
+        # A company's bundle may have unrelated roots, which must not get access to the cluster.
+        self.roots = roots[:1] if self.certificate in roots else [one for one in roots if one.subject in issuers] or roots
         self.trust_paths = sorted(Path().glob("*/tls/ca.pem"))
         """Files that may contain the CAs that agents trust. Add others before the first signature."""
         self._read_key = read_key

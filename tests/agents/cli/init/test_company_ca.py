@@ -64,6 +64,12 @@ def test_each_certificate_has_the_chain_and_agents_trust_only_the_root(root: Aut
     assert Path("a/tls/ca.pem").read_text() == Path(root.file).read_text()
 
 
+def test_unrelated_root_in_the_bundle_is_not_trusted(root: Authority, tmp_path: Path) -> None:
+    install(Authority(tmp_path, "team", root), Authority(tmp_path, "other"), root)
+    succeed("init", "a")
+    assert list_issuers("a/tls/ca.pem") == ["root"]
+
+
 @pytest.mark.parametrize("command", [("init", "a"), ("tls", "init", "a")])
 def test_incomplete_chain_is_rejected(command: tuple[str, ...], root: Authority, tmp_path: Path) -> None:
     intermediate = Authority(tmp_path, "team", root)
