@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, Final
 from unittest import mock
 
-from discovery.daemon import settings
+from discovery.daemon import server_settings
 from discovery.transport.rpc.server_selection import ServerList
 from tests.framework.virtual.agents import run_virtual_agents
 from tests.robustness.simulation.fleet.fleet import Fleet, Machine, Part
@@ -85,7 +85,7 @@ def run_cluster(*, hcl: str = "", server_hcl: str = "", seed: int = 0) -> Iterat
         tempfile.TemporaryDirectory() as folder,
         run_virtual_agents(seed) as back_end,
         mock.patch.multiple(ServerList, update=update_in_order, rebalance=lambda _: None),
-        mock.patch.object(settings, "COORDINATE_UPDATE_PERIOD", _COORDINATE_SECONDS),
+        mock.patch.object(server_settings, "COORDINATE_UPDATE_PERIOD", _COORDINATE_SECONDS),
     ):
         fleet = Fleet(Path(folder), back_end, random.Random(0))
         fleet.sizes = {"dc1": 3}

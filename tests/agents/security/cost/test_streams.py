@@ -147,7 +147,8 @@ def test_closed_streams_leave_nothing(port: Port, path: str, has_token: bool) ->
 
 
 def test_budget_counts_further_streams_of_one_proxy(port: Port) -> None:
-    upstreams = [{"DestinationName": f"s{number}", "LocalBindPort": 2000 + number} for number in range(20)]
+    # The configuration must be larger than the fixed amount that each connection and stream counts.
+    upstreams = [{"DestinationName": f"s{number}", "LocalBindPort": 2000 + number} for number in range(80)]
     service = {"Name": "web", "Port": 80, "Connect": {"SidecarService": {"Proxy": {"Upstreams": upstreams}}}}
     Mesh(port.agent).api("PUT", "agent/service/register", service)
     counted = []
