@@ -189,7 +189,7 @@ class SimulatedAgent:
             create_report=self._create_report,
             request_sync=lambda: self.syncer.request_full_sync(),
         )
-        self.mode = self.delegate = mode = ClientMode(
+        self.mode = mode = ClientMode(
             options,
             pool.servers.values,
             access=settings.access_options(options, tokens),
@@ -199,13 +199,14 @@ class SimulatedAgent:
             on_new_server=hooks.request_sync,
             contact_hooks=hooks,
         )
+        self.delegate = mode.delegate
         # The servers limit the connections from one address.
-        mode.dialer._bind_address = address
+        self.delegate.dialer._bind_address = address
         local_settings = settings.local_settings(options, fleet.certificates.checks(), tokens)
-        self.local = LocalState(local_settings, mode, data_dir=None, rng=self.rng)
+        self.local = LocalState(local_settings, self.delegate, data_dir=None, rng=self.rng)
         self.syncer: Syncer = Syncer(
             self.local,
-            mode,
+            self.delegate,
             settings.node_identity(options, self._node_id),
             tokens=tokens,
             cluster_size=self.gossip.cluster_size,
@@ -277,11 +278,11 @@ class SimulatedAgent:
                 service_name=name, token=self.tokens.dns_token, min_query_index=1, max_query_time=10**8
             )
             with contextlib.suppress(DiscoveryError):
-                await self.mode.call(methods.HEALTH_SERVICE_NODES, request)
+                await self.delegate.call(methods.HEALTH_SERVICE_NODES, request)
 
     def read_view_indexes(self) -> dict[str, int]:
         """Return the index of each confirmed view, by service."""
-        views = self.mode._views._views.values()
+        views = self.delegate.views._views.values()
         return {view.key.name: view.index for view in views if view.is_confirmed and not view.is_retired}
 
     def look_up(self, kind: str) -> None:
@@ -380,7 +381,7 @@ class SimulatedAgent:
 
     async def _read_key(self, index: int) -> int:
         request = requests.KeyRequest(key=f"config/{self.number % 100}", token=self.tokens.default, min_query_index=index)
-        return (await self.mode.call(methods.KVS_GET, request)).index
+        return (await self.delegate.call(methods.KVS_GET, request)).index
 
     async def _hold_session(self) -> None:
         """Renew a session at half of its TTL, and every second after an error, as Consul's Go client does."""
@@ -392,10 +393,10 @@ class SimulatedAgent:
         while True:
             renewal = requests.SessionSpecificRequest(session_id=session_id, token=token, datacenter=datacenter)
             try:
-                if session_id and not (await self.mode.call(methods.SESSION_RENEW, renewal)).sessions:
+                if session_id and not (await self.delegate.call(methods.SESSION_RENEW, renewal)).sessions:
                     self._fleet.counts["locks lost"] += 1
                     session_id = ""
-                session_id = session_id or await self.mode.call(methods.SESSION_APPLY, creation)
+                session_id = session_id or await self.delegate.call(methods.SESSION_APPLY, creation)
             except DiscoveryError:
                 await asyncio.sleep(1)
             else:

@@ -16,7 +16,7 @@ from tests.framework.certificates import Authority
 
 from discovery.base.errors import DiscoveryError
 from discovery.client.service_views import SPREAD_SECONDS
-from discovery.daemon.dns_lookups import TIMEOUT_SECONDS
+from discovery.dns.lookup_limits import TIMEOUT_SECONDS
 from discovery.model.acl import PermissionsRequest
 from discovery.model.rpc import methods
 from discovery.model.rpc.requests import KeyRequest, NodeSpecificRequest, RegisterRequest, ServiceSpecificRequest

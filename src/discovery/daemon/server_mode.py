@@ -15,6 +15,7 @@ from discovery.acl.settings import AccessOptions
 from discovery.base.identifiers import ServerId, join_host_port
 from discovery.config.options import Options
 from discovery.dns.cluster_tracker import ClusterTracker
+from discovery.dns.lookup_limits import track_cluster
 from discovery.model.feature import Schema
 from discovery.model.rpc.delegate import Delegate, DirectKeys, RequestLimit, WatchedReply
 from discovery.model.rpc.methods import Method, Reply, Request
@@ -35,7 +36,6 @@ from discovery.transport.tls import Tls
 
 from . import server_settings, settings
 from .consul_servers import ConsulServerDetector
-from .dns_lookups import track_cluster
 from .errors import StartFailed, opening
 from .gossip.agent_gossip import GossipPools
 from .identity import explain_other_owner

@@ -6,7 +6,7 @@ from unittest import mock
 
 import pytest
 
-from discovery.daemon.client_mode import ClientMode
+from discovery.client.delegate import ClientDelegate
 from discovery.model.rpc.methods import STATUS_LEADER
 from discovery.model.rpc.requests import DCSpecificRequest
 
@@ -36,13 +36,13 @@ def test_file_has_exactly_the_operations_that_are_counted() -> None:
 
 
 def test_extra_rpc_in_a_lookup_exceeds_the_budget(cluster: CountedCluster) -> None:
-    look_up = ClientMode.look_up
+    use_views = ClientDelegate._use_views
 
-    async def ask_for_leader_first(mode: ClientMode, *arguments: Any) -> Any:
-        await mode.call(STATUS_LEADER, DCSpecificRequest(datacenter="dc1", allow_stale=True))
-        return await look_up(mode, *arguments)
+    async def ask_for_leader_first(delegate: ClientDelegate, *arguments: Any, **keywords: Any) -> Any:
+        await delegate.call(STATUS_LEADER, DCSpecificRequest(datacenter="dc1", allow_stale=True))
+        return await use_views(delegate, *arguments, **keywords)
 
-    with mock.patch.object(ClientMode, "look_up", ask_for_leader_first):
+    with mock.patch.object(ClientDelegate, "_use_views", ask_for_leader_first):
         deviations = "\n".join(list_deviations("first_dns_lookup", measure(cluster, "first_dns_lookup").figures))
     assert " calls " in deviations
     assert " messages " in deviations

@@ -57,18 +57,21 @@ class Client:
             rng=random.Random(cluster.seed),
             on_new_server=lambda: None,
         )
+        self.delegate = self.mode.delegate
         for server in servers:
             self.mode.on_member_changed(server.member())
 
     async def read(self, request: r.ServiceSpecificRequest, **fields: Any) -> r.IndexedCheckServiceNodes:
         async with asyncio.timeout(TIMEOUT):
-            return await self.mode.call(READ, replace(request, **fields))
+            return await self.delegate.call(READ, replace(request, **fields))
 
     async def read_view(self, request: r.ServiceSpecificRequest) -> WatchedReply[r.IndexedCheckServiceNodes]:
         """Repeat a blocking query with an old index until a view answers it."""
         async with asyncio.timeout(TIMEOUT):
             while True:
-                watched = await self.mode.call_watched(READ, replace(request, min_query_index=1, max_query_time=50 * MILLISECOND))
+                watched = await self.delegate.call_watched(
+                    READ, replace(request, min_query_index=1, max_query_time=50 * MILLISECOND)
+                )
                 if isinstance(watched.reply, ViewReply):
                     return watched
                 await asyncio.sleep(0.005)
@@ -80,10 +83,10 @@ class Client:
         return task
 
     def count_waiting(self) -> int:
-        return sum(view.waiting for view in self.mode._views._views.values())
+        return sum(view.waiting for view in self.delegate.views._views.values())
 
     def list_views(self) -> list[str]:
-        return [key.name for key in self.mode._views._views]
+        return [key.name for key in self.delegate.views._views]
 
     def disconnect(self) -> None:
         for address in self.mode._servers.in_order():
@@ -297,7 +300,9 @@ async def test_default_consistency_needs_a_leader(tmp_path: Path) -> None:
             watch = (await client.read_view(WEB)).watch
             assert watch is not None
             with follower.isolated():
-                await wait_until(lambda: not any(view.has_leader() for view in client.mode._views._views.values()), "a heartbeat")
+                await wait_until(
+                    lambda: not any(view.has_leader() for view in client.delegate.views._views.values()), "a heartbeat"
+                )
                 assert watch.fired
                 with pytest.raises(DiscoveryError, match="No cluster leader"):
                     await client.read(WEB, min_query_index=1)

@@ -7,7 +7,8 @@ from typing import Any
 import pytest
 
 from discovery.base.errors import RequestFailed
-from discovery.daemon.dns_lookups import TIMEOUT_SECONDS, LookupDelegate, limit_silence
+from discovery.daemon.dns_lookups import LookupDelegate
+from discovery.dns.lookup_limits import TIMEOUT_SECONDS, limit_silence
 from discovery.model.rpc import methods
 from discovery.model.rpc.delegate import LatestContact, WatchedReply
 from discovery.model.rpc.requests import QueryMeta, ServiceSpecificRequest

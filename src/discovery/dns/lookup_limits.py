@@ -1,0 +1,97 @@
+"""Time limits that let catalog reads for DNS fail soon if no server responds.
+
+HTTP clients prefer to wait for the end of an outage (`performance.rpc_hold_timeout`). DNS clients try another agent after
+SERVFAIL, but most wait only 5 s for it.
+"""
+
+import asyncio
+from collections.abc import Callable, Coroutine
+from functools import partial
+from typing import Any, Final, Protocol
+
+from discovery.base.error_kinds import ErrorKind
+from discovery.base.errors import RequestFailed
+from discovery.model.rpc import methods
+from discovery.model.rpc.delegate import LatestContact, NotifyingWatch, WatchedReply
+from discovery.model.rpc.methods import Method, Reply, Request
+from discovery.model.rpc.requests import Empty, RaftStatsReply
+from discovery.tasks import finish_by, runtime
+
+from .cluster_tracker import ClusterTracker
+from .refresh_cache import MAX_SILENCE_SECONDS
+
+TIMEOUT_SECONDS: Final = 1.2
+"""Basic timeout of a read for DNS.
+
+It allows a first TLS connection to a distant datacenter, but is shorter than any DNS client waits.
+"""
+_MAX_TIMEOUT_SECONDS: Final = 4.5
+_MIN_CACHE_SECONDS: Final = 0.5
+_CONNECTIONS_PER_LOOKUP: Final = 3
+"""Factor for the part of the timeout that depends on the distance to the servers.
+
+The timeout grows by this factor times `Servers.connect_seconds`. That covers three steps: this agent connects to a follower,
+the follower connects to the leader, and the reply travels back.
+"""
+
+
+class Servers(Protocol):
+    """The servers of the datacenter, as a lookup reaches them."""
+
+    @property
+    def connect_seconds(self) -> float:
+        """Time that it takes to connect to the most distant server."""
+
+    async def look_up(self, method: Method[Request, Reply], request: Request) -> WatchedReply[Reply]:
+        """Execute a read, but do not wait for servers that cannot be reached. Raises `DiscoveryError`."""
+
+
+def _find_timeout(servers: Servers) -> float:
+    return min(TIMEOUT_SECONDS + _CONNECTIONS_PER_LOOKUP * servers.connect_seconds, _MAX_TIMEOUT_SECONDS)
+
+
+async def limit_wait(servers: Servers, call: Coroutine[Any, Any, Reply]) -> Reply:
+    """Await a server call with the short timeout of lookups. Raises `RequestFailed` when it expires."""
+    seconds = _find_timeout(servers)
+    try:
+        return await finish_by(asyncio.get_running_loop().time() + seconds, call)
+    except TimeoutError:
+        raise RequestFailed(f"no server responded within {seconds:.1f} s", kind=ErrorKind.SERVER_UNREACHABLE) from None
+
+
+class _ExpiringWatch:
+    """Watch that also counts as fired once `contact` is too old. That calls no callback, because DNS polls its watches."""
+
+    def __init__(self, watch: NotifyingWatch, contact: LatestContact) -> None:
+        self._watch = watch
+        self._contact = contact
+        self._earliest = runtime.monotonic() + _MIN_CACHE_SECONDS
+
+    @property
+    def fired(self) -> bool:
+        return self._watch.fired or runtime.monotonic() >= max(self._contact.at + MAX_SILENCE_SECONDS, self._earliest)
+
+    def on_fire(self, callback: Callable[[], object]) -> None:
+        self._watch.on_fire(callback)
+
+    def cancel(self) -> None:
+        self._watch.cancel()
+
+
+def limit_silence(watched: WatchedReply[Reply]) -> WatchedReply[Reply]:
+    """Return the reply with a watch that also fires `MAX_SILENCE_SECONDS` after the last contact with the leader.
+
+    A view cannot tell cached responses when it may no longer answer, because that depends on the contact with all servers.
+    """
+    if watched.watch is None or watched.contact is None:
+        return watched
+    return WatchedReply(watched.reply, _ExpiringWatch(watched.watch, watched.contact))
+
+
+def track_cluster(
+    servers: Servers, count_connections: Callable[[], int], count_members: Callable[[], int] = int
+) -> ClusterTracker:
+    async def fetch_stats() -> RaftStatsReply:
+        return (await servers.look_up(methods.STATUS_RAFT_STATS, Empty())).reply
+
+    return ClusterTracker(fetch_stats, count_connections, count_members, partial(_find_timeout, servers))
