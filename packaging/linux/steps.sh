@@ -36,10 +36,20 @@ reload_units() {
     fi
 }
 
+# Before version 244, systemd restarts with SIGTERM, so the cluster could drop the agent's services and locks. An agent that has
+# received SIGUSR2 ignores that SIGTERM. Not on Debian, where policy-rc.d may deny the restart and leave the agent stopped.
+announce_restart() {
+    if ! command -v deb-systemd-invoke >/dev/null &&
+        [ -z "$(systemctl show --property=RestartKillSignal discovery.service)" ]; then
+        systemctl kill --kill-who=main --signal=USR2 discovery.service || true
+    fi
+}
+
 # A running agent loads modules on demand, and cannot use those of a different version.
 restart_running_agent() {
     reload_units
     if has_systemd && systemctl --quiet is-active discovery.service; then
+        announce_restart
         control_agent restart
     fi
 }

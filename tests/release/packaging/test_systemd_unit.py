@@ -24,8 +24,37 @@ UNIT = dict(re.findall(r"(?m)^(\w+)=(.*)$", UNIT_FILE.read_text()))
 PROGRAM = [sys.executable, "-B", "-m", "discovery"]
 LOOPBACK_TEMPLATE = '{{ GetAllInterfaces | include "network" "127.0.0.0/8" | limit 1 | attr "address" }}'
 WRITE = re.compile(r'(?m)^\d+ +(?:openat(?=.*O_(?:WRONLY|RDWR))|mkdir|mkdirat)\((?:\w+, )?"([^"]*)"')
+KNOWN_TO_SYSTEMD_239 = """
+    After CapabilityBoundingSet Description Documentation EnvironmentFile ExecReload ExecStart Group KillMode LimitCORE
+    LimitNOFILE LockPersonality LogsDirectory LogsDirectoryMode NoNewPrivileges PrivateDevices PrivateTmp ProtectControlGroups
+    ProtectHome ProtectKernelModules ProtectKernelTunables ProtectSystem Restart RestartSec RestrictAddressFamilies
+    RestrictNamespaces RestrictRealtime RuntimeDirectory RuntimeDirectoryPreserve StartLimitIntervalSec StateDirectory
+    StateDirectoryMode SystemCallArchitectures SystemCallErrorNumber SystemCallFilter TasksMax TimeoutStartSec TimeoutStopSec
+    Type UMask User WantedBy Wants
+"""
+IGNORED_BY_SYSTEMD_239 = "OOMPolicy ProtectClock ProtectHostname ProtectKernelLogs RestartKillSignal RestrictSUIDSGID"
+"""Directives that the agent can run without. `steps.sh` replaces RestartKillSignal in an upgrade."""
 
 pytestmark = needs("systemd-analyze")
+
+
+def test_unit_needs_no_directive_newer_than_rhel_8() -> None:
+    assert UNIT.keys() - KNOWN_TO_SYSTEMD_239.split() == set(IGNORED_BY_SYSTEMD_239.split())
+
+
+@pytest.mark.parametrize(
+    ("shown", "is_debian", "changes"),
+    [("", False, ["kill", "restart"]), ("RestartKillSignal=12", False, ["restart"]), ("", True, ["restart"])],
+    ids=["RHEL 8", "RHEL 9", "Debian 10"],
+)
+def test_upgrade_signals_the_agent_only_on_rhel_8(tmp_path: Path, shown: str, is_debian: bool, changes: list[str]) -> None:
+    for name in ("systemctl", "deb-systemd-invoke") if is_debian else ("systemctl",):
+        # A failed signal must not prevent the restart.
+        script = f'#!/bin/sh\ncase $1 in show) echo {shown} ;; kill) echo "$1"; exit 1 ;; restart) echo "$1" ;; esac'
+        (tmp_path / name).write_text(script)
+        (tmp_path / name).chmod(0o755)
+    upgrade = '. "$0"; PATH=$1; has_systemd() { true; }; restart_running_agent'
+    assert run("sh", "-c", upgrade, ROOT / "packaging/linux/steps.sh", tmp_path).split() == changes
 
 
 def test_systemd_rates_the_exposure_below_three() -> None:
