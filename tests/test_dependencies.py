@@ -16,6 +16,7 @@ from tests.framework.repository import list_imports, normalize, read_lock
 LOCK_FILES = sorted(path.stem for path in (ROOT / "requirements").glob("*.lock"))
 CONFIGURATION = tomllib.loads((ROOT / "pyproject.toml").read_text())
 EXTRAS = CONFIGURATION["project"]["optional-dependencies"]
+GROUPS = CONFIGURATION["dependency-groups"]
 EXTRA_OF_FEATURE = {"cloud_join": "cloud", "etcd": "etcd", "kubernetes_sync": "cloud", "mesh": "mesh", "sql": "sql"}
 
 
@@ -31,21 +32,22 @@ def list_names(requirements: list[str]) -> set[str]:
     return {normalize(re.split(r"[^\w.-]", requirement)[0]) for requirement in requirements}
 
 
-@pytest.mark.parametrize("name", ["agent", "cloud", "build", "docs"])
+def list_group(name: str) -> list[str]:
+    """Return the requirements of a dependency group, with those of the groups that it includes (PEP 735)."""
+    return [*chain(*([entry] if isinstance(entry, str) else list_group(entry["include-group"]) for entry in GROUPS[name]))]
+
+
+@pytest.mark.parametrize("name", ["agent", "bundle", "build", "docs"])
 def test_tests_use_the_versions_of_production(name: str) -> None:
     assert read_lock(name).items() <= read_lock("dev").items(), "versions differ, run scripts/dev/lock"
 
 
 def test_lock_files_contain_the_packages_of_the_project() -> None:
-    core, build = CONFIGURATION["project"]["dependencies"], CONFIGURATION["build-system"]["requires"]
-    needed = {
-        "agent": core,
-        "build": build,
-        "cloud": core + EXTRAS["cloud"],
-        "docs": [requirement for requirement in EXTRAS["dev"] if requirement.startswith("mkdocs")],
-        "release": EXTRAS["etcd"] + EXTRAS["mesh"] + EXTRAS["vault"],
-        "dev": [*core, *build, *chain(*EXTRAS.values())],
-    }
+    core = CONFIGURATION["project"]["dependencies"]
+    assert GROUPS["build"] == CONFIGURATION["build-system"]["requires"]
+    needed = {name: list_group(name) for name in GROUPS} | {"agent": core, "bundle": core + EXTRAS["all"]}
+    needed["dev"] += needed["bundle"]
+    assert sorted(needed) == LOCK_FILES
     for name, requirements in needed.items():
         assert list_names(requirements) <= read_lock(name).keys(), f"{name}.lock is outdated, run scripts/dev/lock"
 
@@ -66,7 +68,7 @@ def test_agent_imports_only_packages_that_production_installs() -> None:
 
 
 def test_extra_all_has_the_libraries_of_every_feature() -> None:
-    features = {name: tuple(libraries) for name, libraries in EXTRAS.items() if name not in ("all", "dev")}
+    features = {name: tuple(libraries) for name, libraries in EXTRAS.items() if name != "all"}
     assert features == extras.LIBRARIES
     assert set(EXTRAS["all"]) == set(chain(*features.values()))
 

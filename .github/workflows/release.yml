@@ -76,9 +76,6 @@ jobs:
     timeout-minutes: 30
     permissions:
       contents: read
-    # The packages get their Python and OpenSSL from this image, and need its glibc. The tests use the same one. Debian 12 is
-    # the oldest Debian that still gets security fixes.
-    container: python:3.11-bookworm
     steps:
       - uses: actions/checkout@v5
         with:
@@ -86,10 +83,7 @@ jobs:
       - uses: azure/setup-helm@v4
         with:
           version: v4.2.0
-      - name: Install security fixes and rpm
-        run: apt-get update && apt-get upgrade -y && apt-get install -y --no-install-recommends rpm
-        env:
-          DEBIAN_FRONTEND: noninteractive
+      - run: sudo apt-get update && sudo apt-get install -y --no-install-recommends rpm
       - run: scripts/release
         env:
           IMAGE_REPOSITORY: ${{ needs.check.outputs.image }}

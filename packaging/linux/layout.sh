@@ -10,26 +10,25 @@ write() {
     install -D -m 644 /dev/stdin "$1"
 }
 
-# Put the directory of PyInstaller and the other files below a root. The distributions differ in the directories for units and for zsh.
+# Put the bundle and the other files below a root. The distributions differ in the directories for units and for zsh.
 #
-#   lay_out FOLDER ROOT UNIT_FOLDER ZSH_FOLDER
+#   lay_out BUNDLE ROOT UNIT_DIRECTORY ZSH_DIRECTORY
 lay_out() {
-    local folder=$1 root=$2 units=$3 zsh=$4
+    local bundle=$1 root=$2 units=$3 zsh=$4
     install -d "$root" "$root"/usr/{bin,lib}
-    cp -a "$folder" "$root/usr/lib/discovery"
+    cp -a "$bundle" "$root/usr/lib/discovery"
     ln -s ../lib/discovery/discovery "$root/usr/bin/discovery"
-    write "$root$units/discovery.service" <"$folder/discovery.service"
-    write "$root/usr/share/doc/discovery/copyright" <"$folder/LICENSE"
+    write "$root$units/discovery.service" <"$bundle/discovery.service"
+    write "$root/usr/share/doc/discovery/copyright" <"$bundle/LICENSE"
     write "$root/etc/discovery/00-defaults.hcl" <"$(dirname "${BASH_SOURCE[0]}")/00-defaults.hcl"
-    "$folder/discovery" completion bash | write "$root/usr/share/bash-completion/completions/discovery"
-    "$folder/discovery" completion zsh | write "$root$zsh/_discovery"
-    "$folder/discovery" completion fish | write "$root/usr/share/fish/vendor_completions.d/discovery.fish"
-    "$folder/discovery" man | gzip -9n | write "$root/usr/share/man/man1/discovery.1.gz"
+    "$bundle/discovery" completion bash | write "$root/usr/share/bash-completion/completions/discovery"
+    "$bundle/discovery" completion zsh | write "$root$zsh/_discovery"
+    "$bundle/discovery" completion fish | write "$root/usr/share/fish/vendor_completions.d/discovery.fish"
+    "$bundle/discovery" man | gzip -9n | write "$root/usr/share/man/man1/discovery.1.gz"
 }
 
-# The bundled libraries come from this machine, and may use any function of its glibc.
 find_glibc_version() {
-    getconf GNU_LIBC_VERSION | cut -d' ' -f2
+    sed -n 's/^GLIBC_VERSION: Final = "\(.*\)"$/\1/p' "$(dirname "${BASH_SOURCE[0]}")/../bundle/interpreter.py"
 }
 
 describe() {

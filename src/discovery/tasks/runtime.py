@@ -90,7 +90,6 @@ async def start_process(module: str, sockets: Sequence[socket.socket], variables
     descriptors = [each.fileno() for each in sockets]
     stderr = asyncio.StreamReader()
     process = await create_process(
-        # The binary in the release archive accepts these arguments too.
         (sys.executable, "-P", "-m", module, *map(str, descriptors)),
         asyncio.StreamReaderProtocol(stderr),
         environment=variables,

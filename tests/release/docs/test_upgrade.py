@@ -24,7 +24,7 @@ NEXT_VERSION = "99.0.0"
 LAUNCHER = f"""#!/bin/sh
 PYTHONPATH=$(dirname "$(readlink -f "$0")")/modules exec {shlex.quote(sys.executable)} -m discovery "$@"
 """
-"""Replacement for PyInstaller's binary, which takes minutes to build. `tests/release/packaging` runs the real one."""
+"""Replacement for the bundle, which takes a minute to build. `tests/release/packaging` runs the real one."""
 
 
 def build_package(version: str, source: Path, output: Path) -> None:

@@ -1,8 +1,8 @@
 # Functions for the scenarios of pages whose commands run in the cluster directory on an operator's workstation.
 repository=$(realpath "${BASH_SOURCE[0]%/*}/../../..")
 
-# Build the Debian package in the current directory. It runs the source tree, because PyInstaller takes minutes.
-# tests/release/packaging runs the package with PyInstaller's binary.
+# Build the Debian package in the current directory. It runs the source tree, because the real bundle needs downloads.
+# tests/release/packaging runs the real package.
 build_package() {
     local contents=$(mktemp -d -p "$scratch")
     cp "$MACHINES/program" "$contents/discovery"

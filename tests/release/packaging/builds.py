@@ -17,9 +17,8 @@ from .debian_root import bootstrap, find_mirror, run
 
 PACKAGING = ROOT / "packaging"
 PROGRAM = Path(sys.executable).with_name("discovery")
+OLDEST_GLIBC = "2.28"
 IMAGE_REPOSITORY = "registry.example/team/discovery"
-RELEASE_PYTHON = (shutil.which("python3.11") or "python3") if Path(sys.base_prefix, "conda-meta").exists() else sys.executable
-"""Interpreter for a release. `.ci/run` may choose conda's for the tests, but `scripts/release` rejects its libraries."""
 
 
 def require(*programs: str) -> None:
@@ -47,15 +46,27 @@ def require_debian() -> tuple[str, str]:
 
 def build_release(folder: Path) -> None:
     """Put the release into `dist`, next to the results of `prepare_targets`."""
-    require("helm", "objdump", "rpmbuild")
+    require("helm", "rpmbuild")
     suite, mirror = require_debian()
     with package_registries(), ThreadPoolExecutor() as threads:
         targets = threads.submit(prepare_targets, folder, suite, mirror)
-        run(
-            "env",
-            f"PYTHON={RELEASE_PYTHON}",
-            f"IMAGE_REPOSITORY={IMAGE_REPOSITORY}",
-            ROOT / "scripts/release",
-            folder / "dist",
-        )
+        run("env", f"IMAGE_REPOSITORY={IMAGE_REPOSITORY}", ROOT / "scripts/release", folder / "dist")
         targets.result()
+
+
+def create_build_tools(directory: Path) -> Path:
+    """Create a virtual environment with the tools of `scripts/release`, and return its interpreter."""
+    run(sys.executable, "-m", "venv", directory)
+    with package_registries():
+        run(directory / "bin/pip", "install", "--require-hashes", "--no-deps", f"--requirement={ROOT}/requirements/release.lock")
+    return directory / "bin/python"
+
+
+def install_oldest_glibc(prefix: Path, architecture: str, *programs: str) -> Path:
+    """Install these programs from conda-forge into `prefix`. Return a directory in it with glibc 2.28 and no other library."""
+    require("micromamba")
+    sysroot = {"x86_64": "sysroot_linux-64", "aarch64": "sysroot_linux-aarch64"}[architecture]
+    options = ["--quiet", "--yes", "--override-channels", "--channel=conda-forge", f"--prefix={prefix}"]
+    with package_registries():
+        run("micromamba", "create", *options, f"{sysroot}={OLDEST_GLIBC}", *programs)
+    return prefix / f"{architecture}-conda-linux-gnu/sysroot"

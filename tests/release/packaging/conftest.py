@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from . import containers, enclosure, kubelets
-from .builds import build_release, require
+from .builds import build_release, create_build_tools, require
 from .containers import Podman
 from .images import build_image, build_pause_image
 from .kubelets import Kubernetes, Namespace
@@ -29,6 +29,12 @@ def build(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     build_release(folder)
     yield folder
     shutil.rmtree(folder)
+
+
+@pytest.fixture(scope="package")
+def build_python(build: Path) -> Path:
+    """Return an interpreter that can run the programs in packaging/bundle."""
+    return create_build_tools(build / "tools")
 
 
 @pytest.fixture(scope="package")

@@ -34,8 +34,8 @@ class DebianRoot:
     def prefix(self, user: str = "root") -> list[str]:
         """Return the first words of a command that runs in this root, with an empty environment."""
         mount = ["unshare", "--mount", "sh", "-c", 'mount -t proc proc "$0/proc" && exec chroot "$0" "$@"', str(self.path)]
-        change_user = ["setpriv", f"--reuid={user}", f"--regid={user}", "--clear-groups"]
-        return [*mount, *change_user, "env", "-i", "PATH=/usr/sbin:/usr/bin"]
+        change_user = [] if user == "root" else ["setpriv", f"--reuid={user}", f"--regid={user}", "--clear-groups"]
+        return [*mount, *change_user, "env", "-i", "PATH=/usr/sbin:/usr/bin:/sbin:/bin"]
 
     def run(self, script: str, user: str = "root") -> str:
         return run(*self.prefix(user), "sh", "-ec", script)

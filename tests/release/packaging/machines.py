@@ -22,7 +22,7 @@ from tests.framework.namespaces import moved_into, package_registries
 from tests.framework.paths import ROOT
 from tests.release import PREVIOUS_COMMIT
 
-from .builds import RELEASE_PYTHON, require, require_debian
+from .builds import require, require_debian
 from .debian_root import bootstrap, run
 from .kubelets import wait_for
 
@@ -62,7 +62,8 @@ def prepare_system(folder: Path) -> None:
     with package_registries(), ThreadPoolExecutor() as threads:
         system = threads.submit(bootstrap, folder / "root", suite, mirror, *_PACKAGES, *_TOOLS)
         for name, project in (("current", ROOT), ("previous", source)):
-            run("env", f"PYTHON={RELEASE_PYTHON}", project / "scripts/release", "--deb", folder / name)
+            # The build of 0.6.0 rejects conda's Python, which `.ci/run` may choose for the tests.
+            run("env", "--unset=PYTHON", project / "scripts/release", "--deb", folder / name)
         system.result()
 
 

@@ -1,4 +1,4 @@
-"""The program on an emulated arm64 CPU: the libraries of its extras, and a server among servers of this machine."""
+"""The bundle on an emulated arm64 CPU: the libraries of its extras, and a server among servers of this machine."""
 
 import platform
 import shutil
@@ -21,7 +21,7 @@ from tests.framework.operations.state_comparison import PATH as COMPARISON
 from tests.framework.operations.tls import SERVER_NAME, files
 from tests.framework.waiting import until
 
-from .arm import create_environment
+from .arm import build_emulated_bundle
 from .debian_root import run
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
@@ -39,10 +39,27 @@ LONG_TIMEOUTS: Final = "-hcl=performance { raft_multiplier = 10 }"
 
 
 @pytest.fixture(scope="module")
-def python(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
+def bundle(build: Path, build_python: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     folder = tmp_path_factory.mktemp("arm64")
-    yield create_environment(folder)
+    yield build_emulated_bundle(build_python, next(build.glob("dist/discovery_agent-*.whl")), folder)
     shutil.rmtree(folder)
+
+
+@pytest.fixture
+def python(bundle: Path) -> Path:
+    return bundle / "libexec/discovery"
+
+
+def test_agent_starts_and_answers(bundle: Path, tmp_path: Path) -> None:
+    agent = Agent(tmp_path, "arm", "-dev")
+    agent.program = [str(bundle / "discovery")]
+    try:
+        assert agent.start().ready().http("GET", "/v1/agent/host")["Host"]["kernelArch"] == "aarch64"
+        assert agent.put("greeting", b"hello")
+        assert until(lambda: agent.http("GET", "/v1/catalog/nodes?filter=Node+matches+%22a.m%22"), "the node")
+        assert agent.dns("consul.service.consul").rr
+    finally:
+        agent.kill()
 
 
 @pytest.mark.parametrize("extra", extras.LIBRARIES)

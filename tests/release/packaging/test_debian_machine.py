@@ -211,7 +211,7 @@ def test_script_checks_need_the_documented_lines(server: Machine) -> None:
     assert "Run `sudo`" not in failures, failures
 
 
-def test_upgrade_restarts_the_agent_with_its_data(system: Path, tmp_path: Path) -> None:
+def test_upgrade_and_rollback_restart_the_agent_with_its_data(system: Path, tmp_path: Path) -> None:
     with run_machine(system / "root", system / "blank.img", tmp_path / "disk.img") as machine:
         install_server(machine, "previous")
         store_data(machine)
@@ -219,7 +219,13 @@ def test_upgrade_restarts_the_agent_with_its_data(system: Path, tmp_path: Path) 
         install_package(machine, "current")
         check_data(machine)
         assert f"discovery-{__version__} " in machine.run(". operator/env.sh; discovery members")
+        machine.run("test ! -e /usr/lib/discovery/_internal; dpkg --install previous/*.deb; test ! -e /usr/lib/discovery/lib")
+        check_data(machine)
+        assert f"discovery-{VERSION.read_text().strip()} " in machine.run(". operator/env.sh; discovery members")
         assert read_unit(machine, "UnitFileState") == "enabled"
+        # Both agents had to stop after dpkg had replaced their files.
+        log = machine.run("journalctl --unit=discovery --output=cat")
+        assert not re.search("Traceback|Failed with result", log), log
 
 
 class Load:

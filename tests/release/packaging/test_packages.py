@@ -5,7 +5,7 @@ All tests share one build and one Debian system.
 
 import asyncio
 import json
-import marshal
+import os
 import platform
 import re
 import shutil
@@ -16,7 +16,6 @@ import zipfile
 from collections.abc import Iterator
 from contextlib import contextmanager
 from importlib import metadata
-from importlib.util import MAGIC_NUMBER
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
@@ -33,13 +32,14 @@ from tests.framework.features.kubernetes.kubeconfig import write_kubeconfig
 from tests.framework.features.mesh.envoy import subscribe
 from tests.framework.features.ranges import RangeCluster, run_ranges
 from tests.framework.features.sql.agents import SqlAgent
+from tests.framework.namespaces import package_registries
 from tests.framework.paths import ROOT
 from tests.framework.repository import normalize, read_lock
 from tests.framework.waiting import until
 from tests.framework.workloads.smoke import run_main_job
 
-from .builds import IMAGE_REPOSITORY, PACKAGING, RELEASE_PYTHON, require
-from .debian_root import DebianRoot, run
+from .builds import IMAGE_REPOSITORY, OLDEST_GLIBC, PACKAGING, install_oldest_glibc, require, require_debian
+from .debian_root import DebianRoot, bootstrap, run
 
 ARCHIVE = f"discovery-{__version__}-linux-{platform.machine()}.tar.gz"
 WHEEL = f"discovery_agent-{__version__}-py3-none-any.whl"
@@ -47,9 +47,9 @@ LIBRARY = f"discovery_agent_client-{__version__}-py3-none-any.whl"
 SOURCE = f"discovery_agent-{__version__}.tar.gz"
 LIBRARY_SOURCE = f"discovery_agent_client-{__version__}.tar.gz"
 BILL = ARCHIVE.replace(".tar.gz", ".cdx.json")
+LIBRARIES = "lib/python3.11/site-packages"
 CHART_VERSION = __version__.replace(".dev", "-dev.").replace("rc", "-rc.")
 CHART = f"discovery-{CHART_VERSION}.tgz"
-GLIBC_VERSION = platform.libc_ver()[1]
 SYSTEMCTL = """#!/bin/sh
 case "$*" in
 *restart* | *stop* | *daemon-reload*) echo "$* $(ls /usr/lib/discovery 2>/dev/null | grep obsolete)" >>/systemctl.log ;;
@@ -104,23 +104,44 @@ def test_release_has_all_files_with_checksums(dist: Path) -> None:
     assert {path.name for path in dist.iterdir()} == {*names, "SHA256SUMS"}
 
 
-def test_release_names_missing_programs_before_any_work(tmp_path: Path) -> None:
-    require("objdump", "dpkg-deb")
-    for program in ("bash", "dirname", "sed", "uname", "objdump", "strip", "dpkg-deb", "dpkg-query"):
+@pytest.mark.parametrize(
+    ("options", "missing"), [([], ["dpkg-deb", "rpmbuild", "Helm,"]), (["--deb"], ["dpkg-deb"]), (["--rpm"], ["rpmbuild"])]
+)
+def test_release_names_missing_programs_before_any_work(options: list[str], missing: list[str], tmp_path: Path) -> None:
+    for program in ("bash", "dirname", "sed", "uname"):
         (tmp_path / program).symlink_to(str(shutil.which(program)))
-    environment = {"PATH": str(tmp_path), "PYTHON": sys.executable}
-    done = subprocess.run([ROOT / "scripts/release", tmp_path / "dist"], env=environment, capture_output=True, text=True)
-    assert done.returncode == 1
-    assert done.stderr.startswith("Missing programs: rpmbuild helm.")
+    command: list[str | Path] = [ROOT / "scripts/release", *options, tmp_path / "dist"]
+    for environment, expected in (({"PYTHON": sys.executable}, missing), ({}, ["Python", *missing])):
+        done = subprocess.run(command, env={"PATH": str(tmp_path), **environment}, capture_output=True, text=True)
+        assert done.returncode == 1
+        assert [line.split()[0] for line in done.stderr.splitlines()[1:]] == expected
     assert not (tmp_path / "dist").exists()
 
 
-def test_debian_package_needs_neither_helm_nor_rpm(tmp_path: Path) -> None:
-    for program in ("bash", "dirname", "sed", "uname"):
-        (tmp_path / program).symlink_to(str(shutil.which(program)))
-    environment = {"PATH": str(tmp_path), "PYTHON": sys.executable}
-    done = subprocess.run([ROOT / "scripts/release", "--deb"], env=environment, capture_output=True, text=True)
-    assert done.stderr == "Missing programs: objdump strip dpkg-deb dpkg-query. Install Debian's packages binutils and dpkg.\n"
+def fail_to_build(build_python: Path, wheel: Path, output: Path, **variables: str) -> str:
+    """Return the error of a build of the bundle."""
+    command: list[str | Path] = [build_python, "-B", PACKAGING / "bundle/build.py", wheel, platform.machine(), output]
+    with package_registries():
+        done = subprocess.run(command, env=os.environ | variables, capture_output=True, text=True)
+    assert done.returncode == 1
+    return done.stderr
+
+
+@pytest.mark.parametrize(("present", "planted"), [("GLIBC_2.17", "GLIBC_2.29"), ("libstdc++.so.6", "libsystem.so.6")])
+def test_build_fails_if_a_binary_needs_more_than_the_oldest_glibc(
+    present: str, planted: str, dist: Path, contents: Path, build_python: Path, tmp_path: Path
+) -> None:
+    binary = next(contents.rglob("_re2.*.so")).read_bytes()
+    with zipfile.ZipFile(shutil.copy(dist / WHEEL, tmp_path), "a") as wheel:
+        wheel.writestr("discovery/planted.so", binary.replace(present.encode(), planted.encode()))
+    assert f"planted.so needs {planted}" in fail_to_build(build_python, tmp_path / WHEEL, tmp_path / "bundle")
+
+
+def test_build_rejects_a_download_with_a_different_hash(dist: Path, build_python: Path, tmp_path: Path) -> None:
+    for path in (PACKAGING / "bundle/interpreter.lock").read_text().split()[1::2]:
+        (tmp_path / path).parent.mkdir(exist_ok=True)
+        (tmp_path / path).write_text("replaced")
+    assert "has the SHA-256" in fail_to_build(build_python, dist / WHEEL, tmp_path / "bundle", CONDA_CHANNEL=tmp_path.as_uri())
 
 
 def test_release_refuses_a_folder_with_files(dist: Path) -> None:
@@ -134,7 +155,7 @@ def test_archives_contain_all_modules_and_data_files(dist: Path) -> None:
     expected = {str(path.relative_to(ROOT / "src")) for path in paths}
     with zipfile.ZipFile(dist / WHEEL) as wheel, tarfile.open(dist / ARCHIVE) as archive, tarfile.open(dist / SOURCE) as source:
         assert not expected - set(wheel.namelist())
-        assert not expected - {name.removeprefix("discovery/_internal/") for name in archive.getnames()}
+        assert not expected - {name.removeprefix(f"discovery/{LIBRARIES}/") for name in archive.getnames()}
         build_files = {"scripts/release", "requirements/release.lock", "packaging/Containerfile", "config/server.hcl"}
         assert not build_files - {name.partition("/")[2] for name in source.getnames()}
 
@@ -171,52 +192,41 @@ def read_components(dist: Path, kind: str) -> dict[str, dict[str, Any]]:
     return {component["name"]: component for component in components if component["purl"].startswith(f"pkg:{kind}/")}
 
 
-def list_modules(program: Path) -> set[str]:
-    """Return the modules in a program of PyInstaller. The header of its archive has the position of the table of contents."""
-    data = program.read_bytes()
-    start = data.index(b"PYZ\0" + MAGIC_NUMBER)
-    return set(dict(marshal.loads(data[start + int.from_bytes(data[start + 8 : start + 12]) :])))
+def test_bill_lists_exactly_the_locked_distributions(dist: Path, contents: Path) -> None:
+    installed = {normalize(one.name): one.version for one in metadata.distributions(path=[str(contents / LIBRARIES)])}
+    listed = {normalize(name): one["version"] for name, one in read_components(dist, "pypi").items()}
+    assert listed == read_lock("bundle")
+    assert installed == listed | {"discovery-agent": __version__}
 
 
-def test_bill_lists_exactly_the_distributions_with_code(dist: Path, contents: Path) -> None:
-    # The tests have the same versions of all libraries, and so the same files.
-    locked, modules = read_lock("cloud") | read_lock("release"), list_modules(contents / "discovery")
-    files = {f"{module.replace('.', '/')}{suffix}" for module in modules for suffix in (".py", "/__init__.py")}
-    files |= {str(path.relative_to(contents / "_internal")) for path in contents.rglob("*.so")}
-    found = {normalize(one.name) for one in metadata.distributions() if files & set(map(str, one.files or ()))}
-    # The program contains PyInstaller's loader and start-up hooks, but none of the modules that build it.
-    assert not {"PyInstaller", "altgraph", "build", "setuptools", "cyclonedx"} & modules
-    expected = {name: locked[name] for name in found - {"discovery-agent"} | {"pyinstaller", "pyinstaller-hooks-contrib"}}
-    assert {normalize(name): one["version"] for name, one in read_components(dist, "pypi").items()} == expected
+def test_bill_lists_the_locked_package_of_the_interpreter_and_each_library(dist: Path, contents: Path) -> None:
+    lock, listed = (PACKAGING / "bundle/interpreter.lock").read_text(), set()
+    for name, component in read_components(dist, "conda").items():
+        assert f"/{name}-{component['version']}-" in lock
+        # SQLite is in the public domain.
+        assert len(list((contents / "licenses" / name).iterdir())) > 1 or name == "libsqlite"
+        listed |= {contents / occurrence["location"] for occurrence in component["evidence"]["occurrences"]}
+    assert listed == {contents / "libexec/discovery", *contents.rglob("lib*.so*")}
 
 
-def test_bill_lists_the_package_of_each_shared_library(dist: Path, contents: Path) -> None:
-    listed = set()
-    for name, component in read_components(dist, "deb").items():
-        assert run("dpkg-query", "--show", "--showformat=${Version}", name) == component["version"]
-        assert (contents / f"_internal/debian-licenses/{name}.txt").is_file()
-        originals = {Path(file).name: Path(file) for file in run("dpkg-query", "--listfiles", name).splitlines()}
-        for occurrence in component["evidence"]["occurrences"]:
-            listed.add(library := contents / occurrence["location"])
-            assert library.read_bytes() == originals[library.name].read_bytes()
-    assert listed == {path for path in contents.rglob("lib*.so*") if not path.name.startswith("libpython")}
+@pytest.mark.parametrize("kind", ["conda", "npm", "pypi"])
+def test_bill_has_the_license_of_each_package(dist: Path, kind: str) -> None:
+    assert [name for name, component in read_components(dist, kind).items() if not component.get("licenses")] == []
 
 
 def test_bill_has_the_versions_of_python_and_both_openssls(dist: Path, contents: Path) -> None:
-    generic = read_components(dist, "generic")
+    conda, generic = read_components(dist, "conda"), read_components(dist, "generic")
     code = "import platform, ssl; print(platform.python_version(), ssl.OPENSSL_VERSION.split()[1])"
-    python_version, openssl_version = run(RELEASE_PYTHON, "-c", code).split()
-    assert generic["python"]["cpe"].startswith(f"cpe:2.3:a:python:python:{python_version}:")
-    assert f"{python_version}\0".encode() in next(contents.rglob("libpython*")).read_bytes()
+    python_version, openssl_version = run(contents / "libexec/discovery", "-c", code).split()
+    assert conda["python"]["cpe"].startswith(f"cpe:2.3:a:python:python:{python_version}:")
+    assert conda["openssl"]["cpe"].startswith(f"cpe:2.3:a:openssl:openssl:{openssl_version}:")
     assert f"OpenSSL {generic['openssl']['version']} ".encode() in next(contents.rglob("_rust.abi3.so")).read_bytes()
-    [package] = [one for one in read_components(dist, "deb").values() if one["purl"].endswith("upstream=openssl")]
-    assert package["version"].startswith(f"{openssl_version}-")
 
 
 def test_bill_lists_the_libraries_of_the_web_interface(dist: Path, contents: Path) -> None:
     listed = {name: component["version"] for name, component in read_components(dist, "npm").items()}
     assert listed.items() <= json.loads((ROOT / "scripts/support/ui-packages/package.json").read_text())["dependencies"].items()
-    static = contents / "_internal/discovery/features/ui/static"
+    static = contents / LIBRARIES / "discovery/features/ui/static"
     # hooks.js is part of Preact.
     scripts = {path.stem for path in static.glob("vendor/*.js")} - {"hooks"}
     assert set(listed) == scripts | {"@fontsource/b612", "@fontsource/ibm-plex-mono"}
@@ -237,18 +247,6 @@ def test_archive_runs_the_main_job(dist: Path, root: DebianRoot, tmp_path: Path)
     run_main_job_in(root, "/opt/discovery/discovery", tmp_path)
 
 
-def test_archive_trusts_the_authorities_of_fedora(dist: Path, root: DebianRoot, tmp_path: Path) -> None:
-    run("tar", "-C", root.path / "opt", "-xzf", dist / ARCHIVE)
-    (folder := root.path / "etc/pki/ca-trust/extracted/pem").mkdir(parents=True)
-    Authority(folder, "tls-ca-bundle").issue("agent", "web.example")
-    files = " ".join(
-        f'{key}_file = "/{folder.relative_to(root.path)}/agent.{end}"' for key, end in (("cert", "pem"), ("key", "key"))
-    )
-    agent = Agent(tmp_path, "trust", "-dev", f"-hcl=ports {{ https = 8501 }} tls {{ https {{ {files} }} }}")
-    with started(agent, *root.prefix(), "/opt/discovery/discovery"):
-        run_check(agent, "https", HTTP=f"https://{agent.address}:8501/v1/status/leader", TLSServerName="web.example")
-
-
 def use_lazily_loaded_features(agent: Agent) -> None:
     assert agent.http("GET", "/v1/catalog/nodes?filter=Node+matches+%22unknown%22") == []
     assert b"process_resident_memory_bytes" in agent.http("GET", "/v1/agent/metrics?format=prometheus")
@@ -266,25 +264,79 @@ def run_check(agent: Agent, name: str, **definition: object) -> str:
     return agent.http("GET", "/v1/agent/checks")[name]["Output"]
 
 
-def test_archive_runs_without_python(dist: Path, root: DebianRoot, tmp_path: Path) -> None:
+def use_all_features(root: DebianRoot, tmp_path: Path, ca_directory: str, trust: str) -> None:
+    """Run `/usr/bin/consul`. The command `trust` makes the system trust the CA `ca_directory/company.pem`."""
     assert not list(root.path.glob("usr/bin/python*"))
-    run("tar", "-C", root.path / "opt", "-xzf", dist / ARCHIVE)
-    root.run("ln -s /opt/discovery/discovery /usr/bin/consul")
-    assert root.run("/opt/discovery/etcd --version").startswith("etcd Version: 3.")
-    assert "-data-dir" in root.run("/opt/discovery/discovery -P -m discovery migrate run-server -help")
-    flags = ("-dev", "-grpc-port=8502", "-enable-script-checks", '-hcl=telemetry { prometheus_retention_time = "1m" }')
-    agent = SqlAgent(tmp_path, "archive", *flags)
-    with started(agent, *root.prefix(), "/opt/discovery/discovery"):
+    (folder := root.path / ca_directory).mkdir(parents=True)
+    Authority(folder, "company").issue("agent", "web.example")
+    root.run(f"cd /{ca_directory}; {trust}")
+    files = f'cert_file = "/{ca_directory}/agent.pem" key_file = "/{ca_directory}/agent.key"'
+    settings = f'ports {{ https = 8501 }} tls {{ https {{ {files} }} }} telemetry {{ prometheus_retention_time = "1m" }}'
+    agent = SqlAgent(tmp_path, "archive", "-server", "-bootstrap", "-grpc-port=8502", "-enable-script-checks", f"-hcl={settings}")
+    agent.data_dir = Path("/var/lib/discovery")
+    agent.flags += ('-hcl=connect { enabled = true } history { retention = "1d" }',)
+    with started(agent, *root.prefix(), "/usr/bin/consul"):
+        address = f"-http-addr={agent.address}:8500"
         use_lazily_loaded_features(agent)
-        statement = "SELECT check_id FROM check_history WHERE check_id = 'grpc' AND status = 'passing' AND time <= now()"
+        root.run(
+            f"consul kv put {address} größe 1; consul snapshot save {address} /backup.snap; consul kv delete {address} größe"
+        )
+        assert root.run(f"consul snapshot restore {address} /backup.snap >&2; consul kv get {address} größe") == "1\n"
+        run_check(agent, "https", HTTP=f"https://{agent.address}:8501/v1/status/leader", TLSServerName="web.example")
+        assert f"Revision {__version__} (discovery)" in run_check(agent, "script", Args=["consul", "version"])
+        statement = "SELECT check_id FROM check_history WHERE check_id = 'script' AND status = 'passing' AND time <= now()"
         until(lambda: agent.query(statement), "the check in the history")
-        assert "archive" in root.run(f"consul sql -http-addr={agent.address}:8500 'SELECT name, now() FROM nodes'")
+        assert "archive" in root.run(f"consul sql {address} 'SELECT name, now() FROM nodes'")
         agent.http("PUT", "/v1/agent/service/register", {"Name": "web", "Port": 80, "Connect": {"SidecarService": {}}})
-        assert "DELTA_GRPC" in root.run(f"consul connect envoy -http-addr={agent.address}:8500 -sidecar-for=web -bootstrap")
         with subscribe(agent, "web-sidecar-proxy", LISTENERS) as (_, responses):
             assert next(responses).resources
-        assert not re.search("LD_LIBRARY_PATH|_PYI_", run_check(agent, "environment", Args=["env"]))
-        assert f"Revision {__version__} (discovery)" in run_check(agent, "link", Args=["consul", "version"])
+        envoy = root.run(f"consul connect envoy {address} -grpc-addr=https://{agent.address}:8502 -sidecar-for=web -bootstrap")
+        assert (folder / "company.pem").read_text().splitlines()[-2] in envoy
+        assert "Traceback" not in agent.log()
+
+
+def test_archive_runs_all_features_on_the_oldest_glibc(dist: Path, tmp_path: Path) -> None:
+    """The system has only glibc, Bash as its shell, coreutils, and Red Hat's file of CAs."""
+    glibc = install_oldest_glibc(tmp_path / "programs", platform.machine(), "bash", "coreutils")
+    root = DebianRoot(glibc, tmp_path / "root")
+    script = """
+        mkdir -p dev opt proc tmp; mknod -m 666 dev/null c 1 3; mknod -m 666 dev/urandom c 1 9
+        cp -a ../programs/bin ../programs/lib opt; rm -f opt/lib/libstdc++*
+        rm -rf bin usr/bin; ln -s opt/bin bin; ln -s ../opt/bin usr/bin
+        ln -sf bash opt/bin/sh; ln -s /opt/discovery/discovery opt/bin/consul
+    """
+    run("sh", "-ec", script, folder=root.path)
+    run("tar", "-C", root.path / "opt", "-xzf", dist / ARCHIVE)
+    assert f"version {OLDEST_GLIBC}." in root.run("/lib64/libc.so.6")
+    assert root.run("/opt/discovery/etcd --version").startswith("etcd Version: 3.")
+    use_all_features(root, tmp_path, "etc/pki/ca-trust/extracted/pem", "cp company.pem tls-ca-bundle.pem")
+
+
+def test_package_runs_all_features_on_debian_11(dist: Path, tmp_path: Path) -> None:
+    with package_registries():
+        bootstrap(tmp_path / "debian", "bullseye", os.environ.get("DEBIAN_11_MIRROR") or require_debian()[1], "ca-certificates")
+    root = DebianRoot(tmp_path / "debian", tmp_path / "root")
+    shutil.copy(next(dist.glob("*.deb")), root.path / "discovery.deb")
+    root.run("dpkg --install /discovery.deb; ln -s discovery /usr/bin/consul")
+    use_all_features(root, tmp_path, "usr/local/share/ca-certificates/company", "cp company.pem ca.crt; update-ca-certificates")
+    root.run("dpkg --purge discovery; test ! -e /usr/lib/discovery")
+
+
+@pytest.mark.parametrize("variables", [[], ["LC_CTYPE=C", "PYTHONHOME=/opt", "PYTHONPATH=/modules", "LD_LIBRARY_PATH=/modules"]])
+def test_bundle_and_script_checks_do_not_affect_each_other(variables: list[str], dist: Path, build: Path, tmp_path: Path) -> None:
+    root = DebianRoot(build / "root", tmp_path / "root")
+    run("tar", "-C", root.path / "opt", "-xzf", dist / ARCHIVE)
+    root.run("mkdir /modules; cd /modules; echo 'raise SystemExit(1)' | tee os.py ssl.py socket.py libssl.so.3 libstdc++.so.6")
+    agent = Agent(tmp_path, "environment", "-dev", "-enable-script-checks")
+    with started(agent, *root.prefix(), *variables, "/opt/discovery/discovery"):
+        assert agent.http("GET", "/v1/catalog/nodes?filter=Node+matches+%22unknown%22") == []
+        assert agent.process is not None
+        assert Path(f"/proc/{agent.process.pid}/comm").read_text() == "discovery\n"
+        # The launcher's shell sets PWD.
+        assert set(run_check(agent, "env", Args=["env"]).split()) == {"PATH=/usr/sbin:/usr/bin:/sbin:/bin", "PWD=/", *variables}
+    # The agent starts its helper processes like this.
+    helper = ["/opt/discovery/libexec/discovery", "-P", "-m", "discovery", "migrate", "run-server", "-help"]
+    assert "-data-dir" in run(*root.prefix(), *variables, *helper)
 
 
 def test_archive_starts_range_processes(dist: Path, root: DebianRoot, tmp_path: Path) -> None:
@@ -333,7 +385,7 @@ def build_small_package(kind: str, version: str, folder: Path) -> Path:
 
 def provide_fedora_packages(root: DebianRoot, folder: Path) -> None:
     """Tell rpm that the system has Fedora's basic packages, so that it can check requirements."""
-    provided = f"/bin/sh, coreutils, glibc = {GLIBC_VERSION}, shadow-utils"
+    provided = f"/bin/sh, coreutils, glibc = {OLDEST_GLIBC}, shadow-utils"
     (spec := folder / "base.spec").write_text(
         f"Name: base\nVersion: 1\nRelease: 1\nSummary: -\nLicense: -\nProvides: {provided}\n%description\n%files\n"
     )
@@ -376,7 +428,7 @@ def test_rpm_has_the_files_of_the_debian_package(dist: Path, tmp_path: Path) -> 
 def test_rpm_neither_provides_nor_requires_its_libraries(dist: Path) -> None:
     [rpm] = dist.glob("*.rpm")
     required = {line for line in query_rpm(rpm, "--requires") if not line.startswith("rpmlib(")}
-    assert required == {"/bin/sh", "coreutils", f"glibc >= {GLIBC_VERSION}", "shadow-utils"}
+    assert required == {"/bin/sh", "coreutils", f"glibc >= {OLDEST_GLIBC}", "shadow-utils"}
     assert {re.split("[ (]", line)[0] for line in query_rpm(rpm, "--provides")} <= {"discovery", "config"}
 
 
