@@ -27,17 +27,19 @@ PRODUCTS: Final = {
     "libffi": "libffi_project:libffi",
     "libgcc": "gnu:gcc",
     "liblzma": "tukaani:xz",
+    "libpython": "python:python",
     "libsqlite": "sqlite:sqlite",
     "libstdcxx": "gnu:gcc",
     "libyaml": "pyyaml:libyaml",
     "libzlib": "zlib:zlib",
 }
 """Vendor and product in the vulnerability database, for software outside PyPI and npm. By default, both are the name."""
-EMBEDDED_LIBRARIES: Final = {
-    "uvloop": ("libuv", "import uvloop.loop as m; print(*m.libuv_get_version().to_bytes(3), sep='.')"),
-    "pyyaml": ("libyaml", "import yaml._yaml as m; print(m.get_version_string())"),
-}
-"""By distribution, the name of a library with the MIT license that is compiled into it, and code that prints its version."""
+EMBEDDED_LIBRARIES: Final = [
+    ("libuv", "MIT", "uvloop", "import uvloop.loop as m; print(*m.libuv_get_version().to_bytes(3), sep='.')"),
+    ("libyaml", "MIT", "PyYAML", "import yaml._yaml as m; print(m.get_version_string())"),
+    ("mpdecimal", "BSD-2-Clause", "Python", "import decimal as m; print(m.__libmpdec_version__)"),
+]
+"""Libraries that are compiled into other components: the name, the license, that component, and code that prints the version."""
 
 Component = dict[str, object]
 
@@ -66,11 +68,11 @@ def describe_distribution(distribution: metadata.Distribution) -> Component:
     classifiers = [line.rpartition(" :: ")[2] for line in fields.get_all("Classifier", ()) if line.startswith("License")]
     # The old field `License` may contain the whole text.
     license = fields.get("License-Expression") or ", ".join(classifiers) or fields.get("License", "").partition("\n")[0]
-    return describe(PackageURL("pypi", name=distribution.name, version=distribution.version), fields["Summary"] or "", license)
+    return describe(PackageURL("pypi", name=distribution.name, version=distribution.version), fields.get("Summary", ""), license)
 
 
-def describe_embedded_libraries(distribution: metadata.Distribution, bundle: Path) -> Iterator[Component]:
-    """Yield the libraries that are compiled into a distribution, if it lists them (PEP 770) or reports their version."""
+def describe_embedded_libraries(distribution: metadata.Distribution) -> Iterator[Component]:
+    """Yield the libraries that are compiled into a distribution, if it lists them (PEP 770)."""
     inside = f"Compiled into {distribution.name}"
     for file in distribution.files or ():
         if file.match("*.dist-info/sboms/*.json"):
@@ -78,10 +80,12 @@ def describe_embedded_libraries(distribution: metadata.Distribution, bundle: Pat
                 if "purl" in part and part.get("scope") != "excluded":
                     url = PackageURL.from_string(part["purl"].partition("?")[0])
                     yield describe(url, inside, "") | {"licenses": part.get("licenses", [])}
-    if embedded := EMBEDDED_LIBRARIES.get(distribution.name.lower()):
-        name, code = embedded
-        version = subprocess.check_output([bundle / "libexec/discovery", "-I", "-c", code], text=True).strip()
-        yield describe(PackageURL("generic", name=name, version=version), inside, "MIT")
+
+
+def describe_unlisted_libraries(bundle: Path) -> Iterator[Component]:
+    for name, license, owner, code in EMBEDDED_LIBRARIES:
+        version = subprocess.check_output([bundle / "discovery", "-P", "-c", code], text=True).strip()
+        yield describe(PackageURL("generic", name=name, version=version), f"Compiled into {owner}", license)
 
 
 def describe_web_libraries(agent: metadata.Distribution) -> Iterator[Component]:
@@ -100,9 +104,9 @@ def describe_web_libraries(agent: metadata.Distribution) -> Iterator[Component]:
 def main(bundle: Path, output: Path) -> None:
     installed = {one.name: one for one in metadata.distributions(path=list(map(str, bundle.glob("lib/*/site-packages"))))}
     agent = installed.pop(AGENT)
-    components = [*describe_conda_packages(bundle), *describe_web_libraries(agent)]
+    components = [*describe_conda_packages(bundle), *describe_unlisted_libraries(bundle), *describe_web_libraries(agent)]
     for distribution in installed.values():
-        components += [describe_distribution(distribution), *describe_embedded_libraries(distribution, bundle)]
+        components += [describe_distribution(distribution), *describe_embedded_libraries(distribution)]
     by_url = {str(component["purl"]): component for component in components}
     bill = {
         "bomFormat": "CycloneDX",

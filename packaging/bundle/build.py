@@ -4,15 +4,17 @@
 
 ARCHITECTURE is x86_64 or aarch64, and may differ from this machine's. All files come from the wheel and from locked downloads:
 
-    discovery, etcd     links to bin/discovery, the launcher
-    libexec/discovery   the interpreter, whose file name becomes the name of the process
-    lib/                shared libraries, the standard library and the Python distributions
+    bin/discovery       the binary, see launcher.c
+    discovery, etcd     links to it
+    lib/                shared libraries such as the interpreter, the standard library and the Python distributions
     licenses/           for each conda package, its license texts and package.json, which lists its binaries
 """
 
 import json
+import os
 import platform
 import shutil
+import struct
 import subprocess
 import sys
 import tempfile
@@ -22,9 +24,11 @@ from typing import Final
 
 import interpreter
 from elftools.elf.elffile import ELFFile
+from elftools.elf.enums import ENUM_D_TAG
 from interpreter import GLIBC_VERSION, PYTHON_VERSION
 
-PROJECT: Final = Path(__file__).resolve().parents[2]
+HERE: Final = Path(__file__).resolve().parent
+PROJECT: Final = HERE.parents[1]
 STANDARD_LIBRARY: Final = f"lib/python{PYTHON_VERSION}"
 GLIBC_MINOR: Final = int(GLIBC_VERSION.removeprefix("2."))
 GLIBC_VERSIONS: Final = {f"GLIBC_2.{minor}" for minor in range(GLIBC_MINOR + 1)}
@@ -37,13 +41,25 @@ AWS_SERVICES: Final = {"ec2", "ecs", "sso", "sso-oidc", "sts"}
 """Those that cloud join and its credentials need. botocore describes about 400."""
 
 
-def copy_interpreter(package: Path, bundle: Path) -> None:
+def copy_standard_library(package: Path, bundle: Path) -> None:
     shutil.copytree(package / STANDARD_LIBRARY, bundle / STANDARD_LIBRARY, ignore=shutil.ignore_patterns(*UNUSED_MODULES.split()))
-    (bundle / "libexec").mkdir()
-    shutil.copy(package / f"bin/python{PYTHON_VERSION}", bundle / "libexec/discovery")
-    # With this file, the agent's helper processes also ignore PYTHONPATH, PYTHONHOME and the user's packages.
-    paths = (f"../{STANDARD_LIBRARY}{suffix}\n" for suffix in ("", "/lib-dynload", "/site-packages"))
-    (bundle / "libexec/discovery._pth").write_text("".join(paths))
+    with (bundle / STANDARD_LIBRARY / "ssl.py").open("a") as module:
+        module.write((HERE / "ssl_addition.txt").read_text())
+
+
+def compile_launcher(packages: Path, architecture: str, binary: Path) -> None:
+    """Compile with Zig, which has the headers of each glibc version and architecture, and uses none of this machine."""
+    binary.parent.mkdir()
+    command = [sys.executable, "-m", "ziglang", "cc", "-target", f"{architecture}-linux-gnu.{GLIBC_VERSION}", "-O2", "-s", "-pie"]
+    command += [f"-I{packages}/python/include/python{PYTHON_VERSION}", "-Wl,-rpath,$ORIGIN/../lib", "-fPIE", "-o", binary]
+    caches = dict.fromkeys(("ZIG_GLOBAL_CACHE_DIR", "ZIG_LOCAL_CACHE_DIR"), os.fspath(packages.with_name("zig")))
+    library = next(packages.glob(f"*/lib/libpython{PYTHON_VERSION}.so.1.0"))
+    subprocess.run([*command, HERE / "launcher.c", library], env=caches, check=True)
+    # Zig always writes a RUNPATH. Only an RPATH also applies to the wheels' binaries, and takes precedence over LD_LIBRARY_PATH.
+    with binary.open("rb") as file:
+        [tag] = ELFFile(file).get_section_by_name(".dynamic").iter_tags("DT_RUNPATH")
+    old, new = (struct.pack("<qQ", ENUM_D_TAG[name], tag["d_val"]) for name in ("DT_RUNPATH", "DT_RPATH"))
+    binary.write_bytes(binary.read_bytes().replace(old, new))
 
 
 def install_distributions(wheel: Path, architecture: str, target: Path) -> None:
@@ -81,11 +97,11 @@ def is_binary(path: Path) -> bool:
 
 
 def copy_libraries(packages: Path, bundle: Path) -> dict[Path, list[str]]:
-    """Copy the libraries that the binaries need into `lib`, where the interpreter's RPATH finds them.
+    """Copy the libraries that the binaries need into `lib`, where the launcher's RPATH finds them.
 
     Return the new files by the directory of their package. Exits if a binary needs anything else from the system.
     """
-    copied = defaultdict(list)
+    copied = defaultdict(list, {packages / "python": []})
     binaries = [path for path in bundle.rglob("*") if path.is_file() and is_binary(path)]
     # The list grows, because libraries need other libraries.
     for binary in binaries:
@@ -121,14 +137,12 @@ def build(wheel: Path, architecture: str, bundle: Path, scratch: Path) -> None:
     for each in {architecture, platform.machine()}:
         interpreter.unpack(each, scratch / each)
     packages = scratch / architecture
-    copy_interpreter(packages / "python", bundle)
+    copy_standard_library(packages / "python", bundle)
+    compile_launcher(packages, architecture, bundle / "bin/discovery")
     install_distributions(wheel, architecture, bundle / STANDARD_LIBRARY / "site-packages")
-    for package, binaries in (copy_libraries(packages, bundle) | {packages / "python": ["libexec/discovery"]}).items():
+    for package, binaries in copy_libraries(packages, bundle).items():
         copy_licenses(package, binaries, bundle)
     compile_modules(scratch / platform.machine(), bundle)
-    (bundle / "bin").mkdir()
-    shutil.copy(Path(__file__).with_name("launcher"), bundle / "bin/discovery")
-    (bundle / "bin/discovery").chmod(0o755)
     for name in ("discovery", "etcd"):
         (bundle / name).symlink_to("bin/discovery")
 

@@ -24,14 +24,10 @@ LOCK_FILE: Final = Path(__file__).with_name("interpreter.lock")
 
 _CHANNEL: Final = rattler.Channel(os.environ.get("CONDA_CHANNEL") or "conda-forge")
 _PLATFORMS: Final = {"x86_64": "linux-64", "aarch64": "linux-aarch64"}
-_PACKAGES: Final = "bzip2 icu libexpat libffi libgcc liblzma libsqlite libstdcxx libzlib openssl python readline"
+_PACKAGES: Final = "bzip2 icu libexpat libffi libgcc liblzma libpython libsqlite libstdcxx libzlib openssl python readline"
 """Only some builds of SQLite need ICU. readline provides only the text of the GPL, which the packages of GCC omit."""
-_SYSTEM_PATHS: Final = {
-    b"/ssl/cert.pem": b"/etc/pki/ca-trust/extracted/pem/tls-ca-bundle.pem",
-    b"/ssl/certs": b"/etc/ssl/certs",
-    b"/share/zoneinfo": b"/usr/share/zoneinfo",
-}
-"""Replacements for paths below the build prefix. OpenSSL trusts both Red Hat's file and the directory of Debian and SUSE."""
+_SYSTEM_PATHS: Final = {b"/ssl/certs": b"/etc/ssl/certs", b"/share/zoneinfo": b"/usr/share/zoneinfo"}
+"""Replacements for paths below the build prefix."""
 _PREFIX: Final = b"/usr/lib/discovery"
 """Replacement for the build prefix in all other paths. OpenSSL can load code from there, so only root must have write access."""
 

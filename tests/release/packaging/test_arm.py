@@ -47,7 +47,7 @@ def bundle(build: Path, build_python: Path, tmp_path_factory: pytest.TempPathFac
 
 @pytest.fixture
 def python(bundle: Path) -> Path:
-    return bundle / "libexec/discovery"
+    return bundle / "python"
 
 
 def test_agent_starts_and_answers(bundle: Path, tmp_path: Path) -> None:

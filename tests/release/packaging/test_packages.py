@@ -206,7 +206,7 @@ def test_bill_lists_the_locked_package_of_the_interpreter_and_each_library(dist:
         # SQLite is in the public domain.
         assert len(list((contents / "licenses" / name).iterdir())) > 1 or name == "libsqlite"
         listed |= {contents / occurrence["location"] for occurrence in component["evidence"]["occurrences"]}
-    assert listed == {contents / "libexec/discovery", *contents.rglob("lib*.so*")}
+    assert listed == set(contents.rglob("lib*.so*"))
 
 
 @pytest.mark.parametrize("kind", ["conda", "npm", "pypi"])
@@ -217,7 +217,7 @@ def test_bill_has_the_license_of_each_package(dist: Path, kind: str) -> None:
 def test_bill_has_the_versions_of_python_and_both_openssls(dist: Path, contents: Path) -> None:
     conda, generic = read_components(dist, "conda"), read_components(dist, "generic")
     code = "import platform, ssl; print(platform.python_version(), ssl.OPENSSL_VERSION.split()[1])"
-    python_version, openssl_version = run(contents / "libexec/discovery", "-c", code).split()
+    python_version, openssl_version = run(contents / "discovery", "-P", "-c", code).split()
     assert conda["python"]["cpe"].startswith(f"cpe:2.3:a:python:python:{python_version}:")
     assert conda["openssl"]["cpe"].startswith(f"cpe:2.3:a:openssl:openssl:{openssl_version}:")
     assert f"OpenSSL {generic['openssl']['version']} ".encode() in next(contents.rglob("_rust.abi3.so")).read_bytes()
@@ -322,21 +322,45 @@ def test_package_runs_all_features_on_debian_11(dist: Path, tmp_path: Path) -> N
     root.run("dpkg --purge discovery; test ! -e /usr/lib/discovery")
 
 
-@pytest.mark.parametrize("variables", [[], ["LC_CTYPE=C", "PYTHONHOME=/opt", "PYTHONPATH=/modules", "LD_LIBRARY_PATH=/modules"]])
-def test_bundle_and_script_checks_do_not_affect_each_other(variables: list[str], dist: Path, build: Path, tmp_path: Path) -> None:
+@pytest.mark.parametrize("own", ["app.mode=1 MY-TOKEN=x", "LC_CTYPE=C LANG=de_DE.ISO-8859-1", "PYTHONMALLOC=bad PYTHONHOME=/opt"])
+def test_bundle_and_child_processes_do_not_affect_each_other(own: str, dist: Path, build: Path, tmp_path: Path) -> None:
     root = DebianRoot(build / "root", tmp_path / "root")
     run("tar", "-C", root.path / "opt", "-xzf", dist / ARCHIVE)
     root.run("mkdir /modules; cd /modules; echo 'raise SystemExit(1)' | tee os.py ssl.py socket.py libssl.so.3 libstdc++.so.6")
+    root.run("ln -s /opt/discovery/discovery /usr/bin/consul")
+    prefix = [*root.prefix(), *own.split(), "PYTHONPATH=/modules", "LD_LIBRARY_PATH=/modules"]
+    variables = set(run(*prefix, "env").split())
     agent = Agent(tmp_path, "environment", "-dev", "-enable-script-checks")
-    with started(agent, *root.prefix(), *variables, "/opt/discovery/discovery"):
+    with started(agent, *prefix, "consul"):
         assert agent.http("GET", "/v1/catalog/nodes?filter=Node+matches+%22unknown%22") == []
         assert agent.process is not None
-        assert Path(f"/proc/{agent.process.pid}/comm").read_text() == "discovery\n"
-        # The launcher's shell sets PWD.
-        assert set(run_check(agent, "env", Args=["env"]).split()) == {"PATH=/usr/sbin:/usr/bin:/sbin:/bin", "PWD=/", *variables}
-    # The agent starts its helper processes like this.
-    helper = ["/opt/discovery/libexec/discovery", "-P", "-m", "discovery", "migrate", "run-server", "-help"]
-    assert "-data-dir" in run(*root.prefix(), *variables, *helper)
+        assert Path(f"/proc/{agent.process.pid}/comm").read_text() == "consul\n"
+        assert set(run_check(agent, "env", Args=["env"]).split()) == variables
+        # `lock` starts its command through a helper process.
+        lock = [*prefix, "consul", "lock", f"-http-addr={agent.address}:8500", "-shell=false", "key"]
+        assert {line for line in run(*lock, "env").split() if not line.startswith("CONSUL_")} == variables
+        assert run(*lock, "echo", "é€") == "é€\n"
+
+
+@pytest.mark.parametrize(
+    ("file", "variables", "is_trusted"),
+    [
+        ("etc/ssl/certs/ca-certificates.crt", [], True),
+        ("etc/ssl/certs/ca-certificates.crt", ["SSL_CERT_DIR=/opt"], True),
+        ("etc/ssl/certs/ca-certificates.crt", ["SSL_CERT_FILE=/dev/null"], False),
+        ("etc/ssl/ca-bundle.pem", [], True),
+        ("etc/company.pem", ["SSL_CERT_FILE=/etc/company.pem"], True),
+        ("etc/company.pem", [], False),
+    ],
+)
+def test_bundle_trusts_the_ca_file_of_the_system_unless_overridden(
+    file: str, variables: list[str], is_trusted: bool, contents: Path, build: Path, tmp_path: Path
+) -> None:
+    root = DebianRoot(build / "root", tmp_path / "root")
+    run("cp", "--archive", "--link", contents, root.path / "opt")
+    run("install", "-D", Authority(tmp_path).file, root.path / file)
+    code = "import ssl; print(len(ssl.create_default_context().get_ca_certs()))"
+    assert int(run(*root.prefix(), *variables, "/opt/discovery/discovery", "-P", "-c", code)) == is_trusted
 
 
 def test_archive_starts_range_processes(dist: Path, root: DebianRoot, tmp_path: Path) -> None:

@@ -3,6 +3,7 @@
 import ipaddress
 import os
 import socket
+import ssl
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
@@ -11,7 +12,6 @@ from discovery.base.identifiers import join_host_port
 from discovery.base.limits import MAX_PORT
 from discovery.config.addresses import is_ip, is_unspecified
 from discovery.config.options import Ports
-from discovery.config.system_ca import find_system_ca_file
 from discovery.features.etcd.urls import Url, parse_url
 
 from .values import Values, choose
@@ -146,7 +146,7 @@ def _translate_tls(values: Values, members: list[Url]) -> None:
     authority = values.read(_AUTHORITY)
     if values.read_bool(_CERT_AUTH) and not authority:
         raise values.refuse(_AUTHORITY, f"is missing, but {_CERT_AUTH} needs it")
-    values.set("tls.internal_rpc.ca_file", authority or find_system_ca_file(), _AUTHORITY)
+    values.set("tls.internal_rpc.ca_file", authority or ssl.get_default_verify_paths().cafile or "", _AUTHORITY)
     values.set("tls.internal_rpc.verify_outgoing", True, _AUTHORITY)
     if authority:
         # In etcd, a CA alone makes certificates mandatory. They name the host, and not the role of a server.

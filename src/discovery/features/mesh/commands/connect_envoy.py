@@ -5,6 +5,7 @@ import os
 import re
 import shutil
 import socket
+import ssl
 import subprocess
 import sys
 import tempfile
@@ -26,7 +27,6 @@ from discovery.cli.errors import CommandError, format_file_error
 from discovery.cli.flags import ARGUMENTS, Arguments, Flag, FlagType, unavailable_flags
 from discovery.config.address_templates.expand import expand_addresses
 from discovery.config.address_templates.interfaces import list_interfaces
-from discovery.config.system_ca import find_system_ca_file
 from discovery.features.mesh.envoy.access_logs import build_access_log, build_file_log
 from discovery.features.mesh.envoy.bootstrap import Bootstrap, build_bootstrap, parse_address, split_address
 from discovery.features.mesh.envoy.inputs import INGRESS, MESH_GATEWAY
@@ -301,7 +301,7 @@ def _build_agent_tls(args: Arguments, client: Client, address: str) -> Json | No
     if (sources := find_grpc_authorities(args, client, address)) is None:
         return None
     files = resolve_tls_files(args)
-    authorities = _read_authorities(*sources) or _read_authorities(find_system_ca_file(), "")
+    authorities = _read_authorities(*sources) or _read_authorities(ssl.get_default_verify_paths().cafile or "", "")
     if not authorities:
         raise CommandError("The gRPC port uses TLS, but no CA is known. Pass -grpc-ca-file.")
     # Without the name, any owner of a certificate from the same CA could receive the token.
