@@ -12,7 +12,8 @@ import pytest
 @pytest.fixture(autouse=True)
 def _clean_environment(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> Iterator[None]:
     """Also require that no library logs, at any level: their messages contain credentials."""
-    kept = {name: value for name, value in os.environ.items() if not name.startswith(("AWS_", "ECS_", "KUBE", "BOTO"))}
+    prefixes = ("AWS_", "ECS_", "KUBE", "BOTO", "REQUESTS_")
+    kept = {name: value for name, value in os.environ.items() if not name.startswith(prefixes)}
     caplog.set_level(logging.DEBUG)
     with mock.patch.dict(os.environ, kept | {"HOME": str(tmp_path), "no_proxy": "*"}, clear=True):
         yield

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import ssl
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -10,6 +11,7 @@ from aiohttp import test_utils
 
 from discovery.base.errors import RequestFailed
 from tests.framework.agents import Agent
+from tests.framework.certificates import Authority
 from tests.framework.waiting import until
 
 from .fake_aws import REGION, ROLE, SECRET, SESSION_TOKEN, FakeAws, Instance
@@ -82,6 +84,34 @@ async def test_profile_may_name_a_credential_process(aws: FakeAws, environment: 
     (tmp_path / ".aws/config").write_text(f"[default]\ncredential_process = cat {tmp_path / 'key'}\n")
     assert await find_addresses(ENTRY, environment) == ["10.0.0.1"]
     assert aws.used_keys == ["AKIAPROCESS"]
+
+
+@pytest.mark.parametrize("setting", ["SSL_CERT_FILE", "AWS_CA_BUNDLE", "REQUESTS_CA_BUNDLE", "ca_bundle"])
+async def test_ec2_and_sts_trust_configured_ca_or_system_ca(tmp_path: Path, setting: str) -> None:
+    aws, authority, other = FakeAws(), Authority(tmp_path), Authority(tmp_path, "other")
+    tls = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
+    tls.load_cert_chain(*authority.issue("aws"))
+    (tmp_path / "token").write_text("identity")
+    server = test_utils.TestServer(aws.app)
+    await server.start_server(ssl=tls)
+
+    async def look_up(system_ca: str, chosen_ca: str) -> list[str]:
+        (tmp_path / "config").write_text(f"[default]\n{setting} = {chosen_ca}\n")
+        variables = {
+            "AWS_CONFIG_FILE": str(tmp_path / "config"),
+            "AWS_ENDPOINT_URL": str(server.make_url("/")),
+            "AWS_ENDPOINT_URL_STS": str(server.make_url("/sts")),
+            "AWS_WEB_IDENTITY_TOKEN_FILE": str(tmp_path / "token"),
+            "AWS_ROLE_ARN": ROLE,
+            "SSL_CERT_FILE": system_ca,
+        }
+        return await find_addresses(ENTRY | {"region": REGION}, variables | {setting: chosen_ca})
+
+    async with server:
+        assert await look_up(other.file, authority.file) == ["10.0.0.1"]
+        with pytest.raises(RequestFailed, match="certificate verify failed"):
+            await look_up(authority.file, other.file)
+    assert aws.used_keys == ["ASIAWEB"]
 
 
 async def test_region_comes_from_task_metadata(aws: FakeAws, environment: dict[str, str]) -> None:

@@ -5,6 +5,7 @@ Source: API references of EC2 (DescribeInstances) and ECS (ListClusters, ListTas
 
 import os
 import re
+import ssl
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 from urllib.parse import urlsplit
@@ -64,6 +65,9 @@ def _create_client(parameters: Mapping[str, str]) -> Any:
     session = Session()
     session.register_component("data_loader", _MODELS)
     session.set_config_variable("metadata_service_timeout", 5)
+    if session.get_config_variable("ca_bundle") is None and "REQUESTS_CA_BUNDLE" not in os.environ:
+        # By default, botocore trusts only its bundled CAs. The session's setting also applies to its STS clients.
+        session.set_config_variable("ca_bundle", ssl.get_default_verify_paths().cafile)
     # `retry_join` repeats the whole lookup.
     session.set_default_client_config(Config(connect_timeout=5, read_timeout=20, retries={"total_max_attempts": 1}))
     if "access_key_id" in parameters and "secret_access_key" in parameters:
