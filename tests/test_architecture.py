@@ -18,7 +18,7 @@ PURE = (
     "acl", "base", "gossip", "model", "raft", "state", "syntax", "validation", "wire",
     "local.diff", "local.entries", "local.order",
     "features.mesh.ca", "features.mesh.entries", "features.mesh.envoy", "features.migration.snapshot", "features.ranges.logic",
-    "features.mesh.proxy_values", "features.mesh.chains", "features.mesh.entry_sizes",
+    "features.mesh.proxy_values", "features.mesh.chains", "features.mesh.entry_sizes", "features.mesh.gateway_rules",
     *(f"features.{feature.name}.{part}" for feature in FEATURES for part in ("schema", "state")),
 )  # fmt: skip
 IMPURE_MODULES = {
@@ -147,6 +147,8 @@ PRELOADED_IMPORTS = {
     "daemon.agent": {"daemon.server_mode"},
     "daemon.identity": {"storage.damaged_log", "storage.log"},
     "daemon.run": {"daemon.server_mode"},
+    "features.mesh.xds.sources": {"replication.condition", "state.catalog.writes"},
+    "features.pods.agent": {"server.leader.reconcile_members"},
     # The validation of the configuration has imported it.
     "features.mesh.rpc": {"features.mesh.validation"},
     # `_LateProbe` loads the module from this table before it creates the probe.

@@ -20,6 +20,8 @@ COMMAND_PREFIX: Final = "command:"
 An agent uses it when a command that it received through the servers has turned maintenance mode on or off. The server then
 records the author of that command as the author of the change.
 """
+OBJECT_KINDS: Final = ("token", "policy", "role", "auth-method", "binding-rule")
+"""Kinds under which the change feed records ACL objects."""
 SESSION_KIND: Final = "session"
 QUERY_KIND: Final = "query"
 UNNAMED_QUERY_KIND: Final = "unnamed-query"

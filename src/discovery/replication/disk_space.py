@@ -31,13 +31,11 @@ from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Final
 
-import msgspec
-
 from discovery.base.errors import RequestFailed
 from discovery.model import commands as c
 from discovery.model.feature import Schema
 from discovery.state.growth import needs_space
-from discovery.storage.disk import measure_space
+from discovery.storage.disk import SpaceReserve, measure_space
 from discovery.tasks import RAFT_THREADS, BackgroundTasks, keep_running, runtime
 from discovery.telemetry import Metrics, fields
 
@@ -51,17 +49,6 @@ _MAX_SNAPSHOT_RESERVE: Final = 768 << 20
 
 With a larger reserve, writes could be rejected before the alert about a filling disk has warned the operator.
 """
-
-
-class SpaceReserve(msgspec.Struct, frozen=True):
-    """Free space below which writes are rejected: `bytes`, but at most `fraction` of the file system."""
-
-    bytes: int = 64 << 20
-    fraction: float = 0.05
-
-    def compute_bytes(self, total_bytes: int) -> int:
-        """Return the reserve for a file system of this size."""
-        return min(self.bytes, int(total_bytes * self.fraction))
 
 
 class DiskSpace:

@@ -15,6 +15,7 @@ from discovery.raft.core import Raft
 from discovery.raft.messages import EntryKind
 from discovery.state.growth import Mark
 from discovery.state.store import StateStore
+from discovery.storage.disk import SpaceReserve
 from discovery.storage.errors import CorruptLog, MissingCount, StorageFailed, UnsupportedFormat
 from discovery.storage.files import LOG_FILE, SNAPSHOTS, has_had_log
 from discovery.storage.force_configuration import latest_configuration
@@ -26,7 +27,7 @@ from discovery.tasks import runtime
 from discovery.telemetry import Metrics, fields
 from discovery.transport.dialer import Dialer
 
-from .disk_space import DiskSpace, SpaceReserve
+from .disk_space import DiskSpace
 from .memory import MemoryMonitor
 from .old_entries import OLD_ENTRY_ADVICE, needs_old_rules
 from .peer_access import PeerAccess

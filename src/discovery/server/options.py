@@ -14,9 +14,9 @@ from discovery.model.rpc.requests import KeyringRequest, KeyringResponse
 from discovery.model.server_members import Member
 from discovery.model.settings.sections import Limits
 from discovery.raft.core import Options as RaftOptions
-from discovery.replication.disk_space import SpaceReserve
 from discovery.replication.snapshots import SnapshotPolicy
 from discovery.server.leader.autopilot import DEFAULTS as AUTOPILOT_DEFAULTS
+from discovery.storage.disk import SpaceReserve
 
 from .execution.datacenters import WanPool
 from .execution.dispatch import RPC_HOLD_TIME

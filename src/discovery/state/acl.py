@@ -28,6 +28,7 @@ from discovery.model.acl import (
     BindingRule,
     TokenRow,
 )
+from discovery.model.authors import OBJECT_KINDS
 from discovery.model.commands import AclBootstrap, AclDelete, AclRow, AclSet
 from discovery.model.query_results import QueryResult, Topic
 from discovery.model.snapshot_rows import IndexRow
@@ -49,7 +50,6 @@ _LONG_LIFETIME_NS: Final = 30 * 86400 * 10**9
 ANONYMOUS_SECRET: Final = "anonymous"
 GLOBAL_MANAGEMENT_ID: Final = "00000000-0000-0000-0000-000000000001"
 
-OBJECT_KINDS: Final = ("token", "policy", "role", "auth-method", "binding-rule")
 TOKEN, POLICY, ROLE, AUTH_METHOD, BINDING_RULE = OBJECT_KINDS
 
 BOOTSTRAP: Final = "bootstrap"

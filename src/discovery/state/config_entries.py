@@ -14,7 +14,6 @@ from discovery.model.rpc.requests import ConfigEntryRequest
 from .containers.tables import Changes, NamedObject, Table, Topics
 
 CONFIG_ENTRIES: Final = ("config-entries",)
-SERVICE_DEFAULTS: Final = "service-defaults"
 
 _INDEXES: Final = ("CreateIndex", "ModifyIndex")
 _COMMON_FIELDS: Final = {"Kind": str, "Name": str, "CreateIndex": int, "ModifyIndex": int}

@@ -8,6 +8,7 @@ from typing import Final
 from discovery.base.errors import InvalidRequest, RequestFailed
 from discovery.base.identifiers import fold
 from discovery.model.records import CheckServiceNode
+from discovery.model.selection.instances import has_meta
 
 _UUID_LENGTH: Final = 36
 _UUID_DASHES: Final = (8, 13, 18, 23)
@@ -37,13 +38,6 @@ def _uuid_problem(text: str) -> str:
         return "uuid is improperly formatted"
     bad = next(character for character in text.replace("-", "") if character not in hexdigits)
     return f"encoding/hex: invalid byte: U+{ord(bad):04X} '{bad}'"
-
-
-def has_meta(meta: Mapping[str, str] | None, wanted: Mapping[str, str] | None) -> bool:
-    """Return whether `meta` contains every pair of `wanted`."""
-    if not wanted:
-        return True
-    return meta is not None and all(meta.get(key) == value for key, value in wanted.items())
 
 
 def has_tags(tags: Sequence[str], wanted: Set[str]) -> bool:

@@ -15,6 +15,7 @@ from discovery.base.errors import InvalidRequest, RequestFailed
 from discovery.model.commands import TxnOutcome
 from discovery.model.records import DirEntry, HealthCheck, Node, NodeService
 from discovery.model.rpc.requests import (
+    TREE_VERBS,
     TxnCheckOp,
     TxnError,
     TxnKVOp,
@@ -38,7 +39,6 @@ _KV_READS: Final = frozenset({"get", "get-or-empty", "get-tree", "check-index", 
 _WITH_VALUE: Final = ("get", "get-or-empty")
 """Verbs on single keys whose result has the value."""
 _DELETIONS: Final = ("delete", "delete-cas")
-TREE_VERBS: Final = frozenset({"get-tree", "delete-tree"})
 _MAX_KEYS_AT_ONCE: Final = 128
 """Maximum number of operations on single keys that a transaction executes without a pause."""
 

@@ -10,6 +10,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
+import msgspec
+
 
 class Space(NamedTuple):
     """Size of a file system, and the part that this user may still fill. Some network file systems report 0 for both."""
@@ -52,3 +54,14 @@ def measure_space(directory: Path) -> Space:
 def admit_write(path: Path, size: int) -> None:
     """Announce a write of about `size` bytes to a file. A simulated disk may block, or raise `OSError` with `ENOSPC`."""
     _disk.admit_write(path, size)
+
+
+class SpaceReserve(msgspec.Struct, frozen=True):
+    """Free space below which writes are rejected: `bytes`, but at most `fraction` of the file system."""
+
+    bytes: int = 64 << 20
+    fraction: float = 0.05
+
+    def compute_bytes(self, total_bytes: int) -> int:
+        """Return the reserve for a file system of this size."""
+        return min(self.bytes, int(total_bytes * self.fraction))

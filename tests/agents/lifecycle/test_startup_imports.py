@@ -7,10 +7,12 @@ import sys
 from collections.abc import Iterator
 from functools import cache
 from importlib.metadata import packages_distributions
+from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
 
+from discovery.features import FEATURES
 from discovery.features.mesh.xds.messages import LISTENERS
 from tests.framework.agents import HTTP_PORT, Agent, fresh_address
 from tests.framework.features.mesh.envoy import subscribe
@@ -33,6 +35,10 @@ SHORT_COMMANDS = (
 )
 """Commands that scripts call often. Imports take most of their time."""
 GRPC_PORT = 8502
+SERVER_MODULE = r"imported discovery\.((?:raft|replication|server|state)\.\S+)"
+SHARED_WITH_CLIENTS = {"raft.options", "state.lookup", "state.watches"}
+SERVER_FEATURES = {"backups", "dataplane", "etcd", "peering"}
+"""Features that only a server can enable."""
 
 
 @cache
@@ -118,13 +124,22 @@ def test_client_does_not_load_the_packages_of_the_server(tmp_path: Path) -> None
         client.http("PUT", f"/v1/agent/service/register?{token}", service)
         until(lambda: client.dns("web.service.consul").rr, "the instance in DNS")
         client.http("PUT", f"/v1/agent/reload?{token}")
-        for path in ("agent/self?", "agent/metrics?format=prometheus&", "health/service/web?stale&"):
+        for path in ("agent/self?", "agent/metrics?format=prometheus&", "health/service/web?stale&", "openapi.json?"):
             assert client.http("GET", f"/v1/{path}{token}")
     finally:
         client.kill()
         server.kill()
-    modules = set(re.findall(r"imported discovery\.((?:raft|replication|server|state)\.\S+)", client.log()))
-    assert modules == {"raft.options", "state.lookup", "state.watches"}
+    assert set(re.findall(SERVER_MODULE, client.log())) == SHARED_WITH_CLIENTS
+
+
+def test_client_parts_of_features_do_not_load_server_packages() -> None:
+    modules = [f"discovery.features.{name}" for name in ("mesh.xds.server", "mesh.xds.proxyless", "mesh.ca.certificates")]
+    for feature in FEATURES:
+        parts = ["http"] if feature.name in SERVER_FEATURES else ["http", "client", "validation", "agent"]
+        modules += filter(find_spec, (f"{feature.package}.{part}" for part in parts))
+    code = f"import sys, {', '.join(modules)}; print(*(f'imported {{name}}' for name in sys.modules))"
+    output = subprocess.check_output([sys.executable, "-c", code], text=True, timeout=TIMEOUT_SECONDS)
+    assert set(re.findall(SERVER_MODULE, output)) <= SHARED_WITH_CLIENTS
 
 
 def test_first_configuration_entry_loads_its_package_in_a_thread(agent: Agent) -> None:

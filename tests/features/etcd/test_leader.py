@@ -9,8 +9,8 @@ from discovery.features.etcd.rpc import install
 from discovery.features.etcd.rpc.compaction import Compactor
 from discovery.features.etcd.state import errors
 from discovery.features.etcd.state import operations as o
-from discovery.replication.disk_space import SpaceReserve
 from discovery.replication.memory import MemoryMonitor
+from discovery.storage.disk import SpaceReserve
 from tests.framework.features.etcd.helpers import write
 from tests.framework.server_rig import start_cluster
 from tests.framework.waiting import wait_until

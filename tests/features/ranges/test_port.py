@@ -27,8 +27,8 @@ from discovery.model.rpc import methods
 from discovery.model.rpc import requests as r
 from discovery.model.rpc.methods import Method
 from discovery.model.settings.sections import Limits, RequestLimits
-from discovery.replication.disk_space import SpaceReserve
 from discovery.server.access.port import Restriction
+from discovery.storage.disk import SpaceReserve
 from discovery.storage.errors import StorageError
 from discovery.storage.log import LogStore
 from discovery.transport.dialer import Dialer

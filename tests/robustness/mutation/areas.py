@@ -16,6 +16,7 @@ AREAS = {
     "acl": Area(["acl/*.py"], ["tests/unit/acl/test_*.py", "tests/unit/server/access/test_decisions.py"]),
     "access": Area(
         [
+            "acl/config_entries.py",
             "server/access/ca*.py",
             "server/access/entries.py",
             "server/access/guard.py",

@@ -13,7 +13,7 @@ from discovery.base.errors import NoLeader, OutcomeUnknown, RequestFailed
 from discovery.model.records import DirEntry, HealthCheck, Session
 from discovery.model.rpc import methods
 from discovery.model.rpc import requests as r
-from discovery.replication.disk_space import SpaceReserve
+from discovery.storage.disk import SpaceReserve
 from discovery.storage.errors import DataDirectoryLocked, DataDirectoryOwnerMismatch, StorageFailed
 from discovery.storage.log import LogStore
 from tests.framework.server_rig import FAILED, Cluster, Node, start_cluster

@@ -13,8 +13,8 @@ from discovery.model import commands as c
 from discovery.model.records import PreparedQuery, QueryService
 from discovery.model.rpc import methods
 from discovery.model.rpc import requests as r
-from discovery.replication.disk_space import SpaceReserve
 from discovery.replication.snapshots import SnapshotPolicy
+from discovery.storage.disk import SpaceReserve
 from tests.framework.server_rig import Cluster, Node, start_cluster
 from tests.framework.waiting import wait_until
 from tests.unit.replication.disks import MIB, VALUE, fill_disk, measure, start_on_small_disks, wait_for_space

@@ -17,8 +17,8 @@ from discovery.tasks import load_module
 from . import records as r
 from .http import OwnHistory
 from .reading.reader import HistoryReader
+from .recording.followers import Source
 from .recording.recorder import Recorder
-from .recording.source import ServerSource
 from .schema import HISTORY_ERASURES, SERVER_ERASURES, Erasures, ErasuresRequest
 from .store import FILE_NAME, HistoryStore
 
@@ -34,8 +34,14 @@ async def run(agent: AgentContext) -> AsyncIterator[None]:
     )
     options = replace(agent.options, history=history)
     store = HistoryStore(None if options.dev_mode else Path(options.data_dir, FILE_NAME))
-    server = agent.server
-    source = _Servers(agent) if server is None else ServerSource(server)
+    source: Source
+    if agent.server is None:
+        source = _Servers(agent)
+    else:
+        await load_module("discovery.features.history.recording.source")
+        from .recording.source import ServerSource
+
+        source = ServerSource(agent.server)
     agent.start_task(Recorder(store, source, options.history, agent.metrics, partial(_report, agent)).run)
     await _offer(agent, HistoryReader(store, options))
     try:

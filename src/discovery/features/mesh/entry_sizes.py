@@ -10,9 +10,15 @@ from typing import Final, ParamSpec
 
 from discovery.base.errors import InvalidRequest
 from discovery.base.identifiers import fold
-from discovery.model.mesh.config_entries import CHAIN_KINDS, MALFORMED_ERRORS, SERVICE_INTENTIONS, WILDCARD, ConfigEntry
+from discovery.model.mesh.config_entries import (
+    CHAIN_KINDS,
+    MALFORMED_ERRORS,
+    SERVICE_DEFAULTS,
+    SERVICE_INTENTIONS,
+    WILDCARD,
+    ConfigEntry,
+)
 from discovery.model.mesh.service_kinds import INGRESS_GATEWAY
-from discovery.state.config_entries import SERVICE_DEFAULTS
 from discovery.validation.problems import Problems
 
 from .chains.checker import (

@@ -8,9 +8,9 @@ from typing import Any
 
 import msgspec
 
+from discovery.model.mesh.config_entries import SERVICE_DEFAULTS
 from discovery.model.mesh.service_kinds import CONNECT_PROXY, GATEWAYS
 from discovery.model.records import Proxy
-from discovery.state.config_entries import SERVICE_DEFAULTS
 from discovery.syntax.field_names import get_key
 from discovery.validation.unsupported_fields import PROXY_WITHOUT_KIND, RAW_OVERRIDES, SERVICE, Effect, Finding, find_gaps
 

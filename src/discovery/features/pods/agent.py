@@ -5,7 +5,7 @@ import logging
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, closing
 from functools import partial
-from typing import Final, cast
+from typing import TYPE_CHECKING, Final, cast
 
 from discovery.base.errors import DiscoveryError
 from discovery.base.identifiers import join_host_port
@@ -14,10 +14,11 @@ from discovery.daemon.features import AgentContext
 from discovery.model.rpc import methods
 from discovery.model.rpc.requests import DCSpecificRequest
 from discovery.model.server_members import FAILED, find_servers
-from discovery.server.context import ServerContext
-from discovery.server.leader.reconcile_members import has_ttl_session
 from discovery.tasks import load_module, runtime
 from discovery.telemetry import fields
+
+if TYPE_CHECKING:
+    from discovery.server.context import ServerContext
 
 _log = logging.getLogger(__name__)
 
@@ -79,8 +80,11 @@ async def _explain_unready_client(agent: AgentContext) -> str:
     return "" if leader else "the servers have no leader"
 
 
-async def _remove_absent_servers(agent: AgentContext, server: ServerContext) -> None:
+async def _remove_absent_servers(agent: AgentContext, server: "ServerContext") -> None:
     """Mark failed servers as left a minute or two after their removal from Raft. That deregisters their nodes."""
+    # Client agents load this module too.
+    from discovery.server.leader.reconcile_members import has_ttl_session
+
     previous: set[str] = set()
     while True:
         peers = server.replica.configuration.ids()

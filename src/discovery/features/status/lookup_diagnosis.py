@@ -59,8 +59,8 @@ from discovery.model.records import (
 from discovery.model.rpc import methods
 from discovery.model.rpc.requests import PreparedQueryExecuteRequest
 from discovery.model.selection.instances import Omission, Policy, find_locality, prefers_zone, split_by_health
+from discovery.model.selection.prepared_queries import build_policy, filter_matching
 from discovery.model.server_members import ALIVE, EXTERNAL_CHECKS_TAG
-from discovery.state import query_selection
 from discovery.tasks import in_batches
 from discovery.validation.dns_names import Name, explain_dotted_name, explain_service_name, parse_name
 
@@ -387,7 +387,7 @@ class _Examination:
             visible = {_identify(each): each for each in own.nodes or () if datacenter == own.datacenter or self._peer}
             if self._authorizer.allows(SERVICE, Access.READ, own.service):
                 async for batch in in_batches(await self._read_instances(service, token)):
-                    matching = query_selection.filter_matching(batch, query.service) if query else ()
+                    matching = filter_matching(batch, query.service) if query else ()
                     visible |= {_identify(each): each for each in (*matching, *(e for e in batch if _identify(e) in known))}
             found = await self._compare(service, list(visible.values()), known, query)
             if found.hosts:
@@ -544,7 +544,7 @@ class _Examination:
             if isinstance(self._lookup, ServiceLookup):
                 return bool(split_by_health(alone, Policy(self._dns.options.only_passing))[0])
             # Without the definition, only instances that the query has accepted are examined.
-            return query is None or bool(split_by_health(alone, query_selection.build_policy(query.service))[0])
+            return query is None or bool(split_by_health(alone, build_policy(query.service))[0])
 
         option = "OnlyPassing of the prepared query" if query else "dns_config.only_passing"
         obstacles = (self._explain_check(instance, each, option) for each in instance.checks if not is_accepted(each))

@@ -12,14 +12,13 @@ import msgspec
 from discovery.model.records import MeshGateway, NodeService, Proxy, Upstream
 from discovery.syntax.field_names import fold_key
 
-from .config_entries import WILDCARD
+from .config_entries import SERVICE_DEFAULTS, WILDCARD
 
 Entry: TypeAlias = Mapping[str, Any]
 EntryName: TypeAlias = tuple[str, str]
 """Kind and name of a config entry."""
 
 _PROXY_DEFAULTS: Final = ("proxy-defaults", "global")
-_SERVICE_DEFAULTS: Final = "service-defaults"
 _PROXY_FIELDS: Final = ("MeshGateway", "Expose", "Mode", "TransparentProxy", "MutualTLSMode", "AccessLogs")
 _CONFIG_FIELDS: Final = (
     "Protocol", "MaxInboundConnections", "LocalConnectTimeoutMs", "LocalRequestTimeoutMs", "BalanceInboundConnections",
@@ -42,12 +41,12 @@ _WORD_START: Final = re.compile(r"(?<=[a-z])(?=[A-Z0-9])")
 def list_entry_names(service: NodeService) -> set[EntryName]:
     """Return the kind and name of each config entry that `merge_defaults` needs for a proxy or a gateway."""
     upstreams = [upstream.destination_name for upstream in service.proxy.upstreams or () if _is_service(upstream)]
-    return {_PROXY_DEFAULTS, *((_SERVICE_DEFAULTS, name) for name in (_get_name(service), *upstreams))}
+    return {_PROXY_DEFAULTS, *((SERVICE_DEFAULTS, name) for name in (_get_name(service), *upstreams))}
 
 
 def list_overrides(service: NodeService, entries: Mapping[EntryName, Entry]) -> Sequence[Entry]:
     """Return the `UpstreamConfig.Overrides` in a proxy's service-defaults, or nothing if the proxy has no upstreams."""
-    settings = entries[_SERVICE_DEFAULTS, _get_name(service)].get("UpstreamConfig") or {}
+    settings = entries[SERVICE_DEFAULTS, _get_name(service)].get("UpstreamConfig") or {}
     return settings.get("Overrides") or () if service.proxy.upstreams else ()
 
 
@@ -57,7 +56,7 @@ def merge_defaults(service: NodeService, entries: Mapping[EntryName, Entry]) -> 
     `entries` must have every key from `list_entry_names`. For an entry that does not exist, pass an empty mapping.
     """
     common = entries[_PROXY_DEFAULTS]
-    own = entries[_SERVICE_DEFAULTS, _get_name(service)]
+    own = entries[SERVICE_DEFAULTS, _get_name(service)]
     registered = msgspec.to_builtins(service.proxy)
     merged = overlay(_select(common, _PROXY_FIELDS), _select(own, _PROXY_FIELDS), registered)
     merged["EnvoyExtensions"] = [
@@ -86,14 +85,14 @@ def add_wildcard_upstream(merged: Proxy, service: NodeService, entries: Mapping[
     upstreams = merged.upstreams or []
     if merged.mode != "transparent" or any(each.destination_name == WILDCARD for each in upstreams):
         return merged
-    own = entries[_SERVICE_DEFAULTS, _get_name(service)].get("UpstreamConfig") or {}
+    own = entries[SERVICE_DEFAULTS, _get_name(service)].get("UpstreamConfig") or {}
     if not merged.mesh_gateway.mode and own.get("Defaults") is None:
         return merged
     wildcard = Upstream(
         destination_name=WILDCARD, destination_namespace="default", destination_partition="default", centrally_configured=True
     )
     # It has no protocol from other entries, because that would override the protocol of each destination.
-    without_protocols = {**entries, _PROXY_DEFAULTS: {}, (_SERVICE_DEFAULTS, WILDCARD): {}}
+    without_protocols = {**entries, _PROXY_DEFAULTS: {}, (SERVICE_DEFAULTS, WILDCARD): {}}
     wildcard = _merge_upstream(wildcard, service, merged.mesh_gateway, without_protocols, {})
     return msgspec.structs.replace(merged, upstreams=[*upstreams, wildcard])
 
@@ -107,11 +106,11 @@ def _merge_upstream(
 ) -> Upstream:
     if not _is_service(upstream):
         return upstream
-    own = entries[_SERVICE_DEFAULTS, _get_name(service)].get("UpstreamConfig") or {}
+    own = entries[SERVICE_DEFAULTS, _get_name(service)].get("UpstreamConfig") or {}
     destination = (upstream.destination_name, upstream.destination_peer)
     central = overlay(
         {"Protocol": (entries[_PROXY_DEFAULTS].get("Config") or {}).get("protocol")},
-        {"Protocol": entries[_SERVICE_DEFAULTS, upstream.destination_name].get("Protocol")},
+        {"Protocol": entries[SERVICE_DEFAULTS, upstream.destination_name].get("Protocol")},
         own.get("Defaults") or {},
         {"MeshGateway": {"Mode": service.proxy.mesh_gateway.mode}},
         overrides.get(destination, {}),

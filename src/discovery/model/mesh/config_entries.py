@@ -9,6 +9,7 @@ ConfigEntry = Mapping[str, Any]
 FindEntry = Callable[[str, str], ConfigEntry | None]
 """Function that returns the config entry of a kind and name."""
 
+SERVICE_DEFAULTS: Final = "service-defaults"
 CHAIN_KINDS: Final = ("service-resolver", "service-router", "service-splitter")
 PROTOCOL_KINDS: Final = ("service-defaults", "proxy-defaults")
 GLOBAL: Final = "global"

@@ -4,7 +4,7 @@ Read requests contain `QueryOptions`, and their replies contain `QueryMeta`. Alm
 are integers in nanoseconds. Source: RPC structs of Consul 1.8.7, as observed.
 """
 
-from typing import Any, ClassVar
+from typing import Any, ClassVar, Final
 
 import msgspec
 
@@ -499,6 +499,9 @@ class IndexedSessions(QueryMeta, frozen=True, kw_only=True):
 
 
 # --- transactions --------------------------------------------------------------------------------------------------
+
+
+TREE_VERBS: Final = frozenset({"get-tree", "delete-tree"})
 
 
 class TxnKVOp(Record, frozen=True):

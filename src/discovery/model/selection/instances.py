@@ -148,3 +148,10 @@ def _has_weight(instance: CheckServiceNode) -> bool:
     return weights is None or bool(
         weights.warning if any(each.status == WARNING for each in instance.checks) else weights.passing
     )
+
+
+def has_meta(meta: Mapping[str, str] | None, wanted: Mapping[str, str] | None) -> bool:
+    """Return whether `meta` contains every pair of `wanted`."""
+    if not wanted:
+        return True
+    return meta is not None and all(meta.get(key) == value for key, value in wanted.items())

@@ -23,6 +23,7 @@ from discovery.model.rpc import methods
 from discovery.model.rpc import requests as r
 from discovery.model.selection.distance import sort_by_distance
 from discovery.model.selection.instances import Selection, select_instances, split_by_health
+from discovery.model.selection.prepared_queries import build_policy, filter_matching
 from discovery.replication.store_reader import StoreReader
 from discovery.server.access.call import Call, Rule, select
 from discovery.server.access.guard import Guard
@@ -30,7 +31,6 @@ from discovery.server.context import ServerContext
 from discovery.server.execution.datacenters import ForwardToDatacenter
 from discovery.state.containers.chunks import join_result
 from discovery.state.lookup import require_uuid
-from discovery.state.query_selection import build_policy, filter_matching
 from discovery.state.query_templates import is_template, require_render_limits, validate_template_syntax
 from discovery.state.store import StateStore
 from discovery.syntax.duration import MAX_DURATION_LENGTH, Duration, InvalidDuration

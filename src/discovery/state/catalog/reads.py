@@ -15,7 +15,7 @@ from typing import Final, TypeVar
 
 from discovery.base.errors import InvalidRequest
 from discovery.base.identifiers import fold
-from discovery.model.mesh.config_entries import WILDCARD, ConfigEntry
+from discovery.model.mesh.config_entries import SERVICE_DEFAULTS, WILDCARD, ConfigEntry
 from discovery.model.mesh.gateway_services import DESTINATION_KIND, SERVICE_KIND, has_wildcard, index_sidecars, is_outside_mesh
 from discovery.model.mesh.service_kinds import CONNECT_PROXY, GATEWAYS, INGRESS_GATEWAY, TERMINATING_GATEWAY
 from discovery.model.query_results import QueryResult, Topic
@@ -32,10 +32,11 @@ from discovery.model.records import (
     build_service_node,
 )
 from discovery.model.rpc.requests import NodeInfo, NodeServiceList, NodeServices, ServiceUsage
-from discovery.state.config_entries import SERVICE_DEFAULTS, ConfigEntries, entry_topic, kind_topic
+from discovery.model.selection.instances import has_meta
+from discovery.state.config_entries import ConfigEntries, entry_topic, kind_topic
 from discovery.state.containers.chunks import Chunks, select_in_chunks, sort_in_chunks
 from discovery.state.containers.tables import Topics
-from discovery.state.lookup import has_meta, has_tags, narrow_instances
+from discovery.state.lookup import has_tags, narrow_instances
 from discovery.validation.sizes import FREE_COPIES, FREE_NODE_BYTES, MAX_COPIED_BYTES, measure_bytes
 
 from .node_rows import NodeRows, list_instances

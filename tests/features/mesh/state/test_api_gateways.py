@@ -8,9 +8,9 @@ from hypothesis import strategies as st
 
 from discovery.base.errors import InvalidRequest
 from discovery.features.mesh.entries.rules import normalize_config_entry
+from discovery.features.mesh.gateway_rules import list_hosts
 from discovery.features.mesh.schema import ConfigEntryChange
 from discovery.features.mesh.state import State as MeshState
-from discovery.features.mesh.state.api_gateways import list_hosts
 from discovery.model.rpc.requests import ConfigEntryRequest
 from tests.unit.state.store_helpers import StoreHarness
 

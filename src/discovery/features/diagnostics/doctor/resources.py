@@ -16,9 +16,9 @@ from discovery.config.sources.tree import ConfigError
 from discovery.daemon.open_files import RECOMMENDED_LIMIT
 from discovery.daemon.preflight import check_data_dir, find_unusable_paths, list_written_directories
 from discovery.features.diagnostics.blocking_calls import has_finished, map_in_parallel, start_call
-from discovery.replication.disk_space import SpaceReserve
 from discovery.replication.memory import EFFECTS
 from discovery.state.growth import Mark
+from discovery.storage.disk import SpaceReserve
 from discovery.syntax.byte_sizes import format_size
 
 from .findings import Finding, Findings, Level, format_names

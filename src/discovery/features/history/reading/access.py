@@ -3,14 +3,13 @@
 A token may read a row if it could read the same item through a health query, the KV store, or the object's own endpoint.
 """
 
+from discovery.acl.config_entries import PUBLIC_KINDS, find_read_permission
 from discovery.acl.identity import Identity
 from discovery.acl.permissions import ACL, INTENTION, KEY, MESH, NODE, OPERATOR, QUERY, SERVICE, Access
 from discovery.base.identifiers import fold
 from discovery.features.history.records import CATALOG, CHECKS, KV, OBJECTS
 from discovery.features.history.schema import GAPS, HistoryRequest
-from discovery.model.authors import QUERY_KIND, SESSION_KIND, UNNAMED_QUERY_KIND
-from discovery.server.access.entries import PUBLIC_KINDS, find_read_permission
-from discovery.state.acl import OBJECT_KINDS
+from discovery.model.authors import OBJECT_KINDS, QUERY_KIND, SESSION_KIND, UNNAMED_QUERY_KIND
 
 
 def sees_authors(identity: Identity) -> bool:

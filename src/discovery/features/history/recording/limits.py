@@ -10,8 +10,7 @@ from discovery.config.options import History
 from discovery.features.history.records import KV, OBJECTS, SECOND, TABLES, Gap, Reason
 from discovery.features.history.tables import PROTECTED_VERSIONS
 from discovery.model.authors import SESSION_KIND
-from discovery.replication.disk_space import SpaceReserve
-from discovery.storage.disk import measure_space
+from discovery.storage.disk import SpaceReserve, measure_space
 
 _RESERVE_FACTOR: Final = 4
 """Disk space to leave free, as a multiple of Raft's reserve, so that the history stops long before a server rejects writes."""

@@ -42,13 +42,16 @@ async def run(agent: AgentContext) -> AsyncIterator[None]:
         nonlocal catalog, shedder
         try:
             await load_module("discovery.features.mesh.xds.server")
-            from discovery.features.mesh.xds import reads, shedding, sources
+            from discovery.features.mesh.xds import reads, sources
             from discovery.features.mesh.xds.server import XdsServer, serve
         except ModuleNotFoundError as error:
             raise GrpcError(Status.UNIMPLEMENTED, FEATURE.describe_missing_library(error)) from None
-        if agent.server and not catalog:
-            shedder = shedding.StreamShedder(agent.server.memory, queries)
-            catalog = sources.CatalogStreams(
+        if agent.server:
+            await load_module("discovery.features.mesh.xds.shedding")
+            from discovery.features.mesh.xds import shedding
+
+            shedder = shedder or shedding.StreamShedder(agent.server.memory, queries)
+            catalog = catalog or sources.CatalogStreams(
                 agent.server, lambda: agent.options.limits.xds_max_streams, lambda: agent.is_leaving, agent.start_task
             )
         server = XdsServer(

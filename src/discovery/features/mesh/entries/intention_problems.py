@@ -9,8 +9,15 @@ from discovery.base.identifiers import fold
 from discovery.features.mesh.schema import Intention, IntentionRequest
 from discovery.features.mesh.state.intentions import SOURCE_TYPE, Intentions, fits_in_entry, with_defaults
 from discovery.features.mesh.state.service_intentions import read_given_sources
-from discovery.model.mesh.config_entries import HTTP_PROTOCOLS, SERVICE_INTENTIONS, WILDCARD, ConfigEntry, find_protocol
-from discovery.state.config_entries import SERVICE_DEFAULTS, ConfigEntries
+from discovery.model.mesh.config_entries import (
+    HTTP_PROTOCOLS,
+    SERVICE_DEFAULTS,
+    SERVICE_INTENTIONS,
+    WILDCARD,
+    ConfigEntry,
+    find_protocol,
+)
+from discovery.state.config_entries import ConfigEntries
 from discovery.validation.problems import Problem, Problems
 from discovery.validation.services import format_errors
 

@@ -14,6 +14,7 @@ from discovery.model.mesh.config_entries import (
     GLOBAL,
     MALFORMED_ERRORS,
     PROTOCOL_KINDS,
+    SERVICE_DEFAULTS,
     WILDCARD,
     ConfigEntry,
     FindEntry,
@@ -21,7 +22,7 @@ from discovery.model.mesh.config_entries import (
 )
 from discovery.model.mesh.service_kinds import INGRESS_GATEWAY, TERMINATING_GATEWAY
 from discovery.model.rpc.requests import ConfigEntryRequest
-from discovery.state.config_entries import SERVICE_DEFAULTS, ConfigEntries
+from discovery.state.config_entries import ConfigEntries
 from discovery.syntax.filters.syntax import FilterError, parse_filter
 from discovery.validation.envoy_access_logs import find_format_mistakes
 from discovery.validation.problems import Problem, Problems

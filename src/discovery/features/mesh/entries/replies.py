@@ -10,8 +10,8 @@ import msgspec
 from msgspec.structs import replace
 
 from discovery.features.mesh.chains.records import Chain, ChainNode, ChainResolver, ChainRoute, ChainTarget
+from discovery.features.mesh.gateway_rules import find_unsupported, get_host, has_valid_host
 from discovery.features.mesh.schema import Intention
-from discovery.features.mesh.state.api_gateways import find_unsupported, get_host, has_valid_host
 from discovery.model.mesh.config_entries import SERVICE_INTENTIONS
 from discovery.syntax.field_names import always, new_list
 

@@ -41,8 +41,8 @@ from discovery.features.mesh.entries.replies import BoundGateway, BoundListener,
 from discovery.features.mesh.entries.route_conversion import convert_filters, convert_match
 from discovery.features.mesh.entries.stored import to_document
 from discovery.features.mesh.entries.tls import TLSParameters
+from discovery.features.mesh.gateway_rules import covers
 from discovery.features.mesh.proxy_values import check_route
-from discovery.features.mesh.state.api_gateways import covers
 from discovery.model.mesh.central_merge import overlay
 
 from .clusters import build_clusters, get_cluster_name

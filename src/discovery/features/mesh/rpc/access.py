@@ -8,6 +8,7 @@ import re
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
+from discovery.acl.config_entries import GATEWAY_KINDS, OPERATOR_KINDS, PUBLIC_KINDS, SERVICE_KINDS, find_read_permission
 from discovery.acl.permissions import INTENTION, MESH, OPERATOR, SERVICE, Access, Permission
 from discovery.acl.registrations import find_raw_settings, is_dialed_directly
 from discovery.base.identifiers import fold
@@ -18,7 +19,6 @@ from discovery.model.mesh.config_entries import CHAIN_KINDS, SERVICE_INTENTIONS
 from discovery.model.rpc import requests as r
 from discovery.server.access.call import READ, WRITE, Call, select
 from discovery.server.access.catalog_writes import create_rules
-from discovery.server.access.entries import GATEWAY_KINDS, OPERATOR_KINDS, PUBLIC_KINDS, SERVICE_KINDS, find_read_permission
 from discovery.state.store import StateStore
 
 _NAMED_SERVICE: Final = re.compile(r'(discovery chain|service|intentions of) "([^"]*)"')

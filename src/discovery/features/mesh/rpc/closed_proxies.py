@@ -11,13 +11,13 @@ from discovery.acl.permissions import SERVICE, Access
 from discovery.features.mesh import schema
 from discovery.features.mesh.support import find_overrides, find_refusals
 from discovery.model.mesh.central_merge import list_entry_names, merge_defaults
-from discovery.model.mesh.config_entries import SERVICE_INTENTIONS, WILDCARD
+from discovery.model.mesh.config_entries import SERVICE_DEFAULTS, SERVICE_INTENTIONS, WILDCARD
 from discovery.model.mesh.service_kinds import CONNECT_PROXY, GATEWAYS
 from discovery.model.records import NodeService
 from discovery.model.rpc.requests import DCSpecificRequest
 from discovery.server.access.call import ANY_TOKEN
 from discovery.server.context import ServerContext
-from discovery.state.config_entries import SERVICE_DEFAULTS, ConfigEntries
+from discovery.state.config_entries import ConfigEntries
 from discovery.state.containers.tables import Steps
 from discovery.state.store import StateStore
 

@@ -10,7 +10,7 @@ from discovery.features.mesh import schema
 from discovery.features.mesh.entry_sizes import find_size_problems, measure_entry
 from discovery.features.mesh.state import State as MeshState
 from discovery.model.mesh.central_merge import list_entry_names, merge_defaults
-from discovery.model.mesh.config_entries import find_protocol
+from discovery.model.mesh.config_entries import SERVICE_DEFAULTS, find_protocol
 from discovery.model.mesh.gateway_services import (
     CATALOG_GATEWAY_SERVICES,
     TERMINATING,
@@ -24,7 +24,6 @@ from discovery.model.records import NodeService, Proxy, Upstream
 from discovery.model.rpc import requests as r
 from discovery.server.access.call import READ, Call, Rule, keep, requires
 from discovery.server.context import ServerContext
-from discovery.state.config_entries import SERVICE_DEFAULTS
 from discovery.state.containers.tables import Steps
 from discovery.state.store import StateStore
 from discovery.validation.problems import refuse_added

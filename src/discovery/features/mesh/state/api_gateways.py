@@ -8,7 +8,6 @@ Consul's leader stores the status in the entries. Here it is computed for each r
 gateways, so the two cannot differ. Source: Consul's documentation of `api-gateway`, `http-route` and `tcp-route`.
 """
 
-import re
 import weakref
 from collections.abc import Iterator
 from functools import cache, partial
@@ -19,6 +18,7 @@ from discovery.base.identifiers import fold
 from discovery.base.redaction import HIDDEN
 from discovery.features.mesh.chains.checker import find_excess
 from discovery.features.mesh.entry_sizes import GATEWAY, ROUTE_KINDS, measure_gateway
+from discovery.features.mesh.gateway_rules import find_unsupported, get_host, has_valid_host, list_hosts
 from discovery.model.mesh.config_entries import HTTP_PROTOCOLS, ConfigEntry, find_protocol
 from discovery.model.query_results import QueryResult
 from discovery.state.config_entries import CONFIG_ENTRIES, ConfigEntries
@@ -28,8 +28,6 @@ from discovery.validation.unsupported_fields import find_gaps
 BOUND_GATEWAY: Final = "bound-api-gateway"
 _HTTP_ROUTE: Final = "http-route"
 COMPUTED_KINDS: Final = (GATEWAY, BOUND_GATEWAY, *ROUTE_KINDS)
-_ANY_HOST: Final = "*"
-_HOST: Final = re.compile(r"\*|(\*\.)?[a-z0-9_.-]{1,253}")
 
 
 class _Binding(NamedTuple):
@@ -46,37 +44,8 @@ class _Binding(NamedTuple):
     unsupported: str
 
 
-def list_hosts(route: ConfigEntry, listener: ConfigEntry) -> list[str]:
-    """Return the host names that both a route and a listener accept."""
-    own = get_host(listener)
-    names = [name for name in map(str.lower, route.get("Hostnames") or [own]) if _HOST.fullmatch(name)]
-    return sorted({name if covers(own, name) else own for name in names if covers(own, name) or covers(name, own)})
-
-
-def get_host(listener: ConfigEntry) -> str:
-    return str(listener.get("Hostname") or _ANY_HOST).lower()
-
-
-def has_valid_host(listener: ConfigEntry) -> bool:
-    return bool(_HOST.fullmatch(get_host(listener)))
-
-
-def covers(pattern: str, host: str) -> bool:
-    """Return whether `pattern` accepts every name that `host` accepts. Both may have a wildcard.
-
-    The dot of `*.example.com` is a part of the comparison, so that pattern does not cover `badexample.com`.
-    """
-    return host.endswith(pattern[1:]) if pattern.startswith(_ANY_HOST) else pattern == host
-
-
 def list_route_services(route: ConfigEntry) -> list[ConfigEntry]:
     return [service for part in route.get("Rules") or [route] for service in part.get("Services") or ()]
-
-
-def find_unsupported(owner: ConfigEntry) -> str:
-    """Return the name of an unsupported protection that a rule or one of its services requests, or an empty string."""
-    findings = find_gaps("http-route", {"Rules": [owner]})
-    return next((each.field.removeprefix("Rules.") for each in findings if each.is_protection), "")
 
 
 class ApiGateways:

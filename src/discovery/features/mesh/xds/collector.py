@@ -73,10 +73,9 @@ from discovery.features.mesh.schema import IssuedCertificate
 from discovery.features.mesh.support import find_ignored_settings, find_overrides, find_refusals
 from discovery.model.lookups import Use, list_query_uses
 from discovery.model.mesh.central_merge import EntryName, list_entry_names, merge_defaults
-from discovery.model.mesh.config_entries import WILDCARD
+from discovery.model.mesh.config_entries import SERVICE_DEFAULTS, WILDCARD
 from discovery.model.mesh.peers import MeshPeer
 from discovery.model.records import CONSUL_SERVICE, AccessLogs, NodeService, Proxy, Upstream
-from discovery.state.config_entries import SERVICE_DEFAULTS
 from discovery.tasks import Pauses
 
 from . import reads

@@ -13,7 +13,7 @@ import logging
 from collections import Counter
 from collections.abc import Callable, Hashable
 from contextlib import suppress
-from typing import Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from discovery.acl.identity import Identity, TokenUnknown, is_lasting_refusal
 from discovery.acl.permissions import SERVICE, Access
@@ -47,11 +47,13 @@ from .messages import (
 )
 from .queries import QuerySet, SharedQueries
 from .reads import Caller, DnsRules
-from .shedding import StreamShedder
 from .sources import CatalogSource, CatalogStreams, LocalSource, Source, counting
 from .subscriptions import Subscriptions
 from .turns import build_in_thread, charge_to_xds, wait_for_turn
 from .uses import OpenUses
+
+if TYPE_CHECKING:
+    from .shedding import StreamShedder
 
 _log = logging.getLogger("discovery.xds")
 _limited_log = RateLimitedLog(_log, burst=10)
@@ -88,7 +90,7 @@ class XdsServer(NamedTuple):
     stream_counts: Counter[Hashable]
     """Number of authorized streams, by the node and ID of their proxy."""
     lookups: LookupCounter | None
-    shedder: StreamShedder | None
+    shedder: "StreamShedder | None"
     """None on a client agent."""
 
 

@@ -15,7 +15,7 @@ import logging
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Iterator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager, suppress
-from typing import Final, Protocol, TypeAlias
+from typing import TYPE_CHECKING, Final, Protocol, TypeAlias
 
 from discovery.acl.identity import Identity
 from discovery.acl.permissions import SERVICE, Access
@@ -25,15 +25,16 @@ from discovery.base.identifiers import fold
 from discovery.features.mesh.envoy.inputs import CheckPaths
 from discovery.local.services import LocalState
 from discovery.model.records import NodeService
-from discovery.replication.condition import Condition
-from discovery.server.context import ServerContext
-from discovery.state.catalog.writes import instance_topic
 from discovery.tasks import OrderedSet, Pauses
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 from discovery.transport.grpc.calls import Call
 from discovery.wire.grpc import GrpcError, Status
 
 from .collector import get_service_name
+
+# Client agents load this module too, so only the methods that run on a server import its packages.
+if TYPE_CHECKING:
+    from discovery.server.context import ServerContext
 
 _log = RateLimitedLog(logging.getLogger("discovery.xds"), burst=10)
 
@@ -130,7 +131,7 @@ class CatalogStreams:
 
     def __init__(
         self,
-        server: ServerContext,
+        server: "ServerContext",
         get_limit: Callable[[], int],
         is_leaving: Callable[[], bool],
         start_task: Callable[[Callable[[], Awaitable[None]]], None],
@@ -194,6 +195,8 @@ class CatalogStreams:
 
     async def _check_current(self) -> bool:
         """Return whether the leader confirms that the state is current. Concurrent calls share one request."""
+        from discovery.replication.condition import Condition
+
         started = asyncio.get_running_loop().time()
         is_current = False
         with suppress(TimeoutError, DiscoveryError):
@@ -293,6 +296,8 @@ class CatalogSource:
         return await self._server.reader.read(lambda store: store.catalog.find_service(*self.key))
 
     async def wait_for_change(self) -> None:
+        from discovery.state.catalog.writes import instance_topic
+
         await self._server.reader.wait_for_change([instance_topic(self.key)])
 
     def find_checks(self, _service: NodeService) -> CheckPaths:

@@ -19,8 +19,7 @@ from discovery.features.ranges.schema.spans import (
 from discovery.model.feature import KeyRead
 from discovery.model.rpc import methods
 from discovery.model.rpc.methods import Method
-from discovery.model.rpc.requests import TxnKVOp, TxnOp
-from discovery.state.txn import TREE_VERBS
+from discovery.model.rpc.requests import TREE_VERBS, TxnKVOp, TxnOp
 from discovery.syntax.go_text import go_quote
 
 ROUTED_METHODS: Final = (

@@ -7,10 +7,10 @@ from discovery.base.errors import Moved, RequestFailed
 from discovery.features.ranges.schema import COPYING, FROZEN, LockDelay, Move, MoveStatus
 from discovery.features.ranges.schema.spans import Ownership, Span
 from discovery.model.records import DirEntry, Session
+from discovery.model.rpc.requests import TREE_VERBS
 from discovery.state.containers.tables import Table
 from discovery.state.features import CoreTables
 from discovery.state.kv import entry_size
-from discovery.state.txn import TREE_VERBS
 
 from .table import StoredTable
 

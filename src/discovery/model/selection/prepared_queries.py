@@ -4,9 +4,7 @@ from collections.abc import Sequence
 
 from discovery.base.identifiers import fold
 from discovery.model.records import CheckServiceNode, NodeService, QueryService
-from discovery.model.selection.instances import Policy
-
-from .lookup import has_meta
+from discovery.model.selection.instances import Policy, has_meta
 
 
 def build_policy(wanted: QueryService) -> Policy:
