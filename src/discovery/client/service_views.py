@@ -67,7 +67,8 @@ from discovery.base.error_kinds import ErrorKind
 from discovery.base.errors import DiscoveryError, NoLeader, RequestFailed, ViewInvalid, is_unknown_method
 from discovery.base.identifiers import fold
 from discovery.config.options import Options
-from discovery.model.query_results import Topic, ask_leader_at_once, draw_wait
+from discovery.model.blocking_waits import ask_leader_at_once, draw_wait
+from discovery.model.query_results import Topic
 from discovery.model.records import CheckServiceNode
 from discovery.model.rpc.delegate import LatestContact, WatchedReply
 from discovery.model.rpc.methods import HEALTH_SERVICE_NODES

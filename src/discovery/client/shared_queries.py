@@ -15,12 +15,11 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import replace
 
+from discovery.model.blocking_waits import MAX_JITTER_FACTOR
 from discovery.model.rpc.methods import Method
 from discovery.model.rpc.requests import QueryMeta, QueryOptions
 from discovery.tasks import cancel_task, start_task
 
-_MAX_EXTENSION: Final = 17 / 16
-"""Maximum factor by which a server extends the wait time of a blocking query."""
 _encoder: Final = msgspec.msgpack.Encoder(enc_hook=int)
 """Encoder that writes `Duration` fields as integers."""
 
@@ -67,7 +66,7 @@ class SharedQueries:
         seconds = min(request.max_query_time / 1e9, self._max_seconds) if request.max_query_time > 0 else self._default_seconds
         started = clock()
         while (call := self._calls.get(key)) and not call.task.done() and not (request.require_consistent and call.is_sent):
-            is_done = await self._wait(key, call, started + seconds * _MAX_EXTENSION - clock())
+            is_done = await self._wait(key, call, started + seconds * MAX_JITTER_FACTOR - clock())
             left = started + seconds - clock()
             if is_done:
                 reply = _take_reply(call)

@@ -34,6 +34,7 @@ from discovery.acl.settings import AccessOptions
 from discovery.base.bounded_map import BoundedMap
 from discovery.base.errors import DiscoveryError, RequestFailed
 from discovery.model.acl import Permissions, PermissionsRequest
+from discovery.model.blocking_waits import MAX_JITTER_FACTOR
 from discovery.tasks import BackgroundTasks, OrderedSet, Pacing, cancel_task, follow, keep_running, runtime
 from discovery.telemetry import Sample, fields
 from discovery.telemetry.logs import describe_error
@@ -283,7 +284,7 @@ class ClientIdentityResolver:
             datacenter=self._datacenter, token=secret, min_query_index=index, max_query_time=int(wait_seconds * 1e9)
         )
         try:
-            async with asyncio.timeout(wait_seconds * 17 / 16 + _GRACE_SECONDS):
+            async with asyncio.timeout(wait_seconds * MAX_JITTER_FACTOR + _GRACE_SECONDS):
                 reply = await self._wait(request)
         except TimeoutError as error:
             raise RequestFailed(describe_error(error)) from None

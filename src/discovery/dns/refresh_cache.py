@@ -18,6 +18,7 @@ import msgspec
 
 from discovery.base.bounded_map import BoundedMap
 from discovery.base.errors import DiscoveryError
+from discovery.model.blocking_waits import MAX_JITTER_FACTOR
 from discovery.model.mesh.virtual_ips import INTERNAL_VIRTUAL_IP
 from discovery.model.rpc import methods
 from discovery.model.rpc.methods import Method, Reply
@@ -34,7 +35,7 @@ IDLE_SECONDS: Final = 10.0
 WAIT_SECONDS: Final = 2.0
 """Approximate time after which a blocking query returns without a change."""
 _GRACE_SECONDS: Final = 1.0
-MAX_SILENCE_SECONDS: Final = WAIT_SECONDS * 17 / 16 + _GRACE_SECONDS
+MAX_SILENCE_SECONDS: Final = WAIT_SECONDS * MAX_JITTER_FACTOR + _GRACE_SECONDS
 """Time without a response after which a reply is invalid. Servers extend the wait by up to a sixteenth."""
 _PACING: Final = Pacing(unchanged_seconds=0.05)
 """Pauses between the blocking queries that refresh a reply. They are short, because a change during a pause is noticed late."""

@@ -3,7 +3,7 @@
 import ipaddress
 from functools import lru_cache
 
-from discovery.model.query_results import DEFAULT_WAIT_SECONDS
+from discovery.model.blocking_waits import DEFAULT_WAIT_SECONDS, draw_wait
 from discovery.model.records import Locality
 from discovery.model.settings.sections import HttpConfig, Limits
 from discovery.tasks import runtime
@@ -59,25 +59,9 @@ class HttpOptions(HttpConfig, frozen=True, kw_only=True):
             return True
         return _is_in_networks(client_address, self.allow_write_http_from)
 
-    def limit_wait(self, requested_ns: int) -> int:
-        """Return the wait time to put into a blocking query, in nanoseconds: `requested_ns`, limited to `max_query_time`.
-
-        If `requested_ns` is 0, use `default_query_time`. If this agent's options do not change the usual default, return 0
-        instead, so that the server applies its own `default_query_time`.
-        """
-        if requested_ns <= 0 and self.default_query_time == DEFAULT_WAIT_SECONDS <= self.max_query_time:
-            return 0
-        wanted_ns = requested_ns if requested_ns > 0 else round(self.default_query_time * 1e9)
-        return max(1, min(wanted_ns, round(self.max_query_time * 1e9)))
-
     def wait_seconds(self, requested_ns: int) -> float:
-        """Return the time in seconds after which a blocking query returns without a change.
-
-        This is the requested time (0: the default), limited to `max_query_time`, plus a random part of at most a sixteenth. The
-        random part prevents that many clients repeat their queries at the same moment.
-        """
-        seconds = min(requested_ns / 1e9, self.max_query_time) if requested_ns > 0 else self.default_query_time
-        return seconds + runtime.current().rng.uniform(0, seconds / 16)
+        """Return the time in seconds after which a blocking query returns without a change."""
+        return draw_wait(requested_ns / 1e9, runtime.current().rng, default=self.default_query_time, limit=self.max_query_time)
 
 
 @lru_cache(maxsize=4096)

@@ -37,6 +37,7 @@ from discovery.http.response.reply import (
 )
 from discovery.http.routes import Handler
 from discovery.model.agent import AgentControl, LocalServices
+from discovery.model.blocking_waits import draw_wait
 from discovery.model.feature import Schema
 from discovery.model.lookups import LookupCounter
 from discovery.model.rpc.delegate import Delegate, DirectKeys, RequestLimit
@@ -114,7 +115,13 @@ class HttpServer:
             holds_lease=delegate.holds_lease,
             confirm_consistency=delegate.confirm_consistency,
             leader_contact=delegate.leader_contact,
-            wait_seconds=lambda requested_ns: self.api.options.wait_seconds(requested_ns),
+            # `HttpOptions.wait_seconds` would add a call to every blocking query.
+            wait_seconds=lambda requested_ns: draw_wait(
+                requested_ns / 1e9,
+                runtime.current().rng,
+                default=self.api.options.default_query_time,
+                limit=self.api.options.max_query_time,
+            ),
             permissions=RequestPermissions(self.api.identities, self.api.access.tokens) if self.api.identities.enabled else None,
         )
         self._connections: ConnectionFactory | None = None

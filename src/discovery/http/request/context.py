@@ -27,6 +27,7 @@ from discovery.http.response.translation import translate_addresses
 from discovery.http.response.watched_lists import WatchedLists
 from discovery.model.agent import AgentControl, LocalServices
 from discovery.model.authors import name_receiver
+from discovery.model.blocking_waits import limit_forwarded_wait
 from discovery.model.feature import Schema
 from discovery.model.rpc.delegate import Delegate, SharedResult, WatchedReply
 from discovery.model.rpc.methods import Method, Request
@@ -207,7 +208,11 @@ class RequestContext:
             return self.request_fields()
         fields = self.consistency_options() | blocking_options(self.params) | self.request_fields()
         if fields.get("min_query_index"):
-            fields["max_query_time"] = self.api.options.limit_wait(fields.get("max_query_time", 0))
+            fields["max_query_time"] = limit_forwarded_wait(
+                fields.get("max_query_time", 0),
+                default=self.api.options.default_query_time,
+                limit=self.api.options.max_query_time,
+            )
         return fields
 
     def catalog_options(self) -> dict[str, Any]:

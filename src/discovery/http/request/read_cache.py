@@ -23,7 +23,7 @@ from discovery.acl.resolver import Identities
 from discovery.acl.sharing import is_decided_locally
 from discovery.base.bounded_map import BoundedMap
 from discovery.base.errors import DiscoveryError, NotFound
-from discovery.model.query_results import DEFAULT_WAIT_SECONDS, RECOVERY_WAIT_NS, ask_leader_at_once, reduce_wait
+from discovery.model.blocking_waits import DEFAULT_WAIT_SECONDS, RECOVERY_WAIT_NS, ask_leader_at_once, reduce_wait
 from discovery.model.rpc.delegate import Delegate
 from discovery.model.rpc.methods import Method
 from discovery.model.rpc.requests import PreparedQueryExecuteResponse, QueryOptions

@@ -19,7 +19,8 @@ from contextlib import suppress
 from functools import partial
 from typing import Final, TypeVar
 
-from discovery.model.query_results import QueryResult, draw_wait
+from discovery.model.blocking_waits import draw_wait
+from discovery.model.query_results import QueryResult
 from discovery.model.rpc.requests import QueryOptions
 from discovery.replication.store_reader import StoreReader
 from discovery.state.catalog_state import CatalogState

@@ -49,7 +49,8 @@ from msgspec.structs import replace
 from discovery.base.error_kinds import ErrorKind
 from discovery.base.errors import DiscoveryError, NoLeader, RequestFailed, is_moved
 from discovery.base.identifiers import Address
-from discovery.model.query_results import QueryResult, is_blocking, reduce_wait, resume_query
+from discovery.model.blocking_waits import is_blocking, reduce_wait, resume_query
+from discovery.model.query_results import QueryResult
 from discovery.model.rpc import methods
 from discovery.model.rpc.delegate import KeyRouter, LeaderContact, WatchedReply
 from discovery.model.rpc.methods import Method, Reply, Request

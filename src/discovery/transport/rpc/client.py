@@ -23,7 +23,7 @@ import msgspec
 from discovery.base.error_kinds import ErrorKind
 from discovery.base.error_texts import is_from_consul, read_kind
 from discovery.base.errors import LowMemory, RequestFailed, is_client_status
-from discovery.model.query_results import is_blocking
+from discovery.model.blocking_waits import is_blocking
 from discovery.model.rpc.methods import (
     CATALOG_LIST_SERVICES,
     INTERNAL_SERVICE_DUMP,

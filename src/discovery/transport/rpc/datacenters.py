@@ -23,7 +23,7 @@ from typing import Any, Final, TypeVar
 
 from discovery.base.error_kinds import ErrorKind
 from discovery.base.errors import NoLeader, NoPathToDatacenter, OutcomeUnknown, RemoteError, RequestFailed
-from discovery.model.query_results import is_blocking
+from discovery.model.blocking_waits import is_blocking
 from discovery.model.rpc.delegate import ArchiveSink
 from discovery.model.rpc.methods import STATUS_LEADER, Method, Reply, Request
 from discovery.model.rpc.requests import DCSpecificRequest

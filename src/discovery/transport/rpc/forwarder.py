@@ -51,7 +51,7 @@ from discovery.base.errors import (
     RequestLimitExceeded,
     ViewInvalid,
 )
-from discovery.model.query_results import RECOVERY_WAIT_NS, get_wait_seconds, is_blocking, reduce_wait
+from discovery.model.blocking_waits import MAX_JITTER_FACTOR, RECOVERY_WAIT_NS, get_wait_seconds, is_blocking, reduce_wait
 from discovery.model.records import Record
 from discovery.model.rpc.methods import OPERATOR_TRANSFER_LEADER, STATUS_LEADER, STATUS_PING, Method, Reply, Request
 from discovery.model.rpc.requests import DCSpecificRequest, PingRequest, ServiceSpecificRequest, ServiceUpdate, SubscribeRequest
@@ -485,7 +485,7 @@ def _set_datacenter(request: Request, datacenter: str) -> Request:
 def compute_timeout(request: Any) -> float:
     """Return the time limit of a call in seconds. For a blocking query, it includes the wait time and its jitter."""
     if is_blocking(request):
-        return get_wait_seconds(request) * 17 / 16 + _BLOCKING_QUERY_MARGIN_SECONDS
+        return get_wait_seconds(request) * MAX_JITTER_FACTOR + _BLOCKING_QUERY_MARGIN_SECONDS
     return _CALL_TIMEOUT_SECONDS
 
 

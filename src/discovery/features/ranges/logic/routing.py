@@ -29,8 +29,8 @@ from discovery.features.ranges.schema import RangeTable
 from discovery.features.ranges.schema import routing as s
 from discovery.features.ranges.schema.spans import MAIN, Ownership, Span, join_spans
 from discovery.model.authors import Author
+from discovery.model.blocking_waits import reduce_wait, resume_query
 from discovery.model.feature import KeyRead
-from discovery.model.query_results import reduce_wait, resume_query
 from discovery.model.rpc import methods
 from discovery.model.rpc.methods import Method
 from discovery.model.rpc.requests import QueryOptions

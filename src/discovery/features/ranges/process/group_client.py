@@ -18,7 +18,7 @@ from typing import Any, Final, TypeVar
 
 from discovery.base.errors import DiscoveryError, NoLeader, OutcomeUnknown, RequestFailed
 from discovery.base.identifiers import Address
-from discovery.model.query_results import is_blocking, reduce_wait
+from discovery.model.blocking_waits import is_blocking, reduce_wait
 from discovery.model.rpc.methods import Method, Reply, Request
 from discovery.model.rpc.requests import Empty, QueryOptions
 from discovery.tasks import BackgroundTasks, replace_outcomes, runtime

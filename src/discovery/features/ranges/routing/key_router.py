@@ -15,8 +15,8 @@ from discovery.features.ranges.process.group_client import GroupClient
 from discovery.features.ranges.schema import RangeTable
 from discovery.features.ranges.schema import routing as s
 from discovery.features.ranges.schema.spans import MAIN
+from discovery.model.blocking_waits import is_blocking, reduce_wait, resume_query
 from discovery.model.feature import KeyRead
-from discovery.model.query_results import is_blocking, reduce_wait, resume_query
 from discovery.model.rpc.methods import Method, Reply, Request
 from discovery.model.server_members import Member, ServerMember, find_servers
 from discovery.tasks import authors, cancel_task, replace_outcomes, runtime, start_task
