@@ -54,10 +54,13 @@ def set_token(accessor: str, description: str) -> None:
         write.author = build_author(accessor, description[:MAX_TEXT_LENGTH], write.received_by, write.datacenter)
 
 
-def set_author(author: Author | None) -> None:
-    """Replace the author of the current write. This is for a write that an agent has sent on behalf of another caller."""
-    if write := _find_write():
-        write.author = author
+def set_author(author: Author | None) -> Author | None:
+    """Replace the author of a write that an agent has sent on behalf of another caller. Return the previous author."""
+    if (write := _find_write()) is None:
+        return None
+    previous = write.author
+    write.author = author
+    return previous
 
 
 def get_author() -> Author | None:

@@ -1,7 +1,6 @@
 """`Catalog.*`, `Health.*` and the other reads of nodes, services and checks. The error texts are Consul's."""
 
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import suppress
 from functools import partial
 from operator import attrgetter, itemgetter
 from typing import Any, Final, TypeVar
@@ -10,10 +9,9 @@ import msgspec
 from msgspec.structs import replace
 
 from discovery.acl.permissions import NODE, SERVICE
-from discovery.base.errors import DiscoveryError, InvalidRequest, RequestFailed
+from discovery.base.errors import InvalidRequest, RequestFailed
 from discovery.base.identifiers import fold, normalize_host
 from discovery.model import commands as c
-from discovery.model.authors import COMMAND_PREFIX
 from discovery.model.commands import RegisterMany, encode_registration
 from discovery.model.mesh.service_kinds import GATEWAYS
 from discovery.model.mesh.virtual_ips import without_virtual_ips
@@ -29,7 +27,6 @@ from discovery.model.records import (
     ServiceNode,
     Session,
     is_empty,
-    is_maintenance,
     is_registered_by_agent,
     misuses_reserved_id,
     refuse_imported,
@@ -43,6 +40,7 @@ from discovery.replication.timestamps import current_time
 from discovery.server.access import catalog_reads, catalog_writes, entries
 from discovery.server.access.call import OPERATOR_READ, WRITE, CatalogRule, Rule, keep, when_selecting
 from discovery.server.context import GroupContext, ServerContext
+from discovery.server.endpoints.catalog_authors import correct_author, credit_sender
 from discovery.server.execution.selection import Selection, filter_instances, filter_rows
 from discovery.server.execution.store_reads import LongCatalogRead, LongRead, as_list
 from discovery.server.leader.admission import judge_registration
@@ -56,7 +54,7 @@ from discovery.state.containers.tables import Steps
 from discovery.state.growth import Mark, find_registration_mark
 from discovery.state.lookup import validate_node_id
 from discovery.state.store import StateStore
-from discovery.tasks import Pauses, authors
+from discovery.tasks import Pauses
 from discovery.transport.filtering import filter_node_service_list, filter_node_services, filter_services, request_all_instances
 
 _PeerQuery = TypeVar("_PeerQuery", bound=r.SourcedQuery | r.ServiceDumpRequest)
@@ -223,16 +221,13 @@ def install(server: ServerContext) -> None:
 async def _register(server: ServerContext, request: r.RegisterRequest) -> r.Empty:
     """Write a registration, unless it would change nothing: agents repeat theirs regularly."""
     command = await server.reader.read(_admit_registration, request)
-    sender = authors.get_author()
-    await _correct_author(server, request)
+    sender = await correct_author(server, request)
     # The comparison is a read.
     await server.dispatcher.wait_until_readable()
     removals = await _list_removals(server, request)
     if removals or not await server.reader.read(StateStore.is_registered, command.request):
-        is_synced = request.switched_by or not request.received_by
-        if sender and is_synced and await server.reader.read(_changes_registration, command.request):
-            # An agent syncs an instance or a check with the token that has registered it there.
-            authors.set_author(replace(sender, agent=request.node if is_registered_by_agent(request.node_meta) else ""))
+        if sender:
+            await credit_sender(server, sender, command.request)
         async with server.repeated_data.admit(server.reader, command.request):
             mark = await server.reader.read(_find_returning_mark, command.request) if request.is_returning else None
             if removals:
@@ -256,15 +251,6 @@ def _admit_registration(store: StateStore, request: r.RegisterRequest) -> c.Regi
     if refusal := judge_registration(store, request.node, command.request.service, is_synced=is_synced):
         raise InvalidRequest(refusal)
     return command
-
-
-def _changes_registration(store: StateStore, request: r.RegisterRequest) -> bool:
-    """Return whether a request changes a node or an instance, or adds a check. Results of checks and maintenance do not count."""
-    checks = ((check, store.catalog.find_check(request.node, check.check_id)) for check in request.checks or ())
-    adds_check = any(
-        not is_maintenance(new.check_id) and (old is None or old.service_id != new.service_id) for new, old in checks
-    )
-    return adds_check or not store.is_registered(replace(request, checks=None))
 
 
 def _find_own_node(store: StateStore, request: r.RegisterRequest) -> Node | None:
@@ -336,25 +322,9 @@ async def _deregister(server: ServerContext, request: r.DeregisterRequest) -> r.
     if not request.node:
         raise InvalidRequest("Must provide node")
     command = c.Deregister(replace(request, token="", switched_by="", received_by=""))
-    await _correct_author(server, request)
+    await correct_author(server, request)
     await server.propose(command, server.metrics.catalog_deregister)
     return r.Empty()
-
-
-async def _correct_author(server: ServerContext, request: r.RegisterRequest | r.DeregisterRequest) -> None:
-    """Set the recorded author of a catalog change to the user who caused it.
-
-    An agent syncs its services with a token that need not be that user's, so the request's own token would name the wrong author.
-    """
-    if not request.received_by:
-        authors.set_author(None)
-    elif request.switched_by.startswith(COMMAND_PREFIX):
-        authors.set_author(server.hooks.command_authors.get(request.switched_by))
-    elif request.switched_by:
-        authors.set_token("", "")
-        with suppress(DiscoveryError):
-            identity = await server.identities.resolve(request.switched_by)
-            authors.set_token(identity.known_accessor, identity.description)
 
 
 def _validate_register(store: StateStore, request: r.RegisterRequest) -> c.Register:
