@@ -80,7 +80,8 @@ def test_failed_import_is_undone(harness: StoreHarness) -> None:
     rows, size = list_rows(harness.store), harness.store.usage().large_bytes
     invalid = replace(instance("api", "n3"), checks=[HealthCheck(check_id="c", service_id="other")])
     harness.expect_error(s.ServiceImport("a", "api", [instance("api", status="", address="10.0.0.9"), invalid]))
-    assert (list_rows(harness.store), harness.store.usage().large_bytes) == (rows, size)
+    assert list_rows(harness.store) == rows
+    assert harness.store.usage().large_bytes == size
     assert read(harness.store, "a", "api") == [("n1", 80, ["passing"]), ("n2", 80, ["passing"])]
 
 
@@ -89,7 +90,8 @@ def test_import_ends_no_local_session_and_changes_no_local_index(harness: StoreH
     session = harness.create_session(node_checks=["api:overall-check"])
     index = harness.store.catalog_reads.check_service_nodes("api").index
     harness.store.apply([s.ServiceImport("a", "api", [instance("api", status="critical")]), s.PeeringEnd("a", is_deletion=True)])
-    assert (harness.session_ids(), harness.store.catalog_reads.check_service_nodes("api").index) == ([session], index)
+    assert harness.session_ids() == [session]
+    assert harness.store.catalog_reads.check_service_nodes("api").index == index
 
 
 def test_new_address_of_a_node_reaches_its_other_services(harness: StoreHarness) -> None:
@@ -97,7 +99,8 @@ def test_new_address_of_a_node_reaches_its_other_services(harness: StoreHarness)
     before = harness.store.reads_of("a").check_service_nodes("api")
     harness.apply(s.ServiceImport("a", "db", [instance("db", address="10.0.0.9")]))
     after = harness.store.reads_of("a").check_service_nodes("api")
-    assert (after.index > before.index, after.value[0].node.address) == (True, "10.0.0.9")
+    assert after.index > before.index
+    assert after.value[0].node.address == "10.0.0.9"
 
 
 def test_renamed_node_keeps_the_services_that_have_not_arrived_yet(harness: StoreHarness) -> None:
@@ -112,15 +115,19 @@ def test_large_import_pauses_often_and_deletion_visits_no_instances(harness: Sto
     nodes = store.feature(State).imports.rows["a"].catalog.nodes.rows
     instances = [instance("api", f"n{number}") for number in range(200)]
     counts = [len(nodes), *(len(nodes) for _ in store.apply_in_steps([s.ServiceImport("a", "api", instances)], []))]
-    assert (max(counts), max(abs(one - other) for one, other in pairwise(counts))) == (200, 1)
+    assert max(counts) == 200
+    assert max(abs(one - other) for one, other in pairwise(counts)) == 1
     watch = harness.watch(*store.reads_of("a").check_service_nodes("api").topics)
     list(store.apply_in_steps([s.PeeringEnd("a", is_deletion=True)], []))
-    assert (watch.fired, read(store, "a", "api"), len(nodes)) == (True, [], 200)
+    assert watch.fired
+    assert read(store, "a", "api") == []
+    assert len(nodes) == 200
     store.apply([])
     assert not nodes
     snapshot = store.capture()
     lasting = {row.topic for row in snapshot.rows("topics")} - {row.topic for row in snapshot.rows("topic_tombstones")}
-    assert ([topic for topic in lasting if topic[0] == "peer"], store.usage().large_bytes) == ([], 0)
+    assert [topic for topic in lasting if topic[0] == "peer"] == []
+    assert store.usage().large_bytes == 0
 
 
 def test_nodes_that_share_an_id_cost_no_more_than_others(harness: StoreHarness) -> None:
@@ -154,8 +161,11 @@ def test_late_commands_of_an_ended_peering_do_nothing(harness: StoreHarness, is_
     if is_deletion:
         harness.apply(s.TokenCreation("new", "a", None, "token-a"))
     state, rows = harness.store.feature(State), list_rows(harness.store)
-    assert (read(harness.store, "a", "api"), state.list_imported("a"), state.list_trust_bundles().value) == ([], [], [])
-    assert (any(harness.store.apply(commands)), list_rows(harness.store)) == (False, rows)
+    assert read(harness.store, "a", "api") == []
+    assert state.list_imported("a") == []
+    assert state.list_trust_bundles().value == []
+    assert not any(harness.store.apply(commands))
+    assert list_rows(harness.store) == rows
 
 
 def test_each_secret_works_only_in_its_turn(harness: StoreHarness) -> None:
