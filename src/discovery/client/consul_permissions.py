@@ -4,7 +4,7 @@ Consul's servers cannot report changes of permissions either. So the agent asks 
 """
 
 from collections.abc import Iterable
-from typing import Any, Final, Protocol
+from typing import Final, Protocol
 
 from discovery.acl.identities import IdentityHolder, identity_rules
 from discovery.model.acl import (
@@ -21,6 +21,7 @@ from discovery.model.acl import (
 )
 from discovery.model.rpc import methods
 from discovery.model.rpc.methods import Method, Reply, Request
+from discovery.model.rpc.requests import QueryArguments
 
 _ANONYMOUS_SECRET: Final = "anonymous"
 
@@ -33,7 +34,7 @@ async def read_permissions(call: Call, request: PermissionsRequest) -> Permissio
     """Return what `Internal.Permissions` would return. Raises `DiscoveryError`."""
     datacenter = request.datacenter
     secret = request.token or _ANONYMOUS_SECRET
-    options: dict[str, Any] = {"datacenter": datacenter, "token": secret, "allow_stale": request.allow_stale}
+    options: QueryArguments = {"datacenter": datacenter, "token": secret, "allow_stale": request.allow_stale}
     reply = await call(methods.ACL_TOKEN_READ, TokenReadRequest(token_id=secret, token_id_type="secret", **options))
     token = reply.token
     # Servers without token replication also return the local tokens of the primary datacenter.

@@ -5,7 +5,6 @@ import random
 from collections.abc import AsyncIterable, Awaitable, Callable, Coroutine, Iterable, Sequence
 from functools import partial
 from itertools import takewhile
-from typing import Any, cast
 
 from discovery.acl.permissions import ACL, Access
 from discovery.acl.settings import AccessOptions
@@ -22,7 +21,6 @@ from discovery.model.rpc.requests import (
     IndexedCheckServiceNodes,
     KeyRequest,
     KVSRequest,
-    PreparedQueryExecuteResponse,
     QueryOptions,
     ServiceSpecificRequest,
 )
@@ -113,7 +111,7 @@ class ClientDelegate:
     async def call(self, method: Method[Request, Reply], request: Request) -> Reply:
         return (await self.call_watched(method, request)).reply
 
-    def call_watched(self, method: Method[Request, Reply], request: Request) -> Coroutine[Any, Any, WatchedReply[Reply]]:
+    def call_watched(self, method: Method[Request, Reply], request: Request) -> Coroutine[object, None, WatchedReply[Reply]]:
         if method == methods.HEALTH_SERVICE_NODES:
             # The method determines both types, which mypy cannot infer. A `cast` would add a call to every lookup.
             return self._read_health(request)  # type: ignore[arg-type, return-value]
@@ -144,13 +142,14 @@ class ClientDelegate:
     ) -> WatchedReply[Reply]:
         reply = await forward(method, request)
         if method == methods.PREPARED_QUERY_EXECUTE:
-            await self.recovery.check(request, cast(PreparedQueryExecuteResponse, reply))
+            # The method determines both types, as in `call_watched`.
+            await self.recovery.check(request, reply)  # type: ignore[arg-type]
         return WatchedReply(reply)
 
     async def _forward(self, method: Method[Request, Reply], request: Request) -> Reply:
         if isinstance(request, QueryOptions) and request.min_query_index and not method.write:
-            reply: Reply = await self._shared_queries.call(method, request)
-            return reply
+            # mypy narrows the type of the request, but not that of its method.
+            return await self._shared_queries.call(method, request)  # type: ignore[type-var]
         try:
             return await self._execute(self._send, method, request)
         finally:

@@ -36,7 +36,8 @@ class ClientContext(Protocol):
 class ClientFeatures:
     """Runner of features on a client agent. It runs a feature's `client.py` while a live server has its `client_tag`."""
 
-    def __init__(self, features: Iterable[Feature], client: ClientContext) -> None:
+    # `Feature` is a named tuple, so mypy reports the `Any` in its fields here.
+    def __init__(self, features: Iterable[Feature], client: ClientContext) -> None:  # type: ignore[explicit-any]
         self._client = client
         self._packages = {feature.client_tag: feature.package for feature in features if feature.client_tag}
         self._servers: dict[str, set[str]] = {tag: set() for tag in self._packages}

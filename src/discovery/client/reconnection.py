@@ -10,19 +10,26 @@ such index. It waits for the failed nodes that its own gossip lists as alive, no
 
 import math
 from collections.abc import Awaitable, Callable
-from typing import Any, Final
+from typing import Final, cast
 
 from msgspec.structs import replace
 
 from discovery.base.errors import RequestFailed
 from discovery.dns.cluster_tracker import ClusterTracker
 from discovery.model.records import CRITICAL, SERF_CHECK_ID, CheckServiceNode
-from discovery.model.rpc.requests import IndexedCheckServiceNodes, PreparedQueryExecuteResponse, ServiceSpecificRequest
+from discovery.model.rpc.requests import (
+    IndexedCheckServiceNodes,
+    PreparedQueryExecuteRequest,
+    PreparedQueryExecuteResponse,
+    ServiceSpecificRequest,
+)
 from discovery.tasks import runtime
 from discovery.transport.rpc.subscriptions import SILENCE_SECONDS
 
 RECOVERY_SECONDS: Final = 15.0
 """Time for the other clients to reconnect and sync. It covers the timeout of a connection attempt from before the repair."""
+
+_Lookup = ServiceSpecificRequest | PreparedQueryExecuteRequest
 
 
 class Recovery:
@@ -58,7 +65,7 @@ class Recovery:
         if (index := self._trusted_index if now < self._until else None) != known.index_before_cut:
             self._cluster.update(replace(known, index_before_cut=index))
 
-    async def check(self, request: Any, reply: IndexedCheckServiceNodes | PreparedQueryExecuteResponse) -> None:
+    async def check(self, request: _Lookup, reply: IndexedCheckServiceNodes | PreparedQueryExecuteResponse) -> None:
         """Raise `RequestFailed` if the reply may omit live instances, or list them as failed."""
         if request.datacenter not in ("", self._datacenter) or getattr(request, "peer_name", None):
             return
@@ -77,10 +84,14 @@ class Recovery:
                 "this agent was cut off from the servers, and nodes of this service have not synced yet; retry in a few seconds"
             )
 
-    async def _has_new_failure(self, request: Any, reply: IndexedCheckServiceNodes | PreparedQueryExecuteResponse) -> bool:
+    async def _has_new_failure(self, request: _Lookup, reply: IndexedCheckServiceNodes | PreparedQueryExecuteResponse) -> bool:
         if isinstance(reply, PreparedQueryExecuteResponse) or request.filter:
             # The server has already removed the failed instances from this reply.
-            name = reply.service if isinstance(reply, PreparedQueryExecuteResponse) else request.service_name
+            name = (
+                reply.service
+                if isinstance(reply, PreparedQueryExecuteResponse)
+                else cast(ServiceSpecificRequest, request).service_name
+            )
             local = await self._read(ServiceSpecificRequest(service_name=name, token=request.token, connect=request.connect))
             if not local.nodes:
                 # A prepared query may have its own token, which sees more. So trust only instances from another cluster.

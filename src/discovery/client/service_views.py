@@ -72,9 +72,10 @@ from discovery.model.query_results import Topic
 from discovery.model.records import CheckServiceNode
 from discovery.model.rpc.delegate import LatestContact, WatchedReply
 from discovery.model.rpc.methods import HEALTH_SERVICE_NODES
-from discovery.model.rpc.requests import IndexedCheckServiceNodes, ServiceSpecificRequest, ServiceUpdate
+from discovery.model.rpc.requests import IndexedCheckServiceNodes, ServiceSpecificRequest, ServiceUpdate, replace_options
 from discovery.state.lookup import narrow_instances
 from discovery.state.watches import Watches
+from discovery.syntax.duration import Nanoseconds
 from discovery.tasks import BackgroundTasks, cancel_task, get_scheduler, in_batches, runtime, start_task
 from discovery.telemetry import Metrics, fields
 from discovery.transport.rpc.subscriptions import SILENCE_SECONDS, has_leader
@@ -840,7 +841,7 @@ def _reduce_wait(read: _Read) -> ServiceSpecificRequest:
     if not request.min_query_index:
         return request
     seconds = 0 if read.is_due else min(read.deadline - runtime.monotonic(), request.max_query_time / 1e9 or math.inf)
-    return replace(request, max_query_time=max(1, int(seconds * 1e9)))
+    return replace_options(request, max_query_time=Nanoseconds(max(1, int(seconds * 1e9))))
 
 
 def _stop_waiting(view: _View) -> None:

@@ -9,21 +9,24 @@ if the query is in consistent mode and the existing call has been sent.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable
-from typing import Any, Final
+from collections.abc import Awaitable
+from typing import Final, Protocol
 
 import msgspec
 from msgspec.structs import replace
 
 from discovery.model.blocking_waits import MAX_JITTER_FACTOR
-from discovery.model.rpc.methods import Method
-from discovery.model.rpc.requests import QueryMeta, QueryOptions
+from discovery.model.rpc.methods import Method, Reply
+from discovery.model.rpc.requests import QueryMeta, QueryT, replace_options
+from discovery.syntax.duration import Nanoseconds
 from discovery.tasks import cancel_task, start_task
 
 _encoder: Final = msgspec.msgpack.Encoder(enc_hook=int)
 """Encoder that writes `Duration` fields as integers."""
 
-Send = Callable[[Method[Any, Any], Any], Awaitable[Any]]
+
+class Send(Protocol):
+    def __call__(self, method: Method[QueryT, Reply], request: QueryT, /) -> Awaitable[Reply]: ...
 
 
 class _Call:
@@ -31,13 +34,13 @@ class _Call:
 
     __slots__ = ("callers", "is_sent", "task")
 
-    def __init__(self, send: Send, method: Method[Any, Any], request: QueryOptions) -> None:
+    def __init__(self, send: Send, method: Method[QueryT, Reply], request: QueryT) -> None:
         self.callers = 0
         self.is_sent = False
         # The callers receive the errors.
-        self.task = start_task(self._run(send, method, request), expected=(Exception,))
+        self.task: asyncio.Task[object] = start_task(self._run(send, method, request), expected=(Exception,))
 
-    async def _run(self, send: Send, method: Method[Any, Any], request: QueryOptions) -> Any:
+    async def _run(self, send: Send, method: Method[QueryT, Reply], request: QueryT) -> object:
         self.is_sent = True
         return await send(method, request)
 
@@ -59,9 +62,9 @@ class SharedQueries:
         """Keep later queries from joining the calls that are open now. Call this after each write, even if it failed."""
         self._calls.clear()
 
-    async def call(self, method: Method[Any, Any], request: QueryOptions) -> Any:
+    async def call(self, method: Method[QueryT, Reply], request: QueryT) -> Reply:
         """Return the reply when the data has changed, or the wait time of `request` is over. Raises `DiscoveryError`."""
-        key = method.encode() + _encoder.encode(replace(request, max_query_time=0))
+        key = method.encode() + _encoder.encode(replace_options(request, max_query_time=Nanoseconds(0)))
         clock = asyncio.get_running_loop().time
         seconds = min(request.max_query_time / 1e9, self._max_seconds) if request.max_query_time > 0 else self._default_seconds
         started = clock()
@@ -69,15 +72,15 @@ class SharedQueries:
             is_done = await self._wait(key, call, started + seconds * MAX_JITTER_FACTOR - clock())
             left = started + seconds - clock()
             if is_done:
-                reply = _take_reply(call)
+                reply = _take_reply(call, method)
                 if left <= 0 or not isinstance(reply, QueryMeta) or (reply.index or 1) != request.min_query_index:
                     return reply
             if left <= 0:
-                return await self._send(method, replace(request, max_query_time=1))
-            request = replace(request, max_query_time=int(left * 1e9) + 1)
+                return await self._send(method, replace_options(request, max_query_time=Nanoseconds(1)))
+            request = replace_options(request, max_query_time=Nanoseconds(int(left * 1e9) + 1))
         call = self._calls[key] = _Call(self._send, method, request)
         await self._wait(key, call, None)
-        return _take_reply(call)
+        return _take_reply(call, method)
 
     async def _wait(self, key: bytes, call: _Call, seconds: float | None) -> bool:
         """Wait up to `seconds` for `call`, and return whether it has ended. Cancel the call if no other query waits for it."""
@@ -93,12 +96,13 @@ class SharedQueries:
                 cancel_task(call.task)
 
 
-def _take_reply(call: _Call) -> Any:
+def _take_reply(call: _Call, _method: Method[QueryT, Reply]) -> Reply:
     """Return the reply of a shared call to one of its callers.
 
     A caller may empty the reply's lists (`release_in_steps`). So each caller except the last one gets copies of these lists.
     """
-    reply = call.task.result()
+    # Only queries of the same method share a call.
+    reply: Reply = call.task.result()  # type: ignore[assignment]
     if not call.callers or not isinstance(reply, msgspec.Struct):
         return reply
     return replace(

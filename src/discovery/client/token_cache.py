@@ -35,6 +35,7 @@ from discovery.base.bounded_map import BoundedMap
 from discovery.base.errors import DiscoveryError, RequestFailed
 from discovery.model.acl import Permissions, PermissionsRequest
 from discovery.model.blocking_waits import MAX_JITTER_FACTOR
+from discovery.syntax.duration import Nanoseconds
 from discovery.tasks import BackgroundTasks, OrderedSet, Pacing, cancel_task, follow, keep_running, runtime
 from discovery.telemetry import Sample, fields
 from discovery.telemetry.logs import describe_error
@@ -281,7 +282,7 @@ class ClientIdentityResolver:
             return None
         wait_seconds = max(_MIN_WAIT_SECONDS, self._options.cache_ttl)
         request = PermissionsRequest(
-            datacenter=self._datacenter, token=secret, min_query_index=index, max_query_time=int(wait_seconds * 1e9)
+            datacenter=self._datacenter, token=secret, min_query_index=index, max_query_time=Nanoseconds(int(wait_seconds * 1e9))
         )
         try:
             async with asyncio.timeout(wait_seconds * MAX_JITTER_FACTOR + _GRACE_SECONDS):

@@ -7,13 +7,13 @@ from msgspec.structs import replace
 
 from discovery.base.identifiers import fold
 from discovery.config.options import Options
-from discovery.dns.interfaces import QueryT
 from discovery.dns.lookup_limits import limit_wait
 from discovery.dns.stale_cache import LocalAgent
 from discovery.local.services import LocalState
 from discovery.model.records import CONSUL_SERVICE, CheckServiceNode
 from discovery.model.rpc.delegate import WatchedReply
 from discovery.model.rpc.methods import Method, Reply
+from discovery.model.rpc.requests import QueryT
 from discovery.tasks import runtime
 from discovery.telemetry.delays import SLOW_SECONDS, ReportSlowRequest, SlowRequest
 

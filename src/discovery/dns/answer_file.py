@@ -9,12 +9,13 @@ import logging
 import zlib
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, Final
+from typing import Final, Generic
 
 import msgspec
 from msgspec.structs import replace
 
 from discovery.model.records import MAINTENANCE, OVERALL_CHECK, CheckServiceNode, HealthCheck, NodeService, shows_maintenance
+from discovery.model.rpc.methods import Reply
 from discovery.model.rpc.requests import IndexedCheckServiceNodes, IndexedNodeServices, NodeServices, PreparedQueryExecuteResponse
 from discovery.model.selection.instances import PANIC_KEY, ZONE_KEY, find_locality, prefers_zone
 from discovery.storage.pending_files import PendingFiles
@@ -32,15 +33,16 @@ _CHECKSUM_BYTES: Final = 4
 _MIN_PAUSE_SECONDS: Final = 1.0
 _BYTES_PER_SECOND: Final = 100_000
 """Maximum average write rate. A larger file is written less often."""
-_REPLY_TYPES: Final = (IndexedCheckServiceNodes, IndexedNodeServices, PreparedQueryExecuteResponse)
+StoredReply = IndexedCheckServiceNodes | IndexedNodeServices | PreparedQueryExecuteResponse
+_REPLY_TYPES: Final[tuple[type[StoredReply], ...]] = (IndexedCheckServiceNodes, IndexedNodeServices, PreparedQueryExecuteResponse)
 """Types of stored replies. The file refers to them by position."""
 
 
-class Answer(msgspec.Struct, frozen=True):
+class Answer(msgspec.Struct, Generic[Reply], frozen=True):
     """Stored reply, with the Unix time at which it was read. `stale_cache.py` explains the other fields."""
 
     key: bytes
-    reply: Any
+    reply: Reply
     read_at: float
     cluster_hash: str
     inherited: frozenset[tuple[str, str]]
@@ -59,7 +61,7 @@ class Contents(msgspec.Struct, frozen=True):
 
     cluster: KnownCluster
     grant: Grant
-    answers: list[Answer]
+    answers: list[Answer[StoredReply]]
 
 
 class AnswerFile:
@@ -139,12 +141,17 @@ def _read(path: Path) -> Contents:
         body = file.read(MAX_BYTES)
     if zlib.crc32(body) != checksum:
         raise ValueError("the checksum does not match")
-    cluster, grant, rows = msgspec.msgpack.decode(body, type=tuple[KnownCluster, Grant, list[tuple[int, Answer, msgspec.Raw]]])
-    answers = [replace(answer, reply=msgspec.msgpack.decode(reply, type=_REPLY_TYPES[kind])) for kind, answer, reply in rows]
+    cluster, grant, rows = msgspec.msgpack.decode(
+        body, type=tuple[KnownCluster, Grant, list[tuple[int, Answer[None], msgspec.Raw]]]
+    )
+    answers = [
+        Answer(row.key, msgspec.msgpack.decode(reply, type=_REPLY_TYPES[kind]), row.read_at, row.cluster_hash, row.inherited)
+        for kind, row, reply in rows
+    ]
     return Contents(cluster, grant, answers)
 
 
-def _strip_reply(reply: Any) -> object:
+def _strip_reply(reply: StoredReply) -> StoredReply:
     if isinstance(reply, IndexedNodeServices):
         return replace(reply, node_services=NodeServices(node=reply.node_services.node) if reply.node_services else None)
     return replace(reply, nodes=[_strip_instance(each) for each in reply.nodes or ()])

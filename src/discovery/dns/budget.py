@@ -7,7 +7,7 @@ server creates one `Budget` for a query, and each lookup of a further name uses 
 import asyncio
 from collections.abc import AsyncIterator, Coroutine
 from contextlib import asynccontextmanager
-from typing import Any, Final, TypeVar
+from typing import Final, TypeVar
 
 from discovery.base.errors import DiscoveryError
 from discovery.tasks import Pauses, finish_by
@@ -48,7 +48,7 @@ class Budget:
         self._instances = 0
         self._pauses = Pauses()
 
-    async def limit_query(self, work: Coroutine[Any, Any, T]) -> T:
+    async def limit_query(self, work: Coroutine[object, None, T]) -> T:
         """Await all work for the query, and raise `BudgetExhausted` when the response is due.
 
         That is slightly after the end of the further lookups, so that a response can have the records that were found in time.

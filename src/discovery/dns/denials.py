@@ -1,15 +1,14 @@
 """Errors for a DNS token that may read no service or no node. Servers filter its replies, so every name would be NXDOMAIN."""
 
 from collections.abc import Callable
-from typing import Any
 
 from discovery.acl.identity import Identity, PermissionDenied
 from discovery.acl.permissions import NODE, SERVICE, Access
 from discovery.model.rpc.methods import Method, Reply
-from discovery.model.rpc.requests import IndexedCheckServiceNodes, IndexedNodeServices, PreparedQueryExecuteResponse
+from discovery.model.rpc.requests import IndexedCheckServiceNodes, IndexedNodeServices, PreparedQueryExecuteResponse, QueryT
 from discovery.telemetry import Metrics
 
-from .interfaces import Catalog, CatalogReply, QueryT
+from .interfaces import Catalog, CatalogReply
 
 
 class NothingReadable(PermissionDenied):
@@ -50,7 +49,7 @@ def can_read_instances(identity: Identity) -> bool:
     return all(identity.authorizer.allows_any(Access.READ, [resource]) for resource in (SERVICE, NODE))
 
 
-def has_content(reply: Any) -> bool:
+def has_content(reply: object) -> bool:
     if isinstance(reply, IndexedCheckServiceNodes | PreparedQueryExecuteResponse):
         return bool(reply.nodes)
     return isinstance(reply, IndexedNodeServices) and reply.node_services is not None and reply.node_services.node is not None

@@ -5,9 +5,8 @@ from typing import Protocol, TypeVar
 
 from discovery.model.rpc.delegate import Watch
 from discovery.model.rpc.methods import Method, Reply
-from discovery.model.rpc.requests import QueryOptions
+from discovery.model.rpc.requests import QueryT
 
-QueryT = TypeVar("QueryT", bound=QueryOptions)
 ReplyT_co = TypeVar("ReplyT_co", covariant=True)
 
 

@@ -7,7 +7,7 @@ SERVFAIL, but most wait only 5 s for it.
 import asyncio
 from collections.abc import Callable, Coroutine
 from functools import partial
-from typing import Any, Final, Protocol
+from typing import Final, Protocol
 
 from discovery.base.error_kinds import ErrorKind
 from discovery.base.errors import RequestFailed
@@ -50,7 +50,7 @@ def _find_timeout(servers: Servers) -> float:
     return min(TIMEOUT_SECONDS + _CONNECTIONS_PER_LOOKUP * servers.connect_seconds, _MAX_TIMEOUT_SECONDS)
 
 
-async def limit_wait(servers: Servers, call: Coroutine[Any, Any, Reply]) -> Reply:
+async def limit_wait(servers: Servers, call: Coroutine[object, None, Reply]) -> Reply:
     """Await a server call with the short timeout of lookups. Raises `RequestFailed` when it expires."""
     seconds = _find_timeout(servers)
     try:

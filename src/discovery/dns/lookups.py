@@ -40,7 +40,7 @@ from collections.abc import Container, Iterable, Sequence
 from dataclasses import KW_ONLY, dataclass
 from functools import partial
 from itertools import islice
-from typing import Any, Final, TypeVar
+from typing import Final, TypeVar, Unpack
 
 import msgspec
 from msgspec.structs import replace
@@ -59,8 +59,10 @@ from discovery.model.rpc.requests import (
     NodeSpecificRequest,
     PreparedQueryExecuteRequest,
     PreparedQueryExecuteResponse,
+    QueryArguments,
     QueryMeta,
     QuerySource,
+    QueryT,
     ServiceSpecificRequest,
 )
 from discovery.model.selection.instances import Policy, Selection, select_instances
@@ -94,7 +96,7 @@ from .answers import (
 )
 from .budget import Budget, BudgetExhausted
 from .cluster_tracker import UnknownToNewCluster
-from .interfaces import Catalog, QueryT
+from .interfaces import Catalog
 from .names import (
     AddressLookup,
     AliasLookup,
@@ -285,7 +287,7 @@ class Resolver:
             self.metrics.dns_stale_queries.inc()
         return result.reply, result.watch, max(0, self.options.max_stale - last_contact / 1e9)
 
-    def _query_options(self, datacenter: str) -> dict[str, Any]:
+    def _query_options(self, datacenter: str) -> QueryArguments:
         options = self.options
         return {"datacenter": datacenter or self.datacenter, "token": options.token, "allow_stale": options.allows_stale_reads}
 
@@ -300,14 +302,15 @@ class Resolver:
     # --- Nodes, services and prepared queries ------------------------------------------------------------------------
 
     async def _resolve_node(self, query: Query, lookup: NodeLookup) -> LookupResult:
-        options = self._query_options(lookup.datacenter) | {"peer_name": lookup.peer}
+        options = self._query_options(lookup.datacenter)
         reply, watch, valid_seconds = await self._read(
-            methods.CATALOG_NODE_SERVICES, NodeSpecificRequest(node=lookup.node, **options)
+            methods.CATALOG_NODE_SERVICES, NodeSpecificRequest(node=lookup.node, peer_name=lookup.peer, **options)
         )
         node = reply.node_services.node if reply.node_services is not None else None
         if node is None:
             suffix = fold(f".{lookup.node}")
-            below, other_watch, _ = await self._read(methods.CATALOG_LIST_NODES, DCSpecificRequest(node_suffix=suffix, **options))
+            request = DCSpecificRequest(node_suffix=suffix, peer_name=lookup.peer, **options)
+            below, other_watch, _ = await self._read(methods.CATALOG_LIST_NODES, request)
             exists = any(fold(each.node).endswith(suffix) for each in below.nodes or ())
             return LookupResult(NO_DATA if exists else NOT_FOUND, _join_watches(watch, other_watch), valid_seconds)
         record_set = build_node_records(query, node, self._view(query, lookup.datacenter, lookup.peer), self.options)
@@ -374,9 +377,10 @@ class Resolver:
     async def _read_instances(
         self, lookup: ServiceLookup, search: _Search
     ) -> tuple[Sequence[CheckServiceNode], Watch | None, float]:
+        options = self._query_options(lookup.datacenter)
         # A client agent then waits for its subscription, instead of asking the leader for each lookup.
-        max_stale_ns = int(self.options.max_stale * 1e9)
-        request = build_instances_request(lookup, max_stale_duration=max_stale_ns, **self._query_options(lookup.datacenter))
+        options["max_stale_duration"] = int(self.options.max_stale * 1e9)
+        request = build_instances_request(lookup, **options)
         reply, watch, valid_seconds = await self._read(methods.HEALTH_SERVICE_NODES, request)
         search.budget.count_instances(len(reply.nodes or ()))
         return reply.nodes or (), watch, valid_seconds
@@ -650,8 +654,8 @@ class Resolver:
         return _create_response((), SERVFAIL if query.flags & RD else NOERROR)
 
 
-def build_instances_request(lookup: ServiceLookup, **options: Any) -> ServiceSpecificRequest:
-    """Return the request for all instances that `lookup` selects, whatever their health. See `QueryOptions` for `options`."""
+def build_instances_request(lookup: ServiceLookup, **options: Unpack[QueryArguments]) -> ServiceSpecificRequest:
+    """Return the request for all instances that `lookup` selects, whatever their health."""
     return ServiceSpecificRequest(
         service_name=lookup.service,
         service_tag=lookup.tag,

@@ -12,7 +12,7 @@ stale reads (Consul's default for DNS) are cached, because their replies may be 
 import asyncio
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Final
+from typing import Final, TypeVar
 
 import msgspec
 
@@ -22,10 +22,11 @@ from discovery.model.blocking_waits import MAX_JITTER_FACTOR
 from discovery.model.mesh.virtual_ips import INTERNAL_VIRTUAL_IP
 from discovery.model.rpc import methods
 from discovery.model.rpc.methods import Method, Reply
-from discovery.model.rpc.requests import DCSpecificRequest, QueryMeta, QueryOptions
+from discovery.model.rpc.requests import DCSpecificRequest, QueryMeta, QueryT, replace_options
+from discovery.syntax.duration import Nanoseconds
 from discovery.tasks import Pacing, cancel_task, follow, start_task
 
-from .interfaces import Catalog, CatalogReply, QueryT
+from .interfaces import Catalog, CatalogReply
 
 CACHED_METHODS: Final = frozenset({methods.HEALTH_SERVICE_NODES, methods.CATALOG_NODE_SERVICES, INTERNAL_VIRTUAL_IP})
 REPEAT_SECONDS: Final = 1.0
@@ -45,8 +46,10 @@ _MAX_RECENT_LOOKUPS: Final = 2048
 _encoder: Final = msgspec.msgpack.Encoder(enc_hook=int)
 """Encoder that writes `Duration` fields as integers."""
 
+_QueryReply = TypeVar("_QueryReply", bound=QueryMeta)
 
-def lookup_key(method: Method[Any, Any], request: QueryOptions) -> bytes:
+
+def lookup_key(method: Method[QueryT, Reply], request: QueryT) -> bytes:
     """Return a key that is equal for equal lookups."""
     return method.encode() + _encoder.encode(request)
 
@@ -67,7 +70,7 @@ class Validity:
 class CachedReply(msgspec.Struct, gc=False):
     """Implementation of `CatalogReply`."""
 
-    reply: Any
+    reply: QueryMeta
     watch: Validity
 
 
@@ -76,7 +79,7 @@ class _RefreshedLookup:
 
     __slots__ = ("cached", "last_used", "task")
 
-    def __init__(self, reply: Any, now: float) -> None:
+    def __init__(self, reply: QueryMeta, now: float) -> None:
         self.cached = CachedReply(reply, Validity())
         self.last_used = now
         self.task: asyncio.Task[None] | None = None
@@ -106,12 +109,14 @@ class RefreshCache:
         lookup = self._lookups.get(lookup_key(method, request)) if self._lookups else None
         if lookup is not None and not lookup.cached.watch.fired:
             lookup.last_used = self._clock()
-            return lookup.cached
+            # The key contains the method, which determines the type of the reply.
+            return lookup.cached  # type: ignore[return-value]
         result = await self._delegate.call_watched(method, request)
         if result.watch is None:
             key = lookup_key(method, request)
             if self._record_lookup(key) and key not in self._lookups and len(self._lookups) < MAX_CACHED_REPLIES:
-                return self._start_refresh(key, method, request, result.reply)
+                # All cached methods reply with a `QueryMeta`.
+                return self._start_refresh(key, method, request, result.reply)  # type: ignore[type-var, return-value]
         return result
 
     def clear(self) -> None:
@@ -132,12 +137,14 @@ class RefreshCache:
         self._recent_lookups.put(key, now)
         return now - previous < REPEAT_SECONDS
 
-    def _start_refresh(self, key: bytes, method: Method[Any, Any], request: QueryOptions, reply: Any) -> CatalogReply[Any]:
+    def _start_refresh(
+        self, key: bytes, method: Method[QueryT, _QueryReply], request: QueryT, reply: _QueryReply
+    ) -> CatalogReply[QueryMeta]:
         lookup = self._lookups[key] = _RefreshedLookup(reply, self._clock())
         lookup.task = start_task(self._refresh(key, lookup, method, request))
         return lookup.cached
 
-    async def _refresh(self, key: bytes, lookup: _RefreshedLookup, method: Method[Any, Any], request: QueryOptions) -> None:
+    async def _refresh(self, key: bytes, lookup: _RefreshedLookup, method: Method[QueryT, _QueryReply], request: QueryT) -> None:
         try:
             await follow(partial(self._await_change, lookup, method, request), _PACING, index=lookup.cached.reply.index or 1)
         except (DiscoveryError, TimeoutError):
@@ -148,7 +155,7 @@ class RefreshCache:
             lookup.cached.watch.fired = True
 
     async def _await_change(
-        self, lookup: _RefreshedLookup, method: Method[Any, Any], request: QueryOptions, index: int
+        self, lookup: _RefreshedLookup, method: Method[QueryT, _QueryReply], request: QueryT, index: int
     ) -> int | None:
         """Refresh a cached reply with one blocking query, and return the new index.
 
@@ -157,7 +164,7 @@ class RefreshCache:
         if self._clock() - lookup.last_used >= IDLE_SECONDS:
             return None
         cached = lookup.cached
-        blocking = msgspec.structs.replace(request, min_query_index=index, max_query_time=int(WAIT_SECONDS * 1e9))
+        blocking = replace_options(request, min_query_index=index, max_query_time=Nanoseconds(int(WAIT_SECONDS * 1e9)))
         started = self._clock()
         async with asyncio.timeout(MAX_SILENCE_SECONDS):
             result = await self._delegate.call_watched(method, blocking)
@@ -173,4 +180,4 @@ class RefreshCache:
         else:
             lookup.cached = CachedReply(reply, Validity())
             cached.watch.fired = True
-        return int(reply.index)
+        return reply.index

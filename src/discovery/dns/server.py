@@ -7,7 +7,7 @@ import random
 from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine, Hashable, Sequence
 from contextlib import suppress
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 
@@ -49,7 +49,7 @@ from .shuffled_response import shuffle_response
 from .sockets import Sockets
 from .stale_cache import CLIENT_RESPONSE_SECONDS, FAILURE_RECHECK_SECONDS, MAX_REPLIES, LocalAgent, StaleCache
 from .tcp import Connections, TcpConnection
-from .udp import UdpListener, create_listener
+from .udp import Listener, create_listener
 from .uses import Uses
 from .wire import (
     ANY,
@@ -98,7 +98,7 @@ _TOKEN_WATCH_SECONDS: Final = 300.0
 class _Fallback:
     """Lookup of stale data that starts in its own task if the lookup of current data takes too long."""
 
-    def __init__(self, resolve: Callable[[], Coroutine[Any, Any, LookupResult | None]]) -> None:
+    def __init__(self, resolve: Callable[[], Coroutine[object, None, LookupResult | None]]) -> None:
         self._resolve = resolve
         self._task: asyncio.Task[LookupResult | None] | None = None
         self._on_found: Callable[[], None] | None = None
@@ -256,7 +256,7 @@ class DnsServer:
         self._node_name = node_name
         self._datacenter = datacenter
         self._metrics = metrics
-        self._listeners: list[UdpListener] = []
+        self._listeners: list[Listener] = []
         self._servers: list[asyncio.Server] = []
         self._connections = Connections(self, limit=options.max_tcp_connections)
         self._tasks = BackgroundTasks()

@@ -7,7 +7,7 @@ instead for any record set for which this would not hold.
 
 import random
 from collections.abc import Sequence
-from typing import Any, Final
+from typing import Final
 
 from .answers import RecordGroup, RecordSet
 from .options import DnsOptions
@@ -100,8 +100,13 @@ def _encode_answers(query: Query, groups: Sequence[RecordGroup]) -> list[bytes] 
         record, *others = group.records
         if others or record.name != query.name or record.type not in _ANSWER_TYPES:
             return None
-        parts: Any = record.data
-        data = parts[0] + encode_name(parts[1]) if record.type == SRV else parts[0]
+        match record.data:
+            case (bytes(address),):
+                data = address
+            case (bytes(fields), tuple(target)):
+                data = fields + encode_name(target)
+            case _:
+                return None
         answers.append(_OWNER + encode_fields(record, len(data)) + data)
     return answers
 

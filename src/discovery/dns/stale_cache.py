@@ -20,11 +20,11 @@ Ignoring only empty replies would not work: step 3 would send all traffic to `a`
 import asyncio
 import hashlib
 import math
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from contextlib import suppress
 from itertools import compress
 from pathlib import Path
-from typing import Any, Final
+from typing import Final, Generic, Protocol, TypeGuard
 
 import msgspec
 from msgspec.structs import replace
@@ -47,15 +47,17 @@ from discovery.model.rpc.requests import (
     PreparedQueryExecuteResponse,
     QueryOptions,
     QuerySource,
+    QueryT,
     ServiceSpecificRequest,
+    replace_options,
 )
 from discovery.model.selection.instances import Policy, split_by_health
 from discovery.tasks import Pacing, cancel_task, follow, in_batches, runtime, start_task
 
-from .answer_file import Answer, AnswerFile, Contents, Grant
+from .answer_file import Answer, AnswerFile, Contents, Grant, StoredReply
 from .cluster_tracker import SETTLE_SECONDS, ClusterTracker, UnknownToNewCluster
 from .denials import can_read_instances, has_content
-from .interfaces import Catalog, CatalogReply, QueryT
+from .interfaces import Catalog, CatalogReply
 from .options import DnsOptions
 from .refresh_cache import lookup_key
 
@@ -77,6 +79,8 @@ _REVIEWED_INSTANCES: Final = 8
 _SYNC_SECONDS: Final = 0.5
 """Time for an agent to register its services after its node, and for this agent's subscriptions to receive them."""
 
+_InstancesReply = IndexedCheckServiceNodes | PreparedQueryExecuteResponse
+
 
 class LocalAgent(msgspec.Struct, frozen=True, kw_only=True):
     """What the DNS caches need from their agent. The defaults describe an agent without a data directory or services."""
@@ -97,17 +101,17 @@ class NotCached(DiscoveryError):
     """The cache has no reply to this lookup that is recent enough."""
 
 
-class StaleReply(msgspec.Struct, gc=False):
+class StaleReply(msgspec.Struct, Generic[Reply], gc=False):
     """Implementation of `CatalogReply`, without a watch."""
 
-    reply: Any
+    reply: Reply
     watch: None = None
 
 
 class _Entry(msgspec.Struct):
     """Stored reply, the times at which it was last read and looked up, and the task that keeps it up to date."""
 
-    reply: Any
+    reply: StoredReply
     read_at: float
     used_at: float
     task: asyncio.Task[None] | None = None
@@ -220,18 +224,18 @@ class StaleCache:
         # The identity may still come from the previous cluster. Only a successful read shows that the new one has the token.
         self._set_grant(replace(grant, cluster_hash=self._grant.cluster_hash) if is_foreign else grant)
 
-    async def _is_readable(self, reply: Any, authorizer: Authorizer) -> bool:
+    async def _is_readable(self, reply: StoredReply, authorizer: Authorizer) -> bool:
         """Return whether this agent can tell that a token may read a stored reply. Other clusters have their own permissions."""
-        if not has_content(reply):
+        if isinstance(reply, IndexedNodeServices):
+            node = reply.node_services.node if reply.node_services else None
+        else:
+            node = reply.nodes[0].node if reply.nodes else None
+        if node is None or node.datacenter != self._agent.datacenter or node.peer_name:
             return False
-        is_node: bool = isinstance(reply, IndexedNodeServices)
-        node = (reply.node_services if is_node else reply.nodes[0]).node
-        if node.datacenter != self._agent.datacenter or node.peer_name:
-            return False
-        if is_node:
+        if isinstance(reply, IndexedNodeServices):
             return authorizer.allows(NODE, Access.READ, node.node)
         return reads_all_instances(authorizer) or all(
-            [all(may_read_instance(authorizer, each) for each in batch) async for batch in in_batches(reply.nodes)]
+            [all(may_read_instance(authorizer, each) for each in batch) async for batch in in_batches(reply.nodes or ())]
         )
 
     def _set_grant(self, grant: Grant) -> None:
@@ -256,19 +260,22 @@ class StaleCache:
         """
         if method not in _STORED_METHODS:
             return await self._catalog.call_watched(method, request)
+        # mypy cannot infer that `Reply` is now a `StoredReply`. A `cast` would add a call to every lookup.
+        stored_method: Method[QueryT, StoredReply] = method  # type: ignore[assignment]
         key = _key(method, request)
-        result = await self._read(key, method, request)
-        if (entry := self._entries.get(key)) is None:
-            return result
-        entry.used_at = self._clock()
-        self._entries.touch(key)
-        if self._options.use_cache and entry.task is None and method != methods.PREPARED_QUERY_EXECUTE:
-            entry.task = start_task(self._follow(entry, method, request))
-        if entry.inherited and self._is_local(request, entry.reply) and await self._review(entry, request):
-            result = await self._read(key, method, request)
-        return StaleReply(await self._correct(request, entry.reply)) if entry.inherited else result
+        result = await self._read(key, stored_method, request)
+        if (entry := self._entries.get(key)) is not None:
+            entry.used_at = self._clock()
+            self._entries.touch(key)
+            if self._options.use_cache and entry.task is None and method != methods.PREPARED_QUERY_EXECUTE:
+                entry.task = start_task(self._follow(entry, stored_method, request))
+            if entry.inherited and self._is_local(entry.reply, request) and await self._review(entry, request):
+                result = await self._read(key, stored_method, request)
+            if entry.inherited:
+                result = StaleReply(await self._correct(request, entry.reply))
+        return result  # type: ignore[return-value]
 
-    async def _read(self, key: bytes, method: Method[Any, Any], request: QueryOptions) -> CatalogReply[Any]:
+    async def _read(self, key: bytes, method: Method[QueryT, StoredReply], request: QueryT) -> CatalogReply[StoredReply]:
         # A restore may happen between the reply and the check of the cluster.
         was_new = self._cluster.is_new
         try:
@@ -310,7 +317,7 @@ class StaleCache:
             if self._file is not None:
                 self._file.save_now()
 
-    def _store(self, key: bytes, method: Method[Any, Any], request: QueryOptions, reply: Any) -> None:
+    def _store(self, key: bytes, method: Method[QueryT, StoredReply], request: QueryT, reply: StoredReply) -> None:
         """Store a reply, with the instances that it inherits. Raise `UnknownToNewCluster` if it may be falsely empty."""
         now = self._clock()
         entry = self._entries.get(key)
@@ -329,7 +336,7 @@ class StaleCache:
         version = _compute_version(entry)
         entry.cluster_hash = self._cluster.current_hash
         entry.inherited = frozenset(map(_identify, inherited))
-        if inherited:
+        if inherited and not isinstance(reply, IndexedNodeServices):
             entry.reply = replace(reply, nodes=[*(reply.nodes or ()), *inherited])
         else:
             entry.reply = reply
@@ -338,7 +345,7 @@ class StaleCache:
             entry.saved_at = now
             self._save()
 
-    async def _follow(self, entry: _Entry, method: Method[Any, Any], request: QueryOptions) -> None:
+    async def _follow(self, entry: _Entry, method: Method[QueryT, StoredReply], request: QueryT) -> None:
         """Keep a reply up to date while it is in use and the servers accept the token."""
         key = _key(method, request)
 
@@ -346,45 +353,46 @@ class StaleCache:
             if not self._options.use_cache or self._clock() - entry.used_at > KEEP_SECONDS:
                 return None
             # After an error the index is 0, but the read must not count as a lookup, which has a short time limit.
-            result = await self._read(key, method, replace(request, allow_stale=True, min_query_index=index or 1))
-            return int(result.reply.index)
+            result = await self._read(key, method, replace_options(request, allow_stale=True, min_query_index=index or 1))
+            return result.reply.index
 
         # The lookups report these errors.
         with suppress(DiscoveryError):
             await follow(read, _PACING, lambda *_: None, index=entry.reply.index, is_fatal=is_refusal)
         entry.task = None
 
-    async def _get(self, method: Method[Any, Any], request: QueryOptions) -> Any:
+    async def _get(self, method: Method[QueryT, Reply], request: QueryT) -> Reply:
         entry = self._entries.get(_key(method, request))
         now = self._clock()
         if entry is None or not has_content(entry.reply) or now - entry.read_at > self._find_max_age(method):
             raise NotCached(f"no recent reply to {method} is cached")
         entry.used_at = now
-        return await self._correct(request, entry.reply)
+        # The key contains the method, which determines the type of the reply.
+        return await self._correct(request, entry.reply)  # type: ignore[return-value]
 
-    def _is_local(self, request: QueryOptions, reply: Any) -> bool:
+    def _is_local(self, reply: StoredReply, request: QueryOptions) -> TypeGuard[_InstancesReply]:
         """Return whether a reply has instances of this cluster. Nodes of other clusters can have the same names."""
         source = reply if isinstance(reply, PreparedQueryExecuteResponse) else request
         if not isinstance(source, PreparedQueryExecuteResponse | ServiceSpecificRequest):
             return False
         return source.datacenter == self._agent.datacenter and not source.peer_name
 
-    async def _correct(self, request: QueryOptions, reply: Any) -> Any:
+    async def _correct(self, request: QueryOptions, reply: StoredReply) -> StoredReply:
         """Return a stored reply with the current state of this agent's own instances."""
-        if not self._is_local(request, reply):
+        if not self._is_local(reply, request):
             return reply
         tag = fold(request.service_tag) if isinstance(request, ServiceSpecificRequest) else ""
         # The resolver expects that the servers have removed the unhealthy instances of a prepared query.
         needs_filter = isinstance(reply, PreparedQueryExecuteResponse) and not reply.is_panic
         instances: list[CheckServiceNode] = []
-        async for batch in in_batches(reply.nodes):
+        async for batch in in_batches(reply.nodes or ()):
             found = [
                 each for each in map(self._agent.correct, batch) if each and (not tag or tag in map(fold, each.service.tags))
             ]
             instances += split_by_health(found, Policy())[0] if needs_filter else found
         return replace(reply, nodes=instances)
 
-    def _find_max_age(self, method: Method[Any, Any]) -> float:
+    def _find_max_age(self, method: Method[QueryT, Reply]) -> float:
         options = self._options
         if not options.use_cache:
             return options.serve_stale_for
@@ -398,8 +406,8 @@ class StaleCache:
         entry = self._entries.get(key)
         return entry is not None and entry.cluster_hash == self._cluster.current_hash and not entry.inherited
 
-    def _list_inherited(self, entry: _Entry, reply: Any) -> list[CheckServiceNode]:
-        if isinstance(reply, IndexedNodeServices):
+    def _list_inherited(self, entry: _Entry, reply: StoredReply) -> list[CheckServiceNode]:
+        if isinstance(reply, IndexedNodeServices) or isinstance(entry.reply, IndexedNodeServices):
             return []
         stored = {_identify(each): each for each in entry.reply.nodes or () if each.service.service != CONSUL_SERVICE}
         candidates = entry.inherited if entry.cluster_hash == self._cluster.current_hash else frozenset(stored)
@@ -438,8 +446,12 @@ class StaleCache:
         return is_registered or is_down or has_synced
 
 
+class _Get(Protocol):
+    async def __call__(self, method: Method[QueryT, Reply], request: QueryT) -> Reply: ...
+
+
 class _CachedReplies:
-    def __init__(self, get: Callable[[Method[Any, Any], QueryOptions], Awaitable[Any]]) -> None:
+    def __init__(self, get: _Get) -> None:
         self._get = get
 
     async def call_watched(self, method: Method[QueryT, Reply], request: QueryT) -> CatalogReply[Reply]:
@@ -447,14 +459,14 @@ class _CachedReplies:
         return StaleReply(await self._get(method, request))
 
 
-def _key(method: Method[Any, Any], request: QueryOptions) -> bytes:
+def _key(method: Method[QueryT, Reply], request: QueryT) -> bytes:
     """Return the cache key of a request.
 
     It ignores the consistency mode, and the client's address, which only affects the order.
     """
     if isinstance(request, PreparedQueryExecuteRequest):
         request = replace(request, source=QuerySource())
-    return hashlib.sha256(lookup_key(method, replace(request, allow_stale=True, max_stale_duration=0))).digest()
+    return hashlib.sha256(lookup_key(method, replace_options(request, allow_stale=True, max_stale_duration=0))).digest()
 
 
 def _identify(instance: CheckServiceNode) -> tuple[str, str]:

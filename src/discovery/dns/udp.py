@@ -11,7 +11,7 @@ import struct
 import sys
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Final
+from typing import Final, Generic, TypeVar
 
 from .interfaces import QueryHandler
 from .wire import MAX_MESSAGE_BYTES
@@ -24,15 +24,20 @@ _PACKET_INFO: Final = struct.Struct("=i4s4s")
 _PACKET_INFO_6: Final = struct.Struct("=16si")
 _ANCILLARY_BYTES: Final = socket.CMSG_SPACE(_PACKET_INFO_6.size)
 
+_Address = tuple[str, *tuple[object, ...]]
+"""Tuple that identifies a client, and begins with its IP address."""
+_WildcardClient = tuple[str, _Address, list[tuple[int, int, bytes]]]
+_Client = TypeVar("_Client", bound=_Address)
 
-class UdpListener:
+
+class UdpListener(Generic[_Client]):
     """Listener on a bound, non-blocking datagram socket."""
 
     def __init__(self, udp: socket.socket, handler: QueryHandler) -> None:
         self._socket = udp
         self._handler = handler
-        self._receive: Callable[[int], tuple[bytes, Any]] = udp.recvfrom
-        self._send: Callable[[bytes, Any], object] = udp.sendto
+        self._receive: Callable[[int], tuple[bytes, _Client]] = udp.recvfrom
+        self._send: Callable[[bytes, _Client], object] = udp.sendto
         self._loop = asyncio.get_running_loop()
         self._loop.add_reader(udp, self._on_readable)
 
@@ -52,7 +57,7 @@ class UdpListener:
             else:
                 handler.handle_query(packet, client[0], partial(self._send_to, client), tcp=False)
 
-    def _receive_batch(self) -> list[tuple[bytes, Any]]:
+    def _receive_batch(self) -> list[tuple[bytes, _Client]]:
         """Return the waiting packets, each with its client."""
         queries = []
         for _ in range(MAX_BATCH):
@@ -65,7 +70,7 @@ class UdpListener:
                 self._handler.record_dropped(str(error))
         return queries
 
-    def _send_to(self, client: Any, response: bytes) -> None:
+    def _send_to(self, client: _Client, response: bytes) -> None:
         if not response:
             return
         try:
@@ -74,7 +79,7 @@ class UdpListener:
             self._handler.record_dropped(f"response of {len(response)} bytes could not be sent: {error}")
 
 
-class WildcardListener(UdpListener):
+class WildcardListener(UdpListener[_WildcardClient]):
     """Listener on a socket that is bound to all addresses. It responds from the address to which the query was sent.
 
     It represents a client as a tuple: its IP address, its socket address, and the `sendmsg` ancillary data that sets the source
@@ -90,11 +95,11 @@ class WildcardListener(UdpListener):
         self._receive = self._receive_with_destination
         self._send = self._send_from_destination
 
-    def _receive_with_destination(self, size: int) -> tuple[bytes, Any]:
+    def _receive_with_destination(self, size: int) -> tuple[bytes, _WildcardClient]:
         packet, ancillary, _, address = self._socket.recvmsg(size, _ANCILLARY_BYTES)
         return packet, (address[0], address, [_to_source_address(*item) for item in ancillary])
 
-    def _send_from_destination(self, response: bytes, client: Any) -> None:
+    def _send_from_destination(self, response: bytes, client: _WildcardClient) -> None:
         _, address, ancillary = client
         self._socket.sendmsg([response], ancillary, 0, address)
 
@@ -107,7 +112,10 @@ def _to_source_address(level: int, kind: int, data: bytes) -> tuple[int, int, by
     return level, kind, data
 
 
-def create_listener(udp: socket.socket, handler: QueryHandler) -> UdpListener:
+Listener = UdpListener[_Address] | WildcardListener
+
+
+def create_listener(udp: socket.socket, handler: QueryHandler) -> Listener:
     """Start to receive queries on `udp`."""
     is_wildcard = udp.getsockname()[0] in ("0.0.0.0", "::")
-    return (WildcardListener if is_wildcard and sys.platform == "linux" else UdpListener)(udp, handler)
+    return WildcardListener(udp, handler) if is_wildcard and sys.platform == "linux" else UdpListener[_Address](udp, handler)

@@ -13,6 +13,7 @@ from discovery.client.shared_queries import SharedQueries
 from discovery.model.records import DirEntry
 from discovery.model.rpc import methods
 from discovery.model.rpc.requests import IndexedDirEntries, KeyRequest
+from discovery.syntax.duration import Nanoseconds
 from tests.unit.local.helpers import now, simulate
 
 REPLY_SECONDS = 0.1
@@ -28,7 +29,7 @@ class Server:
         self.calls = self.open_calls = 0
         self.shared = SharedQueries(self.send, default_query_time=300, max_query_time=600)
 
-    async def send(self, _method: object, request: KeyRequest) -> IndexedDirEntries:
+    async def send(self, _method: object, request: Any) -> Any:
         self.calls += 1
         self.open_calls += 1
         try:
@@ -49,7 +50,7 @@ class Server:
         self.changed = asyncio.Event()
 
     async def watch(self, wait: float = 0, **fields: Any) -> "asyncio.Task[IndexedDirEntries]":
-        request = replace(KeyRequest(key="a/", min_query_index=5, max_query_time=int(wait * 1e9)), **fields)
+        request = replace(KeyRequest(key="a/", min_query_index=5, max_query_time=Nanoseconds(int(wait * 1e9))), **fields)
         task = asyncio.create_task(self.shared.call(methods.KVS_LIST, request))
         await asyncio.sleep(0.001)
         return task

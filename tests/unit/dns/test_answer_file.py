@@ -8,7 +8,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from discovery.dns.answer_file import FILE_NAME, MAX_BYTES, Answer, AnswerFile, Contents, Grant, _strip_instance
+from discovery.dns.answer_file import FILE_NAME, MAX_BYTES, Answer, AnswerFile, Contents, Grant, StoredReply, _strip_instance
 from discovery.dns.cluster_tracker import KnownCluster
 from discovery.dns.options import DnsOptions
 from discovery.dns.wire import AAAA, ANY, CNAME, RD, SRV, TXT, A, Query
@@ -66,7 +66,7 @@ def test_stored_instances_give_the_same_records(instances: list[CheckServiceNode
 
 async def test_full_answer_file_keeps_the_most_recent_answers(tmp_path: Path) -> None:
     reply = IndexedCheckServiceNodes(nodes=[CheckServiceNode(Node(), NodeService(tags=["x" * (MAX_BYTES // 3)]), [])])
-    answers = [Answer(key, reply, 0.0, "", frozenset()) for key in (b"new", b"middle", b"old")]
+    answers = [Answer[StoredReply](key, reply, 0.0, "", frozenset()) for key in (b"new", b"middle", b"old")]
     file = AnswerFile(tmp_path, lambda: Contents(KnownCluster(), Grant(), answers))
     while (loaded := await file.load()) is None:
         await file.close()

@@ -4,7 +4,7 @@ Read requests contain `QueryOptions`, and their replies contain `QueryMeta`. Alm
 are integers in nanoseconds. Source: RPC structs of Consul 1.8.7, as observed.
 """
 
-from typing import Any, ClassVar, Final
+from typing import Any, ClassVar, Final, Protocol, TypedDict, TypeVar, Unpack
 
 import msgspec
 
@@ -26,6 +26,7 @@ from discovery.model.records import (
     ServiceSummary,
     Session,
 )
+from discovery.syntax.duration import Nanoseconds
 from discovery.syntax.field_names import always, new_dict, new_list, null
 
 
@@ -71,6 +72,28 @@ class QueryOptions(Request, frozen=True, kw_only=True):
         if self.allow_stale:
             return "stale"
         return "consistent" if self.require_consistent else "leader"
+
+
+QueryT = TypeVar("QueryT", bound=QueryOptions)
+
+
+class QueryArguments(TypedDict, total=False):
+    """Fields of `QueryOptions` as keyword arguments, so that mypy checks their names and types."""
+
+    datacenter: str
+    token: str
+    min_query_index: int
+    max_query_time: Nanoseconds
+    allow_stale: bool
+    max_stale_duration: int
+
+
+class _ReplaceOptions(Protocol):
+    def __call__(self, request: QueryT, /, **changes: Unpack[QueryArguments]) -> QueryT: ...
+
+
+replace_options: Final[_ReplaceOptions] = msgspec.structs.replace
+"""`replace` for read requests. mypy does not check the arguments of `replace` itself."""
 
 
 class QueryMeta(Record, frozen=True, kw_only=True):
