@@ -45,6 +45,7 @@ from discovery.model.definitions import CheckSpec, ServiceSpec
 from discovery.model.feature import Schema
 from discovery.model.rpc import methods, requests
 from discovery.model.server_members import SYNCED_TAG
+from discovery.syntax.duration import Nanoseconds
 from discovery.tasks import BackgroundTasks, Pacing, follow
 from discovery.tasks.scheduler import WorkScheduler
 from discovery.telemetry import Metrics
@@ -275,7 +276,7 @@ class SimulatedAgent:
         """Start the views with blocking queries, which unlike lookups need no forwarded read before."""
         for name in self._watched:
             request = requests.ServiceSpecificRequest(
-                service_name=name, token=self.tokens.dns_token, min_query_index=1, max_query_time=10**8
+                service_name=name, token=self.tokens.dns_token, min_query_index=1, max_query_time=Nanoseconds(10**8)
             )
             with contextlib.suppress(DiscoveryError):
                 await self.delegate.call(methods.HEALTH_SERVICE_NODES, request)

@@ -20,6 +20,7 @@ from discovery.dns.lookup_limits import TIMEOUT_SECONDS
 from discovery.model.acl import PermissionsRequest
 from discovery.model.rpc import methods
 from discovery.model.rpc.requests import KeyRequest, NodeSpecificRequest, RegisterRequest, ServiceSpecificRequest
+from discovery.syntax.duration import Nanoseconds
 from discovery.tasks import Pacing, follow
 from discovery.transport.dialer import Dialer
 from discovery.transport.rpc.client import RpcPool
@@ -135,7 +136,7 @@ class Subscribers:
 
     async def _watch_permissions(self, forwarder: Forwarder) -> None:
         async def read(index: int) -> int:
-            request = PermissionsRequest(token=self._token, min_query_index=index, max_query_time=30 * 10**9)
+            request = PermissionsRequest(token=self._token, min_query_index=index, max_query_time=Nanoseconds(30 * 10**9))
             return (await forwarder.call(methods.ACL_PERMISSIONS, request)).index
 
         # The first use of a token is a lookup, which also goes to the next servers if the first one is slow.

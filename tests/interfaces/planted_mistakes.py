@@ -8,6 +8,8 @@ from discovery.acl.permissions import NODE
 from discovery.api_client.client import Client, Response
 from discovery.api_client.members import read_members
 from discovery.api_client.replies import decode_reply
+from discovery.client.delegate import ClientDelegate
+from discovery.dns.lookups import Resolver
 from discovery.features.mesh import rpc as mesh
 from discovery.features.mesh.leader.entry_writer import EntryWriter
 from discovery.features.mesh.schema import CaSerial, ConfigEntryChange
@@ -100,6 +102,17 @@ async def misuse_reads(server: ServerContext) -> None:
     print((await server.reader.read(lambda store: store.catalog.find_node("a"))).address)  # type: ignore[union-attr]
     print(await server.reader.read(lambda store: store.kv.get("a")) is None)  # type: ignore[comparison-overlap]
     server.reader.try_read(lambda store: store.index).bit_length()  # type: ignore[union-attr]
+
+
+def misuse_query_options(resolver: Resolver, request: r.ServiceSpecificRequest, wait_seconds: float) -> None:
+    resolver._query_options("")["alow_stale"] = True  # type: ignore[typeddict-unknown-key]
+    r.replace_options(request, alow_stale=True)  # type: ignore[call-arg]
+    r.replace_options(request, max_query_time=int(wait_seconds))  # type: ignore[arg-type]
+    r.KeyRequest(max_query_time=int(wait_seconds))  # type: ignore[arg-type]
+
+
+async def misuse_reads_of_a_client(delegate: ClientDelegate, request: r.ServiceSpecificRequest) -> None:
+    print((await delegate._read_health(request)).reply.nods)  # type: ignore[attr-defined]
 
 
 async def read_keys_with_the_catalog(server: ServerContext, rule: CatalogRule[r.KeyRequest, r.IndexedDirEntries]) -> None:

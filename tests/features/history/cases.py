@@ -5,25 +5,31 @@ from typing import Final
 from discovery.features.history import records as history
 from discovery.features.history import schema as s
 from discovery.model.rpc.requests import QueryOptions
+from discovery.syntax.duration import Nanoseconds
 from tests.features.cases import Case, FixedLog
 
 _RECORDS_KEYS: Final = ("operator:read", "key:read:k/*")
 ACCESS_CASES: Final = (
     Case(
         history.HISTORY_CATALOG_CHANGES,
-        history.CatalogChangesRequest(max_query_time=1),
+        history.CatalogChangesRequest(max_query_time=Nanoseconds(1)),
         ("operator:read", "node:read:*", "service:read:*"),
     ),
-    Case(history.HISTORY_OBJECT_CHANGES, QueryOptions(max_query_time=1), ("acl:read", "service:read:*", "operator:read"), "rows"),
-    Case(history.HISTORY_KEY_CHANGES, history.KeyChangesRequest(max_query_time=1, prefixes=["k/"]), _RECORDS_KEYS),
+    Case(
+        history.HISTORY_OBJECT_CHANGES,
+        QueryOptions(max_query_time=Nanoseconds(1)),
+        ("acl:read", "service:read:*", "operator:read"),
+        "rows",
+    ),
+    Case(history.HISTORY_KEY_CHANGES, history.KeyChangesRequest(max_query_time=Nanoseconds(1), prefixes=["k/"]), _RECORDS_KEYS),
     Case(history.HISTORY_KEY_VALUES, history.KeyValuesRequest(prefix="k/"), _RECORDS_KEYS),
     Case(s.HISTORY_ERASE, s.EraseRequest(key="k/1"), ("operator:write", "key:write:k/1")),
     Case(s.HISTORY_ERASE, s.EraseRequest(key="k/", is_prefix=True), ("operator:write", "key:write:k/*")),
     Case(s.HISTORY_ERASE, s.EraseRequest(key="k/1", is_check=True), ("operator:read", "key:read:k/1")),
-    Case(s.HISTORY_ERASURES, s.ErasuresRequest(max_query_time=1, node="n1"), ("operator:read",)),
+    Case(s.HISTORY_ERASURES, s.ErasuresRequest(max_query_time=Nanoseconds(1), node="n1"), ("operator:read",)),
     Case(
         s.HISTORY_ERASURES,
-        s.ErasuresRequest(max_query_time=1, node="none", prefixes=("k/",)),
+        s.ErasuresRequest(max_query_time=Nanoseconds(1), node="none", prefixes=("k/",)),
         (*_RECORDS_KEYS, "node:write:none"),
     ),
 )

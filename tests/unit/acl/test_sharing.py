@@ -22,6 +22,7 @@ from discovery.model.rpc import requests as r
 from discovery.server.access.call import Call
 from discovery.server.access.guard import _filter_once
 from discovery.server.execution.shared_results import _Cache, _SharedResult
+from discovery.syntax.duration import Nanoseconds
 from discovery.telemetry import Metrics
 from tests.unit.http.conftest import ApiHarness
 from tests.unit.http.fakes import META, FakeDelegate
@@ -89,7 +90,9 @@ async def count_views(*tokens: str) -> int:
         rng=random.Random(0),
     )
     for token in tokens:
-        await views.read(r.ServiceSpecificRequest(service_name="web", token=token, min_query_index=1, max_query_time=1), forward)
+        await views.read(
+            r.ServiceSpecificRequest(service_name="web", token=token, min_query_index=1, max_query_time=Nanoseconds(1)), forward
+        )
     await views.close()
     return admit.call_count
 

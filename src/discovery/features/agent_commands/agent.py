@@ -15,6 +15,7 @@ from discovery.model.authors import COMMAND_PREFIX
 from discovery.model.records import NODE_MAINTENANCE
 from discovery.model.rpc.requests import NodeSpecificRequest
 from discovery.model.server_members import ALIVE, find_servers
+from discovery.syntax.duration import Nanoseconds
 from discovery.tasks import Pacing, follow, runtime
 from discovery.telemetry import fields
 
@@ -70,7 +71,9 @@ class CommandReceiver:
         """Wait for commands, and take them. Return their index after a rejection, so that they are not requested again."""
         if not self._has_capable_servers():
             raise DiscoveryError("no live server supports commands")
-        query = NodeSpecificRequest(node=self._node, min_query_index=refused_index, max_query_time=_WAIT_NS, allow_stale=True)
+        query = NodeSpecificRequest(
+            node=self._node, min_query_index=refused_index, max_query_time=Nanoseconds(_WAIT_NS), allow_stale=True
+        )
         index = (await self._call(AGENT_COMMAND_WAIT, query)).index
         if index in (refused_index, a.NO_COMMANDS_INDEX):
             return index

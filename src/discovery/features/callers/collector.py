@@ -25,6 +25,7 @@ from discovery.model.server_members import ALIVE, Member, parse_server
 from discovery.server.access.call import SERVERS_ONLY, WRITE, Call, Rule
 from discovery.server.context import ServerContext
 from discovery.state.store import StateStore
+from discovery.syntax.duration import Nanoseconds
 from discovery.tasks import keep_running, runtime
 from discovery.tasks.ticks import sleep_until_tick
 from discovery.telemetry import fields
@@ -236,7 +237,7 @@ class Collector:
                 store_id=last.store_id,
                 after=last.end,
                 min_query_index=int(bool(last.store_id) and not last.has_more),
-                max_query_time=r.IDLE_SECONDS * 10**9,
+                max_query_time=Nanoseconds(r.IDLE_SECONDS * 10**9),
             )
             try:
                 reply = await self._server.leader_link.call(source.address, CALLERS_CHANGES, request)

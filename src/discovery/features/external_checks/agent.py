@@ -36,7 +36,7 @@ from discovery.model.records import (
 from discovery.model.rpc import methods
 from discovery.model.rpc import requests as r
 from discovery.model.rpc.requests import TxnCheckOp, TxnOp, TxnServiceOp
-from discovery.syntax.duration import Duration
+from discovery.syntax.duration import Duration, Nanoseconds
 from discovery.tasks import BackgroundTasks, Pacing, Pauses, follow, in_batches, keep_running, running_time, runtime
 from discovery.telemetry import fields
 
@@ -259,7 +259,7 @@ class ExternalMonitor:
     async def _read(self, index: int) -> tuple[int, dict[CheckKey, Target]]:
         """Wait for a change of any node or check after `index`. Return the new index, and the targets of all agents."""
         options = self._request_options() | {"node_meta_filters": EXTERNAL_NODE_META}
-        request = r.ChecksInStateRequest(state=ANY, min_query_index=index, max_query_time=int(_MAX_WAIT), **options)
+        request = r.ChecksInStateRequest(state=ANY, min_query_index=index, max_query_time=Nanoseconds(int(_MAX_WAIT)), **options)
         checks = await self._delegate.call(methods.HEALTH_CHECKS_IN_STATE, request)
         if await self._detect_esm():
             return checks.index, {}

@@ -23,6 +23,7 @@ from discovery.http.request.context import ApiServices
 from discovery.http.request.read_cache import CachedReply, ReadCache
 from discovery.model.rpc.delegate import Delegate
 from discovery.model.rpc.requests import DCSpecificRequest
+from discovery.syntax.duration import Nanoseconds
 from discovery.tasks import cancel_task, keep_running, load_module, report_failure, runtime, start_task
 from discovery.telemetry import fields
 
@@ -167,7 +168,7 @@ class LeafCertificates:
 
     async def _read_roots(self, min_index: int = 0, wait_seconds: float = 0.0) -> CaRoots:
         request = DCSpecificRequest(
-            datacenter=self._datacenter, min_query_index=min_index, max_query_time=int(wait_seconds * 1e9)
+            datacenter=self._datacenter, min_query_index=min_index, max_query_time=Nanoseconds(int(wait_seconds * 1e9))
         )
         reply: CaRoots = (await self._cache.get_refreshed(CONNECT_CA_ROOTS, request)).reply
         return reply

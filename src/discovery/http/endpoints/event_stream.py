@@ -27,6 +27,7 @@ from discovery.http.response.reply import to_json
 from discovery.http.routes import CATALOG_READS, Route
 from discovery.model.rpc import methods
 from discovery.model.rpc.requests import Change, ChangesReply, ChangesRequest
+from discovery.syntax.duration import Nanoseconds
 
 from .access import server_decides
 
@@ -81,7 +82,7 @@ def _build_request(context: RequestContext) -> ChangesRequest:
     return ChangesRequest(
         **parse_change_filters(context),
         min_query_index=_parse_last_index(context),
-        max_query_time=_KEEPALIVE_INTERVAL_NS,
+        max_query_time=Nanoseconds(_KEEPALIVE_INTERVAL_NS),
         **consistency_options(context.params, "", use_cache=False, max_stale=0),
         **context.request_fields(),
     )

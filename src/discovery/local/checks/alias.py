@@ -22,6 +22,7 @@ from discovery.model.rpc import methods
 from discovery.model.rpc.delegate import Delegate
 from discovery.model.rpc.methods import Method, Reply
 from discovery.model.rpc.requests import NodeSpecificRequest
+from discovery.syntax.duration import Nanoseconds
 from discovery.tasks import RESTART_SECONDS, Pacing, cancel_task, follow
 
 from .result import Publish, Result, Spawn, critical, critical_on_failure, passing
@@ -255,7 +256,7 @@ class RemoteAliases:
             token=group.token or self._default_token(),
             allow_stale=True,
             min_query_index=index,
-            max_query_time=int(_REFRESH_SECONDS * 10**9),
+            max_query_time=Nanoseconds(int(_REFRESH_SECONDS * 10**9)),
         )
         return await self._delegate.call(method, request)
 

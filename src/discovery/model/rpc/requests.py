@@ -57,7 +57,7 @@ class QueryOptions(Request, frozen=True, kw_only=True):
     """
 
     min_query_index: int = always(int)
-    max_query_time: int = always(int)
+    max_query_time: Nanoseconds = always(int)
     allow_stale: bool = always(bool)
     require_consistent: bool = always(bool)
     use_cache: bool = always(bool)

@@ -12,7 +12,7 @@ from discovery.base.errors import DiscoveryError
 from discovery.model.capabilities import is_unavailable
 from discovery.model.mesh.peers import IndexedMeshPeers, MeshPeersRequest
 from discovery.model.rpc.requests import TransferLeaderRequest, TransferLeaderResponse
-from discovery.syntax.duration import Duration, InvalidDuration
+from discovery.syntax.duration import Duration, InvalidDuration, Nanoseconds
 from discovery.tasks import load_module
 from discovery.transport.grpc.calls import Call, Router
 from discovery.transport.grpc.server_port import report_errors
@@ -66,7 +66,7 @@ async def _list_trust_bundles(read: ReadPeers, message: bytes, call: Call) -> by
             token=metadata.token,
             allow_stale=True,
             min_query_index=index,
-            max_query_time=int(seconds * 1e9),
+            max_query_time=Nanoseconds(int(seconds * 1e9)),
         )
         try:
             reply = await read(request)

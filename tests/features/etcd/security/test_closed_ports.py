@@ -16,6 +16,7 @@ from discovery.features.etcd.schema import ETCD_GOSSIP_KEY, ETCD_WRITE, EtcdWrit
 from discovery.features.etcd.state import operations as o
 from discovery.model.rpc import methods
 from discovery.model.rpc.requests import PingRequest, QueryOptions, RaftRemovePeerRequest
+from discovery.syntax.duration import Nanoseconds
 from discovery.transport.dialer import Dialer
 from discovery.transport.rpc.client import NoReply, RpcError, RpcPool
 from discovery.transport.rpc.snapshots import save_snapshot
@@ -90,7 +91,7 @@ async def attack_server_port(member: Agent, tls: Tls | None) -> None:
 
 def _create_request(request_type: type) -> object:
     # Some methods wait for a change even without an index.
-    return request_type(max_query_time=1) if issubclass(request_type, QueryOptions) else request_type()
+    return request_type(max_query_time=Nanoseconds(1)) if issubclass(request_type, QueryOptions) else request_type()
 
 
 def _has_defaults(request_type: type) -> bool:

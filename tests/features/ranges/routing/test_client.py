@@ -22,6 +22,7 @@ from discovery.model.rpc import methods
 from discovery.model.rpc.methods import Method
 from discovery.model.rpc.requests import IndexedDirEntries, KeyRequest
 from discovery.model.server_members import Member
+from discovery.syntax.duration import Nanoseconds
 from discovery.tasks import BackgroundTasks
 from discovery.transport.dialer import Dialer
 from tests.features.ranges.rig import RANGE, WRITE, Rig, rig
@@ -133,7 +134,9 @@ async def test_read_does_not_wait_twice_for_a_range(kind: str, monkeypatch: pyte
             elif kind == "batched":
                 assert "range 7" in str(*await agent.key_router.call_many(methods.KVS_GET, [request]))
             else:
-                assert await agent.key_router.call(methods.KVS_GET, KeyRequest(key="a", min_query_index=1, max_query_time=10**9))
+                assert await agent.key_router.call(
+                    methods.KVS_GET, KeyRequest(key="a", min_query_index=1, max_query_time=Nanoseconds(10**9))
+                )
                 assert 1 < cast(KeyRequest, agent.forwarded[-1]).max_query_time < 10**9
     finally:
         await tasks.cancel_all()

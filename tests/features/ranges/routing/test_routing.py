@@ -27,6 +27,7 @@ from discovery.model.rpc.methods import Method
 from discovery.state.change_feed import BATCH_SIZE
 from discovery.state.containers.chunks import join_chunks
 from discovery.state.store import StateStore
+from discovery.syntax.duration import Nanoseconds
 from tests.features.ranges.stores import Group, Transfer
 from tests.framework.schema import SCHEMA
 from tests.framework.server_rig import start_cluster
@@ -153,7 +154,7 @@ async def test_later_changes_have_a_higher_index_than_a_list(has_leaders: bool) 
 
 async def test_blocking_list_waits_at_the_index_of_each_group_and_raises_none_to_that_of_the_client() -> None:
     groups = Groups()
-    reply = await groups.execute(methods.KVS_LIST, r.KeyRequest(min_query_index=10**9, max_query_time=30 * 10**9))
+    reply = await groups.execute(methods.KVS_LIST, r.KeyRequest(min_query_index=10**9, max_query_time=Nanoseconds(30 * 10**9)))
     waits = {group: request.min_query_index for group, _, request in groups.calls if getattr(request, "min_query_index", 0)}
     assert waits == {number: group.store.kv.read_index("").index for number, group in groups.groups.items()}
     assert groups.time == 30
@@ -284,7 +285,7 @@ def test_transaction_must_stay_within_a_key_group(operations: list[r.TxnOp], exp
 
 
 async def read_changes(groups: Groups, index: int) -> r.ChangesReply:
-    request = r.ChangesRequest(key_prefix="t/", min_query_index=index, max_query_time=1)
+    request = r.ChangesRequest(key_prefix="t/", min_query_index=index, max_query_time=Nanoseconds(1))
     reply: r.ChangesReply = await groups.execute(methods.INTERNAL_CHANGES, request)
     return reply
 

@@ -11,6 +11,7 @@ from discovery.model.records import DirEntry, Session
 from discovery.model.rpc import methods
 from discovery.model.rpc import requests as r
 from discovery.model.rpc.methods import Method
+from discovery.syntax.duration import Nanoseconds
 
 from .agent import Agent
 from .environment import Violation
@@ -46,7 +47,7 @@ class Client:
     async def read(self, key: str, *, is_stale: bool = False, index: int = 0) -> tuple[int, list[DirEntry]]:
         """Read one of `ALL_KEYS`, or list any other prefix."""
         called, oldest = self._environment.step, self._list_oldest(key, is_stale=is_stale)
-        request = r.KeyRequest(key=key, allow_stale=is_stale, min_query_index=index, max_query_time=_LONG_WAIT_NS)
+        request = r.KeyRequest(key=key, allow_stale=is_stale, min_query_index=index, max_query_time=Nanoseconds(_LONG_WAIT_NS))
         reply = await self._execute(methods.KVS_GET if key in ALL_KEYS else methods.KVS_LIST, request)
         entries = reply.entries or []
         self._environment.note("read", repr(key), "stale" if is_stale else "default", "after", index, "->", reply.index)

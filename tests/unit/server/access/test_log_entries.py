@@ -24,6 +24,7 @@ from discovery.model.rpc import methods
 from discovery.model.rpc import requests as r
 from discovery.model.rpc.methods import Method
 from discovery.server.context import ServerContext
+from discovery.syntax.duration import Nanoseconds
 from tests.framework.schema import METHODS
 from tests.framework.server_rig import client_member
 from tests.framework.waiting import wait_until
@@ -39,7 +40,7 @@ OPERATIONS: Final = (
     "delete-tree", "get", "get-or-empty", "get-tree", "check-index", "check-session", "check-not-exists",
 )  # fmt: skip
 UNNAMED_QUERY: Final = PreparedQuery(session=UNKNOWN_ID, service=QueryService(service="web"))
-REPORT: Final = ErasuresRequest(node="c1", prefixes=("k/",), max_query_time=1)
+REPORT: Final = ErasuresRequest(node="c1", prefixes=("k/",), max_query_time=Nanoseconds(1))
 WRITE_ONCE: Final = {
     "ACL.BootstrapTokens": "it creates the first token of a cluster, and is rejected afterwards",
     "Internal.Origin": "the first call stores the mark by which other datacenters recognize this cluster",

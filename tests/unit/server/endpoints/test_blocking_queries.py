@@ -19,6 +19,7 @@ from discovery.model.rpc import requests as r
 from discovery.replication.store_reader import StoreReader
 from discovery.server.execution.blocking_queries import BlockingQueries
 from discovery.state.store import StateStore
+from discovery.syntax.duration import Nanoseconds
 from tests.framework.schema import SCHEMA
 from tests.framework.server_rig import Cluster, Node, start_cluster
 from tests.framework.waiting import wait_until
@@ -170,7 +171,7 @@ async def test_leadership_is_confirmed_before_each_repetition(store: StateStore)
 
 
 async def start_blocking_read(node: Node, index: int, **options: Any) -> "asyncio.Task[r.IndexedDirEntries]":
-    request = r.KeyRequest(key="a", min_query_index=index, max_query_time=60 * 10**9, **options)
+    request = r.KeyRequest(key="a", min_query_index=index, max_query_time=Nanoseconds(60 * 10**9), **options)
     before = sum(each.server.blocking_queries.waiting for each in node.cluster.running())
     task = asyncio.create_task(node.call(methods.KVS_GET, request))
     await wait_until(

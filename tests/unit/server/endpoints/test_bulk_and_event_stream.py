@@ -8,6 +8,7 @@ import msgspec
 from discovery.model.records import HealthCheck, NodeService
 from discovery.model.rpc import methods
 from discovery.model.rpc import requests as r
+from discovery.syntax.duration import Nanoseconds
 from tests.framework.server_rig import Node, start_cluster
 from tests.framework.waiting import wait_until
 
@@ -82,7 +83,7 @@ async def test_any_server_returns_changes(tmp_path: Path) -> None:
         leader = await cluster.wait_for_reconciliation()
         start = await leader.call(methods.INTERNAL_CHANGES, r.ChangesRequest())
         assert (start.changes, start.complete, start.index) == ([], True, leader.server.store.index)
-        request = r.ChangesRequest(min_query_index=start.index, max_query_time=20 * 10**9, kinds=["service"])
+        request = r.ChangesRequest(min_query_index=start.index, max_query_time=Nanoseconds(20 * 10**9), kinds=["service"])
         waiting = [
             asyncio.create_task(node.call(methods.INTERNAL_CHANGES, msgspec.structs.replace(request, allow_stale=stale)))
             for node in cluster.nodes
@@ -100,6 +101,6 @@ async def test_any_server_returns_changes(tmp_path: Path) -> None:
 async def test_index_from_the_future_returns_at_once(tmp_path: Path) -> None:
     async with start_cluster(tmp_path, 1) as cluster:
         leader = await cluster.leader()
-        ahead = r.ChangesRequest(min_query_index=10**6, max_query_time=300 * 10**9)
+        ahead = r.ChangesRequest(min_query_index=10**6, max_query_time=Nanoseconds(300 * 10**9))
         reply = await asyncio.wait_for(leader.call(methods.INTERNAL_CHANGES, ahead), 30)
         assert (reply.changes, reply.complete) == ([], False)

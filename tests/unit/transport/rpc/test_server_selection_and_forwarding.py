@@ -13,6 +13,7 @@ import pytest
 from discovery.base.errors import NoLeader, NoPathToDatacenter, NoServers, NotFound, OutcomeUnknown, RemoteError, RequestFailed
 from discovery.model.rpc import methods
 from discovery.model.rpc import requests as r
+from discovery.syntax.duration import Nanoseconds
 from discovery.transport.dialer import Dialer
 from discovery.transport.rpc.forwarder import LeaderForwarder
 from discovery.transport.rpc.server_selection import ServerList
@@ -100,7 +101,7 @@ async def test_blocking_query_continues_on_another_server_with_remaining_wait(cl
     hanging, running = await cluster.server(never_reply), await cluster.server()
     client = cluster.client(hanging, running, hold_time=0.0)
     call = asyncio.ensure_future(
-        client.call(methods.KVS_GET, r.KeyRequest(key="a", min_query_index=5, max_query_time=20 * 10**9))
+        client.call(methods.KVS_GET, r.KeyRequest(key="a", min_query_index=5, max_query_time=Nanoseconds(20 * 10**9)))
     )
     await hanging.arrivals.get()
     client.on_server_failed(hanging.address)

@@ -46,6 +46,7 @@ from discovery.config.options import History
 from discovery.features.history import records as r
 from discovery.features.history.tables import FOREVER
 from discovery.model.rpc.requests import QueryOptions
+from discovery.syntax.duration import Nanoseconds
 from discovery.tasks import runtime
 from discovery.telemetry import fields
 
@@ -128,7 +129,7 @@ class Followers:
     async def check_keys(self) -> None:
         """Fail early if the keys cannot be read, before starting the much more expensive catalog read."""
         if self._prefixes:
-            await self._source.read_keys(r.KeyChangesRequest(max_query_time=_NO_WAIT, prefixes=self._prefixes))
+            await self._source.read_keys(r.KeyChangesRequest(max_query_time=Nanoseconds(_NO_WAIT), prefixes=self._prefixes))
 
     async def follow_catalog(self, position: Position | None) -> None:
         """Record the catalog changes after `position`.
@@ -140,7 +141,7 @@ class Followers:
         while True:
             request = r.CatalogChangesRequest(
                 min_query_index=position.index if position else 0,
-                max_query_time=_NO_WAIT if is_resuming else self._wait_ns,
+                max_query_time=Nanoseconds(_NO_WAIT if is_resuming else self._wait_ns),
                 wants_state=is_resuming,
             )
             current_at = self._current_at
@@ -160,7 +161,8 @@ class Followers:
         is_resuming = True
         while True:
             request = QueryOptions(
-                min_query_index=position.index if position else 0, max_query_time=_NO_WAIT if is_resuming else self._wait_ns
+                min_query_index=position.index if position else 0,
+                max_query_time=Nanoseconds(_NO_WAIT if is_resuming else self._wait_ns),
             )
             current_at = self._current_at
             reply = await self._source.read_objects(request)
@@ -229,7 +231,7 @@ class Followers:
                 since = 0
             request = r.KeyChangesRequest(
                 min_query_index=position.index if position else 0,
-                max_query_time=_NO_WAIT if is_resuming or is_before_erasures else self._wait_ns,
+                max_query_time=Nanoseconds(_NO_WAIT if is_resuming or is_before_erasures else self._wait_ns),
                 prefixes=prefixes,
                 is_part=bool(part),
                 start_time=since,

@@ -26,6 +26,7 @@ from discovery.features.history.schema import Erasures, ErasuresRequest
 from discovery.features.history.store import HistoryStore
 from discovery.features.history.tables import FOREVER
 from discovery.model.capabilities import is_unavailable
+from discovery.syntax.duration import Nanoseconds
 from discovery.tasks import report_failure
 from discovery.telemetry import Metrics, fields
 
@@ -172,7 +173,7 @@ class Recorder:
 
         Return None if the cluster does not support erasures, for example because a server runs Consul.
         """
-        request = ErasuresRequest(prefixes=self._list_prefixes(), digest=digest, max_query_time=wait_ns)
+        request = ErasuresRequest(prefixes=self._list_prefixes(), digest=digest, max_query_time=Nanoseconds(wait_ns))
         try:
             try:
                 return await self._report(request)

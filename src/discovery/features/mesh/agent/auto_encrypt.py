@@ -20,6 +20,7 @@ from discovery.features.mesh.ca.renewal import ROTATION_SECONDS, choose_renewal_
 from discovery.features.mesh.schema import AUTO_ENCRYPT_SIGN, CONNECT_CA_ROOTS, AgentCertificate, CaSignRequest
 from discovery.model.rpc.delegate import Delegate
 from discovery.model.rpc.requests import DCSpecificRequest
+from discovery.syntax.duration import Nanoseconds
 from discovery.tasks import Pacing, follow, load_module, runtime
 from discovery.telemetry import fields
 from discovery.transport.dialer import Dialer
@@ -122,7 +123,9 @@ class CertificateRequester:
             # If the clock was set back, the certificate may not be valid yet.
             if (remaining := renew_at - runtime.time()) <= 0 or runtime.time() < received_at:
                 return None
-            query = DCSpecificRequest(min_query_index=index, max_query_time=int(min(remaining, _MAX_WAIT_SECONDS) * 1e9))
+            query = DCSpecificRequest(
+                min_query_index=index, max_query_time=Nanoseconds(int(min(remaining, _MAX_WAIT_SECONDS) * 1e9))
+            )
             roots = await self._delegate.call(CONNECT_CA_ROOTS, query)
             if roots.active_root_id == known.active_root_id:
                 return roots.index
@@ -136,7 +139,9 @@ async def trust_issued_certificates(delegate: Delegate, certificates: Certificat
     """Let this server accept the certificates of client agents, even after a change of the root. Runs until cancelled."""
 
     async def read(index: int) -> int:
-        query = DCSpecificRequest(allow_stale=True, min_query_index=index, max_query_time=int(_MAX_WAIT_SECONDS * 1e9))
+        query = DCSpecificRequest(
+            allow_stale=True, min_query_index=index, max_query_time=Nanoseconds(int(_MAX_WAIT_SECONDS * 1e9))
+        )
         reply = await delegate.call(CONNECT_CA_ROOTS, query)
         active_first = sorted(reply.roots or (), key=lambda root: not root.active)
         certificates.trust("".join(root.root_cert for root in active_first))

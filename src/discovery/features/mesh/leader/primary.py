@@ -17,6 +17,7 @@ from discovery.server.context import ServerContext
 from discovery.server.leader.copying import Copier, Replication
 from discovery.server.leader.primary import Primary
 from discovery.state.store import StateStore
+from discovery.syntax.duration import Nanoseconds
 from discovery.tasks import Pacing
 
 _WAIT_NS: Final = 60 * 10**9
@@ -41,7 +42,9 @@ class PrimaryDatacenter:
 
     async def read(self, method: Method[DCSpecificRequest, Reply], index: int = 0, wait_ns: int = _WAIT_NS) -> Reply:
         """Execute a query that waits for a change after `index`, at most for a minute."""
-        return await self.call(method, DCSpecificRequest(min_query_index=index, max_query_time=min(wait_ns, _WAIT_NS)))
+        return await self.call(
+            method, DCSpecificRequest(min_query_index=index, max_query_time=Nanoseconds(min(wait_ns, _WAIT_NS)))
+        )
 
     def add_replication(
         self, kind: str, read: Callable[[int], Awaitable[Any]], store: Callable[[Any], Awaitable[None]], warning: str
