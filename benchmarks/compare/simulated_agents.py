@@ -41,6 +41,7 @@ from discovery.gossip.suspicion import suspicion_timeout
 from discovery.local.anti_entropy import Syncer
 from discovery.local.services import LocalState
 from discovery.model import records
+from discovery.model.agent import permit_all
 from discovery.model.definitions import CheckSpec, ServiceSpec
 from discovery.model.feature import Schema
 from discovery.model.rpc import methods, requests
@@ -304,7 +305,7 @@ class SimulatedAgent:
         for service_id in self._fleet.instances[self.number][:1]:
             if entry := self.local.check_entries.get(f"service:{service_id}"):
                 status = records.WARNING if entry.check.status == records.PASSING else records.PASSING
-                self.local.update_ttl(entry.check.check_id, status, f"checked at {time.time()}")
+                self.local.update_ttl(entry.check.check_id, status, f"checked at {time.time()}", may_write=lambda _: True)
 
     async def replace_instance(self, position: int, delay_seconds: float) -> None:
         """Register a new instance of `web`, which passes its check two seconds later and then replaces the old one."""
@@ -314,14 +315,15 @@ class SimulatedAgent:
         successor = f"{stem}-{int(version) + 1}"
         self._register("web", successor, records.CRITICAL)
         await asyncio.sleep(2)
-        self.local.update_ttl(f"service:{successor}", records.PASSING, "200 OK")
+        self.local.update_ttl(f"service:{successor}", records.PASSING, "200 OK", may_write=lambda _: True)
         self.local.remove_service(instances[position])
         instances[position] = successor
 
     def _register(self, name: str, service_id: str, status: str) -> None:
         check = CheckSpec(ttl=type(CheckSpec().ttl).from_seconds(86400), status=status)
         self.local.add_service(
-            ServiceSpec(name=name, id=service_id, port=8000, tags=["v1", "production"], meta={"version": "1.2.3"}, check=check)
+            ServiceSpec(name=name, id=service_id, port=8000, tags=["v1", "production"], meta={"version": "1.2.3"}, check=check),
+            permit=permit_all,
         )
 
     def _report_sync(self, failed_at: int) -> None:

@@ -17,6 +17,7 @@ from unittest import mock
 
 import msgspec
 
+from discovery.acl.settings import AccessOptions
 from discovery.base.identifiers import ServerId
 from discovery.config import options as config
 from discovery.model.records import DirEntry, HealthCheck, NodeService
@@ -130,7 +131,7 @@ class Node:
             port=PORT,
             bootstrap_expect=self.expect,
             raft=RAFT,
-            **self.cluster.options,
+            **{"access": AccessOptions(), **self.cluster.options},
         )
         log = logging.getLogger(f"test.{self.name}")
         self.server = Server(

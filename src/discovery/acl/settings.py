@@ -97,7 +97,7 @@ class AccessOptions(msgspec.Struct, frozen=True, kw_only=True):
         """Whether the agent rejects a cached token that is older than `cache_ttl` if no server can confirm it."""
         return self.down_policy == "deny" and not self.report_only
 
-    def connects_by_default(self, authorizer: Authorizer, *, is_denied_by_servers: bool = False) -> bool:
+    def connects_by_default(self, authorizer: Authorizer, *, is_denied_by_servers: bool) -> bool:
         """Return whether a connection between services is allowed if no intention matches.
 
         `authorizer` belongs to the caller's token. It cannot decide alone, because it allows everything while ACLs are disabled,

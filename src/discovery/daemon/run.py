@@ -236,7 +236,7 @@ class _Process:
         await load_module(PROMETHEUS_MODULE)
         # In JSON, the lines of standard error have the level `error`.
         stream = sys.stdout if self._loaded.options.log_json else sys.stderr
-        print(self._agent.metrics.as_prometheus().decode(), end="", file=stream, flush=True)
+        print(self._agent.metrics.as_prometheus(sees_service=None).decode(), end="", file=stream, flush=True)
 
     # --- Banner ------------------------------------------------------------------------------------------------------
 

@@ -21,7 +21,7 @@ import msgspec
 
 from discovery.base.errors import DiscoveryError, InvalidRequest, NotFound, NotStored, RequestFailed
 from discovery.base.identifiers import FoldedDict, fold
-from discovery.model.agent import AgentService, CheckRun, Permit, permit_all, unknown_id_error
+from discovery.model.agent import AgentService, CheckRun, Permit, unknown_id_error
 from discovery.model.definitions import MIN_DEREGISTER_SECONDS, CheckSpec, ServiceSpec, get_check_type
 from discovery.model.mesh.service_kinds import CONNECT_PROXY
 from discovery.model.records import (
@@ -254,7 +254,7 @@ class LocalState:
 
     # --- Services ----------------------------------------------------------------------------------------------------
 
-    def add_service(self, spec: ServiceSpec, *, replace_existing_checks: bool = False, permit: Permit = permit_all) -> list[str]:
+    def add_service(self, spec: ServiceSpec, *, replace_existing_checks: bool = False, permit: Permit) -> list[str]:
         """Register a service through the API, and return the warnings. Raise `DiscoveryError`.
 
         An invalid definition changes nothing. `permit` is called with the service, its sidecar and their checks, and raises if
@@ -420,7 +420,7 @@ class LocalState:
 
     # --- Checks ------------------------------------------------------------------------------------------------------
 
-    def add_check(self, spec: CheckSpec, *, permit: Permit = permit_all) -> list[str]:
+    def add_check(self, spec: CheckSpec, *, permit: Permit) -> list[str]:
         """Register a check through the API, and return the warnings. Raises `DiscoveryError`.
 
         An invalid definition changes nothing.
@@ -669,9 +669,7 @@ class LocalState:
             raise InvalidRequest(f'Check "{check_id}" now has the ID "{duplicate.check.check_id}": another check has its own')
         return entry
 
-    def update_ttl(
-        self, check_id: str, status: str, output: str, *, may_write: Callable[[HealthCheck], bool] = lambda check: True
-    ) -> bool:
+    def update_ttl(self, check_id: str, status: str, output: str, *, may_write: Callable[[HealthCheck], bool]) -> bool:
         """Store the result that a service reports for its TTL check. Raises `NotFound` or `InvalidRequest` if there is none.
 
         Some applications give the checks of all their instances one ID. So the result also applies to the checks that were

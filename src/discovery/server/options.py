@@ -35,7 +35,7 @@ class GroupOptions(msgspec.Struct, frozen=True, kw_only=True):
     default_query_time: float = 300.0
     max_query_time: float = 600.0
     limits: Limits = Limits()
-    access: AccessOptions = AccessOptions()
+    access: AccessOptions
 
 
 class ServerOptions(GroupOptions, frozen=True, kw_only=True):

@@ -130,7 +130,7 @@ class SnapshotArchive:
         no_leader_reason: Callable[[], str],
         restores: Restores,
         find_external_data: FindExternalData,
-        guard: Guard | None = None,
+        guard: Guard | None,
     ) -> None:
         self._datacenter = datacenter
         self._replica = replica

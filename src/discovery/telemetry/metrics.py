@@ -576,7 +576,7 @@ class Metrics:
 
     # --- Output ------------------------------------------------------------------------------------------------------
 
-    def as_prometheus(self, sees_service: SeesService | None = None) -> bytes:
+    def as_prometheus(self, sees_service: SeesService | None) -> bytes:
         """Return the series in Prometheus's text format. On the event loop, load `PROMETHEUS_MODULE` first."""
         allowed = [
             Series(_UNFIT.sub("_", self._full_name(each)), each.kind, each.help, each.labels, each.children())
@@ -621,7 +621,7 @@ class Metrics:
         mean = self.raft_replication_append_entries_rpc.recent_mean()
         yield unlabelled("raft_replication_append_entries_rpc_duration_seconds", "gauge", text, mean)
 
-    def as_json(self, sees_service: SeesService | None = None) -> dict[str, object]:
+    def as_json(self, sees_service: SeesService | None) -> dict[str, object]:
         """Return the body of `agent/metrics`: current gauges, and the other series for the last complete window."""
         gauges: list[dict[str, object]] = []
         counters: list[dict[str, object]] = []

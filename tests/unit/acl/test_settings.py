@@ -31,7 +31,8 @@ def test_outage_ends_permissions_only_if_they_are_enforced(options: Any, expecte
 @pytest.mark.parametrize(("policy", "expected"), [("", [False, True]), ("allow", [True, True]), ("deny", [False, False])])
 def test_default_for_intentions_overrides_the_default_policy(policy: str, expected: list[bool]) -> None:
     authorizers = [Authorizer([], allow_by_default=default, key="") for default in (False, True)]
-    assert list(map(AccessOptions(default_intention_policy=policy).connects_by_default, authorizers)) == expected
+    options = AccessOptions(default_intention_policy=policy)
+    assert [options.connects_by_default(each, is_denied_by_servers=False) for each in authorizers] == expected
 
 
 @pytest.mark.parametrize(("policy", "expected"), [("", False), ("allow", True), ("deny", False)])
@@ -46,4 +47,6 @@ def test_only_its_own_setting_lets_an_agent_allow_what_servers_deny(policy: str,
 )
 def test_authorizer_that_allows_everything_does_not_open_the_mesh(options: Any, expected: bool) -> None:
     authorizer = Authorizer([], allow_by_default=True, key="")
-    assert AccessOptions(allow_by_default=False, **options).connects_by_default(authorizer) is expected
+    assert (
+        AccessOptions(allow_by_default=False, **options).connects_by_default(authorizer, is_denied_by_servers=False) is expected
+    )

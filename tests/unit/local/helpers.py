@@ -16,6 +16,8 @@ from discovery.local.anti_entropy import Syncer
 from discovery.local.diff import NodeIdentity
 from discovery.local.services import LocalState
 from discovery.local.settings import Settings
+from discovery.model.agent import Permit, permit_all
+from discovery.model.definitions import CheckSpec, ServiceSpec
 from discovery.model.records import DirEntry, HealthCheck, Node, NodeService, Record
 from discovery.model.rpc import methods
 from discovery.model.rpc.delegate import ArchiveSink, LeaderContact, WatchedReply
@@ -209,6 +211,21 @@ class WallClock:
         return self.now
 
 
+class OpenLocalState(LocalState):
+    """`LocalState` that allows every change, unless a test passes a permission check."""
+
+    def add_service(self, spec: ServiceSpec, *, replace_existing_checks: bool = False, permit: Permit = permit_all) -> list[str]:
+        return super().add_service(spec, replace_existing_checks=replace_existing_checks, permit=permit)
+
+    def add_check(self, spec: CheckSpec, *, permit: Permit = permit_all) -> list[str]:
+        return super().add_check(spec, permit=permit)
+
+    def update_ttl(
+        self, check_id: str, status: str, output: str, *, may_write: Callable[[HealthCheck], bool] = lambda _: True
+    ) -> bool:
+        return super().update_ttl(check_id, status, output, may_write=may_write)
+
+
 def create_local_state(
     delegate: Catalog | None = None,
     *,
@@ -216,8 +233,8 @@ def create_local_state(
     wall_clock: WallClock | None = None,
     seed: int = 1,
     **settings: Any,
-) -> LocalState:
-    return LocalState(
+) -> OpenLocalState:
+    return OpenLocalState(
         Settings(node_name=NODE, **settings),
         delegate or Catalog(),
         data_dir=data_dir,
@@ -244,7 +261,7 @@ class Agent:
 
     def __init__(self, catalog: Catalog, **options: Any) -> None:
         self.catalog = catalog
-        self.local: LocalState = create_local_state(catalog)
+        self.local = create_local_state(catalog)
         self.local.start([], [])
         self.syncer: Syncer = create_syncer(self.local, catalog, **options)
 
@@ -265,7 +282,7 @@ def read_files(folder: Path) -> dict[str, str]:
     return {path: text for path, text in found.items() if not path.startswith("checks/alive/")}
 
 
-def start_local_state(folder: Path | None, wall_clock: WallClock | None = None, **options: Any) -> LocalState:
+def start_local_state(folder: Path | None, wall_clock: WallClock | None = None, **options: Any) -> OpenLocalState:
     local = create_local_state(data_dir=folder, wall_clock=wall_clock, **options)
     local.start([], [])
     return local

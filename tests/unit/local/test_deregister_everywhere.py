@@ -9,13 +9,21 @@ import pytest
 
 from discovery.base.errors import RemoteError
 from discovery.local.anti_entropy import Syncer
-from discovery.local.services import LocalState
 from discovery.model.definitions import CheckSpec, ServiceSpec
 from discovery.model.deregister_everywhere import MARKER_LIFETIME_SECONDS, build_marker
 from discovery.model.rpc import methods
 from discovery.model.rpc.requests import KeyRequest, RegisterRequest
 from discovery.syntax.duration import Duration
-from tests.unit.local.helpers import NODE, Catalog, WallClock, create_local_state, create_syncer, run_ready_tasks, simulate
+from tests.unit.local.helpers import (
+    NODE,
+    Catalog,
+    OpenLocalState,
+    WallClock,
+    create_local_state,
+    create_syncer,
+    run_ready_tasks,
+    simulate,
+)
 
 HOUR = Duration.from_seconds(3600)
 TEN_SYNCS_SECONDS = 10 * 120.0
@@ -25,7 +33,7 @@ TEN_SYNCS_SECONDS = 10 * 120.0
 class Owner:
     """Agent that owns the services, with its catalog."""
 
-    def __init__(self, catalog: Catalog, wall_clock: WallClock, local: LocalState, syncer: Syncer) -> None:
+    def __init__(self, catalog: Catalog, wall_clock: WallClock, local: OpenLocalState, syncer: Syncer) -> None:
         self.catalog = catalog
         self.wall_clock = wall_clock
         self.local = local

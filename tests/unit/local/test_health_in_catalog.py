@@ -20,7 +20,6 @@ from discovery.base.errors import DiscoveryError, InvalidRequest, OutcomeUnknown
 from discovery.base.identifiers import fold
 from discovery.local import states
 from discovery.local.persist import RegistrationStore, SavedCheck, SavedService
-from discovery.local.services import LocalState
 from discovery.model import commands
 from discovery.model.definitions import CheckSpec, ServiceSpec
 from discovery.model.records import Connect, HealthCheck, NodeService
@@ -28,7 +27,7 @@ from discovery.model.rpc import methods
 from discovery.model.rpc import requests as r
 from discovery.syntax.duration import Duration
 from tests.framework.plugins.tiers import split_cases
-from tests.unit.local.helpers import NODE, Catalog, create_local_state, create_syncer, simulate
+from tests.unit.local.helpers import NODE, Catalog, OpenLocalState, create_local_state, create_syncer, simulate
 from tests.unit.state.store_helpers import StoreHarness
 
 TTL = Duration.from_seconds(100_000)
@@ -94,7 +93,7 @@ async def settle() -> None:
 
 
 @asynccontextmanager
-async def run_agent(servers: Servers, tokens: TokenSlots | None = None, **options: Any) -> AsyncIterator[LocalState]:
+async def run_agent(servers: Servers, tokens: TokenSlots | None = None, **options: Any) -> AsyncIterator[OpenLocalState]:
     local = create_local_state(servers, **options)
     local.start([], [])
     syncer = create_syncer(local, servers, tokens=tokens or TokenSlots(agent="agent"))
@@ -111,7 +110,7 @@ def service(name: str, check_id: str = "", status: str = "passing", **fields: An
     return ServiceSpec(name=name, check=CheckSpec(check_id=check_id, ttl=TTL, status=status), **fields)
 
 
-FAILURES: dict[str, Callable[[LocalState], object]] = {
+FAILURES: dict[str, Callable[[OpenLocalState], object]] = {
     "critical": lambda local: local.update_ttl("service:web", "critical", "down"),
     "warning": lambda local: local.update_ttl("service:web", "warning", "slow"),
     "maintenance": lambda local: local.set_service_maintenance("web", True, ""),
@@ -304,7 +303,7 @@ def test_reload_that_moves_checks_makes_nothing_healthy(files: list[ServiceSpec]
     simulate(scenario())
 
 
-MOVES: dict[str, tuple[str, Callable[[LocalState], object]]] = {
+MOVES: dict[str, tuple[str, Callable[[OpenLocalState], object]]] = {
     "to the service": ("", lambda local: local.add_check(CheckSpec(name="x", service_id="web", ttl=TTL))),
     "to a new port": ("", lambda local: local.add_service(service("web", "x", port=81))),
     "to the node": ("web", lambda local: local.add_check(CheckSpec(name="x", ttl=TTL))),
@@ -388,7 +387,7 @@ def test_unreliable_servers_never_show_an_instance_that_was_never_healthy(seeds:
                 raise RemoteError("leadership lost")
             return r.Empty()
 
-    def change(local: LocalState, port: int) -> None:
+    def change(local: OpenLocalState, port: int) -> None:
         name, status = rng.choice(["web", "db"]), rng.choice(["passing", "critical"])
         match rng.randrange(6):
             case 0 | 1:

@@ -20,13 +20,12 @@ import pytest
 
 from discovery.base.errors import RequestFailed
 from discovery.local.persist import file_name
-from discovery.local.services import LocalState
 from discovery.model.definitions import CheckSpec, ServiceSpec
 from discovery.model.records import NODE_MAINTENANCE
 from discovery.storage.pending_files import RETRY_SECONDS
 from discovery.tasks import DATA_THREADS
 from tests.framework.virtual.synced_files import follow_syncs, read_renamed, read_synced
-from tests.unit.local.helpers import TTL, read_files, simulate, start_local_state
+from tests.unit.local.helpers import TTL, OpenLocalState, read_files, simulate, start_local_state
 
 NAMES = ("web", "db", "cache")
 
@@ -39,7 +38,7 @@ class Moment(NamedTuple):
     """One set for each of `NAMES`. The port 0 means that the service is not registered."""
 
 
-def register(local: LocalState, name: str, port: int) -> None:
+def register(local: OpenLocalState, name: str, port: int) -> None:
     local.add_service(ServiceSpec(name=name, port=port, check=CheckSpec(ttl=TTL, notes=str(port))))
 
 

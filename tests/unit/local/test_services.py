@@ -8,17 +8,16 @@ import pytest
 
 from discovery.base.errors import DiscoveryError, InvalidRequest, NotFound, RequestFailed
 from discovery.local.entries import Change
-from discovery.local.services import LocalState
 from discovery.model.definitions import CheckSpec, ServiceSpec
 from discovery.model.records import Connect, Proxy, Upstream, Weights
 from discovery.syntax.duration import Duration
-from tests.unit.local.helpers import create_local_state, run_ready_tasks, simulate, statuses
+from tests.unit.local.helpers import OpenLocalState, create_local_state, run_ready_tasks, simulate, statuses
 
 TTL = Duration.from_seconds(600)
 MINUTE = Duration.from_seconds(60)
 
 
-def start_local_state(**options: Any) -> tuple[LocalState, list[Change]]:
+def start_local_state(**options: Any) -> tuple[OpenLocalState, list[Change]]:
     local = create_local_state(**options)
     changes: list[Change] = []
     local.start([], [])

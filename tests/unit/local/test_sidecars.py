@@ -5,16 +5,15 @@ from typing import Any
 
 import pytest
 
-from discovery.local.services import LocalState
 from discovery.model.definitions import ServiceSpec
 from discovery.model.records import Connect, NodeService, ServiceAddress
-from tests.unit.local.helpers import create_local_state
+from tests.unit.local.helpers import OpenLocalState, create_local_state
 
 SIDECAR = "web-sidecar-proxy"
 
 
 @pytest.fixture
-async def local() -> AsyncIterator[LocalState]:
+async def local() -> AsyncIterator[OpenLocalState]:
     state = create_local_state()
     state.start([], [])
     yield state
@@ -25,11 +24,11 @@ def define(sidecar: dict[str, Any], **fields: Any) -> ServiceSpec:
     return ServiceSpec(name="web", connect=Connect(sidecar_service=sidecar), **fields)
 
 
-def get_sidecar(local: LocalState) -> NodeService:
+def get_sidecar(local: OpenLocalState) -> NodeService:
     return local.service_entries[SIDECAR].service
 
 
-def list_targets(local: LocalState) -> list[str]:
+def list_targets(local: OpenLocalState) -> list[str]:
     return [entry.spec.tcp or entry.spec.alias_service for entry in local.check_entries.values() if entry.spec is not None]
 
 
@@ -45,29 +44,29 @@ def list_targets(local: LocalState) -> list[str]:
     ],
 )
 async def test_address_and_default_checks(
-    local: LocalState, parent: str, sidecar: dict[str, Any], address: str, target: str
+    local: OpenLocalState, parent: str, sidecar: dict[str, Any], address: str, target: str
 ) -> None:
     local.add_service(define(sidecar, address=parent, port=80))
     assert get_sidecar(local).address == address
     assert list_targets(local) == [target, "web"]
 
 
-async def test_inherited_address_is_tagged_with_the_port_of_the_sidecar(local: LocalState) -> None:
+async def test_inherited_address_is_tagged_with_the_port_of_the_sidecar(local: OpenLocalState) -> None:
     local.reload_definitions([define({}, address="127.0.0.7", port=80)], [])
     assert get_sidecar(local).tagged_addresses == dict.fromkeys(("lan_ipv4", "wan_ipv4"), ServiceAddress("127.0.0.7", 21000))
 
 
-async def test_sidecar_on_a_socket_inherits_no_address(local: LocalState) -> None:
+async def test_sidecar_on_a_socket_inherits_no_address(local: OpenLocalState) -> None:
     local.reload_definitions([define({"socket_path": "/run/proxy"}, address="127.0.0.7", port=80)], [])
     assert get_sidecar(local).address == ""
 
 
-async def test_proxy_without_a_local_port_uses_the_socket_of_its_service(local: LocalState) -> None:
+async def test_proxy_without_a_local_port_uses_the_socket_of_its_service(local: OpenLocalState) -> None:
     local.add_service(define({"Proxy": {"LocalServiceAddress": "127.0.0.9"}}, socket_path="/run/web"))
     assert get_sidecar(local).proxy.local_service_socket_path == "/run/web"
 
 
-async def test_assigned_port_is_in_the_range_and_not_that_of_the_service(local: LocalState) -> None:
+async def test_assigned_port_is_in_the_range_and_not_that_of_the_service(local: OpenLocalState) -> None:
     local.add_service(define({"Port": 9000}, port=80))
     local.add_service(define({}, port=21000))
     assert get_sidecar(local).port == 21001
@@ -76,7 +75,7 @@ async def test_assigned_port_is_in_the_range_and_not_that_of_the_service(local: 
     assert get_sidecar(local).port == 21001
 
 
-async def test_replacing_checks_includes_those_of_the_sidecar(local: LocalState) -> None:
+async def test_replacing_checks_includes_those_of_the_sidecar(local: OpenLocalState) -> None:
     local.add_service(define({}, port=80))
     local.add_service(define({"Check": {"CheckID": "own", "TTL": "1h"}}, port=80), replace_existing_checks=True)
     assert list(local.checks()) == ["own"]

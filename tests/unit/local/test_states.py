@@ -8,22 +8,21 @@ import pytest
 
 from discovery.base.errors import NotFound, RequestFailed
 from discovery.local import states
-from discovery.local.services import LocalState
 from discovery.model.definitions import CheckSpec, ServiceSpec
 from discovery.syntax.duration import Duration
-from tests.unit.local.helpers import WallClock, create_local_state, simulate
+from tests.unit.local.helpers import OpenLocalState, WallClock, create_local_state, simulate
 
 SECOND = Duration.from_seconds(1)
 TIMEOUT_SECONDS = 10.0
 
 
-def start_local_state(folder: Path, wall_clock: WallClock, files: list[CheckSpec] | None = None) -> LocalState:
+def start_local_state(folder: Path, wall_clock: WallClock, files: list[CheckSpec] | None = None) -> OpenLocalState:
     local = create_local_state(data_dir=folder, wall_clock=wall_clock, enable_script_checks=True)
     local.start([], files or [])
     return local
 
 
-async def wait_until_passing(local: LocalState, check_id: str) -> None:
+async def wait_until_passing(local: OpenLocalState, check_id: str) -> None:
     async with asyncio.timeout(TIMEOUT_SECONDS):
         changed = asyncio.Event()
         local.on_change(lambda change: changed.set())

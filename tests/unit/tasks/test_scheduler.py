@@ -176,7 +176,7 @@ async def test_metrics_name_the_client_and_the_endpoint_while_they_saturate_the_
         load.flood(FLOODER, 10, [0.005] * 10)
         await load.request("10.0.0.2", "lookup", [0.001])
         await load.run_for(11)
-    report: Any = metrics.as_json()
+    report: Any = metrics.as_json(sees_service=None)
     gauges = {each["Name"]: each for each in report["Gauges"]}
     assert gauges["consul.runtime.saturation"]["Value"] > 0.95
     assert gauges["consul.runtime.busy_client"]["Labels"] == {"client": FLOODER, "endpoint": "flood"}

@@ -54,12 +54,12 @@ CONSUL_NAMES = {
 
 def series_of(metrics: Metrics) -> dict[str, float]:
     """Every line of the exposition: name with labels, and value."""
-    lines = [line for line in metrics.as_prometheus().decode().splitlines() if not line.startswith("#")]
+    lines = [line for line in metrics.as_prometheus(sees_service=None).decode().splitlines() if not line.startswith("#")]
     return {name: float(value) for name, _, value in (line.rpartition(" ") for line in lines)}
 
 
 def types_of(metrics: Metrics) -> dict[str, str]:
-    declared = re.findall(r"^# TYPE (\S+) (\S+)$", metrics.as_prometheus().decode(), re.MULTILINE)
+    declared = re.findall(r"^# TYPE (\S+) (\S+)$", metrics.as_prometheus(sees_service=None).decode(), re.MULTILINE)
     assert len(declared) == len(dict(declared)), "a name is declared twice"
     return dict(declared)
 
@@ -112,7 +112,9 @@ def test_series_of_a_feature_exist_before_it_runs() -> None:
 def test_prometheus_output_is_well_formed() -> None:
     metrics = Metrics(node='quo"te\\', host="vm")
     metrics.api_http.of("GET", "/v1/kv/").observe(0.25)
-    families = {family.name: family for family in text_string_to_metric_families(metrics.as_prometheus().decode())}
+    families = {
+        family.name: family for family in text_string_to_metric_families(metrics.as_prometheus(sees_service=None).decode())
+    }
     assert len(families) > 90
     assert {sample.labels["node"] for sample in families["consul_dns_domain_query"].samples} == {'quo"te\\'}
 
@@ -155,10 +157,10 @@ def test_json_output_covers_last_complete_window() -> None:
     for seconds in (0.001, 0.003):
         metrics.kvs_apply.observe(seconds)
     metrics.catalog_service_query.of("web").inc()
-    assert metrics.as_json()["Counters"] == []
+    assert metrics.as_json(sees_service=None)["Counters"] == []
     metrics.end_window()
     metrics.client_rpc.inc()
-    shown = metrics.as_json()
+    shown = metrics.as_json(sees_service=None)
     assert list(shown) == ["Timestamp", "Gauges", "Points", "Counters", "Samples"]
     assert re.fullmatch(r"\d{4}-\d\d-\d\d \d\d:\d\d:\d0 \+0000 UTC", str(shown["Timestamp"]))
     assert {"Name": "consul.vm.raft.applied_index", "Value": 42.0, "Labels": {}} in as_list(shown["Gauges"])
@@ -174,8 +176,8 @@ def test_json_output_covers_last_complete_window() -> None:
     assert (sample["Min"], sample["Max"], sample["Mean"]) == pytest.approx((1, 3, 2))
     assert sample["Stddev"] == pytest.approx(2**0.5)
     metrics.end_window()
-    assert len(as_list(metrics.as_json()["Counters"])) == 1
-    assert json.dumps(metrics.as_json())
+    assert len(as_list(metrics.as_json(sees_service=None)["Counters"])) == 1
+    assert json.dumps(metrics.as_json(sees_service=None))
 
 
 def as_list(value: object) -> list[dict[str, object]]:
@@ -240,7 +242,7 @@ def test_windows_align_with_wall_clock() -> None:
         for _ in range(3):
             metrics.client_rpc.inc()
             await asyncio.sleep(10)
-            assert len(as_list(metrics.as_json()["Counters"])) == 1
+            assert len(as_list(metrics.as_json(sees_service=None)["Counters"])) == 1
         metrics.stop()
         metrics.client_rpc.inc()
         await asyncio.sleep(30)

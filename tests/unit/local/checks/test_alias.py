@@ -10,13 +10,12 @@ from msgspec.structs import replace
 from discovery.base.errors import NoLeader
 from discovery.local.checks.alias import aggregate_status
 from discovery.local.registry import Registry
-from discovery.local.services import LocalState
 from discovery.model.definitions import CheckSpec, ServiceSpec
 from discovery.model.records import HealthCheck, NodeService, Record
 from discovery.model.rpc import methods
 from discovery.model.rpc.requests import NodeSpecificRequest
 from discovery.syntax.duration import Duration
-from tests.unit.local.helpers import NODE, Catalog, create_local_state, run_ready_tasks, simulate
+from tests.unit.local.helpers import NODE, Catalog, OpenLocalState, create_local_state, run_ready_tasks, simulate
 
 TTL = Duration.from_seconds(100_000)
 
@@ -45,7 +44,7 @@ def test_alias_has_worst_status_of_aliased_checks(
     assert aggregate_status("web", "", has_service, checks, "self") == expected
 
 
-def start_local_state(catalog: Catalog | None = None) -> LocalState:
+def start_local_state(catalog: Catalog | None = None) -> OpenLocalState:
     local = create_local_state(catalog)
     local.start([], [])
     return local
@@ -153,7 +152,7 @@ def test_alias_of_unknown_node_is_critical() -> None:
 class CountingCatalog(Catalog):
     """Catalog that shows the checks of `source` as those of every node. Its blocking queries end after a second."""
 
-    source: LocalState | None = None
+    source: OpenLocalState | None = None
 
     async def call(self, method: str, request: Any) -> Any:
         if request.min_query_index:

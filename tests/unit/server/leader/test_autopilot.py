@@ -441,8 +441,8 @@ async def test_entries_in_flight_do_not_make_a_distant_server_unhealthy(tmp_path
 def list_leader_gauges(node: Node) -> list[set[str]]:
     """Return which gauges of the leader a server reports as JSON, to Prometheus and to StatsD."""
     outputs = (
-        str(node.metrics.as_json()["Gauges"]),
-        "".join(line for line in node.metrics.as_prometheus().decode().splitlines() if not line.startswith("#")),
+        str(node.metrics.as_json(sees_service=None)["Gauges"]),
+        "".join(line for line in node.metrics.as_prometheus(sees_service=None).decode().splitlines() if not line.startswith("#")),
         str(list(LineEncoder(node.metrics, None).encode_changes())),
     )
     return [{name for name in LEADER_GAUGES if name in output.replace(".", "_")} for output in outputs]

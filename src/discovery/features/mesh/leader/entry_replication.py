@@ -101,7 +101,7 @@ class EntryReplicator:
             return Merge(remote, [], [])
         present, originals = [await asyncio.to_thread(identify_all, each) for each in (local, remote)]
         self._copies = self._copies & present | originals
-        allows = self._options.access.connects_by_default(ALLOW_ALL)
+        allows = self._options.access.connects_by_default(ALLOW_ALL, is_denied_by_servers=False)
         return await asyncio.to_thread(merge, local, remote, self._copies, allows_by_default=allows)
 
     async def _replicate(self, remote: MeshConfiguration) -> None:

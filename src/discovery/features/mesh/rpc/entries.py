@@ -277,7 +277,7 @@ async def _match(server: ServerContext, request: schema.IntentionQueryRequest) -
 
     result = await server.blocking_queries.run_request(request, read)
     (found, callers) = result.value
-    denies = not server.options.access.connects_by_default(ALLOW_ALL)
+    denies = not server.options.access.connects_by_default(ALLOW_ALL, is_denied_by_servers=False)
     return server.build_reply(
         schema.IndexedIntentionMatches, request, result.index or 1, matches=found, denies_by_default=denies, peers=callers or None
     )
@@ -293,7 +293,8 @@ async def _check(server: ServerContext, request: schema.IntentionQueryRequest) -
     await server.replica.finish_replay()
     allowed = await server.reader.read(lambda store: store.feature(MeshState).intentions.allows(check.source, check.destination))
     if allowed is None:
-        allowed = server.options.access.connects_by_default((await server.identities.resolve(request.token)).authorizer)
+        identity = await server.identities.resolve(request.token)
+        allowed = server.options.access.connects_by_default(identity.authorizer, is_denied_by_servers=False)
     return server.build_reply(schema.IntentionCheckResponse, request, 0, allowed=allowed)
 
 

@@ -93,7 +93,7 @@ class _TopologyReader:
         self._entries = store.config_entries
         self._chains = store.feature(MeshState).chains
         self._intentions = store.feature(MeshState).intentions
-        self._allows_by_default = server.options.access.connects_by_default(authorizer)
+        self._allows_by_default = server.options.access.connects_by_default(authorizer, is_denied_by_servers=False)
 
     def read(self) -> Steps[schema.Topology]:
         """Return the topology with all upstreams. They have no status yet, because it depends on other datacenters."""

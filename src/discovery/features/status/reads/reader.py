@@ -206,7 +206,7 @@ class StatusReader:
     async def read_write_access(self, request: QueryOptions) -> schema.WriteAccess:
         authorizer = (await self._identities.resolve(request.token)).authorizer
         can_write = not self._identities.enabled or self._is_report_mode or authorizer.allows_any(Access.WRITE)
-        return schema.WriteAccess(can_write, self._connects_by_default(authorizer))
+        return schema.WriteAccess(can_write, self._connects_by_default(authorizer, is_denied_by_servers=False))
 
     async def _wait_for_change(self, request: QueryOptions, *, with_keys: bool) -> None:
         # A higher index than the own one belongs to a different state, so the client must not wait for it.
