@@ -7,10 +7,15 @@ from collections.abc import Iterator
 
 from .api_types import FieldDescriptions, JsonObject, get_fields, list_referenced_types, load_document, shorten_type_name
 from .descriptions import Problems, require_description
+from .endpoints import Endpoint, format_permissions, load_endpoints
 from .markup import Part, escape, format_code, format_link, format_table
 
 _PARAMETERS_HEAD = ("Parameter", "Type", "Description")
 _COMMON_HEADING = "Common parameters"
+_PERMISSIONS_TEXT = (
+    "With ACLs enabled, a request without the listed [permissions](../acl-rules.md) is denied. Where results are filtered, "
+    "the response leaves out what the token can't read."
+)
 _MIN_COMMON_USES = 4
 """A parameter that this many endpoints on a page have is explained only once there."""
 _TAGS = {
@@ -34,27 +39,33 @@ def generate(problems: Problems) -> Iterator[Part]:
         for method, operation in methods.items():
             pages[page_of_tag.get(operation["tags"][0], "internal")][f"{method.upper()} {path}"] = operation
     descriptions = FieldDescriptions(problems)
+    endpoints = load_endpoints(problems)
     for page, operations in pages.items():
-        blocks = [*_format_operations(operations, problems), *_format_types(operations, descriptions)]
+        blocks = [*_format_operations(operations, endpoints, problems), *_format_types(operations, descriptions)]
         yield Part(f"http/{page}.md", "endpoints", blocks)
     descriptions.report_unused()
 
 
-def _format_operations(operations: JsonObject, problems: Problems) -> Iterator[str]:
+def _format_operations(operations: JsonObject, endpoints: dict[str, Endpoint], problems: Problems) -> Iterator[str]:
     parameters = {name: list(_list_parameter_rows(operation, problems)) for name, operation in operations.items()}
     uses = Counter(row for rows in parameters.values() for row in rows)
     common = [row for row, count in uses.items() if count >= _MIN_COMMON_USES]
     yield "## Endpoints"
+    yield _PERMISSIONS_TEXT
     for name, operation in operations.items():
         yield f"### `{name}`"
         yield escape(require_description(operation["summary"], f"The endpoint {name}", problems))
-        facts = [f"- Request body: {_format_body(operation['requestBody'])}"] if "requestBody" in operation else []
+        facts = [f"- ACL permissions: {format_permissions(endpoints[name])}"]
+        if "requestBody" in operation:
+            facts.append(f"- Request body: {_format_body(operation['requestBody'])}")
         facts.append(f"- Response body: {_format_body(operation['responses']['200'])}")
         if names := [row[0] for row in parameters[name] if row in common]:
             facts.append(f"- {format_link(_COMMON_HEADING)}: {', '.join(names)}")
         yield "\n".join(facts)
         if own := [row for row in parameters[name] if row not in common]:
             yield format_table(_PARAMETERS_HEAD, own)
+        if example := endpoints[name].example:
+            yield f"```bash\n{example}```"
     if common:
         yield f"## {_COMMON_HEADING}"
         yield format_table(_PARAMETERS_HEAD, common)

@@ -12,6 +12,12 @@ MISTAKES = [
     ("descriptions/metrics.yml", "Writes proposed to Raft.", "As in Consul.", ["raft.apply needs a description"]),
     ("descriptions/alerts.yml", "    action:", "    other:", ["The action of RaftNoLeader needs a description"]),
     ("descriptions/fields.yml", "  LockIndex:", "  Locks:", ["DirEntry.LockIndex needs a description", "remove Locks in"]),
+    (
+        "descriptions/endpoints.yml",
+        "PUT /v1/txn:",
+        "PUT /v1/tx:",
+        ["add the ACL permissions of PUT /v1/txn", "remove PUT /v1/tx,"],
+    ),
     ("cli.md", "`discovery kv get`", "`discovery kv read`", ["cli.md is out of date"]),
 ]
 """File in `docs/reference/`, a text in it, its replacement, and the expected messages."""
