@@ -152,8 +152,7 @@ Service mesh:
 Ranges:
   DiscoveryRangeUnavailable:
     meaning: A range has no leader, so its keys are unavailable.
-    action: Start the servers that `discovery range list` shows for the range. If they are permanently lost, run `discovery range recover -all`.
-    warning: Recovering a range without a majority of its replicas can lose writes.
+    action: Start the servers that `discovery range list` shows for the range. If they are permanently lost, run `discovery range recover -all`, which can lose writes.
   DiscoveryRangeUnhealthy:
     meaning: A range replica has failed or is lagging behind its leader.
     action: Find it with `discovery range list`. Start its server, or add a server to host a replacement.
