@@ -30,7 +30,7 @@ def test_tabs_show_callers_and_uses_with_what_is_lacking(tab: Tab, agent: Agent,
         expect(tab.names).to_have_text(["app1"])
         tab.check_accessibility()
         tab.names.click()
-        expect(tab.sentence).to_contain_text("app1 answers")
+        expect(tab.sentence).to_contain_text("app1 is reachable")
         expect(tab.names).to_have_text(["db", "db"])
         tab.expect_text("uncounted")
 

@@ -73,7 +73,7 @@ def test_gossip_keys_are_listed_without_their_secret(tab: Tab, cluster: Cluster)
 
 def test_node_enters_maintenance_and_is_removed_after_failure(own_pair: Cluster, tab: Tab) -> None:
     tab.open(own_pair.servers[0], "dc1/nodes/c1")
-    expect(tab.sentence).to_have_text("c1 answers.")
+    expect(tab.sentence).to_have_text("c1 is reachable.")
     tab.press("m")
     tab.confirm("Start maintenance")
     expect(tab.sentence).to_have_text("c1 is in maintenance.")
@@ -94,7 +94,7 @@ def test_leadership_is_transferred_and_its_loss_explained(own_servers: Cluster, 
     expect(tab.sentence).to_contain_text(f"{new.name} leads.")
     old.kill()
     new.kill()
-    tab.expect_text("has no leader since", "1 of 3 servers answers, a leader needs 2.", "discovery operator recover")
+    tab.expect_text("has no leader since", "1 of 3 servers is reachable, and quorum requires 2.", "discovery operator recover")
     expect(tab.page.get_by_text("Unreachable", exact=True)).to_have_count(2)
     expect(tab.page.get_by_text("No failure seen", exact=True)).to_have_count(1)
     tab.check_accessibility()

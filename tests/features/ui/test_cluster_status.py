@@ -195,7 +195,7 @@ def test_charts_combine_servers_show_gaps_and_follow_keyboard(tab: Tab, shop: Ag
     requests = find_section(tab, "Requests per second")
     expect(requests).to_contain_text("From agents 4")
     expect(find_section(tab, "Elections").get_by_role("img")).to_have_accessible_name(re.compile("^1 recorded"))
-    tab.tab_to(tab.page.get_by_label("Time of the values"))
+    tab.tab_to(tab.page.get_by_label("Chart time"))
     for text in ("From agents 2", "Slowest 1.5 s on a"):
         tab.press("ArrowLeft")
         tab.expect_text(text)

@@ -122,7 +122,7 @@ def test_empty_read_only_page_survives_restart_of_agent(tab: Tab, tmp_path: Path
         expect(tab.page.locator(".selection button")).to_have_text(["ClearEsc"])
         expect(tab.page.get_by_label("Loading")).to_have_count(0)
         server.kill()
-        tab.expect_text("Not live, last news", "GET /v1/internal/ui/service-health", "data as of")
+        tab.expect_text("Not live, last update", "GET /v1/internal/ui/service-health", "data as of")
         expect(tab.names).to_have_text(["consul"])
         tab.check_accessibility()
         tab.activate("Try again")

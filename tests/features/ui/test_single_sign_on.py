@@ -72,5 +72,5 @@ def test_link_with_the_code_of_another_person_logs_no_one_in(tab: Tab, site: Sit
     agent, provider, redirect = site
     url = call(agent, "POST", "acl/oidc/auth-url", {"AuthMethod": "sso", "RedirectURI": redirect})[1]["AuthURL"]
     tab.page.goto(provider.log_in(url, "ann"))
-    tab.expect_text("This tab has not begun this login.")
+    tab.expect_text("This tab did not start this login.")
     assert ("?" in tab.page.url, "POST" in dict(tab.requests)) == (False, False)

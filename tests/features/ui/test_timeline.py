@@ -153,6 +153,6 @@ def test_wait_for_the_first_check_is_no_problem(tab: Tab, agent: Agent, tmp_path
         expect(tab.page.locator(".timeline-header")).to_contain_text("No problem was recorded.")
         expect(tab.page.locator(".timeline-chart .starting")).to_have_count(1)
         expect(tab.page.locator(".timeline-chart .critical")).to_have_count(0)
-        expect(tab.page.locator("dt:text('Weight of an instance') + dd")).to_have_text("1")
+        expect(tab.page.locator("dt:text('Instance weight') + dd")).to_have_text("1")
         # The page would report the loss of its agent.
         tab.open(agent, "settings")

@@ -20,7 +20,7 @@ function ConnectionState() {
   const silenceMs = useNow() - readAt;
   useLayoutEffect(() => hasLeader.set(leader !== ""), [leader]);
   if (!error && !(silenceMs > MAX_SILENCE_MS)) return null;
-  return html`<span class="not-live warning">Not live${readAt && `, last news ${duration(silenceMs)} ago`}</span>`;
+  return html`<span class="not-live warning">Not live${readAt && `, last update ${duration(silenceMs)} ago`}</span>`;
 }
 
 function LeaderNotice() {

@@ -132,7 +132,7 @@ function Confirmation({
         <p>${text}</p>
         ${items.length > 0 && html`<pre class="items" tabindex="0">${items.join("\n")}</pre>`}
         ${fields.map(renderField)}
-        <p class="quiet">${remains} ${commands && "The same from a terminal:"}</p>
+        <p class="quiet">${remains} ${commands && "Equivalent CLI commands:"}</p>
         ${commands && html`<${Code} text=${commands} />`}
         ${mustType && html`<${FieldInput} field=${numberField} value=${typed} onChange=${setTyped} />`}
         <${Failures} errors=${errors} total=${steps.length} />

@@ -125,7 +125,7 @@ export function runChecks(candidates) {
     command: cli("check run", shell`-node ${Node} ${CheckID}`),
     run: () => sendCommand(Node, { Action: "run-check", CheckID }),
   });
-  if (!checks.length) return notify("No agent executes these checks, so there is nothing to run.");
+  if (!checks.length) return notify("No agent runs these checks, so there is nothing to run.");
   return confirmAction({
     title: `Run ${count(checks.length, "check")} now?`,
     verb: "Run now",

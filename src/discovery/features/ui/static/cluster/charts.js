@@ -51,7 +51,7 @@ function Controls({ servers, chosen, times, position }) {
         <option value="">All servers</option>
         ${servers.map(({ Name }) => html`<option key=${Name} value=${Name}>${Name}</option>`)}
       </select>
-      <input type="range" aria-label="Time of the values" aria-valuetext=${formatTime(times[position])}
+      <input type="range" aria-label="Chart time" aria-valuetext=${formatTime(times[position])}
         min="0" max=${times.length - 1} value=${position} onInput=${selectTime} />
       <span class="quiet">Values at <time>${formatTime(times[position])}</time></span>
     </div>`;
@@ -69,11 +69,11 @@ function Recorded({ servers, params }) {
   return html`
     <${Controls} servers=${servers} chosen=${chosen} times=${times} position=${position} />
     <div class="scroll cluster-body" tabindex="0">
-      ${missing.length > 0 && html`<p class="warning">The figures of ${listNames(missing)} are missing: no reply.</p>`}
+      ${missing.length > 0 && html`<p class="warning">Metrics are missing because ${listNames(missing)} did not respond.</p>`}
       <div class="charts">${charts.map((chart) => html`<${Chart} key=${chart.title} chart=${chart} ...${shared} />`)}</div>
       <p class="quiet">
         Requests are the sum of the servers; other lines show the server with the highest value. ${" "}
-        A server loses its figures when it restarts.
+        A server loses its metrics when it restarts.
       </p>
     </div>`;
 }

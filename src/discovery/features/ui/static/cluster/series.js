@@ -30,7 +30,7 @@ const CHARTS = [
     ],
   },
   {
-    title: "Latency of requests",
+    title: "Request latency",
     format: milliseconds,
     floor: 4,
     lines: [
@@ -40,7 +40,7 @@ const CHARTS = [
     ],
   },
   { title: "Commit time", format: milliseconds, floor: 4, lines: timing("CommitTime") },
-  { title: "Disk time of the leader", format: milliseconds, floor: 4, lines: timing("DiskTime") },
+  { title: "Leader disk latency", format: milliseconds, floor: 4, lines: timing("DiskTime") },
   {
     title: "Elections",
     format: decimal,
@@ -49,7 +49,7 @@ const CHARTS = [
     lines: [{ label: "Elections", measure: (_, moment) => ({ value: moment.elections }) }],
   },
   {
-    title: "Lag of followers",
+    title: "Follower lag",
     format: decimal,
     floor: 10,
     lines: [{ label: "Entries behind", measure: (_, moment) => highest(moment.lags) }],
@@ -61,7 +61,7 @@ const CHARTS = [
     isBytes: true,
     lines: [{ label: "Resident", measure: worst((sample) => sample.MemoryBytes) }],
   },
-  { title: "Delay of the event loop", format: milliseconds, floor: 10, lines: timing("LoopDelay") },
+  { title: "Event loop lag", format: milliseconds, floor: 10, lines: timing("LoopDelay") },
 ];
 
 /** Return each recorded step with the samples of all servers, the number of elections and the lag of each follower. */

@@ -29,7 +29,7 @@ export function Status({ cluster }) {
       <${Parts} slot="cluster-groups" cluster=${cluster} onGroups=${setOtherGroups} />
       <${Parts} slot="cluster-fact" cluster=${cluster} reports=${reports} />
       <${Fact} title="Certificates"><${Certificates} reports=${reports} /><//>
-      ${missing.length > 0 && html`<p class="warning">The report of ${listNames(missing)} is missing: no reply.</p>`}`;
+      ${missing.length > 0 && html`<p class="warning">Data is missing because ${listNames(missing)} did not respond.</p>`}`;
   }
   return html`
     <div class="scroll cluster-body" tabindex="0">

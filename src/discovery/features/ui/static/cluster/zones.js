@@ -37,7 +37,7 @@ export function Zones({ cluster, reports, otherGroups }) {
   const servers = cluster.servers.map((server) => ({ ...server, zone: findZone(server) }));
   servers.sort((a, b) => a.id.localeCompare(b.id));
   if (!servers.some((server) => server.zone)) {
-    return html`<p class="quiet">The servers have no zones. Name them with <code>node_meta { zone = "a" }</code></p>`;
+    return html`<p class="quiet">The servers have no zones. Set them with <code>node_meta { zone = "a" }</code></p>`;
   }
   const voters = cluster.voters.map(({ key, state }) => ({ id: key, isHealthy: state === "passing" }));
   const groups = [{ name: MAIN_GROUP, voters }, ...(otherGroups ?? [])];

@@ -131,7 +131,7 @@ function Sections({ changes }) {
 export function Changes({ filter = "" }) {
   const query = useWatch(`internal/ui/changes?fold&limit=${MAX_LINES}&${filter}`, { isSecondary: true });
   const renderChanges = ({ Changes: changes, UnavailablePrefixes: missing, Restore: restore }) => [
-    missing && html`<p class="warning">Changes under ${listNames(missing)} are missing: a range does not reply.</p>`,
+    missing && html`<p class="warning">Changes under ${listNames(missing)} are missing because a range is not responding.</p>`,
     restore && html`<${Restore} restore=${restore} />`,
     html`<${Sections} changes=${changes ?? []} />`,
   ];

@@ -25,7 +25,7 @@ async function beginLogin(method, remember) {
 /** Exchange the code with which the provider has sent the browser back for a token, or show why that has failed. */
 export async function finishLogin({ params, pending }) {
   try {
-    if (!pending || pending.state !== params.get("state")) throw new Error("This tab has not begun this login. Log in again.");
+    if (!pending || pending.state !== params.get("state")) throw new Error("This tab did not start this login. Log in again.");
     if (!params.has("code")) throw new Error([...params.getAll("error"), ...params.getAll("error_description")].join(": "));
     const { SecretID } = await send("POST", "acl/oidc/callback", {
       AuthMethod: pending.method,

@@ -78,7 +78,7 @@ function TokenFields({ draft, onChange, isNew }) {
     <${Links} label="Policies" noun="policy" ...${bind("Policies")} />
     <${Links} label="Roles" noun="role" ...${bind("Roles")} />
     <${Identities} bind=${bind} isLocal=${draft.Local} />
-    ${isNew ? lifetime : html`<p class="quiet">The expiry of a token, and whether it is local, cannot change.</p>`}`;
+    ${isNew ? lifetime : html`<p class="quiet">You cannot change when a token expires or whether it is local.</p>`}`;
 }
 
 const NameAndDescription = ({ bind }) => html`

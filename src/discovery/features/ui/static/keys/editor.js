@@ -55,7 +55,7 @@ function Review({ name, stored, value, conflict, verb, backLabel, onBack, onSave
   const save = { label: conflict ? "Overwrite" : verb, kind: conflict ? "danger" : "main", run: onSave };
   const changedLines = html`
     <p class="details">
-      ${count(changes, "line changes", "lines change")}. The value is saved only if the key has not changed meanwhile.
+      ${count(changes, "line changes", "lines change")}. The value is saved only if the key has not changed since you opened it.
       ${stored.format === "JSON" && next.format !== "JSON" && html`<b class="warning">It is no longer valid JSON.</b>`}
     </p>
     ${lines.length > 0 && html`<${Lines} lines=${lines} />`}`;

@@ -22,7 +22,7 @@ function ClusterHeadline({ leader, servers: allServers, voters, quorum, toleranc
     return html`
       <${Headline} title="Cluster" bold="The cluster has no leader"
         text=${lastContact ? ` since ${clockTime(lastContact)}.` : "."}>
-        ${voters.length > 0 && `${share} ${answering === 1 ? "answers" : "answer"}, a leader needs ${quorum}. `}
+        ${voters.length > 0 && `${share} ${answering === 1 ? "is" : "are"} reachable, and quorum requires ${quorum}. `}
         Nothing can be written. Stale reads and DNS continue with the last known data.
       <//>`;
   }
@@ -47,11 +47,11 @@ function Members({ members, hasAllMembers }) {
       ${Tags.role === "consul" ? "Server" : "Client"}, ${MEMBER_STATES[Status]}
     </span>
     <span class="cut quiet">${hostAndPort(Addr, Port)}, ${describeRelease(Tags)}</span>`;
-  const remark = "Of other datacenters, an agent knows at most the servers. The Nodes page shows the clients too.";
+  const remark = "For other datacenters, this list has only servers. The Nodes page shows the clients too.";
   return html`
     ${!hasAllMembers && html`<${Empty} text=${remark} />`}
     <${List} items=${items} label="Members" kind="plain" renderRow=${renderRow}
-      headings=${{ shape: "", name: "Member", state: "State", address: "Address and release" }} />`;
+      headings=${{ shape: "", name: "Member", state: "State", address: "Address and version" }} />`;
 }
 
 /** Return one row for each key of each pool. The keyring endpoint fails without encryption. */
@@ -74,7 +74,7 @@ function GossipKeys() {
   const renderList = (items) => html`
     <${List} items=${items} label="Gossip keys" kind="plain" renderRow=${renderRow}
       headings=${{ name: "Key", use: "Use" }}>
-      <${Empty} text="Gossip is not encrypted. Create a key for the setting “encrypt”:" command="discovery keygen" />
+      <${Empty} text="Gossip is not encrypted. Create a key for the “encrypt” setting:" command="discovery keygen" />
     <//>`;
   // Listing the keys queries all members, so it is not repeated.
   return html`<${Loaded} query=${useLoad("keyring", readGossipKeys)} isPart>${renderList}<//>`;

@@ -34,7 +34,7 @@ function NodeHeadline({ name, node, checks, instances }) {
   const agentCheck = checks.find((check) => check.CheckID === AGENT_CHECK);
   const hasFailed = agentCheck?.Status === "critical";
   const remark = hasAgent(node, checks) ? "" : " without an agent";
-  const condition = problem ? statePredicate(state, 1) : agentCheck ? "answers" : `is registered${remark}`;
+  const condition = problem ? statePredicate(state, 1) : agentCheck ? "is reachable" : `is registered${remark}`;
   const critical = instances.filter((instance) => instance.state === "critical").length;
   const nodes = [{ key: name, problem: hasFailed ? agentCheck : problem }];
   const more = [{ label: "Run checks now", shortcut: "r", run: () => runChecks(checks) }];

@@ -108,7 +108,7 @@ function ClientFacts({ name, instances }) {
     ["HTTP", html`<code>${path`/v1/health/service/${name}?passing`}${remote && `&dc=${remote}`}</code>`],
     ["Tags", renderLabels(instances, "tags")],
     ["Metadata", renderLabels(instances, "meta")],
-    ["Weight of an instance", listNames(unique(weights))],
+    ["Instance weight", listNames(unique(weights))],
   ];
   return html`<${Facts} facts=${facts} />`;
 }
