@@ -11,16 +11,11 @@ from discovery.base.errors import InvalidRequest
 from discovery.syntax.go_text import go_quote, parse_bool
 
 from .openapi.operation import find_operation
-from .openapi.parameters import PARAMETERS
 from .request.context import RequestContext
+from .request.parameters import NARROWING, PARAMETERS
 from .routes import Handler
 
 _CONDITIONS: Final = frozenset({"cas", "acquire", "release"})
-_NARROWING: Final = frozenset({
-    "authmethod", "filter", "key", "kind", "limit", "name", "node", "node-meta", "passing", "peer", "policy", "prefix", "role",
-    "segment", "separator", "service", "service-id", "servicename", "tag", "templatedpolicy",
-})  # fmt: skip
-"""Parameters that select a part of a result, or of the objects that a write changes."""
 _LOCAL_CATALOG_PATHS: Final = (
     "/v1/catalog/", "/v1/health/", "/v1/internal/ui/", "/v1/events/", "/v1/history/", "/v1/callers", "/v1/txn",
 )  # fmt: skip
@@ -44,7 +39,7 @@ def check_parameters(context: RequestContext, handler: Handler) -> None:
             raise InvalidRequest(f"This request does not support the condition ?{name}, and was not executed")
         if name == "peer" and params.get(name) and context.path.startswith(_LOCAL_CATALOG_PATHS):
             raise InvalidRequest("This request does not support ?peer, and was not executed. Remove the parameter.")
-        if name in _NARROWING and (name == "passing" or params.get(name)):
+        if name in NARROWING and (name == "passing" or params.get(name)):
             context.ignored.append(name)
     for name, value in params.unclear_flags.items():
         if name not in known:
@@ -68,6 +63,4 @@ def _require_boolean(name: str, value: str) -> None:
 def _list_parameters(handler: Handler) -> frozenset[str]:
     """Return the names of the query parameters that `handler` reads."""
     operation = find_operation(handler)
-    return frozenset(
-        PARAMETERS[name].get("name", name) for each in (operation, *operation.variants.values()) for name in each.params
-    )
+    return frozenset(PARAMETERS[name].name or name for each in (operation, *operation.variants.values()) for name in each.params)

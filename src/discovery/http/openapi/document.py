@@ -7,13 +7,13 @@ from typing import Any, Final
 import msgspec
 
 from discovery import __version__
+from discovery.http.request.parameters import PARAMETERS
 from discovery.http.response.views import ADDED_FIELDS
 from discovery.http.routes import Route
 from discovery.syntax.duration import Duration
 from discovery.syntax.timestamp import Timestamp
 
 from .operation import Operation, find_operation
-from .parameters import PARAMETERS
 
 _PATH_PARAMETER: Final = re.compile(r"\{(\w+)\}")
 _REFERENCE: Final = "#/components/schemas/{name}"
@@ -86,6 +86,12 @@ def _is_json(kind: Any) -> bool:
     return kind is not None and kind is not bytes and not isinstance(kind, str)
 
 
+def _describe_query_parameter(key: str) -> dict[str, Any]:
+    parameter = PARAMETERS[key]
+    described = {"name": parameter.name or key, "in": "query", "schema": parameter.schema, "description": parameter.description}
+    return {**described, "allowEmptyValue": True} if parameter.is_flag else described
+
+
 def _operation_object(path: str, method: str, operation: Operation, schema_of: dict[str, Any]) -> dict[str, Any]:
     described: dict[str, Any] = {
         "operationId": f"{method.lower()}{re.sub(r'[^A-Za-z0-9]+', '_', path)}",
@@ -93,7 +99,7 @@ def _operation_object(path: str, method: str, operation: Operation, schema_of: d
         "tags": [path.split("/")[2]],
         "parameters": [
             *_path_parameters(path),
-            *({"name": name, "in": "query", **PARAMETERS[name]} for name in operation.params),
+            *map(_describe_query_parameter, operation.params),
         ],
         "responses": {
             "200": _content("Success.", operation.reply, schema_of),

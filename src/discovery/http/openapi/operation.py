@@ -5,6 +5,7 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
+from discovery.http.request.parameters import PARAMETERS
 from discovery.http.routes import Handler
 
 H = TypeVar("H", bound=Handler)
@@ -39,6 +40,10 @@ class Operation(msgspec.Struct, frozen=True):
     variants: Mapping[str, "Operation"] = {}
     former_modules: Mapping[str, str] = {}
 
+    def __post_init__(self) -> None:
+        if unknown := [name for name in self.params if name not in PARAMETERS]:
+            raise ValueError(f"unknown query parameters {unknown}: add them to PARAMETERS in http/request/parameters.py")
+
 
 _operations: Final[dict[Handler, Operation]] = {}
 
@@ -53,7 +58,7 @@ def documented(
     variants: Mapping[str, Operation] | None = None,
     former_modules: Mapping[str, str] | None = None,
 ) -> Callable[[H], H]:
-    """Document the decorated handler. See `Operation` for the arguments."""
+    """Document the decorated handler. See `Operation` for the arguments. Raises `ValueError` for an unknown parameter."""
 
     def register(handler: H) -> H:
         _operations[handler] = Operation(summary, subpath, params, body, reply, variants or {}, former_modules or {})

@@ -8,6 +8,8 @@ from discovery.base.errors import InvalidRequest
 from discovery.syntax.duration import MAX_DURATION_LENGTH, Duration, DurationTooLong, InvalidDuration
 from discovery.syntax.go_text import go_quote, parse_bool
 
+from .parameters import FLAGS, LISTS
+
 BAD_ESCAPE: Final = re.compile("%(?![0-9A-Fa-f]{2})")
 _SEMICOLON_SEPARATOR: Final = re.compile(";[a-z_-]+=")
 """Pattern for a semicolon that separates parameters, as in `?a=1;cas=2`. Such a query string is rejected.
@@ -15,21 +17,12 @@ _SEMICOLON_SEPARATOR: Final = re.compile(";[a-z_-]+=")
 Older releases of Consul accept this separator. Reading it as part of a value would silently drop a condition such as `cas`.
 """
 _UINT64_MAX: Final = 2**64 - 1
-FLAGS: Final = frozenset({
-    "cached", "connect", "consistent", "delete", "expanded", "explain", "fold", "global", "keys", "leader", "local-only",
-    "logjson", "maintenance", "merge-central-config", "missing",
-    "node-checks", "optional", "passing", "pem", "prefer-zone", "pretty", "prune", "raw", "recurse", "replace-existing-checks",
-    "samples", "stale", "status-times", "unused", "wan", "with-start",
-})  # fmt: skip
-"""Names of the boolean query parameters (flags), such as `?stale`."""
 _ON_IN_READS: Final = frozenset(
     {"expanded", "global", "keys", "logjson", "merge-central-config", "pretty", "raw", "recurse", "wan"}
 )
 """Flags that are on with any value in a read of one of Consul's routes, even with `false`."""
 _NEED_VALUE: Final = frozenset({"connect", "local-only", "pem"})
 """Flags that are off without a value, as in Consul."""
-_LISTS: Final = frozenset({"kind", "name", "node-meta", "tag"})
-"""Parameters that may have several values."""
 
 
 class Params(dict[str, list[str]]):
@@ -68,7 +61,7 @@ class Params(dict[str, list[str]]):
                     del self[name]
             else:
                 meanings = set(values)
-            if len(meanings) > 1 and name not in _LISTS and (name == "token" if lists is None else name not in lists):
+            if len(meanings) > 1 and name not in LISTS and (name == "token" if lists is None else name not in lists):
                 raise InvalidRequest(f"Conflicting values for the parameter {go_quote(name)}. Pass it only once.")
 
     # This returns one value like Go's `url.Values.Get`, where `dict.get` returns the list. A wrapper around a dict would satisfy

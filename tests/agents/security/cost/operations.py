@@ -16,7 +16,7 @@ from msgspec import inspect
 from discovery.acl.settings import AccessOptions
 from discovery.http.openapi.document import _body_types, _operations
 from discovery.http.openapi.operation import READ
-from discovery.http.openapi.parameters import PARAMETERS
+from discovery.http.request.parameters import PARAMETERS
 from discovery.http.router import list_routes
 from discovery.server.execution.consul_clients import create_translations
 from discovery.transport.rpc.batches import BATCH, MAX_BYTES
@@ -197,9 +197,9 @@ def _list_routes() -> Iterator[Operation]:
         has_all = path == "/v1/health/service/{service}"
         places += (Place(("Headers", name), "text") for name in _HEADERS if has_all)
         for name in (name for name in description.params if has_all or name not in READ):
-            parameter = PARAMETERS[name].get("name", name)
+            parameter = PARAMETERS[name].name or name
             places.append(Place(("Query", parameter, 0), "text"))
-            if has_all or PARAMETERS[name]["schema"].get("type") == "array":
+            if has_all or PARAMETERS[name].schema.get("type") == "array":
                 places.append(Place(("Query", parameter), "list", inspect.StrType()))
         query = {name: [value] for name, value in _REQUIRED_PARAMETERS.items() if name in description.params}
         for kind in _body_types(description.body):

@@ -9,7 +9,10 @@ import schemathesis
 from schemathesis.core.result import Ok
 
 from discovery.http.openapi.document import build_document
-from discovery.http.openapi.parameters import PARAMETERS
+from discovery.http.openapi.operation import documented
+from discovery.http.request.context import RequestContext
+from discovery.http.request.parameters import PARAMETERS
+from discovery.http.response.reply import Reply
 from tests.unit.http.conftest import ROUTES, ApiHarness
 
 DOCUMENT: Any = build_document(ROUTES)
@@ -39,7 +42,15 @@ def test_every_described_parameter_is_used() -> None:
         for parameter in DOCUMENT["paths"][path][method]["parameters"]
         if parameter["in"] == "query"
     }
-    assert used == {parameter.get("name", name) for name, parameter in PARAMETERS.items()}
+    assert used == {parameter.name or name for name, parameter in PARAMETERS.items()}
+
+
+def test_undeclared_parameter_is_rejected_at_import() -> None:
+    async def handle(context: RequestContext) -> Reply:
+        raise NotImplementedError
+
+    with pytest.raises(ValueError, match=r"\['pasing'\]: add them to PARAMETERS"):
+        documented("Lists nothing.", params=("dc", "pasing"))(handle)
 
 
 def test_schemathesis_accepts_document() -> None:

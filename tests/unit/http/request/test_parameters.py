@@ -3,14 +3,10 @@
 import pytest
 
 from discovery.base.errors import InvalidRequest
-from discovery.http.openapi.parameters import PARAMETERS
-from discovery.http.request.query_string import FLAGS, Params
+from discovery.http.request.parameters import FLAGS
+from discovery.http.request.query_string import Params
 from discovery.model.agent import AgentService
 from tests.unit.http.conftest import ApiHarness
-
-
-def test_flags_are_the_documented_ones() -> None:
-    assert {name for name, parameter in PARAMETERS.items() if parameter.get("allowEmptyValue")} == FLAGS
 
 
 @pytest.mark.parametrize("name", sorted(FLAGS))
