@@ -32,6 +32,9 @@ START_SECONDS = 90.0
 SHORT_TIMEOUTS = "-hcl=performance { raft_multiplier = 1 }"
 """Flag for a test whose subject is an election. With it, a busy machine can cause further elections."""
 
+_WORKER = os.environ.get("PYTEST_XDIST_WORKER", "").removeprefix("gw")
+PROCESS_NETWORK = f"127.{16 + (os.getppid() + int(_WORKER) if _WORKER else os.getpid()) % 64}"
+"""Start of this process's loopback addresses. Each worker of a parallel run has its own, so all can use the same ports."""
 _numbers = itertools.count(1)
 SEEDS = [int(seed) for seed in os.environ.get("CLUSTER_SEEDS", "0").split(",")]
 """Seeds of the virtual back end."""
@@ -57,7 +60,7 @@ class BackEnd(Clock):
 
     def create_address(self) -> str:
         block, number = divmod(next(_numbers), 250)
-        return f"127.{16 + os.getpid() % 64}.{number + 1}.{block + 1}"
+        return f"{PROCESS_NETWORK}.{number + 1}.{block + 1}"
 
     def create_executor(self, workers: int) -> Executor:
         return ThreadPoolExecutor(workers)

@@ -31,10 +31,13 @@ from discovery.server.server import Gossip, Server, ServerOptions
 from discovery.tasks.response_memory import Share
 from discovery.telemetry import Metrics
 from discovery.transport.tls import Tls
+from tests.framework.agents import PROCESS_NETWORK
 from tests.framework.schema import SCHEMA
 from tests.framework.steady_clock import use_steady_clock
 from tests.framework.waiting import wait_until
 
+NETWORK = f"{PROCESS_NETWORK}.255"
+"""Start of the servers' addresses. `fresh_address` never returns one of these."""
 PORT = 8300
 RAFT = Options(heartbeat_timeout=0.3, election_timeout=0.3, lease_timeout=0.15)
 NO_SNAPSHOTS = SnapshotPolicy(threshold=1 << 60, interval=3600.0)
@@ -47,7 +50,7 @@ SEVERAL_LEASES = 1.5
 
 def unused_host() -> str:
     """Return a loopback address that no other server of this test uses."""
-    return f"127.0.22.{next(_hosts) % 200 + 1}"
+    return f"{NETWORK}.{next(_hosts) % 200 + 1}"
 
 
 class FakeMember(msgspec.Struct, kw_only=True):
@@ -87,7 +90,7 @@ class FakePool:
             server.member_reaped(member)
 
 
-def client_member(name: str, *, node_id: str = "", address: str = "127.0.22.250", **tags: str) -> FakeMember:
+def client_member(name: str, *, node_id: str = "", address: str = f"{NETWORK}.250", **tags: str) -> FakeMember:
     return FakeMember(name=name, address=address, tags={"role": "node", "dc": "dc1", "id": node_id, "vsn": "2", **tags})
 
 

@@ -15,7 +15,7 @@ from discovery.raft.messages import Server as RaftServer
 from discovery.replication.peer_access import PeerAccess
 from discovery.replication.server_addresses import ServerAddresses
 from discovery.transport.raft.hello import FORMAT, Hello, PeerRefused
-from tests.framework.server_rig import FakeMember, client_member
+from tests.framework.server_rig import NETWORK, FakeMember, client_member
 from tests.unit.raft.rig import Cluster
 
 HOSTS = {"s1": "10.0.0.1", "s2": "10.0.0.2", "s3": "10.0.0.3", "s4": "10.0.0.4"}
@@ -68,7 +68,7 @@ def create_id(cluster: Cluster, cluster_id: str = "secret") -> None:
     [
         ({}, "10.0.0.2", ""),
         ({"server_id": "evil"}, "10.0.0.2", "neither the Raft configuration nor the gossip pool"),
-        ({"server_id": "client"}, "127.0.22.250", "neither the Raft configuration nor the gossip pool"),
+        ({"server_id": "client"}, f"{NETWORK}.250", "neither the Raft configuration nor the gossip pool"),
         ({"server_id": "s1"}, "10.0.0.1", "uses the id of this server"),
         ({}, "10.0.0.3", "must connect from 10.0.0.2"),
         ({"proof": "guessed"}, "10.0.0.3", "must connect from 10.0.0.2"),

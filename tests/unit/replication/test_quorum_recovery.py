@@ -24,7 +24,7 @@ from discovery.replication.quorum_recovery import (
 )
 from discovery.replication.snapshots import SnapshotPolicy
 from discovery.storage.files import INFO_FILE
-from tests.framework.server_rig import Cluster, Node, start_cluster
+from tests.framework.server_rig import NETWORK, Cluster, Node, start_cluster
 from tests.framework.waiting import wait_until
 
 OFTEN = SnapshotPolicy(threshold=20, interval=0.05, trailing=5)
@@ -223,7 +223,7 @@ async def test_recovery_accepts_remote_survivors_and_new_addresses(tmp_path: Pat
     async with start_cluster(tmp_path) as cluster:
         nodes = await start_and_stop(cluster, 5)
         best, other = nodes[:2]
-        other.host = "127.0.22.240"
+        other.host = f"{NETWORK}.240"
         flags = ["-yes", "-survivor", other.id, "-address", f"{other.id}={other.address}", str(best.directory)]
         assert await asyncio.to_thread(run, flags) == 0
         await check(cluster, [best, other])

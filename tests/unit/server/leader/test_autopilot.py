@@ -20,7 +20,7 @@ from discovery.server.leader import autopilot
 from discovery.server.leader.autopilot import DEFAULTS
 from discovery.syntax.duration import Duration
 from discovery.telemetry.statsd import LineEncoder
-from tests.framework.server_rig import ALIVE, FAILED, Cluster, Node, node_id, start_cluster
+from tests.framework.server_rig import ALIVE, FAILED, NETWORK, Cluster, Node, node_id, start_cluster
 from tests.framework.waiting import wait_until
 
 SHORT_INTERVALS: dict[str, Any] = {"autopilot_interval": 0.2, "server_health_interval": 0.1}
@@ -398,7 +398,7 @@ async def test_concurrent_membership_changes_run_in_sequence(tmp_path: Path) -> 
         replica = only.server.replica
         await asyncio.gather(
             *(
-                replica.changes.add_server(ServerId(node_id(900 + number)), Address(f"127.0.22.251:{number + 1}"), voter=False)
+                replica.changes.add_server(ServerId(node_id(900 + number)), Address(f"{NETWORK}.251:{number + 1}"), voter=False)
                 for number in range(5)
             )
         )

@@ -8,7 +8,7 @@ import pytest
 from discovery.model.rpc import methods
 from discovery.model.rpc import requests as r
 from discovery.server.leader.autopilot import DEFAULTS
-from tests.framework.server_rig import ALIVE, FAILED, Node, client_member, keep_working, node_id, start_cluster
+from tests.framework.server_rig import ALIVE, FAILED, NETWORK, Node, client_member, keep_working, node_id, start_cluster
 from tests.framework.waiting import wait_until
 
 KEEPS_THREE = msgspec.structs.replace(DEFAULTS, min_quorum=3)
@@ -32,7 +32,7 @@ async def test_server_that_returns_as_client_loses_vote_and_service(tmp_path: Pa
         if change == "registered id":
             await wait_until(lambda: leader.serf_status(name) == "critical", "the failure")
             await leader.call(methods.CATALOG_REGISTER, r.RegisterRequest(node=name, id=client_id, address=former.host))
-        cluster.pool.put(client_member(name, node_id=client_id, address="127.0.22.250" if change == "address" else former.host))
+        cluster.pool.put(client_member(name, node_id=client_id, address=f"{NETWORK}.250" if change == "address" else former.host))
         await wait_until(lambda: leader.voters() == {leader.id, other.id}, "the removal of the vote")
         await wait_until(lambda: leader.serf_status(name) == "passing", "the registration of the client")
         assert list_servers(leader) == {leader.name, other.name}

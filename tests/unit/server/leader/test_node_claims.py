@@ -8,11 +8,22 @@ from msgspec.structs import replace
 
 from discovery.base.errors import InvalidRequest
 from discovery.server.leader import reconcile_members
-from tests.framework.server_rig import ALIVE, FAILED, LEFT, FakeMember, Node, client_member, node_id, start_cluster, unused_host
+from tests.framework.server_rig import (
+    ALIVE,
+    FAILED,
+    LEFT,
+    NETWORK,
+    FakeMember,
+    Node,
+    client_member,
+    node_id,
+    start_cluster,
+    unused_host,
+)
 from tests.framework.waiting import wait_until
 
 VICTIM = client_member("victim", node_id=node_id(50), address="10.0.0.1")
-OTHER_ADDRESS = "127.0.22.251"
+OTHER_ADDRESS = f"{NETWORK}.251"
 SERVER_TAGS = {"role": "consul", "port": "8300"}
 
 

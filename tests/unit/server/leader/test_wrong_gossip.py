@@ -6,7 +6,7 @@ from pathlib import Path
 import msgspec
 
 from discovery.model.server_members import CONFIRMATION_TIME
-from tests.framework.server_rig import ALIVE, FAILED, LEFT, client_member, keep_working, node_id, start_cluster
+from tests.framework.server_rig import ALIVE, FAILED, LEFT, NETWORK, client_member, keep_working, node_id, start_cluster
 from tests.framework.waiting import wait_until
 
 
@@ -28,7 +28,7 @@ async def test_forged_address_does_not_interrupt_raft(tmp_path: Path) -> None:
         await cluster.wait_for_reconciliation()
         for node in cluster.nodes:
             cluster.pool.set_status(node.name, LEFT)
-            cluster.pool.put(msgspec.structs.replace(node.member(), address="127.0.22.249"))
+            cluster.pool.put(msgspec.structs.replace(node.member(), address=f"{NETWORK}.249"))
             forged_port = node.member()
             forged_port.tags["port"] = "1"
             cluster.pool.put(forged_port)
@@ -51,7 +51,7 @@ async def test_server_with_new_address_is_reached_there(tmp_path: Path) -> None:
     async with start_cluster(tmp_path, 3) as cluster:
         leader = await cluster.wait_for_reconciliation()
         moved = (await cluster.followers())[0]
-        await moved.restart(host="127.0.22.248")
+        await moved.restart(host=f"{NETWORK}.248")
         await leader.put("key", b"new")
         await cluster.wait_for_replication()
         await wait_until(
@@ -92,7 +92,7 @@ async def test_forged_node_ids_do_not_remove_services(tmp_path: Path) -> None:
         before = only.server.store.index
         for number in range(30):
             cluster.pool.put(client_member("client", node_id=node_id(51)))
-            cluster.pool.put(client_member("copy", node_id=node_id(50), address=f"127.0.22.{number + 1}"))
+            cluster.pool.put(client_member("copy", node_id=node_id(50), address=f"{NETWORK}.{number + 1}"))
             await asyncio.sleep(0.02)
             cluster.pool.put(member)
             await asyncio.sleep(0.02)
