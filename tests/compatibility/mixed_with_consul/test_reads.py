@@ -9,6 +9,7 @@ import json
 import os
 import random
 import re
+from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Final, NamedTuple
@@ -309,10 +310,17 @@ APPLIED_BY_CLIENT: Final = {
 }  # fmt: skip
 
 
-def read_as_newer_client(target: Target, template: str, request: Request) -> Result:
-    """Send the message that a client of 1.16.4 sends for a request. It is built by hand, as in `test_hand_built_messages`."""
-    method, path_field, reply_field, fields = MESSAGES[template]
-    params = {name: fill_in(value, target.ids) for name, value in request.params.items()}
+def list_newer_requests(*, is_short: bool) -> Iterator[tuple[str, Request]]:
+    """Yield the template and the requests of each route in `MESSAGES`."""
+    for read in (read for read in list_reads() if read.template in MESSAGES):
+        values = {name: each for name, each in read.values.items() if name not in APPLIED_BY_CLIENT}
+        yield from ((read.template, request) for request in generate([read._replace(values=values)], is_short=is_short))
+
+
+def create_newer_message(template: str, request: Request, ids: dict[str, str]) -> dict[str, Any]:
+    """Return the message that a client of 1.16.4 sends for a request. It is built by hand, as in `test_hand_built_messages`."""
+    _, path_field, _, fields = MESSAGES[template]
+    params = {name: fill_in(value, ids) for name, value in request.params.items()}
     tags, meta = (params.pop(name).split("|") if name in params else [] for name in ("tag", "node-meta"))
     message = {
         **newer.READ,
@@ -330,7 +338,17 @@ def read_as_newer_client(target: Target, template: str, request: Request) -> Res
         "Source": {"Datacenter": "dc1", "Segment": "", "Node": params.pop("near", ""), "NodePartition": "", "Ip": ""},
     }
     assert not params, f"{request}: add {list(params)} to the message, or to APPLIED_BY_CLIENT"
-    reply = newer.call(target.agent, method, message)
+    return message
+
+
+def test_every_parameter_is_in_the_messages_of_newer_clients() -> None:
+    for template, request in list_newer_requests(is_short=True):
+        create_newer_message(template, request, defaultdict(str))
+
+
+def read_as_newer_client(target: Target, template: str, request: Request) -> Result:
+    method, _, reply_field, _ = MESSAGES[template]
+    reply = newer.call(target.agent, method, create_newer_message(template, request, target.ids))
     if isinstance(reply, str):
         return create_failure(request, 403 if re.search("ACL not found|Permission denied", reply) else 400)
     rows = (newer.unpack(reply)[-1] if isinstance(reply, bytes) else reply)[reply_field]
@@ -342,10 +360,8 @@ def read_as_newer_client(target: Target, template: str, request: Request) -> Res
 @LENGTHS
 def test_messages_of_newer_clients_give_the_same_result(targets: dict[str, Target], is_short: bool) -> None:
     ours, faults = targets[OURS], []
-    for read in (read for read in list_reads() if read.template in MESSAGES):
-        values = {name: each for name, each in read.values.items() if name not in APPLIED_BY_CLIENT}
-        for request in generate([read._replace(values=values)], is_short=is_short):
-            result, expected = read_as_newer_client(ours, read.template, request), ours.read(request, {})
-            if not result.agrees_with(expected):
-                faults.append(describe_fault(request, "the messages of 1.16.4", result, expected))
+    for template, request in list_newer_requests(is_short=is_short):
+        result, expected = read_as_newer_client(ours, template, request), ours.read(request, {})
+        if not result.agrees_with(expected):
+            faults.append(describe_fault(request, "the messages of 1.16.4", result, expected))
     check_no_faults(faults)
