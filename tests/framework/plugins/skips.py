@@ -6,6 +6,7 @@ import pytest
 
 LISTED: Final = {
     "tests/unit/config/sources/test_read.py": "root may read everything",
+    "tests/unit/http/test_common.py": "only root may give files away",
     "tests/compatibility/consul_clients/test_consul_k8s.py": "set CONSUL_K8S_",
     "tests/release/docs/test_peering.py": "set CONSUL_PEERING_PROGRAM",
     "tests/features/etcd/faults/test_nemesis.py": "part of the long run",
