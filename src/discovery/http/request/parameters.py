@@ -61,7 +61,9 @@ PARAMETERS: Final[dict[str, Parameter]] = {
     "explain": _flag("Includes the rules behind each decision."),
     "filter": Parameter(_TEXT, "Filter expression to apply to the results, in Consul's filter syntax.", narrows=True),
     "flags": Parameter(_UINT64, "Unsigned integer to store with the key."),
-    "forget": Parameter(_TEXT_LIST, "Node that erasures should stop waiting for because its history no longer exists."),
+    "forget": Parameter(
+        _TEXT_LIST, "Node that erasures should stop waiting for because its history no longer exists.", can_repeat=True
+    ),
     "format": Parameter({"type": "string", "enum": ["json", "prometheus", "text"]}, "Response format."),
     "global": _flag("Includes all datacenters."),
     "hash": Parameter(_TEXT, "Blocks until the service definition's hash differs from this value."),

@@ -3,7 +3,7 @@
 import pytest
 
 from discovery.base.errors import InvalidRequest
-from discovery.http.request.parameters import FLAGS
+from discovery.http.request.parameters import FLAGS, PARAMETERS
 from discovery.http.request.query_string import Params
 from discovery.model.agent import AgentService
 from tests.unit.http.conftest import ApiHarness
@@ -103,3 +103,8 @@ async def test_service_is_read_and_removed_by_its_id(api: ApiHarness, escaped: s
     assert (await api.get(f"/v1/agent/service/{escaped}")).json()["ID"] == name
     assert (await api.put(f"/v1/agent/service/deregister/{escaped}")).status == 200
     assert api.services.calls == [("remove_service", name)]
+
+
+@pytest.mark.parametrize("name", [name for name, each in PARAMETERS.items() if "items" in each.schema and not each.name])
+def test_parameter_that_is_documented_as_a_list_accepts_several_values(name: str) -> None:
+    assert Params(f"{name}=a&{name}=b").get_all(name) == ["a", "b"]
