@@ -2,10 +2,12 @@
 
 import shutil
 import signal
+import sqlite3
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import pytest
 from msgspec.structs import replace
@@ -23,7 +25,7 @@ from tests.framework.virtual.agents import run_virtual_agents
 from tests.framework.virtual.event_loop import VirtualClock
 from tests.framework.waiting import until
 
-from .helpers import ENABLED, read_records, run_cluster, wait_for_reports
+from .helpers import ENABLED, list_uses, read_records, run_cluster, wait_for_reports
 
 DAY = 86400
 
@@ -103,6 +105,18 @@ def test_each_disk_failure_is_logged_once_and_saving_resumes(tmp_path: Path) -> 
             file.rmdir()
             report_new_lookup()
             assert file.is_file()
+
+
+def test_server_does_not_answer_while_it_cannot_store_reports(tmp_path: Path) -> None:
+    with run_cluster(tmp_path) as cluster:
+        (server,), (client,) = cluster.servers, cluster.clients
+        wait_for_reports(cluster)
+        # The file remains readable, so an answer would claim that the service has no callers.
+        with mock.patch.object(store.RecordStore, "_put_report", side_effect=sqlite3.OperationalError("disk is full")):
+            look_up(client, "web")
+            until(lambda: "disk is full" in server.log(), "the failed write")
+            assert server.status_of("GET", "/v1/callers?service=web")[0] == 503
+        until(lambda: list_uses(server, "service=web") == [("web", client.name)], "the repeated report")
 
 
 def test_record_of_a_dead_agent_outlives_the_files_of_all_servers(tmp_path: Path) -> None:

@@ -111,6 +111,12 @@ def test_bootstrap_prefers_the_registered_settings_to_the_central_ones(agent: Ag
     assert params.get_bytes(6) == encode_struct({"a": "own"})
 
 
+def test_bootstrap_adds_the_central_settings_to_other_registered_ones(agent: Agent) -> None:
+    register(agent, SIDECAR | {"ID": "other", "Proxy": {"DestinationServiceName": "web", "Config": {"c": "own"}}})
+    (params,) = call(agent, BOOTSTRAP, PROXY | {3: "other"}, ROOT).messages
+    assert params.get_bytes(6) == encode_struct({"a": "b", "c": "own"})
+
+
 def test_forbidden_proxy_looks_like_a_missing_one(agent: Agent) -> None:
     request: dict[int, Field] = {2: "pods", 3: "hidden"}
     missing = call(agent, BOOTSTRAP, request)
