@@ -77,3 +77,14 @@ def test_reply_of_a_view_ends_with_a_change_or_with_silence(manual_clock: Manual
         manual_clock.seconds = seconds
         assert (old and old.fired) is is_fired
     assert limit_silence(WatchedReply(QueryMeta(last_contact=4 * 10**9))).watch is None
+
+
+def test_limited_watch_passes_on_callbacks_and_cancellation() -> None:
+    inner = FakeWatch()
+    assert limit_silence(WatchedReply(QueryMeta(), inner)).watch is inner
+    watch = limit_silence(WatchedReply(QueryMeta(), inner, contact=LatestContact(0.0))).watch
+    assert watch is not None
+    watch.on_fire(int)
+    assert inner.callbacks == [int]
+    watch.cancel()
+    assert inner.callbacks == []

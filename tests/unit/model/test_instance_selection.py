@@ -1,6 +1,7 @@
 """The rule of `select_instances`. docs/guides/zones.md and docs/guides/health-checks.md are the sources."""
 
 from collections.abc import Sequence
+from itertools import cycle
 
 import pytest
 from hypothesis import given
@@ -8,7 +9,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from discovery.model.records import CheckServiceNode, HealthCheck, Locality, Node, NodeService, Weights
-from discovery.model.selection.instances import Omission, Policy, ZoneDecision, find_locality, select_instances
+from discovery.model.selection.instances import Omission, Policy, ZoneDecision, find_locality, has_meta, select_instances
 from tests.framework.plugins.tiers import split_examples
 from tests.framework.samples.instances import INSTANCES, LOCALITIES
 
@@ -81,6 +82,35 @@ def test_panic_returns_all_zones_without_the_instances_in_maintenance() -> None:
     instances = [create("a", panic_threshold="0.5"), create("b", "critical"), create("c", "critical"), create("d", "maintenance")]
     assert select(instances) == "a b c"
     assert select_instances(instances, IN_A).zone is ZoneDecision.PANIC
+
+
+@pytest.mark.parametrize(
+    ("thresholds", "statuses", "is_panic"),
+    [
+        ("0.5", "passing critical", False),
+        ("0.51", "passing critical", True),
+        ("0.5", "passing critical maintenance", False),
+        ("0.5", "maintenance", False),
+        ("1", "passing passing critical", True),
+        ("0.1 0.9 0.2", "passing passing critical", True),
+        ("1.5 nan many", "passing critical critical", False),
+    ],
+)
+def test_panic_begins_below_the_highest_valid_threshold(thresholds: str, statuses: str, is_panic: bool) -> None:
+    pairs = zip(statuses.split(), cycle(thresholds.split()))
+    instances = [create("a", status, panic_threshold=threshold) for status, threshold in pairs]
+    assert select_instances(instances, Policy()).is_panic == is_panic
+
+
+def test_only_the_ignored_checks_may_fail() -> None:
+    instances = [replace(create(name), checks=[HealthCheck(check_id=name, status="critical")]) for name in ("Disk", "port")]
+    assert select(instances, Policy(ignored_checks=frozenset({"disk"}))) == "Disk"
+
+
+def test_metadata_must_have_every_wanted_pair() -> None:
+    metas = [{"a": "1", "b": "2", "c": "3"}, {"a": "1", "b": "3"}, {"a": "1"}, None]
+    assert [has_meta(meta, {"a": "1", "b": "2"}) for meta in metas] == [True, False, False, False]
+    assert has_meta(None, {})
 
 
 def test_instances_without_weight_do_not_count() -> None:

@@ -99,6 +99,31 @@ async def test_catalog_read_skips_only_the_entry_of_keys(entries: int, is_changi
 
 
 @in_virtual_time
+async def test_wait_for_an_index_does_not_skip_the_entry_of_keys() -> None:
+    rig = Rig()
+    rig.commit()
+    rig.is_changing_keys = True
+    read = asyncio.create_task(rig.barriers.wait_until_applied(2))
+    await asyncio.sleep(0)
+    await rig.iterate()
+    assert not read.done()
+    rig.core.applied(2)
+    await rig.iterate()
+    read.result()
+
+
+@in_virtual_time
+async def test_lease_expires_without_heartbeat_replies() -> None:
+    rig = Rig()
+    rig.barriers.confirm_leadership()
+    await rig.iterate()
+    await rig.acknowledge_heartbeat()
+    assert rig.barriers.has_valid_lease()
+    await asyncio.sleep(60)
+    assert not rig.barriers.has_valid_lease()
+
+
+@in_virtual_time
 async def test_barriers_fail_when_another_server_leads() -> None:
     rig = Rig()
     read = rig.barriers.confirm_leadership()

@@ -4,6 +4,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from discovery.model import commands as c
+from discovery.model.records import DirEntry, Node
+from discovery.model.rpc import requests as r
 from discovery.state.catalog_state import CatalogState, changes_only_keys
 from discovery.state.store import StateStore
 from tests.framework.schema import SCHEMA
@@ -39,3 +41,17 @@ def test_catalog_state_follows_a_restore(log: list[c.Command]) -> None:
     restored.restore(source.capture().chunks())
     assert restored.catalog_state.index == source.index
     assert restored.catalog_state.catalog.nodes.rows == source.catalog.nodes.rows
+
+
+def test_transaction_changes_only_keys_if_all_its_operations_do() -> None:
+    key, node = r.TxnOp(kv=r.TxnKVOp("set", DirEntry(key="a"))), r.TxnOp(node=r.TxnNodeOp("set", Node(node="n1")))
+    assert changes_only_keys([c.KV("set", "a"), c.Txn(r.TxnRequest(ops=[key, key]))])
+    assert not changes_only_keys([c.KV("set", "a"), c.Txn(r.TxnRequest(ops=[key, node]))])
+
+
+def test_catalog_changes_from_before_a_restore_are_unknown() -> None:
+    store = StateStore(SCHEMA)
+    store.apply([c.Register(r.RegisterRequest(node="n1", address="10.0.0.1"))])
+    assert store.list_catalog_changes(0)
+    store.restore(store.capture().chunks())
+    assert (store.list_catalog_changes(0), store.list_catalog_changes(store.index)) == (None, [])

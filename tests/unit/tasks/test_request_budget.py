@@ -76,9 +76,69 @@ async def test_repeated_request_keeps_its_place() -> None:
     limit(8000)
     flood = Requests(FLOOD)
     flood.add(1000)
+    Requests(FLOOD._replace(token="other")).add()
     flood.open[0].admit(FLOOD, 11, lambda _: None)
     with pytest.raises(TooManyRequests, match="short of memory, and host holds the most, for GET /v1/kv/"):
         flood.open[1].admit(FLOOD, 5000, lambda _: None)
+
+
+async def test_next_request_replaces_the_previous_one_in_the_sums() -> None:
+    budget, reservation = limit(), Reservation()
+    Requests(FLOOD).add(1, 100)
+    other = FLOOD._replace(address="other")
+    for owner, size, largest in ((FLOOD, 5000, 5100), (FLOOD, 10, 110), (other, 10, 100)):
+        reservation.admit(owner, size, lambda _: None)
+        assert (budget.used_bytes, budget.measure_largest_caller()) == (100 + size, largest)
+
+
+async def test_only_the_first_request_of_a_group_may_use_the_last_eighth() -> None:
+    limit(8000)
+    uploads = Requests(Owner("host", "PUT /v1/kv/"))
+    uploads.add(1, 7500)
+    uploads.add(1, 10)
+    assert ([each.size for each in uploads.open], uploads.rejected) == ([7500], 1)
+
+
+async def test_oldest_connection_makes_room_for_a_new_one_at_once() -> None:
+    limit(max_descriptors=2)
+    connections = [Reservation(descriptors=1) for _ in range(3)]
+    for each in connections:
+        each.hold(Owner("host", "connection"), 10, lambda _: None)
+    assert [each.is_held for each in connections] == [False, True, True]
+
+
+async def test_group_that_holds_the_scarce_resource_gives_way() -> None:
+    budget = limit(max_descriptors=8)
+    large, many = Requests(FLOOD._replace(token="large"), descriptors=1), Requests(FLOOD, descriptors=1)
+    large.add(2, 5000)
+    many.add(5)
+    large.add(2, 5000)
+    await settle(budget)
+    assert (len(large.open), len(many.open)) == (4, 4)
+
+
+def hold_watches(address: str, count: int, token: str = "") -> Requests:
+    requests = Requests(FLOOD._replace(address=address, token=token))
+    requests.add(count)
+    return requests
+
+
+async def test_many_tokens_do_not_hide_the_largest_caller() -> None:
+    budget = limit()
+    for number in range(10):
+        hold_watches("host", 10, f"token{number}")
+    hold_watches("other", 50)
+    assert limit(1000).find_largest(1)[0].owner.address == "host"
+    assert budget.measure_largest_caller() == 1000
+
+
+@pytest.mark.parametrize(("callers", "each", "expected"), [(1, 70, "lock"), (10, 30, "watch")])
+async def test_essential_requests_are_protected_unless_one_caller_dominates(callers: int, each: int, expected: str) -> None:
+    for number in range(10):
+        hold_watches(f"watch{number}", 10)
+    for number in range(callers):
+        Requests(FLOOD._replace(address=f"lock{number}", is_essential=True)).add(each)
+    assert limit(1000).find_largest(1)[0].owner.address.startswith(expected)
 
 
 async def test_essential_requests_give_way_only_if_they_are_the_flood() -> None:
@@ -134,6 +194,16 @@ async def test_buffer_that_exceeds_the_budget_ends_at_once() -> None:
     assert uploads.open == [small, growing]
 
 
+async def test_growing_upload_displaces_a_larger_flood() -> None:
+    budget = limit(8 * 10**6)
+    flood, uploads = Requests(FLOOD), Requests(Owner("other", "PUT /v1/kv/"), descriptors=1)
+    flood.add(7, 10**6)
+    uploads.add()
+    uploads.open[0].resize(2 * 10**6)
+    await settle(budget)
+    assert (len(flood.open), len(uploads.open)) == (6, 1)
+
+
 async def test_running_writes_are_never_ended() -> None:
     budget, writes = limit(), Requests(Owner("host", "PUT /v1/kv/"))
     writes.add(10, 10**6)
@@ -150,6 +220,22 @@ async def test_running_writes_are_never_ended() -> None:
         each.release()
     watches.add()
     assert (len(watches.open), budget.used_bytes) == (1, 20)
+
+
+async def test_running_writes_within_the_budget_do_not_block_watches() -> None:
+    limit(8000)
+    writes = Requests(Owner("host", "PUT /v1/kv/"))
+    writes.add(1, 7500)
+    writes.open[0].is_pinned = True
+    assert len(hold_watches("other", 1).open) == 1
+
+
+async def test_flood_of_rejections_is_logged_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("discovery.tasks.runtime.monotonic", float)
+    logged: list[Owner] = []
+    limit(8000).on_logged = logged.append
+    Requests(FLOOD).add(1000)
+    assert logged == [FLOOD]
 
 
 @pytest.mark.parametrize("seed", range(20))
