@@ -481,13 +481,16 @@ class Scripted:
         self.identities = FakeIdentities(**{"": READER, "a": READER, "b": READER, "other": ""})
         self.identities.enabled = has_acls
         self.subscriptions: list[asyncio.Queue[r.ServiceUpdate]] = []
+        self.resumed_from = (0, "")
+        """Index and cursor of the latest subscription."""
         self.is_responding = True
         source = service_views.Source(self._subscribe, lambda: self.is_responding, lambda: None)
         self.views = service_views.Views(
             Options(), source, self.identities, admit=lambda: True, metrics=Metrics(node="n"), rng=random.Random(0)
         )
 
-    async def _subscribe(self, _request: object, _cursor: str) -> Any:
+    async def _subscribe(self, request: r.ServiceSpecificRequest, cursor: str) -> Any:
+        self.resumed_from = (request.min_query_index, cursor)
         self.subscriptions.append(updates := asyncio.Queue[r.ServiceUpdate]())
         while True:
             yield await updates.get()
@@ -670,6 +673,34 @@ async def test_scripted_token_with_new_rules_inherits_only_what_it_may_read(rule
         await scripted.send(5, "wxz", is_snapshot=True, permissions=scripted.identities.find("b").authorizer.key)
         assert await scripted.find(token="b", **stale) == "wxz"
         assert await scripted.find(token="a", **stale) == "xz"
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "nodes", "expected"),
+    [
+        ({}, {}, "", (5, "cursor")),
+        ({}, {}, "z", (5, "")),
+        ({"token": ""}, {}, "", (0, "")),
+        ({"has_acls": False}, {}, "", (0, "")),
+        ({"datacenter": "dc2"}, {"datacenter": "dc2", "token": "a"}, "", (0, "")),
+    ],
+)
+async def test_scripted_view_resumes_only_from_a_complete_view(first: Any, second: Any, nodes: str, expected: object) -> None:
+    async with start_scripted(**first) as scripted:
+        await scripted.send(5, cursor="cursor")
+        scripted.identities.rules = dict.fromkeys("ab", f'{READER} node_prefix "{nodes}" {{ policy = "read" }}')
+        await scripted.find(**{"token": "b"} | second)
+        assert (len(scripted.subscriptions), scripted.resumed_from) == (2, expected)
+
+
+@in_virtual_time
+async def test_scripted_inherited_view_reports_its_age_and_its_filtering() -> None:
+    async with start_scripted() as scripted:
+        await scripted.send(5, last_contact=1000 * MILLISECOND)
+        scripted.identities.rules = {"a": READER, "b": f'{READER} node "z" {{ policy = "read" }}'}
+        reply = (await (await scripted.read(token="b", allow_stale=True, min_query_index=0))).reply
+        assert (list_nodes(reply), reply.results_filtered_by_acls) == (["z"], True)
+        assert reply.last_contact > 1000 * MILLISECOND
 
 
 @in_virtual_time
