@@ -119,7 +119,7 @@ def test_core_reads_no_option_of_etcd() -> None:
     assert [f"{module}:{node.lineno}" for module, node in nodes if isinstance(node, ast.Attribute) and node.attr == "etcd"] == []
 
 
-def test_every_folder_of_features_is_declared() -> None:
+def test_every_directory_of_features_is_declared() -> None:
     assert {name.split(".")[1] for name in MODULES if name.startswith("features.")} == {feature.name for feature in FEATURES}
 
 
@@ -145,7 +145,7 @@ def test_files_import_each_other_without_a_cycle() -> None:
 PRELOADED_IMPORTS = {
     # Only a server needs these, and `run_agent` imports them for it before the event loop starts.
     "daemon.agent": {"daemon.server_mode"},
-    "daemon.identity": {"storage.damaged_log", "storage.log"},
+    "daemon.identity": {"storage.corrupt_log", "storage.log"},
     "daemon.run": {"daemon.server_mode"},
     "features.mesh.xds.sources": {"replication.condition", "state.catalog.writes"},
     "features.pods.agent": {"server.leader.reconcile_members"},

@@ -34,7 +34,7 @@ from typing import Any
 
 import uvloop
 from tests.framework.agents import HTTP_PORT, Agent, fresh_address
-from tests.framework.certificates import Authority
+from tests.framework.certificates import Ca
 from tests.framework.waiting import until
 
 from benchmarks.support.measuring import read_cpu_seconds, read_proc_figure
@@ -55,12 +55,12 @@ INTERVAL_SECONDS, LATE_SECONDS, MANY_CHECKS_SECONDS = 10, 10.5, 30
 class Target:
     """HTTP and HTTPS server for the checks of one system. It runs in a thread."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, directory: Path) -> None:
         self.address, self.connections = fresh_address(), 0
         self.arrivals: dict[bytes, list[float]] = defaultdict(list)
         """Times of the requests, by their path."""
         context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
-        context.load_cert_chain(*Authority(folder, "target-ca").issue("target"))
+        context.load_cert_chain(*Ca(directory, "target-ca").issue("target"))
         # Debian's Python 3.11.2 cannot name this curve. Its OpenSSL 3.0 prefers X25519 anyway.
         with contextlib.suppress(ssl.SSLError):
             context.set_ecdh_curve("X25519")
@@ -105,9 +105,9 @@ class System:
     """Server, client agent and target of one program. `cleanup` kills the agents."""
 
     def __init__(self, run: Run, cleanup: contextlib.ExitStack) -> None:
-        self.run, self.target = run, Target(run.folder)
+        self.run, self.target = run, Target(run.directory)
         server_settings, self.settings = (harden(run, role) if run.options.hardened else "" for role in ("server", "client"))
-        self.servers = cleanup.enter_context(Servers(run.system, run.program, run.folder, size=1, settings=server_settings))
+        self.servers = cleanup.enter_context(Servers(run.system, run.program, run.directory, size=1, settings=server_settings))
         self.servers.start()
         self.server, self.flags = self.servers.all[0], ["-enable-script-checks"]
         if run.options.hardened:
@@ -243,7 +243,7 @@ def run_many_checks(system: System, count: int) -> None:
         checks = (check for state in states for check in call(system.server, "GET", f"/v1/health/state/{state}"))
         return {check["CheckID"] for check in checks if check["CheckID"].startswith("many-")}
 
-    names, file, target = [f"many-{number}" for number in range(count)], system.run.folder / "checks.json", system.target
+    names, file, target = [f"many-{number}" for number in range(count)], system.run.directory / "checks.json", system.target
     url, interval = f"http://{target.address}:{TARGET_PORT}", f"{INTERVAL_SECONDS}s"
     file.write_text(json.dumps({"checks": [{"name": name, "http": f"{url}/{name}", "interval": interval} for name in names]}))
     agent, label = system.servers.launch_client(system.settings, *system.flags, f"-config-file={file}"), f"{count} HTTP checks"

@@ -33,7 +33,7 @@ class Run(NamedTuple):
 
     system: str
     program: list[str]
-    folder: Path
+    directory: Path
     options: argparse.Namespace
     add: AddFigure
 
@@ -104,21 +104,21 @@ def print_release(peer: str, program: Sequence[str]) -> None:
     print(f"{peer}: release {'.'.join(map(str, read_release(program)))}", flush=True)
 
 
-def export_commit(commit: str, folder: Path) -> list[str]:
-    """Write the source of a commit into `folder`, and return the program that runs it with this interpreter."""
+def export_commit(commit: str, directory: Path) -> list[str]:
+    """Write the source of a commit into `directory`, and return the program that runs it with this interpreter."""
     archive = subprocess.check_output(["git", "archive", commit, "src"], cwd=ROOT)
-    subprocess.run(["tar", "-x"], input=archive, cwd=folder, check=True)
-    python = ["env", f"PYTHONPATH={folder / 'src'}", sys.executable]
+    subprocess.run(["tar", "-x"], input=archive, cwd=directory, check=True)
+    python = ["env", f"PYTHONPATH={directory / 'src'}", sys.executable]
     imported = subprocess.check_output([*python, "-c", "import discovery; print(discovery.__file__)"], text=True).strip()
-    if not Path(imported).is_relative_to(folder):
+    if not Path(imported).is_relative_to(directory):
         sys.exit(f"Python imports {imported} instead of the source of {commit}. Name a commit that has src/discovery.")
     return [*python, "-m", "discovery"]
 
 
-def select_programs(options: argparse.Namespace, folder: Path) -> dict[str, list[str]]:
-    """Return the program of each column of the report, and print what the others are. `folder` receives an earlier commit."""
+def select_programs(options: argparse.Namespace, directory: Path) -> dict[str, list[str]]:
+    """Return the program of each column of the report, and print what the others are. `directory` receives an earlier commit."""
     if options.commit:
-        programs = {EARLIER: export_commit(options.commit, folder)}
+        programs = {EARLIER: export_commit(options.commit, directory)}
         subprocess.run(
             ["git", "--no-pager", "log", "-1", f"--format={EARLIER}: %h of %as", options.commit, "--"], cwd=ROOT, check=True
         )
@@ -131,7 +131,7 @@ def select_programs(options: argparse.Namespace, folder: Path) -> dict[str, list
     if not programs:
         sys.exit("All programs are left out. Name at least one.")
     # Otherwise the time and the memory for compiling would count as those of an agent.
-    subprocess.run([sys.executable, "-m", "compileall", "-q", ROOT / "src", folder], check=True)
+    subprocess.run([sys.executable, "-m", "compileall", "-q", ROOT / "src", directory], check=True)
     return programs
 
 
@@ -169,8 +169,8 @@ def open_comparison(options: argparse.Namespace) -> Iterator[Comparison]:
     """Yield a comparison, and print its report afterwards. Exit with status 1 if a run ended early."""
     # An exception lets the runs stop their servers.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    with tempfile.TemporaryDirectory(prefix="bench-source-") as folder:
-        comparison = Comparison(options, select_programs(options, Path(folder)))
+    with tempfile.TemporaryDirectory(prefix="bench-source-") as directory:
+        comparison = Comparison(options, select_programs(options, Path(directory)))
         yield comparison
     comparison.report.print_medians(list(comparison.programs))
     if options.json:

@@ -99,7 +99,7 @@ def measure(run: Run) -> None:
         program = [*tracer, "-e", f"inject=fsync,fdatasync:delay_exit={options.fsync_ms}ms", *program]
     with (
         contextlib.closing(DelayingProxy(options.round_trip_ms / 1e3)) as proxy,
-        Servers(run.system, program, run.folder, size=len(ZONES), settings=format_snapshot_settings(SHRINK)) as servers,
+        Servers(run.system, program, run.directory, size=len(ZONES), settings=format_snapshot_settings(SHRINK)) as servers,
     ):
         for server, zone in zip(servers.all, ZONES, strict=True):
             proxy.add(server, zone)

@@ -45,7 +45,7 @@ def throttle(agent: Agent, competitors: int, cleanup: contextlib.ExitStack) -> N
 def measure(run: Run) -> None:
     options = run.options
     settings = harden(run) if options.hardened else ""
-    with Servers(run.system, run.program, run.folder, size=1, settings=settings) as servers, contextlib.ExitStack() as cleanup:
+    with Servers(run.system, run.program, run.directory, size=1, settings=settings) as servers, contextlib.ExitStack() as cleanup:
         servers.start()
         agent = servers.all[0]
         if options.hardened:

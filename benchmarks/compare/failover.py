@@ -104,7 +104,7 @@ FAILURES: dict[str, Failure] = {"killed": killed, "unreachable": unreachable}
 
 
 def measure(run: Run) -> None:
-    with Servers(run.system, run.program, run.folder, settings=harden(run) if run.options.hardened else "") as servers:
+    with Servers(run.system, run.program, run.directory, settings=harden(run) if run.options.hardened else "") as servers:
         servers.start()
         wait_until_healthy(servers)
         for name, fail in FAILURES.items():

@@ -409,9 +409,9 @@ LARGE_STEPS = {"views": Steps.measure_views, "scale": Steps.measure_scale}
 
 
 def measure(run: Run) -> None:
-    security = Security(run.folder) if run.options.secure else None
+    security = Security(run.directory) if run.options.secure else None
     settings = f"{format_snapshot_settings()} {security.settings if security else ''}"
-    with Servers(run.system, run.program, run.folder, settings=settings) as servers, contextlib.ExitStack() as cleanup:
+    with Servers(run.system, run.program, run.directory, settings=settings) as servers, contextlib.ExitStack() as cleanup:
         servers.start()
         steps = Steps(run, servers, cleanup, security)
         for name, step in (STEPS | LARGE_STEPS).items():

@@ -37,7 +37,7 @@ class System:
 
     def __init__(self, run: Run, cleanup: contextlib.ExitStack) -> None:
         self.run = run
-        servers = cleanup.enter_context(Servers(run.system, run.program, run.folder, size=1))
+        servers = cleanup.enter_context(Servers(run.system, run.program, run.directory, size=1))
         servers.start()
         self.client = servers.start_client()
         self.agents = [*servers.all, self.client]

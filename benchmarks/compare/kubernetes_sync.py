@@ -60,10 +60,10 @@ def main() -> None:
     parser.add_argument("--endpoints", type=int, default=10, help="of each Service")
     arguments = parser.parse_args()
     with contextlib.ExitStack() as stack:
-        folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="discovery-sync-")))
-        api = stack.enter_context(run_api_server(folder))
-        server = stack.enter_context(run_agent(folder, "server", "-server", "-bootstrap"))
-        client = Agent(folder, "client", f"-retry-join={server.address}", METRICS, api.flag)
+        directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="discovery-sync-")))
+        api = stack.enter_context(run_api_server(directory))
+        server = stack.enter_context(run_agent(directory, "server", "-server", "-bootstrap"))
+        client = Agent(directory, "client", f"-retry-join={server.address}", METRICS, api.flag)
         stack.callback(client.kill)
         api.grant_role()
         print(

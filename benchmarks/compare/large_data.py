@@ -62,7 +62,7 @@ class Steps:
 
     def __init__(self, run: Run, servers: Servers) -> None:
         self._add, self._options, self._servers = run.add, run.options, servers
-        self._backup = run.folder / "backup"
+        self._backup = run.directory / "backup"
         self._timeout_seconds = 2 * run.options.timeout
         self._peak_mebibytes = dict.fromkeys(servers.all, 0.0)
 
@@ -165,7 +165,7 @@ def measure(run: Run) -> None:
     options = run.options
     settings, etcd_api = format_snapshot_settings(options.shrink), options.api == "etcd"
     with (
-        Servers(run.system, run.program, run.folder, size=options.servers, settings=settings, etcd_api=etcd_api) as servers,
+        Servers(run.system, run.program, run.directory, size=options.servers, settings=settings, etcd_api=etcd_api) as servers,
         contextlib.ExitStack() as stack,
     ):
         servers.start()

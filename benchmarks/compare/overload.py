@@ -179,7 +179,7 @@ def measure(run: Run) -> None:
         is_selected = step in run.options.only or not {"flood", "cost"} & set(run.options.only)
         return {name: script for name, script in scripts.items() if is_selected and name in names}
 
-    with Servers(run.system, run.program, run.folder) as servers:
+    with Servers(run.system, run.program, run.directory) as servers:
         servers.start()
         fill(run._replace(add=lambda figure, value: None), servers.find_leader())
         wait_until_idle(servers)

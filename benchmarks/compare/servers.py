@@ -84,7 +84,7 @@ class Servers:
         self,
         system: str,
         program: list[str],
-        folder: Path,
+        directory: Path,
         *,
         size: int = 3,
         read_replicas: int = 0,
@@ -93,13 +93,13 @@ class Servers:
     ) -> None:
         self.is_etcd = system == "etcd"
         self.uses_etcd_api = etcd_api or self.is_etcd
-        self._program, self._folder = program, folder
+        self._program, self._directory = program, directory
         if etcd_api:
             settings += f" etcd {{ enabled = true quota_backend_bytes = {ETCD_QUOTA_BYTES} }}"
         flags = () if self.is_etcd else ("-server", f"-bootstrap-expect={size}", f"-hcl={SETTINGS} {settings}")
-        self.all = [(EtcdServer if self.is_etcd else Agent)(folder, f"s{number + 1}", *flags) for number in range(size)]
+        self.all = [(EtcdServer if self.is_etcd else Agent)(directory, f"s{number + 1}", *flags) for number in range(size)]
         for number in range(read_replicas):
-            self.all.append(Agent(folder, f"r{number + 1}", "-server", f"-hcl={SETTINGS} {settings} read_replica = true"))
+            self.all.append(Agent(directory, f"r{number + 1}", "-server", f"-hcl={SETTINGS} {settings} read_replica = true"))
         self._clients: list[Agent] = []
 
     def __enter__(self) -> Self:
@@ -117,7 +117,7 @@ class Servers:
 
     def launch_client(self, settings: str = "", *flags: str) -> Agent:
         """Start a client agent without waiting for it."""
-        client = Agent(self._folder, f"c{len(self._clients) + 1}", f"-hcl={SETTINGS} {settings}", *flags)
+        client = Agent(self._directory, f"c{len(self._clients) + 1}", f"-hcl={SETTINGS} {settings}", *flags)
         self._clients.append(client)
         self._start_agent(client)
         return client

@@ -63,7 +63,7 @@ def prepare_jobs(servers: Servers) -> dict[str, Job]:
 
 
 def measure(run: Run) -> None:
-    with Servers(run.system, run.program, run.folder) as servers:
+    with Servers(run.system, run.program, run.directory) as servers:
         started = time.monotonic()
         servers.start()
         run.add("s until all servers are ready", time.monotonic() - started)

@@ -117,7 +117,7 @@ def format_counts(counts: Mapping[str, float]) -> str:
 
 def format_settings(run: Run, tokens: Mapping[str, str]) -> str:
     slots = " ".join(f'{slot} = "{secret}"' for slot, secret in tokens.items())
-    return f'{create_certificates(run.folder)} {TLS} acl {{ enabled = true default_policy = "deny" tokens {{ {slots} }} }}'
+    return f'{create_certificates(run.directory)} {TLS} acl {{ enabled = true default_policy = "deny" tokens {{ {slots} }} }}'
 
 
 def create_token(server: Agent, policy: str) -> dict[str, str]:
@@ -438,7 +438,7 @@ def measure(run: Run) -> None:
     options, started = run.options, time.monotonic()
     settings = format_settings(run, dict.fromkeys(("initial_management", "agent", "default"), ADMIN_TOKEN))
     settings += f' history {{ retention = "30d" }} {options.settings}'
-    servers = Servers(run.system, run.program, run.folder, size=VOTERS, read_replicas=options.read_replicas, settings=settings)
+    servers = Servers(run.system, run.program, run.directory, size=VOTERS, read_replicas=options.read_replicas, settings=settings)
     quotas = {server: CpuQuota(server.name) for server in servers.all}
     with contextlib.ExitStack() as cleanup:
         for quota in quotas.values():

@@ -12,7 +12,7 @@ from functools import partial
 from pathlib import Path
 
 from tests.framework.agents import SERVER_PORT, Agent
-from tests.framework.certificates import Authority
+from tests.framework.certificates import Ca
 
 from discovery.base.errors import DiscoveryError
 from discovery.client.service_views import SPREAD_SECONDS
@@ -42,12 +42,12 @@ READER_RULES = 'service "web" { policy = "read" } node_prefix "" { policy = "rea
 class Security:
     """TLS with client certificates on the server port, and ACLs with default deny. `settings` is HCL for all real agents."""
 
-    def __init__(self, folder: Path) -> None:
-        authority = Authority(folder)
-        certificate, key = authority.issue("agent", "server.dc1.consul")
-        self.tls: Tls = Tls(TlsOptions(ca_file=authority.file, cert_file=certificate, key_file=key, verify_server_hostname=True))
+    def __init__(self, directory: Path) -> None:
+        ca = Ca(directory)
+        certificate, key = ca.issue("agent", "server.dc1.consul")
+        self.tls: Tls = Tls(TlsOptions(ca_file=ca.file, cert_file=certificate, key_file=key, verify_server_hostname=True))
         self.settings = (
-            f'ca_file = "{authority.file}" cert_file = "{certificate}" key_file = "{key}" '
+            f'ca_file = "{ca.file}" cert_file = "{certificate}" key_file = "{key}" '
             "verify_incoming_rpc = true verify_outgoing = true verify_server_hostname = true "
             'acl { enabled = true default_policy = "deny" '
             f'tokens {{ master = "{MANAGEMENT_TOKEN}" default = "{MANAGEMENT_TOKEN}" }} }}'

@@ -20,7 +20,7 @@ from functools import cache, partial
 from pathlib import Path
 
 from tests.framework.agents import HTTP_PORT, Agent
-from tests.framework.certificates import Authority
+from tests.framework.certificates import Ca
 from tests.framework.waiting import until
 
 from benchmarks.support.measuring import Load
@@ -132,14 +132,14 @@ def run_with_changes(run: Run, leader: Agent, name: str, job: Job, seconds: int)
 def harden(run: Run, role: str = "server") -> str:
     """Return the settings that `init` writes for a `server` or `client`. The first call creates the certificates."""
     omitted = _SET_BY_BENCHMARK.split() + (_UNKNOWN_TO_CONSUL.split() if run.system == "consul" else [])
-    written = format_configuration(Cluster(("127.0.0.1",), backup_dir=str(run.folder / "backups")), role)
+    written = format_configuration(Cluster(("127.0.0.1",), backup_dir=str(run.directory / "backups")), role)
     kept = re.sub(rf"(?ms)^(?:{'|'.join(omitted)}) +(?:=[^\n]*|\{{.*?^\}})$", "", written)
-    return f"{HARDENED} {create_certificates(run.folder)}\n{kept}"
+    return f"{HARDENED} {create_certificates(run.directory)}\n{kept}"
 
 
 @cache
 def create_certificates(directory: Path) -> str:
-    ca = Authority(directory)
+    ca = Ca(directory)
     certificate, key = ca.issue("server", "server.dc1.consul")
     return f'ca_file = "{ca.file}" cert_file = "{certificate}" key_file = "{key}"'
 
@@ -162,13 +162,15 @@ def measure(run: Run) -> None:
     settings = harden(run) if run.options.hardened else ""
     measure_servers(run._replace(add=add_both) if run.options.audit and run.system == "consul" else run, settings)
     if run.options.audit and run.system == "discovery":
-        (run.folder / "audited").mkdir()
-        measure_servers(run._replace(add=add_audited, folder=run.folder / "audited"), f"{settings} audit {{ enabled = true }}")
+        (run.directory / "audited").mkdir()
+        measure_servers(
+            run._replace(add=add_audited, directory=run.directory / "audited"), f"{settings} audit {{ enabled = true }}"
+        )
 
 
 def measure_servers(run: Run, settings: str) -> None:
     keys, services = count_data(run)
-    with Servers(run.system, run.program, run.folder, settings=settings) as servers:
+    with Servers(run.system, run.program, run.directory, settings=settings) as servers:
         servers.start()
         token = create_token(servers.find_leader()) if run.options.hardened else ""
         create_job = partial(create_http_job, token=token, port=HTTPS_PORT if token else HTTP_PORT)

@@ -315,7 +315,7 @@ def change_service(server: Server, pool: WatcherPool, number: int) -> tuple[floa
 
 
 def measure(run: Run) -> None:
-    with Servers(run.system, run.program, run.folder, size=1, settings=SETTINGS) as servers:
+    with Servers(run.system, run.program, run.directory, size=1, settings=SETTINGS) as servers:
         servers.start()
         server = Server(servers.all[0])
         until(lambda: server.get("/v1/catalog/service/consul"), "the server in its catalog")

@@ -31,7 +31,7 @@ from typing import Any
 import uvloop
 from envoy.service.discovery.v3.discovery_pb2 import DeltaDiscoveryRequest, DeltaDiscoveryResponse
 from tests.framework.agents import Agent, Cluster, running
-from tests.framework.certificates import Authority
+from tests.framework.certificates import Ca
 from tests.framework.features.mesh.envoy import ACL, Mesh
 
 from discovery.features.mesh.agent import XDS_PATH
@@ -186,7 +186,7 @@ class Measurement:
 
     def _take_pauses(self) -> list[list[float]]:
         lines = []
-        for path in self._run.folder.glob("*.pauses"):
+        for path in self._run.directory.glob("*.pauses"):
             lines += path.read_text().splitlines()
             path.unlink()
         return [list(map(float, line.split())) for line in lines]
@@ -270,15 +270,15 @@ class Measurement:
 
 
 def measure(run: Run) -> None:
-    authority = Authority(run.folder)
-    certificate, key = authority.issue("server", "server.dc1.consul")
+    ca = Ca(run.directory)
+    certificate, key = ca.issue("server", "server.dc1.consul")
     settings = f"""-hcl=connect {{ enabled = true }} ports {{ grpc_tls = {PORT} }} tls {{
-        defaults {{ ca_file = "{authority.file}" cert_file = "{certificate}" key_file = "{key}" }}
+        defaults {{ ca_file = "{ca.file}" cert_file = "{certificate}" key_file = "{key}" }}
         internal_rpc {{ verify_incoming = true verify_outgoing = true verify_server_hostname = true }} }}"""
-    cluster = Cluster(run.folder, 3, flags=(ACL, settings, "-log-level=info"))
+    cluster = Cluster(run.directory, 3, flags=(ACL, settings, "-log-level=info"))
     for server in cluster.servers:
         server.program = [*run.program[:-1], "benchmarks.support.timed_agent"]
-    context = ssl.create_default_context(cafile=authority.file)
+    context = ssl.create_default_context(cafile=ca.file)
     context.check_hostname = False
     context.set_alpn_protocols(["h2"])
     with running(cluster):

@@ -85,14 +85,17 @@ def measure_answers(servers: Servers, fleet: Fleet) -> None:
     print(f"files of one server: {sum(each.stat().st_size for each in server.data_dir.glob('callers.db*')) / 2**20:.1f} MiB")
 
 
-def measure(folder: Path, args: argparse.Namespace, *, is_enabled: bool) -> None:
+def measure(directory: Path, args: argparse.Namespace, *, is_enabled: bool) -> None:
     loop, label = start_loop(uvloop.new_event_loop), "on" if is_enabled else "off"
 
     def run(work: Coroutine[object, None, T]) -> T:
         return asyncio.run_coroutine_threadsafe(work, loop).result()
 
     settings = f"callers {{ enabled = {str(is_enabled).lower()} }}"
-    with Servers("discovery", [sys.executable, "-m", "discovery"], folder, settings=settings) as servers, ExitStack() as cleanup:
+    with (
+        Servers("discovery", [sys.executable, "-m", "discovery"], directory, settings=settings) as servers,
+        ExitStack() as cleanup,
+    ):
         servers.start()
         leader, fleet = servers.find_leader(), Fleet(servers, args, is_enabled=is_enabled)
         instances = [
@@ -129,8 +132,8 @@ def main() -> None:
     _, limit = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (limit, limit))
     for state in [args.only] if args.only else ("off", "on"):
-        with tempfile.TemporaryDirectory(prefix="discovery-callers-") as folder:
-            measure(Path(folder), args, is_enabled=state == "on")
+        with tempfile.TemporaryDirectory(prefix="discovery-callers-") as directory:
+            measure(Path(directory), args, is_enabled=state == "on")
 
 
 if __name__ == "__main__":

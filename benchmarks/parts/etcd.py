@@ -56,25 +56,25 @@ class Case(NamedTuple):
 
 
 class Generators:
-    """The load generators, with their files in `folder`."""
+    """The load generators, with their files in `directory`."""
 
-    def __init__(self, folder: Path, seconds: int) -> None:
-        self._folder, self._duration = folder, f"--duration={seconds}s"
-        run("go", "build", "-o", folder / "load", "./load", folder=GO_MODULE)
-        (folder / "post.lua").write_text(SCRIPT)
-        (folder / "Put").write_text("".join(f'{{"key":"{key}","value":"{encode(VALUE)}"}}\n' for key in KEYS))
-        (folder / "Range").write_text("".join(f'{{"key":"{key}"}}\n' for key in KEYS))
+    def __init__(self, directory: Path, seconds: int) -> None:
+        self._directory, self._duration = directory, f"--duration={seconds}s"
+        run("go", "build", "-o", directory / "load", "./load", directory=GO_MODULE)
+        (directory / "post.lua").write_text(SCRIPT)
+        (directory / "Put").write_text("".join(f'{{"key":"{key}","value":"{encode(VALUE)}"}}\n' for key in KEYS))
+        (directory / "Range").write_text("".join(f'{{"key":"{key}"}}\n' for key in KEYS))
 
     def generate(self, case: Case, targets: Sequence[Server]) -> Load:
         endpoints = ",".join(server.endpoint for server in targets)
         if case.generator == "gateway":
             url = f"http://{endpoints}/v3/kv/{case.method.lower()}"
             flags = ["-t1", f"-c{CONNECTIONS}", "--latency", "--timeout=30s", "--script=post.lua"]
-            return parse_report(run("wrk", self._duration, *flags, url, "--", case.method, folder=self._folder))
+            return parse_report(run("wrk", self._duration, *flags, url, "--", case.method, directory=self._directory))
         flags = [f"--clients={CONNECTIONS}", f"--keys={len(KEYS)}", f"--value={VALUE}", f"--method={case.method}"]
         flags += [f"--light={case.generator == 'grpc'}", self._duration]
         # One thread, like wrk, and rare garbage collection leave more of the CPU to the servers.
-        calls, rate, p99 = run(self._folder / "load", *flags, endpoints, GOMAXPROCS="1", GOGC="800").split()
+        calls, rate, p99 = run(self._directory / "load", *flags, endpoints, GOMAXPROCS="1", GOGC="800").split()
         return Load(int(calls), float(rate), float(p99))
 
 
@@ -98,7 +98,7 @@ def measure(case: Case, servers: list[Server], generators: Generators) -> Result
 def run_round(etcd: str | None, cases: Sequence[Case], generators: Generators) -> Iterator[tuple[Case, Result]]:
     """Measure all cases on a new cluster of the program `etcd`, or of our servers if it is None."""
     run_servers = partial(run_etcd, etcd) if etcd else run_discovery
-    with tempfile.TemporaryDirectory(prefix="discovery-etcd-") as folder, run_servers(Path(folder)) as servers:
+    with tempfile.TemporaryDirectory(prefix="discovery-etcd-") as directory, run_servers(Path(directory)) as servers:
         create_keys(find_leader(servers))
         for case in cases:
             yield case, measure(case, servers, generators)
@@ -120,8 +120,8 @@ def main() -> None:
     combinations = itertools.starmap(Case, itertools.product(options.generators, options.targets, options.methods))
     cases = [case for case in combinations if (case.generator, case.target) != ("gateway", "all")]
     results: dict[Case, dict[str, list[Result]]] = {case: defaultdict(list) for case in cases}
-    with tempfile.TemporaryDirectory(prefix="discovery-etcd-load-") as folder:
-        generators = Generators(Path(folder), options.seconds)
+    with tempfile.TemporaryDirectory(prefix="discovery-etcd-load-") as directory:
+        generators = Generators(Path(directory), options.seconds)
         for number, (name, etcd) in itertools.product(range(1, options.rounds + 1), [*options.programs, ("discovery", None)]):
             for case, result in run_round(etcd, cases, generators):
                 print(f"round {number} {case.format()} {name:10} {result.format()}", flush=True)

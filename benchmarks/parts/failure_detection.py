@@ -48,9 +48,9 @@ VIEWS = ("http server", "dns server", "dns client")
 class System:
     """Agents of one program; `command` starts it and takes Consul's arguments."""
 
-    def __init__(self, command: str, net: str, folder: Path) -> None:
+    def __init__(self, command: str, net: str, directory: Path) -> None:
         self._command = shlex.split(command)
-        self._folder = folder
+        self._directory = directory
         self.servers = [f"{net}.{number}" for number in range(1, SERVERS + 1)]
         self.clients = [f"{net}.{SERVERS + number}" for number in range(1, CLIENTS + 1)]
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
@@ -66,10 +66,10 @@ class System:
         number = address.rpartition(".")[2]
         server = ["-server", f"-bootstrap-expect={SERVERS}"] if address in self.servers else []
         joins = [f"-retry-join={other}" for other in self.servers]
-        with (self._folder / f"{number}.log").open("ab") as log:
+        with (self._directory / f"{number}.log").open("ab") as log:
             self._processes[address] = subprocess.Popen(
                 [*self._command, "agent", *server, f"-node=n{number}", f"-bind={address}", f"-client={address}",
-                 f"-data-dir={self._folder / number}", "-retry-interval=1s", "-log-level=warn", *joins],
+                 f"-data-dir={self._directory / number}", "-retry-interval=1s", "-log-level=warn", *joins],
                 stdout=log, stderr=log,
             )  # fmt: skip
 
@@ -190,8 +190,8 @@ def measure_failure(system: System, failure: str) -> dict[str, float]:
 
 def measure(name: str, command: str, net: str, rounds: int, failures: Sequence[str]) -> dict[str, dict[str, list[float]]]:
     found: dict[str, dict[str, list[float]]] = {failure: {view: [] for view in VIEWS} for failure in failures}
-    with tempfile.TemporaryDirectory(prefix=f"failure-detection-{name}-") as folder:
-        system = System(command, net, Path(folder))
+    with tempfile.TemporaryDirectory(prefix=f"failure-detection-{name}-") as directory:
+        system = System(command, net, Path(directory))
         try:
             system.start()
             for number in range(rounds):

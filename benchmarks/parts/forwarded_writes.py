@@ -105,10 +105,10 @@ def measure_client(cluster: Cluster, script: Path, seconds: int) -> Iterator[tup
 
 def run_round(program: str, seconds: int) -> dict[str, Result]:
     """Start a new cluster, and return the result of each route."""
-    with tempfile.TemporaryDirectory(prefix="discovery-forwarded-") as folder:
-        script = Path(folder, "put.lua")
+    with tempfile.TemporaryDirectory(prefix="discovery-forwarded-") as directory:
+        script = Path(directory, "put.lua")
         script.write_text(SCRIPT)
-        cluster = Cluster(Path(folder), 3, clients=1, flags=[SHORT_TIMEOUTS, *FLAGS])
+        cluster = Cluster(Path(directory), 3, clients=1, flags=[SHORT_TIMEOUTS, *FLAGS])
         for agent in cluster.agents:
             agent.program = shlex.split(program)
         with running(cluster):

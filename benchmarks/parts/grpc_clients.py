@@ -116,8 +116,8 @@ def main() -> None:
     resource.setrlimit(resource.RLIMIT_NOFILE, (limit, limit))
     flags = (ACL, "-grpc-port=8502", f"-hcl=limits {{ grpc_max_conns_per_client = {args.clients + 10} }}")
     with (
-        tempfile.TemporaryDirectory() as folder,
-        running(Cluster(Path(folder), 1, clients=1, flags=flags)) as cluster,
+        tempfile.TemporaryDirectory() as directory,
+        running(Cluster(Path(directory), 1, clients=1, flags=flags)) as cluster,
         Mesh(cluster.clients[0]) as mesh,
     ):
         for number in range(INSTANCES):

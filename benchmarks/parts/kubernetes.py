@@ -52,8 +52,8 @@ def run_client(api: ApiServer, objects: int, path: str) -> list[float]:
 def run_round(etcd: str | None, clients: int, objects: int) -> Result:
     """Measure a new cluster of the program `etcd`, or of our servers if it is None."""
     run_servers = partial(run_etcd, etcd) if etcd else run_discovery
-    with tempfile.TemporaryDirectory(prefix="discovery-kubernetes-") as folder, run_servers(Path(folder)) as servers:
-        api = ApiServer(Path(folder))
+    with tempfile.TemporaryDirectory(prefix="discovery-kubernetes-") as directory, run_servers(Path(directory)) as servers:
+        api = ApiServer(Path(directory))
         with api.running(servers), ThreadPoolExecutor(clients) as pool:
             paths = [api.create_namespace(f"client-{number}") for number in range(clients)]
             leader, started = find_leader(servers), time.perf_counter()

@@ -31,12 +31,12 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--agents", type=int, default=30)
     size = parser.parse_args().agents
-    with tempfile.TemporaryDirectory(prefix="discovery-live-") as folder, ExitStack() as stack:
+    with tempfile.TemporaryDirectory(prefix="discovery-live-") as directory, ExitStack() as stack:
         address = fresh_address()
         join = [f"-retry-join={address}", "-retry-interval=1s"]
         raft = "-hcl=performance { raft_multiplier = 1 }"
-        agents = [Agent(Path(folder), "a0", "-server", "-bootstrap", raft, address=address)]
-        agents += [Agent(Path(folder), f"a{number}", *join) for number in range(1, size)]
+        agents = [Agent(Path(directory), "a0", "-server", "-bootstrap", raft, address=address)]
+        agents += [Agent(Path(directory), f"a{number}", *join) for number in range(1, size)]
         started = time.monotonic()
         for agent in agents:
             stack.callback(agent.kill)

@@ -1,15 +1,15 @@
 """Finds the requests that block the event loop of a server with a large store.
 
     python -m benchmarks.parts.loop_callbacks [--services 10000] [--instances 100000] [--keys 1000000] [--servers 3]
-        [--only TEXT] [--stacks] [--folder DIR] [--acl]
+        [--only TEXT] [--stacks] [--directory DIR] [--acl]
 
 Starts servers that record their long callbacks (`traced_agent`), fills them through the API, and sends each kind of read and
 write to the leader and to a follower. Prints the longest callback of each step, and the ten longest of all with the request that
 caused them. Only CPU time counts, so other programs on the machine do not change the result. No callback should take more
 than 50 ms: Raft shares the loop, and its lease is 500 ms.
 
---folder keeps the data. The next run with the same directory starts from it. --only runs the steps whose name contains TEXT, and
---stacks names the functions that took the time, which makes all callbacks slower. --acl enables ACLs, and
+--directory keeps the data. The next run with the same directory starts from it. --only runs the steps whose name contains TEXT,
+and --stacks names the functions that took the time, which makes all callbacks slower. --acl enables ACLs, and
 adds reads with a token that may see only a part of the data.
 """
 
@@ -81,9 +81,9 @@ class Trace:
         return Callback(record["seconds"] * 1000, self._agent.name, cause, name, record["stack"])
 
 
-def trace(agent: Agent, folder: Path, *, with_stacks: bool) -> Trace:
+def trace(agent: Agent, directory: Path, *, with_stacks: bool) -> Trace:
     """Make `agent` record its long callbacks when it starts."""
-    path = folder / f"{agent.name}.callbacks"
+    path = directory / f"{agent.name}.callbacks"
     path.write_text("")
     agent.program = [sys.executable, "-m", "benchmarks.support.traced_agent"]
     agent.prefix = ["env", f"CALLBACK_TRACE={path}", *(["CALLBACK_STACKS=1"] if with_stacks else [])]
@@ -171,10 +171,10 @@ READS: Final = (
 class Steps:
     """Requests of the benchmark. Each method that is listed in `all` is one step."""
 
-    def __init__(self, leader: Agent, follower: Agent, folder: Path) -> None:
+    def __init__(self, leader: Agent, follower: Agent, directory: Path) -> None:
         self.leader = leader
         self.follower = follower
-        self._archive = folder / "snapshot.tgz"
+        self._archive = directory / "snapshot.tgz"
 
     def all(self) -> Iterator[tuple[str, Callable[[], object]]]:
         for path in READS:
@@ -323,7 +323,7 @@ class Steps:
 # --- Main ------------------------------------------------------------------------------------------------------------
 
 
-def run(cluster: Cluster, traces: Sequence[Trace], folder: Path, options: argparse.Namespace) -> list[Callback]:
+def run(cluster: Cluster, traces: Sequence[Trace], directory: Path, options: argparse.Namespace) -> list[Callback]:
     """Run all steps, print the longest callback of each, and return all long callbacks."""
     found: list[Callback] = []
 
@@ -350,7 +350,7 @@ def run(cluster: Cluster, traces: Sequence[Trace], folder: Path, options: argpar
     measure("start", lambda: None)
     leader = cluster.leader()
     follower = cluster.followers()[0] if len(cluster.servers) > 1 else leader
-    steps = Steps(leader, follower, folder)
+    steps = Steps(leader, follower, directory)
     for name, work in (*(steps.filtered_reads() if options.acl else ()), *steps.all()):
         if not options.only or any(text in name for text in options.only):
             measure(name, work)
@@ -366,14 +366,14 @@ def main() -> None:
     parser.add_argument("--only", action="append")
     parser.add_argument("--stacks", action="store_true")
     parser.add_argument("--acl", action="store_true")
-    parser.add_argument("--folder", type=Path)
+    parser.add_argument("--directory", type=Path)
     options = parser.parse_args()
     with contextlib.ExitStack() as stack:
-        folder = options.folder or Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="discovery-callbacks-")))
-        folder.mkdir(exist_ok=True)
+        directory = options.directory or Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="discovery-callbacks-")))
+        directory.mkdir(exist_ok=True)
         addresses = [f"127.0.77.{number}" for number in range(1, options.servers + 1)]
-        cluster = Cluster(folder, options.servers, flags=["-log-level=info", f"-hcl={SETTINGS}"], addresses=addresses)
-        traces = [trace(server, folder, with_stacks=options.stacks) for server in cluster.servers]
+        cluster = Cluster(directory, options.servers, flags=["-log-level=info", f"-hcl={SETTINGS}"], addresses=addresses)
+        traces = [trace(server, directory, with_stacks=options.stacks) for server in cluster.servers]
         for server in cluster.servers if options.acl else ():
             server.prefix.append("scripts/support/with-acls")
         stack.callback(cluster.stop)
@@ -381,7 +381,7 @@ def main() -> None:
             server.start()
         for server in cluster.servers:
             until(server.leader, "a leader", 300)
-        found = run(cluster, traces, folder, options)
+        found = run(cluster, traces, directory, options)
         print("\nlongest callbacks:")
         for callback in sorted(found, reverse=True)[:10]:
             where = f"{callback.name}  {' | '.join(callback.stack)}"

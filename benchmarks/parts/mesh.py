@@ -65,8 +65,8 @@ def fork(stack: contextlib.ExitStack, function: Callable[..., object], *argument
 class Pair:
     """Agent and two sidecars of one program."""
 
-    def __init__(self, stack: contextlib.ExitStack, folder: Path, name: str, program: Sequence[str]) -> None:
-        agent = Agent(folder, name, "-server", "-bootstrap", f"-hcl={SETTINGS}")
+    def __init__(self, stack: contextlib.ExitStack, directory: Path, name: str, program: Sequence[str]) -> None:
+        agent = Agent(directory, name, "-server", "-bootstrap", f"-hcl={SETTINGS}")
         agent.program = list(program)
         stack.callback(agent.start().kill)
         self.host = Host(agent.ready(), stack)
@@ -135,8 +135,8 @@ def main() -> None:
     consul = find("consul")
     if consul is None or find("wrk") is None:
         sys.exit("consul and wrk must be in PATH, or in the directory that PEERS names")
-    with tempfile.TemporaryDirectory() as folder, contextlib.ExitStack() as stack:
-        pairs = [Pair(stack, Path(folder), "consul", [consul]), Pair(stack, Path(folder), "discovery", DISCOVERY)]
+    with tempfile.TemporaryDirectory() as directory, contextlib.ExitStack() as stack:
+        pairs = [Pair(stack, Path(directory), "consul", [consul]), Pair(stack, Path(directory), "discovery", DISCOVERY)]
         for pair in pairs:
             pair.host.wait_until_allowed(pair.port)
         print("| figure | Consul | discovery | ratio |\n|---|---|---|---|")

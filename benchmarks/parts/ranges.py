@@ -83,8 +83,8 @@ def measure(cluster: RangeCluster, label: str, run_load: Callable[[], Load]) -> 
 @contextmanager
 def start_cluster(size: int = 3, *, settings: str = "", program: str = "", has_zones: bool = False) -> Iterator[RangeCluster]:
     """Start servers and one client agent. `settings` is HCL for the block `ranges`. Another `program` need not know it."""
-    with tempfile.TemporaryDirectory(prefix="discovery-ranges-") as folder:
-        cluster = RangeCluster(Path(folder), size, clients=1, flags=(*FLAGS, *SETTINGS), settings=settings)
+    with tempfile.TemporaryDirectory(prefix="discovery-ranges-") as directory:
+        cluster = RangeCluster(Path(directory), size, clients=1, flags=(*FLAGS, *SETTINGS), settings=settings)
         for server in () if has_zones else cluster.servers:
             # The only server of one of three zones would get a replica of every range.
             server.flags = tuple(flag for flag in server.flags if not flag.startswith("-node-meta"))

@@ -114,9 +114,9 @@ def main() -> int:
     parser.add_argument("--stacks", action="store_true")
     options = parser.parse_args()
     backup = create_backup(options.keys)
-    with tempfile.TemporaryDirectory(prefix="discovery-move-") as folder:
-        cluster = RangeCluster(Path(folder), clients=1, flags=[SHORT_TIMEOUTS, "-log-level=info", f"-hcl={SETTINGS}"])
-        traces = [trace(server, Path(folder), with_stacks=options.stacks) for server in cluster.servers]
+    with tempfile.TemporaryDirectory(prefix="discovery-move-") as directory:
+        cluster = RangeCluster(Path(directory), clients=1, flags=[SHORT_TIMEOUTS, "-log-level=info", f"-hcl={SETTINGS}"])
+        traces = [trace(server, Path(directory), with_stacks=options.stacks) for server in cluster.servers]
         with run_ranges(cluster):
             cluster.leader().http("PUT", "/v1/snapshot", backup, timeout=TIMEOUT)
             until(lambda: cluster.clients[0].put("ready", b"x"), "a write through the client agent")

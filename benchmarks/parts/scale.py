@@ -73,15 +73,15 @@ def main() -> None:
     parser.add_argument("--seconds", type=int, default=5)
     parser.add_argument("--rounds", type=int, default=3)
     options = parser.parse_args()
-    with tempfile.TemporaryDirectory(prefix="discovery-scale-") as folder:
-        script = Path(folder) / "put.lua"
+    with tempfile.TemporaryDirectory(prefix="discovery-scale-") as directory:
+        script = Path(directory) / "put.lua"
         script.write_text(PUT)
 
         def rate(leader: Agent) -> float:
             rates = [writes_per_second(leader, options.seconds, script) for _ in range(options.rounds)]
             return statistics.median(rates)
 
-        with running(Cluster(Path(folder), 3, flags=[SHORT_TIMEOUTS, "-log-level=info"])) as cluster:
+        with running(Cluster(Path(directory), 3, flags=[SHORT_TIMEOUTS, "-log-level=info"])) as cluster:
             leader, follower = cluster.leader(), cluster.followers()[0]
             empty = rate(leader)
             fill(leader, "keys", options.keys, write_many(leader.address, options.keys))

@@ -116,12 +116,12 @@ def measure_changes(server: Agent, connection: psycopg.Connection[Any], count: i
         report(f"check change {what}, p99", statistics.quantiles(times, n=100, method="inclusive")[-1] * 1000, "ms", 200)
 
 
-def measure_catalog(folder: Path, args: argparse.Namespace) -> None:
-    with run_agent(folder, "server", *SERVER, METRICS) as server:
+def measure_catalog(directory: Path, args: argparse.Namespace) -> None:
+    with run_agent(directory, "server", *SERVER, METRICS) as server:
         for start in range(0, args.instances, BATCH):
             batch = list(map(build_registration, range(start, min(start + BATCH, args.instances))))
             server.http("PUT", "/v1/catalog/register/bulk", batch, timeout=120)
-        agent = SqlAgent(folder, "client", f"-retry-join={server.address}", LONG_TIMEOUT)
+        agent = SqlAgent(directory, "client", f"-retry-join={server.address}", LONG_TIMEOUT)
         with run_sql_agent(agent), agent.connect() as connection:
             until(lambda: agent.http("GET", "/v1/health/node/client"), "the check of the client agent")
             assert server.process is not None
@@ -163,9 +163,9 @@ def write_history(path: Path, count: int) -> None:
     asyncio.run(store.close())
 
 
-def measure_history(folder: Path, args: argparse.Namespace) -> None:
+def measure_history(directory: Path, args: argparse.Namespace) -> None:
     limits = f'-hcl=history {{ retention = "30d" max_rows = {args.rows + 10_000} max_bytes = {args.rows * 1000 + 10**8} }}'
-    agent = SqlAgent(folder, "recorder", *SERVER, limits, LONG_TIMEOUT)
+    agent = SqlAgent(directory, "recorder", *SERVER, limits, LONG_TIMEOUT)
     agent.data_dir.mkdir()
     write_history(agent.data_dir / FILE_NAME, args.rows)
     with run_sql_agent(agent), agent.connect() as connection:
@@ -176,8 +176,8 @@ def measure_history(folder: Path, args: argparse.Namespace) -> None:
         report_memory(agent)
 
 
-def compare_policies(folder: Path, args: argparse.Namespace) -> None:
-    with run_secure_agent(folder, "secure", comparison.HISTORY, comparison.CALLERS) as agent:
+def compare_policies(directory: Path, args: argparse.Namespace) -> None:
+    with run_secure_agent(directory, "secure", comparison.HISTORY, comparison.CALLERS) as agent:
         comparison.fill(agent, random.Random(1))
         with timed(f"all tables equal the HTTP API for {args.policies} random policies"):
             comparison.compare_random_policies(agent, range(args.policies))
@@ -199,8 +199,8 @@ def main() -> None:
     parser.add_argument("--policies", type=int, default=200)
     args = parser.parse_args()
     for name in [args.only] if args.only else PARTS:
-        with tempfile.TemporaryDirectory(prefix="discovery-sql-") as folder:
-            PARTS[name](Path(folder), args)
+        with tempfile.TemporaryDirectory(prefix="discovery-sql-") as directory:
+            PARTS[name](Path(directory), args)
 
 
 if __name__ == "__main__":

@@ -100,8 +100,8 @@ def main() -> int:
     parser.add_argument("--keys", type=int, default=1_000_000)
     parser.add_argument("--seconds", type=float, default=60.0)
     options = parser.parse_args()
-    folder = tempfile.TemporaryDirectory(prefix="discovery-starvation-")
-    with folder, running(Cluster(Path(folder.name), 3, flags=[SHORT_TIMEOUTS, "-log-level=info"])) as cluster:
+    directory = tempfile.TemporaryDirectory(prefix="discovery-starvation-")
+    with directory, running(Cluster(Path(directory.name), 3, flags=[SHORT_TIMEOUTS, "-log-level=info"])) as cluster:
         stable = run_load(cluster, options.keys, options.seconds)
         for server in cluster.servers:
             for line in server.log().splitlines():

@@ -82,8 +82,8 @@ def main() -> None:
     if find("envoy") is None:
         sys.exit("envoy must be in PATH, or in the directory that PEERS names")
     with (
-        tempfile.TemporaryDirectory() as folder,
-        running(Cluster(Path(folder), 1, clients=1, flags=(ACL, "-grpc-port=8502"))) as cluster,
+        tempfile.TemporaryDirectory() as directory,
+        running(Cluster(Path(directory), 1, clients=1, flags=(ACL, "-grpc-port=8502"))) as cluster,
         Mesh(cluster.clients[0]) as mesh,
     ):
         print(f"| figure of the agent | {args.upstreams} upstreams |\n|---|---|")

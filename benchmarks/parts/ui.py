@@ -258,13 +258,13 @@ class Run:
             "timeline, selected moment", f"{(drawn - started) * 1000:,.0f} ms, {(time.monotonic() - drawn) * 1000:,.0f} ms"
         )
 
-    async def measure_callbacks(self, folder: Path, pages: int, history_rows: int) -> None:
+    async def measure_callbacks(self, directory: Path, pages: int, history_rows: int) -> None:
         if history_rows:
             register_wide_service(self._agent)
         self._agent.kill()
         if history_rows:
             await asyncio.to_thread(write_many_rows, self._agent, history_rows)
-        recorded = trace(self._agent, folder, with_stacks=False)
+        recorded = trace(self._agent, directory, with_stacks=False)
         self._agent.start().ready()
         await asyncio.to_thread(until, lambda: self._agent.put("ready", b""), "the server to apply its log")
 
@@ -298,8 +298,8 @@ async def limit_memory(agent: Agent) -> None:
     raise MemoryError
 
 
-async def measure(system: System, browser: Browser, folder: Path, options: argparse.Namespace) -> None:
-    agent = Agent(folder, system.name, "-server", "-bootstrap", "-ui", SETTINGS)
+async def measure(system: System, browser: Browser, directory: Path, options: argparse.Namespace) -> None:
+    agent = Agent(directory, system.name, "-server", "-bootstrap", "-ui", SETTINGS)
     if system is CONSUL:
         agent.program = [options.consul]
     elif options.history_rows:
@@ -314,7 +314,7 @@ async def measure(system: System, browser: Browser, folder: Path, options: argpa
                 await run.measure_page(options.pages)
                 limit.cancel()
             if system is OURS:
-                await run.measure_callbacks(folder, options.pages, options.history_rows)
+                await run.measure_callbacks(directory, options.pages, options.history_rows)
         except* MemoryError:
             run.report("run ended", f"the server needed more than {MAX_MEGABYTES} MB")
         finally:
@@ -336,9 +336,9 @@ async def main() -> None:
         async_playwright() as playwright,
         await playwright.chromium.launch(executable_path=chromium, args=BROWSER_FLAGS) as browser,
     ):
-        with tempfile.TemporaryDirectory(prefix="discovery-ui-") as folder:
+        with tempfile.TemporaryDirectory(prefix="discovery-ui-") as directory:
             for system in (OURS, CONSUL) if options.consul else (OURS,):
-                await measure(system, browser, Path(folder), options)
+                await measure(system, browser, Path(directory), options)
 
 
 if __name__ == "__main__":

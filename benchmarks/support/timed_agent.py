@@ -3,8 +3,8 @@
     python -m benchmarks.support.timed_agent agent ... -data-dir=DIRECTORY
 
 A timer is due every `_INTERVAL_SECONDS`. If the process has worked for more than two intervals between two runs of the timer,
-`FOLDER.pauses` gets a line with the seconds of all its threads, and with the part of them that garbage collection took. The first
-includes up to one interval of work before the timer was due.
+`DIRECTORY.pauses` gets a line with the seconds of all its threads, and with the part of them that garbage collection took. The
+first includes up to one interval of work before the timer was due.
 
 Unlike `traced_agent`, this measures whole iterations of the usual event loop. The signal SIGRTMIN starts a full
 garbage collection.
@@ -50,8 +50,8 @@ class _Recorder:
 
 
 async def _run_timed(work: Coroutine[Any, Any, T]) -> T:
-    folder = next(word for word in sys.argv if word.startswith("-data-dir=")).partition("=")[2]
-    _Recorder(Path(f"{folder}.pauses")).record()
+    directory = next(word for word in sys.argv if word.startswith("-data-dir=")).partition("=")[2]
+    _Recorder(Path(f"{directory}.pauses")).record()
     asyncio.get_running_loop().add_signal_handler(signal.SIGRTMIN, gc.collect)
     return await work
 

@@ -24,7 +24,7 @@ create_user() {
 
 # Only for the first installation, so that an upgrade preserves the administrator's owners and modes. No step removes the data
 # directory or its owner: it may contain the last copy of the cluster's data.
-create_folders() {
+create_directories() {
     install -d -m 750 -o root -g discovery /etc/discovery
     install -d -m 750 -o discovery -g discovery /var/lib/discovery
     echo "Configure the agent in /etc/discovery, then run: systemctl enable --now discovery"

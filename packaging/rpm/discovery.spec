@@ -42,7 +42,7 @@ cp -a --link %{_topdir}/files/. %{buildroot}
 %include %{_topdir}/steps.sh
 create_user
 # The argument is the number of installed versions after this step.
-[ "$1" != 1 ] || create_folders
+[ "$1" != 1 ] || create_directories
 
 %posttrans
 %include %{_topdir}/steps.sh

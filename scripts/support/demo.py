@@ -86,11 +86,11 @@ def web_service() -> Iterator[None]:
 
 
 @contextmanager
-def agent(folder: Path, name: str, address: str, *flags: str) -> Iterator[subprocess.Popen[bytes]]:
+def agent(directory: Path, name: str, address: str, *flags: str) -> Iterator[subprocess.Popen[bytes]]:
     command = [sys.executable, "-m", "discovery", "agent", f"-node={name}", f"-bind={address}", f"-client={address}"]
-    command += [f"-data-dir={folder / name}", "-hcl=performance { raft_multiplier = 1 }", "-log-level=info", *flags]
+    command += [f"-data-dir={directory / name}", "-hcl=performance { raft_multiplier = 1 }", "-log-level=info", *flags]
     command.append("-hcl=callers { enabled = true }")
-    with (folder / f"{name}.log").open("ab") as log:
+    with (directory / f"{name}.log").open("ab") as log:
         process = subprocess.Popen(command, stdout=log, stderr=log)
         try:
             yield process
@@ -99,16 +99,16 @@ def agent(folder: Path, name: str, address: str, *flags: str) -> Iterator[subpro
             process.wait()
 
 
-def demo(folder: Path, stack: ExitStack) -> None:
+def demo(directory: Path, stack: ExitStack) -> None:
     started = time.monotonic()
     join = [f"-retry-join={address}" for address in SERVERS]
-    say(f"starting three servers on {', '.join(SERVERS)} and a client on {CLIENT} (logs and data in {folder})")
+    say(f"starting three servers on {', '.join(SERVERS)} and a client on {CLIENT} (logs and data in {directory})")
     servers = {
-        address: stack.enter_context(agent(folder, f"server{n}", address, "-server", "-bootstrap-expect=3", *join))
+        address: stack.enter_context(agent(directory, f"server{n}", address, "-server", "-bootstrap-expect=3", *join))
         for n, address in enumerate(SERVERS, 1)
     }
     client_flags = [*join, '-hcl=dns_config { serve_stale_for = "72h" }']
-    client = stack.enter_context(agent(folder, "client1", CLIENT, *client_flags))
+    client = stack.enter_context(agent(directory, "client1", CLIENT, *client_flags))
     leader = until("a leader", lambda: call("GET", SERVERS[0], "/v1/status/leader")).rsplit(":", 1)[0]
     say(f"the servers elected {leader} after {time.monotonic() - started:.1f} s")
 
@@ -141,7 +141,7 @@ def demo(folder: Path, stack: ExitStack) -> None:
         server.wait()
     client.send_signal(signal.SIGUSR2)
     client.wait(TIMEOUT)
-    stack.enter_context(agent(folder, "client1", CLIENT, *client_flags))
+    stack.enter_context(agent(directory, "client1", CLIENT, *client_flags))
     answer = until("web.service.consul", lambda: resolve(CLIENT, "web.service.consul", "A"))
     say(f"without any server, the client agent still resolves: web.service.consul A {', '.join(answer)}")
     say("done, stopping all agents")
@@ -149,14 +149,14 @@ def demo(folder: Path, stack: ExitStack) -> None:
 
 def run(steps: Callable[[Path, ExitStack], None]) -> None:
     """Run a demonstration in a temporary directory, and keep the directory if the demonstration fails."""
-    folder = Path(tempfile.mkdtemp(prefix="discovery-demo-"))
+    directory = Path(tempfile.mkdtemp(prefix="discovery-demo-"))
     try:
         with ExitStack() as stack:
-            steps(folder, stack)
+            steps(directory, stack)
     except BaseException:
-        say(f"the demo did not finish; its logs and data are in {folder}")
+        say(f"the demo did not finish; its logs and data are in {directory}")
         raise
-    shutil.rmtree(folder)
+    shutil.rmtree(directory)
 
 
 if __name__ == "__main__":

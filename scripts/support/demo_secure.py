@@ -15,11 +15,13 @@ from pathlib import Path
 from demo import CLIENT, HTTP_PORT, SERVERS, agent, resolve, run, say, until
 
 
-def configure(folder: Path, host: str) -> str:
+def configure(directory: Path, host: str) -> str:
     """Let the configuration of a host use directories of the demonstration. Return the flag that reads it."""
-    for file in (folder / host).glob("*.hcl"):
-        file.write_text(file.read_text().replace("/etc/discovery", str(folder / host)).replace("/var/lib/discovery", str(folder)))
-    return f"-config-dir={folder / host}"
+    for file in (directory / host).glob("*.hcl"):
+        file.write_text(
+            file.read_text().replace("/etc/discovery", str(directory / host)).replace("/var/lib/discovery", str(directory))
+        )
+    return f"-config-dir={directory / host}"
 
 
 def put(address: str, path: str, body: object, token: str) -> int:
@@ -33,17 +35,17 @@ def put(address: str, path: str, body: object, token: str) -> int:
         return error.code
 
 
-def demo(folder: Path, stack: ExitStack) -> None:
+def demo(directory: Path, stack: ExitStack) -> None:
     started = time.monotonic()
     init = [sys.executable, "-m", "discovery", "init"]
-    subprocess.run([*init, f"-client=client1={CLIENT}", *SERVERS], cwd=folder, stdout=subprocess.DEVNULL, check=True)
-    say(f"`discovery init` created certificates, a gossip key, tokens and configuration files (in {folder})")
+    subprocess.run([*init, f"-client=client1={CLIENT}", *SERVERS], cwd=directory, stdout=subprocess.DEVNULL, check=True)
+    say(f"`discovery init` created certificates, a gossip key, tokens and configuration files (in {directory})")
     for number, address in enumerate(SERVERS, 1):
-        stack.enter_context(agent(folder, f"server{number}", address, configure(folder, address)))
-    stack.enter_context(agent(folder, "client1", CLIENT, configure(folder, CLIENT)))
-    token = (folder / "operator/management.token").read_text().strip()
+        stack.enter_context(agent(directory, f"server{number}", address, configure(directory, address)))
+    stack.enter_context(agent(directory, "client1", CLIENT, configure(directory, CLIENT)))
+    token = (directory / "operator/management.token").read_text().strip()
     until("the client agent", lambda: put(CLIENT, "/v1/kv/greeting", "hello", token) == 200)
-    subprocess.run([*init, "-create-tokens"], cwd=folder, stdout=subprocess.DEVNULL, check=True)
+    subprocess.run([*init, "-create-tokens"], cwd=directory, stdout=subprocess.DEVNULL, check=True)
     until("a rejection", lambda: put(CLIENT, "/v1/kv/greeting", "", "") == 403)
     say("the client agent writes a key with a token, and rejects that without one")
     service = {"Name": "web", "Port": 8080, "Address": CLIENT}

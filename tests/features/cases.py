@@ -23,7 +23,7 @@ from discovery.features import FEATURES
 from discovery.model.commands import Command
 from discovery.model.rpc.methods import Method
 
-_FOLDERS: Final = [Path(__file__).with_name(feature.name) for feature in FEATURES]
+_DIRECTORIES: Final = [Path(__file__).with_name(feature.name) for feature in FEATURES]
 
 CLUSTER_ID: Final = "11111111-2222-3333-4444-555555555555"
 INSTANCE: Final = ("node:read:n1", "service:read:web")
@@ -66,11 +66,13 @@ class FixedLog(msgspec.Struct, frozen=True):
 
 def collect_cases(name: str) -> list[Any]:
     """Return the items of the sequence `name` in the `cases.py` of all features."""
-    modules = (import_module(f"{__package__}.{folder.name}.cases") for folder in _FOLDERS if (folder / "cases.py").exists())
+    modules = (
+        import_module(f"{__package__}.{directory.name}.cases") for directory in _DIRECTORIES if (directory / "cases.py").exists()
+    )
     return [case for module in modules for case in getattr(module, name, ())]
 
 
 def collect_lines(core: Path) -> list[str]:
     """Return the lines of a file of the core, and of the files with the same name of all features, sorted."""
-    files = (core, *(folder / core.name for folder in _FOLDERS if (folder / core.name).exists()))
+    files = (core, *(directory / core.name for directory in _DIRECTORIES if (directory / core.name).exists()))
     return sorted(line for file in files for line in file.read_text().splitlines())

@@ -125,13 +125,13 @@ def _has_synced(log: str) -> bool:
 class Agent:
     """One agent process. After `kill`, `start` starts the same agent again."""
 
-    def __init__(self, folder: Path, name: str, *flags: str, address: str | None = None) -> None:
+    def __init__(self, directory: Path, name: str, *flags: str, address: str | None = None) -> None:
         self.name = name
         self.address = address or fresh_address()
         self.advertised = self.address
         """Address at which the other agents reach this one."""
-        self.data_dir = folder / name
-        self.log_file = folder / f"{name}.log"
+        self.data_dir = directory / name
+        self.log_file = directory / f"{name}.log"
         self.flags = flags
         self.program = [sys.executable, "-m", "discovery"]
         self.prefix: list[str] = []
@@ -288,16 +288,16 @@ class Cluster:
     """
 
     def __init__(
-        self, folder: Path, size: int, *, clients: int = 0, flags: Sequence[str] = (), addresses: Sequence[str] = ()
+        self, directory: Path, size: int, *, clients: int = 0, flags: Sequence[str] = (), addresses: Sequence[str] = ()
     ) -> None:
         addresses = addresses or [fresh_address() for _ in range(size)]
         common = [*(f"-retry-join={address}" for address in addresses), "-retry-interval=1s", "-log-level=debug"]
         common += flags
         self.servers = [
-            Agent(folder, f"s{number}", "-server", f"-bootstrap-expect={size}", *common, address=address)
+            Agent(directory, f"s{number}", "-server", f"-bootstrap-expect={size}", *common, address=address)
             for number, address in enumerate(addresses, 1)
         ]
-        self.clients = [Agent(folder, f"c{number}", *common) for number in range(1, clients + 1)]
+        self.clients = [Agent(directory, f"c{number}", *common) for number in range(1, clients + 1)]
 
     @property
     def agents(self) -> list[Agent]:
@@ -352,9 +352,9 @@ def running(cluster: Cluster) -> Iterator[Cluster]:
 
 
 @contextlib.contextmanager
-def run_agent(folder: Path, name: str, *flags: str) -> Iterator[Agent]:
+def run_agent(directory: Path, name: str, *flags: str) -> Iterator[Agent]:
     """Start an agent, wait until it is ready, and kill it afterwards."""
-    agent = Agent(folder, name, *flags).start()
+    agent = Agent(directory, name, *flags).start()
     try:
         yield agent.ready()
     finally:

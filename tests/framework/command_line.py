@@ -39,7 +39,7 @@ def environment(address: str = "", variables: Mapping[str, str] | None = None) -
 
 
 def start(
-    *arguments: str, address: str = "", variables: Mapping[str, str] | None = None, folder: Path | None = None
+    *arguments: str, address: str = "", variables: Mapping[str, str] | None = None, directory: Path | None = None
 ) -> "subprocess.Popen[str]":
     """Start a command without waiting for it."""
     return subprocess.Popen(
@@ -48,7 +48,7 @@ def start(
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
         text=True,
-        cwd=folder,
+        cwd=directory,
         env=environment(address, variables),
         # If a process group with a suspended member is orphaned, the kernel sends SIGHUP and SIGCONT to all its members.
         start_new_session=True,
@@ -60,14 +60,14 @@ def run(
     address: str = "",
     stdin: str = "",
     variables: Mapping[str, str] | None = None,
-    folder: Path | None = None,
+    directory: Path | None = None,
 ) -> Result:
     """Run a command as a process. While the agents use virtual time, run it in this process."""
     if current_back_end().is_virtual:
         # The agents must run while a command pauses between two requests.
         with patch.object(time, "sleep", current_back_end().sleep):
-            return run_in_process(*arguments, address=address, stdin=stdin, variables=variables, folder=folder)
-    process = start(*arguments, address=address, variables=variables, folder=folder)
+            return run_in_process(*arguments, address=address, stdin=stdin, variables=variables, directory=directory)
+    process = start(*arguments, address=address, variables=variables, directory=directory)
     out, err = process.communicate(stdin, TIMEOUT_SECONDS)
     return Result(process.returncode, out, PROGRESS_LINE.sub("", err))
 
@@ -77,7 +77,7 @@ def run_in_process(
     address: str = "",
     stdin: str | io.TextIOBase = "",
     variables: Mapping[str, str] | None = None,
-    folder: Path | None = None,
+    directory: Path | None = None,
 ) -> Result:
     """Run a command in this process, which is much faster if a test needs many."""
     out, err = (io.TextIOWrapper(io.BytesIO(), encoding="utf-8") for _ in range(2))
@@ -85,7 +85,7 @@ def run_in_process(
         stdin = io.TextIOWrapper(io.BytesIO(stdin.encode()), encoding="utf-8")
     with (
         patch.dict(os.environ, environment(address, variables), clear=True),
-        contextlib.chdir(folder or "."),
+        contextlib.chdir(directory or "."),
         patch.object(sys, "stdin", stdin),
         contextlib.redirect_stdout(out),
         contextlib.redirect_stderr(err),
@@ -138,8 +138,8 @@ class FakeAgent:
     def request_lines(self) -> list[str]:
         return [request.line for request in self.requests]
 
-    def run(self, *arguments: str, stdin: str = "", folder: Path | None = None) -> Result:
-        return run_in_process(*arguments, address=self.address, stdin=stdin, folder=folder)
+    def run(self, *arguments: str, stdin: str = "", directory: Path | None = None) -> Result:
+        return run_in_process(*arguments, address=self.address, stdin=stdin, directory=directory)
 
     def _create_handler(self) -> type[http.server.BaseHTTPRequestHandler]:
         agent = self

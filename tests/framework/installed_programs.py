@@ -17,8 +17,8 @@ def find(program: str) -> str | None:
     """
     if program == "consul" and (selected := os.environ.get("CONSUL_PROGRAM")):
         return str(Path(selected).resolve(strict=True))
-    for folder in (os.environ.get("PATH"), os.environ.get("PEERS"), Path.home() / ".cache/discovery-peers/usr/bin"):
-        path = shutil.which(program, path=str(folder)) if folder else None
+    for directory in (os.environ.get("PATH"), os.environ.get("PEERS"), Path.home() / ".cache/discovery-peers/usr/bin"):
+        path = shutil.which(program, path=str(directory)) if directory else None
         if path:
             return path
     return None

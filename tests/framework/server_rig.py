@@ -244,8 +244,8 @@ class Cluster:
     `connect_ca` has the initial settings of the CA. None: there is none.
     """
 
-    def __init__(self, folder: Path, *, seed: int = 1, connect_ca: dict[str, Any] | None = None, **options: Any) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path, *, seed: int = 1, connect_ca: dict[str, Any] | None = None, **options: Any) -> None:
+        self.directory = directory
         self.seed = seed
         self.datacenter: str = options.pop("datacenter", "dc1")
         self.tls: Tls | None = options.pop("tls", None)
@@ -258,7 +258,7 @@ class Cluster:
         """Add a server, but do not start it."""
         number = len(self.nodes) + 1
         name = name or f"server{number}"
-        node = Node(self, name, number, self.folder / f"{name}-{number}")
+        node = Node(self, name, number, self.directory / f"{name}-{number}")
         node.expect, node.tags = expect, tags
         self.nodes.append(node)
         return node
@@ -317,9 +317,9 @@ class Cluster:
 
 
 @asynccontextmanager
-async def start_cluster(folder: Path, size: int = 0, **options: Any) -> AsyncIterator[Cluster]:
+async def start_cluster(directory: Path, size: int = 0, **options: Any) -> AsyncIterator[Cluster]:
     """Start a cluster of `size` servers with a leader. At the end, assert that no server has failed unexpectedly."""
-    cluster = Cluster(folder, **options)
+    cluster = Cluster(directory, **options)
     # A collection that visits the objects of all tests would pause the servers for longer than the leader's lease.
     gc.freeze()
     is_uvloop = not isinstance(asyncio.get_running_loop(), asyncio.BaseEventLoop)

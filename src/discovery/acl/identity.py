@@ -140,16 +140,18 @@ class Identity(msgspec.Struct, frozen=True):
         if self.log is not None:
             self.log.add_refusal(self.accessor_id, missing)
         target = " on an existing object that the request refers to" if hides_name else missing.name and f' on "{missing.name}"'
-        lacks = f"lacks permission '{missing}'{target}"
+        reason = f"lacks permission '{missing}'{target}"
         token = f"token {quote(self.description)}; " if self.description else ""
         if self.is_anonymous:
-            sentence = f"anonymous token {lacks}. The anonymous token is used implicitly when a request does not specify a token."
+            sentence = (
+                f"anonymous token {reason}. The anonymous token is used implicitly when a request does not specify a token."
+            )
             token = ""
             if missing.resource in (ACL, KEYRING):
                 # No advice: this rule would open ACLs or the gossip keys to all clients.
                 return PermissionDenied(f"Permission denied: {sentence}")
         else:
-            sentence = f"token with AccessorID '{self.accessor_id}' {lacks}"
+            sentence = f"token with AccessorID '{self.accessor_id}' {reason}"
         if hides_name:
             return PermissionDenied(f"Permission denied: {sentence} ({token}{_HIDDEN_NAME_ADVICE})")
         grant = granting_rule(missing)

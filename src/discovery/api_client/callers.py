@@ -55,20 +55,20 @@ def describe_callers(answer: Json) -> str:
     return f"{names}; {last}"
 
 
-def name_lack(lack: Json) -> str:
+def name_missing_source(missing: Json) -> str:
     """Return the agent, the datacenter or the peers that an item of `Lacking` stands for."""
-    if lack["Reason"] == "datacenter":
-        return f"datacenter {lack['Datacenter']}"
-    return "cluster peers" if lack["Reason"] == "peers" else lack["Node"] or "a hidden node"
+    if missing["Reason"] == "datacenter":
+        return f"datacenter {missing['Datacenter']}"
+    return "cluster peers" if missing["Reason"] == "peers" else missing["Node"] or "a hidden node"
 
 
-def explain_lack(lack: Json) -> str:
-    return _REASONS.get(lack["Reason"], str(lack["Reason"]))
+def explain_missing_source(missing: Json) -> str:
+    return _REASONS.get(missing["Reason"], str(missing["Reason"]))
 
 
 def has_only_gaps(answer: Json) -> bool:
     """Return whether an answer is complete apart from gaps in the past."""
-    return {lack["Reason"] for lack in answer["Lacking"]} == {"gap"} and not (answer["Hidden"] or answer["Truncated"])
+    return {missing["Reason"] for missing in answer["Lacking"]} == {"gap"} and not (answer["Hidden"] or answer["Truncated"])
 
 
 def describe_coverage(answer: Json) -> str:
@@ -78,8 +78,10 @@ def describe_coverage(answer: Json) -> str:
         f"This report covers the period from {answer['From']} until {until} ({_format_span(answer['From'], answer['To'])})."
     ]
     if has_only_gaps(answer):
-        sentences.append(f"It is complete since {max(lack['To'] for lack in answer['Lacking'])}, and has gaps before that.")
-    elif lacking := dict.fromkeys(f"{name_lack(lack)} ({explain_lack(lack)})" for lack in answer["Lacking"]):
+        sentences.append(f"It is complete since {max(missing['To'] for missing in answer['Lacking'])}, and has gaps before that.")
+    elif lacking := dict.fromkeys(
+        f"{name_missing_source(missing)} ({explain_missing_source(missing)})" for missing in answer["Lacking"]
+    ):
         sentences.append(f"Data is missing from {format_names(list(lacking))}.")
     if answer["Hidden"]:
         sentences.append("Services and nodes that your token cannot read are omitted.")

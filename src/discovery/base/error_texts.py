@@ -24,7 +24,7 @@ long error that repeats a request.
 """
 _ACL_OBJECT: Final = "(?:token|policy|role|binding rule|auth method)"
 
-_MISTAKES: Final = {
+_PROBLEMS: Final = {
     ErrorKind.NOT_REGISTERED: r"Unknown (?:service|check) (?:ID )?['\"]",
     ErrorKind.UNKNOWN_ENTRY_KIND: "invalid config entry kind: ",
     ErrorKind.NEEDS_INTENTION_ID: r"Invalid Intention operation|Intention lookup failed|Cannot \w+ non-existent intention",
@@ -82,7 +82,7 @@ def read_kind(name: str, text: str, status: int = 0) -> ErrorKind:
 def find_kind(text: str, status: int = 0) -> ErrorKind:
     """Return the kind of an error from its text. `status` is its HTTP status, or 0 if that is unknown."""
     cause = _FORWARDING.sub("", text, count=1)
-    patterns = _MISTAKES if status == 400 else _MISTAKES | _FAILURES
+    patterns = _PROBLEMS if status == 400 else _PROBLEMS | _FAILURES
     return next((kind for kind, pattern in patterns.items() if re.match(pattern, cause, re.DOTALL)), ErrorKind.OTHER)
 
 

@@ -229,6 +229,6 @@ def is_unknown_method(error: DiscoveryError) -> bool:
     return error.kind is ErrorKind.UNKNOWN_METHOD
 
 
-def lacks_path(error: DiscoveryError) -> bool:
+def is_no_path_error(error: DiscoveryError) -> bool:
     """Return whether `error` is `NoPathToDatacenter`, including when it was received from another agent."""
     return error.kind is ErrorKind.NO_PATH_TO_DATACENTER

@@ -23,9 +23,9 @@ from .flags import (
     check_flags,
     format_examples,
     format_help,
-    lack_schema,
     parse,
     program_name,
+    raise_missing_schema,
 )
 from .output import validate_format
 
@@ -73,7 +73,7 @@ class Action(NamedTuple):
         words = self.usage.replace("[options of the agent]", "").partition("[options]")[2].split()
         return any(not word.startswith("-") for word in words)
 
-    def __call__(self, arguments: Sequence[str], load_schema: LoadSchema = lack_schema) -> int:
+    def __call__(self, arguments: Sequence[str], load_schema: LoadSchema = raise_missing_schema) -> int:
         help_text = CommandHelp(self.usage, f"{self.synopsis}. {self.description}".strip().replace("\n", " "), self.example_lines)
         empty_results = EmptyResults()
         try:
@@ -118,7 +118,7 @@ class Action(NamedTuple):
 class ArgumentFirstAction(Action):
     """Action that also accepts its argument before the flags."""
 
-    def __call__(self, arguments: Sequence[str], load_schema: LoadSchema = lack_schema) -> int:
+    def __call__(self, arguments: Sequence[str], load_schema: LoadSchema = raise_missing_schema) -> int:
         if arguments and not arguments[0].startswith("-"):
             arguments = [*arguments[1:], arguments[0]]
         return Action.__call__(self, arguments, load_schema)
@@ -152,7 +152,7 @@ class Group(NamedTuple):
     internal: Mapping[str, Action] = {}
     """Commands that only the binary itself calls. No list shows them."""
 
-    def __call__(self, arguments: Sequence[str], load_schema: LoadSchema = lack_schema) -> int:
+    def __call__(self, arguments: Sequence[str], load_schema: LoadSchema = raise_missing_schema) -> int:
         first = arguments[0] if arguments else ""
         if command := self.find(first, load_schema):
             return command(arguments[1:], load_schema)

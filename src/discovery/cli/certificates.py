@@ -55,7 +55,7 @@ _BACKDATING: Final = datetime.timedelta(minutes=1)
 PrivateKey: TypeAlias = ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey
 
 
-class Authority:
+class Ca:
     """CA certificate with its chain, and a key that is read only when the CA signs."""
 
     def __init__(self, name: str, chain: Sequence[x509.Certificate], read_key: Callable[[], PrivateKey]) -> None:
@@ -101,7 +101,7 @@ class Authority:
 # --- CAs ----------------------------------------------------------------------------------------------------
 
 
-def create_authority(common_name: str, days: int, permitted_domains: Sequence[str] = (), uri: str = "") -> Authority:
+def create_ca(common_name: str, days: int, permitted_domains: Sequence[str] = (), uri: str = "") -> Ca:
     """Create a CA. It may only sign names in `permitted_domains`, if there are any."""
     key = create_key()
     serial = x509.random_serial_number()
@@ -120,10 +120,10 @@ def create_authority(common_name: str, days: int, permitted_domains: Sequence[st
     if permitted_domains:
         permitted = [x509.DNSName(_validate_dns_name(domain)) for domain in permitted_domains]
         builder = builder.add_extension(x509.NameConstraints(permitted, None), critical=True)
-    return Authority("the new CA", [builder.sign(key, hashes.SHA256())], lambda: key)
+    return Ca("the new CA", [builder.sign(key, hashes.SHA256())], lambda: key)
 
 
-def load_authority(certificate_path: str, key_path: str) -> Authority:
+def load_ca(certificate_path: str, key_path: str) -> Ca:
     """Read a CA and its chain, but not yet its key. Raises `CommandError`."""
     try:
         chain = x509.load_pem_x509_certificates(read_file(certificate_path, "Error reading CA"))
@@ -139,7 +139,7 @@ def load_authority(certificate_path: str, key_path: str) -> Authority:
             raise CommandError(f"{key_path} is not the key of {certificate_path}{advice}")
         return key
 
-    return Authority(certificate_path, chain, read_key)
+    return Ca(certificate_path, chain, read_key)
 
 
 def load_key(path: str, context: str = "Error reading the key") -> PrivateKey:
@@ -177,7 +177,7 @@ def create_alternative_names(hosts: Iterable[str], addresses: Iterable[str]) -> 
 
 
 def sign_certificate(
-    authority: Authority,
+    ca: Ca,
     subject: x509.Name,
     names: Sequence[x509.GeneralName],
     usages: Sequence[x509.ObjectIdentifier],
@@ -185,23 +185,23 @@ def sign_certificate(
     days: int,
 ) -> x509.Certificate:
     """Create a certificate for an agent or a user. Raise `CommandError` if the agents would reject it."""
-    if (end := authority.certificate.not_valid_after_utc) <= runtime.now():
+    if (end := ca.certificate.not_valid_after_utc) <= runtime.now():
         raise CommandError(
             f"The CA expired on {end:%Y-%m-%d}, so agents would reject its certificates. "
             'See "Recover from expired certificates" in docs/operations/rotate-credentials.md.'
         )
-    _check_constraints(authority.certificate, names)
+    _check_constraints(ca.certificate, names)
     # The certificate's own key may exist only on its host, so the handshake uses an equal certificate with a temporary key.
     key = create_key()
-    sample = authority.encode_with_chain(_sign(authority, subject, names, usages, key.public_key(), days)) + encode_key(key)
-    for trusted, path in authority.trust_files.items():
+    sample = ca.encode_with_chain(_sign(ca, subject, names, usages, key.public_key(), days)) + encode_key(key)
+    for trusted, path in ca.trust_files.items():
         if reason := _find_rejection(sample, trusted, usages):
             raise CommandError(
-                f"Agents that trust {path} would reject a certificate for {subject.rfc4514_string()} from {authority.name}: "
+                f"Agents that trust {path} would reject a certificate for {subject.rfc4514_string()} from {ca.name}: "
                 f"{reason}. No files were changed. Sign with a CA whose root the agents trust, and append its chain to its file. "
                 'See "Use your own CA" in docs/operations/tls.md, or "Rotate the CA" in docs/operations/rotate-credentials.md.'
             )
-    return _sign(authority, subject, names, usages, public_key, days)
+    return _sign(ca, subject, names, usages, public_key, days)
 
 
 def _find_rejection(certificate_and_key: bytes, trusted: bytes, usages: Sequence[x509.ObjectIdentifier]) -> str:
@@ -216,7 +216,7 @@ def _find_rejection(certificate_and_key: bytes, trusted: bytes, usages: Sequence
 
 
 def _sign(
-    authority: Authority,
+    ca: Ca,
     subject: x509.Name,
     names: Sequence[x509.GeneralName],
     usages: Sequence[x509.ObjectIdentifier],
@@ -225,13 +225,13 @@ def _sign(
 ) -> x509.Certificate:
     try:
         # CAs derive this identifier in different ways, and OpenSSL finds the issuer only by an equal one.
-        identifier = authority.certificate.extensions.get_extension_for_class(x509.SubjectKeyIdentifier).value
+        identifier = ca.certificate.extensions.get_extension_for_class(x509.SubjectKeyIdentifier).value
     except x509.ExtensionNotFound:
-        identifier = x509.SubjectKeyIdentifier.from_public_key(authority.certificate.public_key())
+        identifier = x509.SubjectKeyIdentifier.from_public_key(ca.certificate.public_key())
     issuer_key = x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(identifier)
     builder = (
         _create_builder(subject, public_key, x509.random_serial_number(), days)
-        .issuer_name(authority.certificate.subject)
+        .issuer_name(ca.certificate.subject)
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
         .add_extension(_create_key_usage(ca=False), critical=True)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(public_key), critical=False)
@@ -241,7 +241,7 @@ def _sign(
         builder = builder.add_extension(x509.SubjectAlternativeName(names), critical=False)
     if usages:
         builder = builder.add_extension(x509.ExtendedKeyUsage(usages), critical=False)
-    return builder.sign(authority.key, hashes.SHA256())
+    return builder.sign(ca.key, hashes.SHA256())
 
 
 def _create_builder(subject: x509.Name, public_key: CertificatePublicKeyTypes, serial: int, days: int) -> x509.CertificateBuilder:
@@ -308,11 +308,11 @@ def encode_certificates(*certificates: x509.Certificate) -> bytes:
     return b"".join(one.public_bytes(serialization.Encoding.PEM) for one in certificates)
 
 
-def encode_for_browser(certificate: x509.Certificate, key: PrivateKey, authority: Authority) -> bytes:
+def encode_for_browser(certificate: x509.Certificate, key: PrivateKey, ca: Ca) -> bytes:
     """Return a certificate with its chain and key as PKCS #12, with the older algorithms that more systems can import."""
     builder = serialization.PrivateFormat.PKCS12.encryption_builder().hmac_hash(hashes.SHA1())
     protection = builder.key_cert_algorithm(pkcs12.PBES.PBESv1SHA1And3KeyTripleDESCBC).build(BROWSER_PASSWORD.encode())
-    return pkcs12.serialize_key_and_certificates(b"discovery operator", key, certificate, authority.intermediates, protection)
+    return pkcs12.serialize_key_and_certificates(b"discovery operator", key, certificate, ca.intermediates, protection)
 
 
 def save_pair(certificate: bytes, key: PrivateKey, stem: str) -> tuple[Path, Path]:

@@ -126,7 +126,7 @@ class CommandHelp(NamedTuple):
 LoadSchema: TypeAlias = Callable[[], "Schema"]
 
 
-def lack_schema() -> "Schema":
+def raise_missing_schema() -> "Schema":
     """Raise `RuntimeError`, because no schema is available.
 
     This is the placeholder in `Arguments.load_schema`. An `Action` replaces it with the real function before the command runs.
@@ -145,7 +145,7 @@ class Arguments(NamedTuple):
     """Name and unparsed value of each flag, in the order of the command line. A boolean flag without a value has `true`."""
     warnings: tuple[str, ...] = ()
     """Texts about the parts of the command line that are ignored."""
-    load_schema: LoadSchema = lack_schema
+    load_schema: LoadSchema = raise_missing_schema
     """Function that imports and returns the declarations of all features."""
     empty_results: EmptyResults | None = None
     """Recorder of the HTTP responses to this command. It tells the user if ACLs may be the reason for an empty result."""

@@ -50,12 +50,12 @@ _SMALL_POOL_MEMBERS: Final = 32
 
 
 class ContactHooks(NamedTuple):
-    """Callbacks into the agent. `is_suspect`, `lacks_udp` and `may_be_alive` take a member's name, and `create_report`
+    """Callbacks into the agent. `is_suspect`, `is_missing_udp` and `may_be_alive` take a member's name, and `create_report`
     a server's ID.
     """
 
     is_suspect: Callable[[str], bool] = lambda _: False
-    lacks_udp: Callable[[str], bool] = lambda _: False
+    is_missing_udp: Callable[[str], bool] = lambda _: False
     may_be_alive: Callable[[str], bool] = lambda _: False
     count_members: Callable[[], int] = lambda: 0
     extra_suspicion_seconds: Callable[[], float] = lambda: 0.0
@@ -194,7 +194,7 @@ class ServerContact:
 
     def _is_doubted(self, server: ServerMember) -> bool:
         # A server whose outgoing gossip is blocked still answers pings over TCP, but all its own probes fail.
-        return self._is_lost(server) or self._hooks.lacks_udp(server.name)
+        return self._is_lost(server) or self._hooks.is_missing_udp(server.name)
 
     async def _report(self, contact: _Contact) -> None:
         server = contact.server

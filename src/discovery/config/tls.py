@@ -19,7 +19,7 @@ CIPHER_SUITE: Final = re.compile(
     r"TLS_(RSA|ECDHE_RSA|ECDHE_ECDSA)_WITH_(AES_(128|256)_(CBC_SHA|CBC_SHA256|GCM_SHA256|GCM_SHA384)|CHACHA20_POLY1305(_SHA256)?)"
 )
 _INHERITED: Final = ("cert_file", "key_file", "tls_min_version", "tls_cipher_suites")
-_AUTHORITIES: Final = ("ca_file", "ca_path")
+_CA_SETTINGS: Final = ("ca_file", "ca_path")
 
 
 def complete_tls(options: Options, settings: Settings) -> Options:
@@ -87,8 +87,8 @@ def _complete_interface(
     found = {name: getattr(own if f"{path}.{name}" in settings else defaults, name) for name in _INHERITED}
     found["tls_min_version"] = _VERSION_ALIASES.get(found["tls_min_version"], found["tls_min_version"])
     # Both keys are inherited together, because an interface with its own CAs must not trust the default ones.
-    has_authorities = any(f"{path}.{name}" in settings for name in _AUTHORITIES)
-    found |= {name: getattr(own if has_authorities else defaults, name) for name in _AUTHORITIES}
+    has_ca_settings = any(f"{path}.{name}" in settings for name in _CA_SETTINGS)
+    found |= {name: getattr(own if has_ca_settings else defaults, name) for name in _CA_SETTINGS}
     found["verify_incoming"] = _get_flag(settings, f"{path}.verify_incoming", defaults.verify_incoming or verify_incoming)
     return found
 

@@ -420,7 +420,7 @@ class Agent:
             on_new_server=lambda: self.syncer.request_full_sync(),
             contact_hooks=ContactHooks(
                 is_suspect=self.gossip.lan.is_suspect,
-                lacks_udp=self.gossip.lan.lacks_udp,
+                is_missing_udp=self.gossip.lan.is_missing_udp,
                 may_be_alive=self.gossip.lan.may_be_alive,
                 count_members=self.gossip.lan.count_members,
                 extra_suspicion_seconds=self.gossip.lan.extra_suspicion_seconds,

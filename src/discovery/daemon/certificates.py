@@ -104,9 +104,9 @@ class Certificates:
         self._complete(self._contexts)
         self._notify()
 
-    def trust(self, authorities: str) -> None:
-        """Make the server port also accept client agents whose certificates were signed by `authorities`, given in PEM."""
-        self.rpc.trust(authorities)
+    def trust(self, ca_certificates: str) -> None:
+        """Make the server port also accept client agents whose certificates were signed by `ca_certificates`, given in PEM."""
+        self.rpc.trust(ca_certificates)
 
     def _complete(self, contexts: Contexts) -> None:
         """Load the certificate from `auto_encrypt`, if there is one, into each context that has no certificate file."""
@@ -120,7 +120,7 @@ class Certificates:
         for interface in (contexts.https, contexts.grpc):
             if interface.incoming is not None and interface.options.awaits_certificate:
                 load_issued_certificate(interface.incoming, issued.certificate, issued.key)
-        if contexts.checks.lacks_certificate:
+        if contexts.checks.is_missing_certificate:
             for context in contexts.checks.create_all():
                 load_issued_certificate(context, issued.certificate, issued.key)
 
@@ -271,12 +271,12 @@ def _read_for_checks(options: Options, loaded: LoadedConfig) -> CheckContexts:
         return CheckContexts()
     rpc = options.tls.internal_rpc
     if rpc.ca_file:
-        authorities = [Path(rpc.ca_file)]
+        ca_certificates = [Path(rpc.ca_file)]
     elif rpc.ca_path:
-        authorities = list_certificate_files(Path(rpc.ca_path))
+        ca_certificates = list_certificate_files(Path(rpc.ca_path))
     else:
-        authorities = []
-    contexts = CheckContexts(AgentTls(ca_files=tuple(map(str, authorities)), cert_file=rpc.cert_file, key_file=rpc.key_file))
+        ca_certificates = []
+    contexts = CheckContexts(AgentTls(ca_files=tuple(map(str, ca_certificates)), cert_file=rpc.cert_file, key_file=rpc.key_file))
     try:
         contexts.create_all()
     except DiscoveryError as error:

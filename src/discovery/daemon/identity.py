@@ -162,7 +162,7 @@ class DataDirectory:
     def _read_log_owner(self) -> str:
         """Return the ID of the server whose Raft log is in the directory, or "" if none can be read. Raises `StorageError`."""
         # Imported here, so that a client does not load Raft.
-        from discovery.storage.damaged_log import DamagedLog
+        from discovery.storage.corrupt_log import CorruptLogReader
         from discovery.storage.log import LogStore
 
         file = self.path / "raft" / LOG_FILE
@@ -170,7 +170,7 @@ class DataDirectory:
             with suppress(CorruptLog), closing(LogStore(file)) as log:
                 return log.read_owner() or ""
         with _using(file):
-            return DamagedLog(file).owner or ""
+            return CorruptLogReader(file).owner or ""
 
 
 def explain_other_owner(data_dir: Path, node_id: str, owner: str) -> str:

@@ -46,7 +46,7 @@ import msgspec
 from msgspec.structs import replace
 
 from discovery.acl.identity import is_lasting_refusal
-from discovery.base.errors import DiscoveryError, NotFound, lacks_path
+from discovery.base.errors import DiscoveryError, NotFound, is_no_path_error
 from discovery.base.identifiers import fold
 from discovery.model.capabilities import is_unavailable
 from discovery.model.mesh.virtual_ips import INTERNAL_VIRTUAL_IP
@@ -234,7 +234,7 @@ class Resolver:
         try:
             result = await self._find_records(query, lookup, search)
         except DiscoveryError as error:
-            if not lacks_path(error):
+            if not is_no_path_error(error):
                 raise
             result = LookupResult(NOT_FOUND)
         if result.record_set.groups or result.record_set.rcode == SERVFAIL:
@@ -501,7 +501,7 @@ class Resolver:
         try:
             _, watch, valid_seconds = await self._read_instances(ServiceLookup(CONSUL_SERVICE, datacenter=datacenter), search)
         except DiscoveryError as error:
-            if lacks_path(error):
+            if is_no_path_error(error):
                 raise
             # After SERVFAIL, a resolver would not ask for the names below, which may have stale data.
             return LookupResult(NO_DATA)

@@ -34,7 +34,7 @@ from discovery.acl.identity import Identity, is_refusal
 from discovery.acl.instances import may_read_instance, reads_all_instances
 from discovery.acl.permissions import NODE, Access
 from discovery.base.bounded_map import BoundedMap
-from discovery.base.errors import DiscoveryError, NotFound, lacks_path
+from discovery.base.errors import DiscoveryError, NotFound, is_no_path_error
 from discovery.base.identifiers import fold
 from discovery.model.records import CONSUL_SERVICE, CRITICAL, CheckServiceNode
 from discovery.model.rpc import methods
@@ -284,7 +284,7 @@ class StaleCache:
             if is_refusal(error):
                 if not await self._is_token_foreign():
                     self._drop(key)
-            elif isinstance(error, NotFound) or lacks_path(error):
+            elif isinstance(error, NotFound) or is_no_path_error(error):
                 await self._cluster.check()
                 if (was_new or self._cluster.is_new) and not self._is_confirmed(key):
                     raise UnknownToNewCluster from error

@@ -572,7 +572,7 @@ class Swim:
         """Return whether a recent probe has received an ack over UDP."""
         return now - self._acked_at <= _RECENT_ACK_SECONDS
 
-    def lacks_udp(self, name: str, now: float) -> bool:
+    def is_missing_udp(self, name: str, now: float) -> bool:
         """Return whether the latest probe of a node is recent, and has received an ack only over TCP."""
         node = self.members.get(name)
         return node is not None and now - node.tcp_only_at <= _RECENT_ACK_SECONDS

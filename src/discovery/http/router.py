@@ -134,7 +134,7 @@ class Router:
                 return route, path[len(route.path) : len(path) - len(route.suffix)]
         return None
 
-    def lacks_slash(self, path: str) -> bool:
+    def is_missing_slash(self, path: str) -> bool:
         """Return whether `path` with a final slash is the path of a route, and `path` itself is not. Raises `NotLoaded`."""
         return self._has_route(path + "/") and not self._has_route(path)
 

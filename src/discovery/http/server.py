@@ -74,7 +74,7 @@ _STOP_TIMEOUT_SECONDS: Final = 3.0
 _INDEX_HEADER: Final = re.compile(rb"X-Consul-Index: (\d+)")
 _AGENT_SERVICE: Final = "/v1/agent/service/"
 _REJECTION_PAUSE_SECONDS: Final = (2.0, 8.0)
-"""Range of the time for which this agent delays the error of a blocking query that a server had no room for."""
+"""Range of the time for which this agent delays the error of a blocking query that a server had no capacity for."""
 _KV: Final = "/v1/kv/"
 _UNQUOTED: Final = "/$&+,:;=@!*'()~"
 
@@ -414,7 +414,7 @@ class HttpServer:
         cleaned = clean_path(path)
         # The routes of a feature that is not loaded yet add the slash by another redirect.
         with suppress(NotLoaded):
-            if self._router.lacks_slash(cleaned):
+            if self._router.is_missing_slash(cleaned):
                 return cleaned + "/"
         return cleaned
 
@@ -499,7 +499,7 @@ class HttpServer:
             if "\0" in path:
                 return Reply(400)
             if path.startswith("/") and (cleaned := clean_path(path)) != path:
-                return _redirect(cleaned + "/" if self._router.lacks_slash(cleaned) else cleaned, query, request.method)
+                return _redirect(cleaned + "/" if self._router.is_missing_slash(cleaned) else cleaned, query, request.method)
             found = self._router.find_page(path, self._home)
         elif request.method not in SAFE_METHODS and not raw_path.startswith(found[0].path):
             # The slash of `/v1/kv%2F?recurse` belongs to a name, so this is not the root of all keys.
@@ -529,7 +529,7 @@ class HttpServer:
             return _redirect(self._home, query, method)
         if path == "/":
             return Reply(200, b"Consul Agent", b"Content-Type: text/plain; charset=utf-8\r\n")
-        if self._router.lacks_slash(path):
+        if self._router.is_missing_slash(path):
             return _redirect(path + "/", query, method)
         if f"{path}/".startswith("/ui/") and not self._home:
             advice = "Set ui_config { enabled = true } on this agent, and restart it."

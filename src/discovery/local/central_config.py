@@ -21,7 +21,7 @@ from discovery.tasks import BackgroundTasks, Pacing, Pauses, cancel_task, follow
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 
 from .entries import FILE, ServiceEntry
-from .persist import Folder, SavedDefaults, file_name
+from .persist import RecordStore, SavedDefaults, file_name
 from .settings import Settings
 
 _log = RateLimitedLog(logging.getLogger(__name__))
@@ -60,15 +60,15 @@ class CentralConfig:
         self,
         settings: Settings,
         delegate: Delegate,
-        folder: Folder[SavedDefaults],
+        store: RecordStore[SavedDefaults],
         saved: dict[str, SavedDefaults],
         tasks: BackgroundTasks,
         on_change: Callable[[str], None],
     ) -> None:
-        """Start with the entries in `saved`, which is the result of `folder.load_by_name`."""
+        """Start with the entries in `saved`, which is the result of `store.load_by_name`."""
         self._settings = settings
         self._delegate = delegate
-        self._folder = folder
+        self._store = store
         self._saved = saved
         self._tasks = tasks
         self._on_change = on_change
@@ -100,7 +100,7 @@ class CentralConfig:
             self._watches[key].service_ids.discard(service_id)
             if not self._watches[key].service_ids:
                 cancel_task(self._watches.pop(key).task)
-                self._folder.remove(key.storage_key)
+                self._store.remove(key.storage_key)
 
     async def _watch(self, key: _Key) -> None:
         def warn(error: DiscoveryError, seconds: float) -> None:
@@ -127,7 +127,7 @@ class CentralConfig:
         if entry == watch.entry:
             return
         watch.entry = entry
-        self._folder.save(key.storage_key, SavedDefaults(entry=entry))
+        self._store.save(key.storage_key, SavedDefaults(entry=entry))
         pauses = Pauses()
         for service_id in sorted(watch.service_ids):
             if service_id in watch.service_ids:

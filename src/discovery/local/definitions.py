@@ -28,7 +28,7 @@ from discovery.model.records import (
 from discovery.model.selection.instances import PANIC_KEY, is_valid_threshold
 from discovery.validation.services import (
     find_default_port,
-    find_service_mistakes,
+    find_service_problems,
     format_errors,
     validate_address,
     validate_mesh_service,
@@ -136,7 +136,7 @@ def _find_ip_version(text: str) -> int:
     return 6 if isinstance(address, ipaddress.IPv6Address) and address.ipv4_mapped is None else 4
 
 
-def find_mistakes(definition: NodeService | CheckSpec) -> Iterator[str]:
+def find_problems(definition: NodeService | CheckSpec) -> Iterator[str]:
     """Yield a message for each mistake in a definition that existing files and data directories may contain.
 
     The API rejects such a definition. In a configuration file it only causes a warning, so that the agent starts after an
@@ -149,7 +149,7 @@ def find_mistakes(definition: NodeService | CheckSpec) -> Iterator[str]:
     for tag, tagged in (definition.tagged_addresses or {}).items():
         if tag in _IP_VERSIONS and _find_ip_version(tagged.address) != _IP_VERSIONS[tag]:
             yield f'Tagged address {tag} is "{tagged.address}", expected an IPv{_IP_VERSIONS[tag]} address'
-    yield from find_service_mistakes(definition)
+    yield from find_service_problems(definition)
 
 
 # --- Checks ----------------------------------------------------------------------------------------------------------

@@ -10,7 +10,7 @@ from typing import Protocol
 
 from discovery.base.identifiers import FoldedDict
 
-from .persist import Folder, SavedDrain
+from .persist import RecordStore, SavedDrain
 
 
 class Services(Protocol):
@@ -23,8 +23,8 @@ class Services(Protocol):
 class DrainTimers:
     """Timers that deregister draining services. `wall_clock` returns the time in seconds since the epoch."""
 
-    def __init__(self, folder: Folder[SavedDrain], services: Services, wall_clock: Callable[[], float]) -> None:
-        self._folder = folder
+    def __init__(self, store: RecordStore[SavedDrain], services: Services, wall_clock: Callable[[], float]) -> None:
+        self._store = store
         self._services = services
         self._wall = wall_clock
         self._timers: FoldedDict[asyncio.TimerHandle] = FoldedDict()
@@ -32,16 +32,16 @@ class DrainTimers:
     def start(self, service_id: str, wait: float) -> None:
         """Remove the service in `wait` seconds. This replaces an earlier timer."""
         service_id = self._timers.spelling(service_id)
-        self._folder.save(service_id, SavedDrain(service_id=service_id, until=self._wall() + wait))
+        self._store.save(service_id, SavedDrain(service_id=service_id, until=self._wall() + wait))
         self._schedule(service_id, wait)
 
     def restore(self) -> None:
         """Restore the timers from before a restart."""
-        for saved in self._folder.load_all():
+        for saved in self._store.load_all():
             if self._services.has_service(saved.service_id):
                 self._schedule(saved.service_id, max(0.0, saved.until - self._wall()))
             else:
-                self._folder.remove(saved.service_id)
+                self._store.remove(saved.service_id)
 
     def cancel(self, service_id: str) -> None:
         """Delete the timer of a service that was removed or left maintenance mode."""
@@ -49,7 +49,7 @@ class DrainTimers:
         timer = self._timers.pop(service_id, None)
         if timer is not None:
             timer.cancel()
-            self._folder.remove(service_id)
+            self._store.remove(service_id)
 
     def stop(self) -> None:
         """Stop all timers. They stay on disk for the next start."""

@@ -28,7 +28,7 @@ from discovery.validation.check_targets import HttpError, parse_url
 
 from .checks.open_connection import DialError, split_address
 from .entries import FILE
-from .persist import Folder, SavedPort
+from .persist import RecordStore, SavedPort
 from .registry import Registry
 from .settings import Settings
 
@@ -49,12 +49,12 @@ class ExposedChecks:
     Call `update` after each change of a service or its checks.
     """
 
-    def __init__(self, registry: Registry, folder: Folder[SavedPort], settings: Callable[[], Settings]) -> None:
+    def __init__(self, registry: Registry, store: RecordStore[SavedPort], settings: Callable[[], Settings]) -> None:
         """Load the ports that checks had before the restart, and keep them reserved until `finish_start`. Raises `OSError`."""
         self._registry = registry
-        self._folder = folder
+        self._store = store
         self._settings = settings
-        self._ports = {saved.check_id: saved.port for saved in folder.load_all()}
+        self._ports = {saved.check_id: saved.port for saved in store.load_all()}
         self._destinations: FoldedDict[str] = FoldedDict()
         """Map from the ID of each proxy that has `Expose.Checks` to the ID of the service behind that proxy."""
         self._proxy_ids: FoldedDict[set[str]] = FoldedDict()
@@ -198,13 +198,13 @@ class ExposedChecks:
         }
         if port := next((each for each in ports if each not in used), 0):
             self._ports[check_id] = port
-            self._folder.save(check_id, SavedPort(check_id=check_id, port=port))
+            self._store.save(check_id, SavedPort(check_id=check_id, port=port))
         return port
 
     def _release(self, check_ids: Iterable[str]) -> None:
         for check_id in check_ids:
             if self._ports.pop(check_id, 0):
-                self._folder.remove(check_id)
+                self._store.remove(check_id)
 
 
 def _find_exposed_service(service: NodeService) -> str:

@@ -40,7 +40,7 @@ from .write_order import write_in_order
 
 _log = logging.getLogger(__name__)
 
-_DAMAGED_SUFFIX: Final = ".corrupt"
+_CORRUPT_SUFFIX: Final = ".corrupt"
 _NAME_LENGTH: Final = 32
 
 
@@ -139,14 +139,14 @@ class RegistrationStore:
         self.pending = PendingFiles("registrations", partial(write_in_order, services))
         self.unsynced = PendingFiles("check results", partial(write_each, is_durable=False))
         """Queue for the files that need no fsync, because the agent can replace them by itself."""
-        self.services: Folder[SavedService] = Folder(services, SavedService, self.pending)
-        self.checks: Folder[SavedCheck] = Folder(checks, SavedCheck, self.pending)
-        self.states: Folder[SavedState] = Folder(checks and checks / "state", SavedState, self.unsynced)
-        self.heartbeats: Folder[SavedHeartbeat] = Folder(checks and checks / "alive", SavedHeartbeat, self.unsynced)
-        self.ports: Folder[SavedPort] = Folder(checks and checks / "ports", SavedPort, self.pending)
-        self.drains: Folder[SavedDrain] = Folder(services and services / "draining", SavedDrain, self.pending)
-        self.tags: Folder[SavedTags] = Folder(services and services / "tags", SavedTags, self.pending)
-        self.defaults: Folder[SavedDefaults] = Folder(services and services / "defaults", SavedDefaults, self.unsynced)
+        self.services: RecordStore[SavedService] = RecordStore(services, SavedService, self.pending)
+        self.checks: RecordStore[SavedCheck] = RecordStore(checks, SavedCheck, self.pending)
+        self.states: RecordStore[SavedState] = RecordStore(checks and checks / "state", SavedState, self.unsynced)
+        self.heartbeats: RecordStore[SavedHeartbeat] = RecordStore(checks and checks / "alive", SavedHeartbeat, self.unsynced)
+        self.ports: RecordStore[SavedPort] = RecordStore(checks and checks / "ports", SavedPort, self.pending)
+        self.drains: RecordStore[SavedDrain] = RecordStore(services and services / "draining", SavedDrain, self.pending)
+        self.tags: RecordStore[SavedTags] = RecordStore(services and services / "tags", SavedTags, self.pending)
+        self.defaults: RecordStore[SavedDefaults] = RecordStore(services and services / "defaults", SavedDefaults, self.unsynced)
         self._consul_defaults = {path.name: path for path in services.glob("configs/*")} if services else {}
         self.unsynced.add_existing(self._consul_defaults.values())
         self.services.rename_foreign_files(attrgetter("service.id"))
@@ -169,7 +169,7 @@ class RegistrationStore:
                 self.unsynced.remove(path)
 
 
-class Folder(Generic[T]):
+class RecordStore(Generic[T]):
     """Records of one type, each in its own file.
 
     `save` and `remove` queue their change in `pending`. All other methods block, so use them only while the agent starts.
@@ -277,11 +277,11 @@ class Folder(Generic[T]):
                 extra=fields(file=path, error=error),
             )
         if substitute is None:
-            path.replace(path.with_suffix(_DAMAGED_SUFFIX))
+            path.replace(path.with_suffix(_CORRUPT_SUFFIX))
             return None
         # The file must remain until its substitute is on disk, or the next start would find neither.
         with suppress(OSError):
-            atomic_write(path.with_suffix(_DAMAGED_SUFFIX), path.read_bytes())
+            atomic_write(path.with_suffix(_CORRUPT_SUFFIX), path.read_bytes())
         key, record = substitute(path.name)
         atomic_write(path.with_name(file_name(key)), self._encoder.encode(record))
         self._pending.add_existing([path.with_name(file_name(key))])

@@ -16,8 +16,8 @@ from discovery.validation.sizes import describe_excess
 from .definitions import (
     assign_check_id,
     create_node_service,
-    find_mistakes,
     find_port,
+    find_problems,
     list_service_checks,
     require_scripts_allowed,
     validate_checks,
@@ -84,10 +84,10 @@ def prepare_check(spec: CheckSpec, source: str, settings: Settings, services: Co
     return assign_check_id(spec)
 
 
-def refuse_mistakes(*definitions: NodeService | CheckSpec) -> None:
+def refuse_invalid(*definitions: NodeService | CheckSpec) -> None:
     """Raise `InvalidRequest` for the first mistake in definitions from the API."""
     for definition in definitions:
-        for problem in find_mistakes(definition):
+        for problem in find_problems(definition):
             raise InvalidRequest(problem)
 
 
@@ -194,7 +194,7 @@ def _warn_of_problems(services: Iterable[PreparedService], checks: Iterable[Chec
                 "definition in a configuration file is above a limit, so the servers may reject it; shorten the field",
                 extra=fields(kind=kind, id=name[:200], problem=excess),
             )
-        for problem in find_mistakes(record):
+        for problem in find_problems(record):
             _log.warning(
                 "definition in a configuration file has a mistake, but is registered; correct the field",
                 extra=fields(kind=kind, id=name[:200], problem=problem),

@@ -70,7 +70,7 @@ from .registration import (
     prepare_check,
     prepare_file_definitions,
     prepare_service,
-    refuse_mistakes,
+    refuse_invalid,
     rename_duplicate,
     require_free_ids,
 )
@@ -266,7 +266,7 @@ class LocalState:
             require_sizes(sidecar.spec)
         checks = [check for service in prepared for check in service.checks]
         services = [create_node_service(service.spec) for service in prepared]
-        refuse_mistakes(*services, *checks)
+        refuse_invalid(*services, *checks)
         permit(services, checks)
         for new in services:
             stored = self.registration(new.id)
@@ -429,7 +429,7 @@ class LocalState:
         permit([], [assign_check_id(spec)])
         service = self._registry.services.get(spec.service_id)
         prepared = prepare_check(spec, REMOTE, self._settings, self._registry.services)
-        refuse_mistakes(prepared)
+        refuse_invalid(prepared)
         require_free_ids([], [prepared], self._registry.services, self._registry.checks)
         if not self._has_check(prepared):
             self._require_memory()

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from discovery.base.identifiers import FoldedDict, fold
 from discovery.model.records import NodeService
 
-from .persist import Folder, SavedTags
+from .persist import RecordStore, SavedTags
 
 
 class TagOverrides:
@@ -23,10 +23,10 @@ class TagOverrides:
     A service may have no record after an upgrade, or after the loss of the data directory.
     """
 
-    def __init__(self, folder: Folder[SavedTags]) -> None:
+    def __init__(self, store: RecordStore[SavedTags]) -> None:
         """Read the records. Raises `OSError`."""
-        self._folder = folder
-        self._records = FoldedDict((saved.service_id, saved) for saved in folder.load_all())
+        self._store = store
+        self._records = FoldedDict((saved.service_id, saved) for saved in store.load_all())
         self._has_started = False
         self._unconfirmed: dict[tuple[str, tuple[str, ...]], list[str] | None] = {}
         """Catalog registrations that got no reply.
@@ -91,10 +91,10 @@ class TagOverrides:
 
     def remove(self, service_id: str) -> None:
         if self._records.pop(service_id, None) is not None:
-            self._folder.remove(fold(service_id))
+            self._store.remove(fold(service_id))
 
     def _save(self, saved: SavedTags) -> None:
         if self._records.get(saved.service_id) == saved:
             return
         self._records[saved.service_id] = saved
-        self._folder.save(fold(saved.service_id), saved)
+        self._store.save(fold(saved.service_id), saved)

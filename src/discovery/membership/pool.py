@@ -527,8 +527,8 @@ class GossipPool:
     def has_udp(self) -> bool:
         return self._core is not None and self._core.swim.has_udp(runtime.monotonic())
 
-    def lacks_udp(self, name: str) -> bool:
-        return self._core is not None and self._core.swim.lacks_udp(name, runtime.monotonic())
+    def is_missing_udp(self, name: str) -> bool:
+        return self._core is not None and self._core.swim.is_missing_udp(name, runtime.monotonic())
 
     def is_cut_off(self) -> bool:
         """Return whether this node hears from no other member. See `Swim.is_cut_off`."""

@@ -66,7 +66,7 @@ CLUSTER_TAG: Final = "cluster"
 """Gossip tag of a member that stores the data of a cluster, with a hash of the cluster id."""
 CLUSTER_NAME_TAG: Final = "etcd_cluster"
 """Gossip tag with a hash of the name of the cluster. Servers with different values reject each other."""
-RESTORED_FOLDER_TAG: Final = "etcd_folder"
+RESTORED_DIRECTORY_TAG: Final = "etcd_folder"
 """Gossip tag of a server that has started on a directory of `etcdutl snapshot restore`."""
 
 SYNCED_TAG: Final = "synced"

@@ -76,7 +76,7 @@ class Condition(enum.Enum):
         self.is_frozen = is_frozen
 
     @property
-    def lacks_state(self) -> bool:
+    def is_missing_state(self) -> bool:
         """Whether the state may be missing data that this server had earlier, such as during log replay after a restart.
 
         A missing row or a small state is then not a sign of a deletion.

@@ -66,10 +66,10 @@ class Freshness:
             return Condition.CANNOT_APPLY
         applied = raft.applied_index
         is_replaying = applied < self.recovered_index and applied < raft.last_index
-        lacks_earlier_state = is_replaying or raft.is_rebuilding or applied < self._rebuilt_index
-        if raft.leader_id is None and (lacks_earlier_state or not self.had_leader):
+        is_missing_earlier_state = is_replaying or raft.is_rebuilding or applied < self._rebuilt_index
+        if raft.leader_id is None and (is_missing_earlier_state or not self.had_leader):
             return Condition.STARTING if self.had_leader or self.recovered_index else Condition.NEW
-        if lacks_earlier_state:
+        if is_missing_earlier_state:
             return Condition.STALLED if self._space.is_full else Condition.CATCHING_UP
         if (self._space.is_full or self._writer.hanging_seconds) and raft.role is not Role.LEADER:
             return Condition.DISK_FULL if self._space.is_full else Condition.DISK_HANGS
@@ -109,7 +109,7 @@ class Freshness:
     def may_apply_old_entries(self, seconds: float) -> bool:
         """Return whether this server replays its log, or catches up after more than `seconds` without a leader."""
         is_after_gap = self._clock.monotonic() < self._gap_end + _CATCH_UP_SECONDS and self._gap_end - self._gap_start > seconds
-        return self.condition.lacks_state or is_after_gap
+        return self.condition.is_missing_state or is_after_gap
 
     @property
     def is_left_behind(self) -> bool:

@@ -23,7 +23,7 @@ from discovery.base.identifiers import ServerId
 from discovery.raft.core import Raft
 from discovery.raft.messages import DiskReport
 from discovery.raft.quorum import majority
-from discovery.state.growth import Mark
+from discovery.state.growth import Watermark
 from discovery.tasks import runtime
 from discovery.telemetry import fields
 
@@ -251,7 +251,7 @@ class Handover:
             self._raft.disk = self._build_report()
 
     def report_memory(self) -> None:
-        """Report a new level of memory at once, because fast writers can pass a mark between two checks."""
+        """Report a new level of memory at once, because fast writers can pass a watermark between two checks."""
         if (report := self._raft.disk) is not None and report.memory_percent != self._memory.percent:
             self._raft.disk = replace(report, memory_percent=self._memory.percent)
 
@@ -290,7 +290,7 @@ class Handover:
 
     def find_successor_with_memory(self) -> ServerId | None:
         """Return the voter to which this leader is about to transfer its leadership because of its memory, or None."""
-        if self._memory.percent < Mark.DATA:
+        if self._memory.percent < Watermark.DATA:
             return None
         return choose_successor_with_memory(self._list_candidates(), voters=len(self._raft.configuration.voters()))
 
@@ -325,7 +325,7 @@ class Handover:
         progress = self._raft.progress.get(server_id)
         if progress is None or (disk := progress.disk) is None or disk.is_resting or not disk.can_lead:
             return False
-        if disk.memory_percent >= Mark.DATA:
+        if disk.memory_percent >= Watermark.DATA:
             return False
         return disk.min_write_seconds < max(_SLOW_SECONDS / 2, 2 * (self.write_times.at_most or 0.0))
 

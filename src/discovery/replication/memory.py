@@ -8,11 +8,11 @@ Terms:
 - The *limit* is `limits.max_memory`, or else the memory of the cgroup or the machine.
 - The *used* memory is what the allocators have handed out. Unlike the resident memory, it falls after deletions.
 - The *level* is the used memory in percent of the limit, without short peaks.
-- A *mark* is a level from which one kind of growth is rejected (`state/growth.py`).
+- A *watermark* is a level from which one kind of growth is rejected (`state/growth.py`).
 
 The rule: the leader rejects a command before the log if its own level, or that of a voter that it needs for a quorum, has reached
-the mark of the command. Followers report their level with their replies to heartbeats. Applying an entry never depends on memory.
-Each server also rejects large writes while those that it is already proposing or forwarding could fill its free memory.
+the watermark of the command. Followers report their level with their replies to heartbeats. Applying an entry never depends on
+memory. Each server also rejects large writes while those that it is already proposing or forwarding could fill its free memory.
 
 For example, a client writes new keys in a loop:
 
@@ -21,7 +21,7 @@ For example, a client writes new keys in a loop:
 3. The operator deletes the keys. The allocator keeps its pages, but the used memory falls, and so writes resume.
 
 The allocator cannot reuse the pages of small objects for large ones, so the resident memory can grow while the level is low.
-Therefore it has a ceiling of its own, which counts as the last mark.
+Therefore it has a ceiling of its own, which counts as the last watermark.
 """
 
 import asyncio
@@ -35,7 +35,7 @@ from discovery.base.errors import LowMemory, NoLeader
 from discovery.model.commands import Command, R
 from discovery.raft.core import Raft
 from discovery.raft.quorum import majority
-from discovery.state.growth import Mark, find_mark, shorten_outputs
+from discovery.state.growth import Watermark, find_watermark, shorten_outputs
 from discovery.state.store import StateStore
 from discovery.syntax.byte_sizes import format_size, parse_size
 from discovery.tasks import runtime
@@ -45,18 +45,18 @@ from discovery.telemetry import fields, process_memory
 
 from .proposals import MAX_BLOCK_BYTES
 
-MARKS: Final = (Mark.FIRST, Mark.DATA, Mark.LAST)
+WATERMARKS: Final = (Watermark.FIRST, Watermark.DATA, Watermark.LAST)
 EFFECTS: Final = (
     "memory is sufficient again, all writes are accepted",
     "memory is low, new xDS streams and new imports are rejected",
     "memory is low, writes that add data are rejected",
     "memory is exhausted, new sessions, locks and logins are rejected too",
 )
-"""What happens, by the number of marks that the level has reached."""
+"""What happens, by the number of watermarks that the level has reached."""
 AMPLE_PERCENT: Final = 60
-"""Level below which a server has clearly more free memory than one at `Mark.DATA`."""
+"""Level below which a server has clearly more free memory than one at `Watermark.DATA`."""
 RESERVED_COMMANDS: Final = 256
-"""Number of commands with `Mark.RESERVE` that a leader accepts while the level stays at or above the last mark."""
+"""Number of commands with `Watermark.RESERVE` that a leader accepts while the level stays at or above the last watermark."""
 
 _CEILING_PERCENT: Final = 92
 _AMPLE_CEILING_PERCENT: Final = 96
@@ -76,7 +76,7 @@ _UNMEASURED_PERCENT: Final = 5
 _COPIES_IN_FLIGHT: Final = 4
 """Copies of a command that exist until it is applied: in its block, in frames for followers, in the log's writer, and decoded."""
 _NEAR_BYTES: Final = 256 << 20
-"""Distance to the first mark that fast writers can cover between two idle ticks."""
+"""Distance to the first watermark that fast writers can cover between two idle ticks."""
 _NEAR_SECONDS: Final = 0.1
 _LIMIT_SECONDS: Final = 10.0
 _PAUSE_FACTOR: Final = 50
@@ -103,7 +103,7 @@ class Level:
         """Record a measurement. Since the previous one, `seconds` have passed and commands of that size were applied."""
         explained = written_percent * _MAX_BYTES_PER_LOG_BYTE + seconds * _PEAK_PERCENT_PER_SECOND
         self._exact = min(used_percent, self._exact + explained)
-        percent = max(int(self._exact), Mark.LAST if is_at_ceiling else 0)
+        percent = max(int(self._exact), Watermark.LAST if is_at_ceiling else 0)
         if not self.percent - _HYSTERESIS_PERCENT <= percent <= self.percent:
             self.percent = int(percent)
 
@@ -136,15 +136,15 @@ class MemoryMonitor:
 
     @property
     def pressure(self) -> int:
-        """Number of marks that the level has reached."""
-        return sum(self.percent >= mark for mark in MARKS)
+        """Number of watermarks that the level has reached."""
+        return sum(self.percent >= watermark for watermark in WATERMARKS)
 
     @property
     def total(self) -> MemoryUse:
         return MemoryUse(*map(sum, zip(self.own, *self.others.values(), strict=True)))
 
     def record_write(self, size: int) -> None:
-        """Count commands of `size` bytes, and measure early if they could take the server past a mark."""
+        """Count commands of `size` bytes, and measure early if they could take the server past a watermark."""
         self.written_bytes += size
         if self.written_bytes * _MAX_BYTES_PER_LOG_BYTE * 100 >= _UNMEASURED_PERCENT * self.limit_bytes:
             self._is_due.set()
@@ -162,9 +162,9 @@ class MemoryMonitor:
         return self.total.used_bytes * 100 >= percent * self.limit_bytes or self._is_at_ceiling()
 
     def require_memory(self) -> None:
-        """Raise `LowMemory` from the last mark on. Call it before storing data that does not go through the log."""
-        if self.percent >= Mark.LAST:
-            raise LowMemory(self.percent, Mark.LAST)
+        """Raise `LowMemory` from the last watermark on. Call it before storing data that does not go through the log."""
+        if self.percent >= Watermark.LAST:
+            raise LowMemory(self.percent, Watermark.LAST)
 
     def admit_forwarded_write(self, in_flight_bytes: int) -> None:
         """Raise `LowMemory` if the copies of the writes that this server is forwarding could take it to its ceiling.
@@ -172,7 +172,7 @@ class MemoryMonitor:
         The leader cannot prevent that, because it does not consider a follower that it does not need for a quorum.
         """
         if in_flight_bytes > max(MAX_BLOCK_BYTES, self.free_bytes / _COPIES_IN_FLIGHT):
-            raise LowMemory(max(self.percent, Mark.DATA), Mark.DATA)
+            raise LowMemory(max(self.percent, Watermark.DATA), Watermark.DATA)
 
     def _is_at_ceiling(self) -> bool:
         used, resident = self.total
@@ -183,8 +183,8 @@ class MemoryMonitor:
     def free_bytes(self) -> float:
         """Memory that large objects can take before the server is at its ceiling."""
         used, resident = self.total
-        # From the last mark on, the C allocator has returned its free pages, so large objects cannot reuse the rest.
-        taken = resident if resident * 100 >= Mark.LAST * self.limit_bytes else used
+        # From the last watermark on, the C allocator has returned its free pages, so large objects cannot reuse the rest.
+        taken = resident if resident * 100 >= Watermark.LAST * self.limit_bytes else used
         return self.limit_bytes * _CEILING_PERCENT / 100 - taken
 
     def list_largest_consumers(self) -> list[tuple[str, int]]:
@@ -198,7 +198,7 @@ class MemoryMonitor:
     async def run(self) -> None:
         while True:
             await self._measure()
-            if self.total.resident_bytes + _NEAR_BYTES > self.limit_bytes * Mark.FIRST / 100:
+            if self.total.resident_bytes + _NEAR_BYTES > self.limit_bytes * Watermark.FIRST / 100:
                 self._is_due.clear()
                 with suppress(TimeoutError):
                     async with asyncio.timeout(_NEAR_SECONDS):
@@ -217,7 +217,7 @@ class MemoryMonitor:
                 self._level.restart()
             self._next_limit = now + _LIMIT_SECONDS
         self.refresh()
-        if self.total.resident_bytes * 100 >= Mark.LAST * self.limit_bytes and now >= self._next_release:
+        if self.total.resident_bytes * 100 >= Watermark.LAST * self.limit_bytes and now >= self._next_release:
             self._next_release = now + await asyncio.to_thread(_release_free_memory) * _PAUSE_FACTOR
             self.refresh()
         pressure = self.pressure
@@ -254,7 +254,7 @@ class MemoryMonitor:
         resident = process_memory.read_resident_bytes()
         self.own = MemoryUse(resident, resident)
         if not self.has_reached(AMPLE_PERCENT):
-            # An inspection visits all pools of the allocators, which is not worth it far below the marks.
+            # An inspection visits all pools of the allocators, which is not worth it far below the watermarks.
             self._next_inspection = 0.0
             return
         if (now := runtime.monotonic()) >= self._next_inspection:
@@ -270,12 +270,12 @@ class MemoryMonitor:
         if not self.pressure:
             self._log.info(EFFECTS[0], extra=fields(**values))
             return
-        is_fragmented = self.total.used_bytes * 100 < Mark.FIRST * self.limit_bytes and self._is_at_ceiling()
+        is_fragmented = self.total.used_bytes * 100 < Watermark.FIRST * self.limit_bytes and self._is_at_ceiling()
         action = (
             "restart this server to defragment its memory" if is_fragmented else "delete data or give all servers more memory"
         )
         largest = ", ".join(f"{name} {format_size(size)}" for name, size in self.list_largest_consumers())
-        level = logging.WARNING if self.percent < Mark.DATA else logging.ERROR
+        level = logging.WARNING if self.percent < Watermark.DATA else logging.ERROR
         self._log.log(level, f"{EFFECTS[self.pressure]}; {action}", extra=fields(**values, largest=largest))
 
 
@@ -286,7 +286,7 @@ def _release_free_memory() -> float:
     return runtime.thread_time() - started
 
 
-class Watermark:
+class MemoryAdmission:
     """Level of memory by which the leader of one Raft group admits commands.
 
     `has_successor` returns whether the leader is about to transfer its leadership to a server with more memory.
@@ -326,31 +326,31 @@ class Watermark:
         in_flight_bytes = self._measure_proposals()
         self._spare_bytes = self.monitor.free_bytes / _COPIES_IN_FLIGHT - in_flight_bytes
         # Many writers at once could otherwise exhaust the memory before the next measurement.
-        burst = Mark.DATA if self._spare_bytes < 0 and in_flight_bytes > MAX_BLOCK_BYTES else 0
+        burst = Watermark.DATA if self._spare_bytes < 0 and in_flight_bytes > MAX_BLOCK_BYTES else 0
         self.percent = max([self.monitor.percent, burst, *sorted(levels)[: majority(len(voters)) - 1]])
-        if self.percent < Mark.LAST:
+        if self.percent < Watermark.LAST:
             self._used_reserve = 0
 
     def record_proposal(self, size: int) -> None:
         self.monitor.record_write(size)
         self._spare_bytes -= size
-        if self._spare_bytes < 0 and self.percent < Mark.DATA:
+        if self._spare_bytes < 0 and self.percent < Watermark.DATA:
             self.update()
 
-    def allows(self, mark: Mark) -> bool:
-        return self.percent < mark
+    def allows(self, watermark: Watermark) -> bool:
+        return self.percent < watermark
 
-    def admit(self, command: Command[R], mark: Mark | None = None) -> Command[R]:
-        """Return the command to propose. `mark` replaces the one that `find_mark` would choose.
+    def admit(self, command: Command[R], watermark: Watermark | None = None) -> Command[R]:
+        """Return the command to propose. `watermark` replaces the one that `find_watermark` would choose.
 
         Raises `LowMemory`, or `NoLeader` if another server is about to take over and can execute the command.
         """
-        if self.allows(Mark.DATA):
+        if self.allows(Watermark.DATA):
             return command
-        mark = mark or find_mark(self._store, command)
-        if mark is Mark.RESERVE and not self.allows(Mark.LAST):
+        watermark = watermark or find_watermark(self._store, command)
+        if watermark is Watermark.RESERVE and not self.allows(Watermark.LAST):
             self._used_reserve += 1
-            mark = Mark.NEVER if self._used_reserve <= RESERVED_COMMANDS else Mark.LAST
-        if not self.allows(mark):
-            raise NoLeader if self._has_successor() else LowMemory(self.percent, mark)
-        return command if self.allows(Mark.LAST) else shorten_outputs(self._store, command)
+            watermark = Watermark.NEVER if self._used_reserve <= RESERVED_COMMANDS else Watermark.LAST
+        if not self.allows(watermark):
+            raise NoLeader if self._has_successor() else LowMemory(self.percent, watermark)
+        return command if self.allows(Watermark.LAST) else shorten_outputs(self._store, command)

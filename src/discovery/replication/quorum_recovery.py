@@ -19,7 +19,7 @@ import msgspec
 from discovery.base.identifiers import Address, ServerId
 from discovery.raft.messages import UNKNOWN_VOTE, Configuration, HardState, Server
 from discovery.raft.restart import find_term
-from discovery.storage.damaged_log import DamagedLog
+from discovery.storage.corrupt_log import CorruptLogReader
 from discovery.storage.errors import CorruptLog, StorageError
 from discovery.storage.files import LOG_FILE, SNAPSHOTS, fsync_dir
 from discovery.storage.force_configuration import can_vote, force_configuration, last_entry, latest_configuration
@@ -59,7 +59,7 @@ class Survivor(msgspec.Struct, frozen=True, kw_only=True):
     configuration: Configuration
     can_vote: bool = True
     """False if the server has lost its log, and has received only a part of it since."""
-    damaged: tuple[Remains, ...] = ()
+    corrupt: tuple[Remains, ...] = ()
     """What can be read from the server's corrupt files, and from the files that it has written since the corruption.
 
     If this is not empty, the other fields describe only the intact parts.
@@ -77,7 +77,7 @@ class Survivor(msgspec.Struct, frozen=True, kw_only=True):
         return self.snapshot_term if index == self.snapshot_index else None
 
 
-class Damage(msgspec.Struct, frozen=True, kw_only=True):
+class Corruption(msgspec.Struct, frozen=True, kw_only=True):
     """Result of combining the intact parts of all survivors."""
 
     log: SalvagedLog
@@ -99,7 +99,7 @@ class RecoveryPlan(msgspec.Struct, frozen=True, kw_only=True):
     """Lost voters. Entries that only they have stored are lost."""
     dropped: tuple[tuple[str, int], ...]
     """Entries of other survivors that are not in the newest log: (server id, number of entries)."""
-    damage: Damage | None = None
+    corruption: Corruption | None = None
     """What can be saved from corrupt files, and what is lost. None unless a survivor has corrupt files."""
 
 
@@ -126,13 +126,13 @@ def read_survivor(data_directory: Path, default_id: ServerId | None = None) -> S
                 if can_vote(recovered) or not list_set_aside(directory):
                     return _describe_intact(directory, log.read_owner(), recovered)
         except CorruptLog:
-            return _read_damaged(directory, default_id, is_set_aside=False)
-        return _read_damaged(directory, default_id, is_set_aside=True)
+            return _read_corrupt(directory, default_id, is_set_aside=False)
+        return _read_corrupt(directory, default_id, is_set_aside=True)
     except (StorageError, OSError) as error:
         raise RecoveryRefused(str(error)) from error
 
 
-def _read_damaged(directory: Path, default_id: ServerId | None, *, is_set_aside: bool) -> Survivor:
+def _read_corrupt(directory: Path, default_id: ServerId | None, *, is_set_aside: bool) -> Survivor:
     current = Remains(directory)
     is_repaired_alone = not is_set_aside and salvage_without_loss(current) is not None
     has_vote = is_repaired_alone and current.log.hard_state.vote != UNKNOWN_VOTE
@@ -158,7 +158,7 @@ def _describe_salvaged(
         terms=tuple(each.log.terms[index] for index, each in enumerate(log.entries, log.base_index + 1)),
         configuration=max(known, key=lambda each: each.order).configuration if known else Configuration(),
         can_vote=has_vote,
-        damaged=tuple(sources),
+        corrupt=tuple(sources),
     )
 
 
@@ -204,9 +204,9 @@ def plan_recovery(
             f"two of the directories belong to the same server: {', '.join(sorted(each.id for each in survivors))}"
         )
     best = max(survivors, key=lambda survivor: survivor.order)
-    damage = None
-    if any(survivor.damaged for survivor in survivors):
-        best, damage = _combine(survivors)
+    corruption = None
+    if any(survivor.corrupt for survivor in survivors):
+        best, corruption = _combine(survivors)
     _check_snapshots(survivors, best)
     previous = best.configuration
     ids = {survivor.id for survivor in survivors} | set(other_survivors)
@@ -229,12 +229,12 @@ def plan_recovery(
         survivors=tuple(survivors),
         configuration=Configuration(remaining),
         lost=tuple(server for server in lost if server.voter),
-        damage=damage,
+        corruption=corruption,
         dropped=tuple((other.id, count) for other in survivors if (count := _count_dropped(other, best))),
     )
 
 
-def plan_salvage(survivors: Sequence[Survivor]) -> tuple[Survivor, Damage] | None:
+def plan_salvage(survivors: Sequence[Survivor]) -> tuple[Survivor, Corruption] | None:
     """Plan the repair of corrupt logs without a change of the Raft configuration, which is left to the running Raft group.
 
     Return the first survivor as `apply_salvage` will leave it, and a description of what is lost. Return None if nothing is
@@ -242,15 +242,15 @@ def plan_salvage(survivors: Sequence[Survivor]) -> tuple[Survivor, Damage] | Non
     """
     voters = max(survivors, key=lambda survivor: survivor.order).configuration.voters()
     intact = {survivor.id for survivor in survivors if survivor.can_vote}
-    if 2 * len(voters & intact) > len(voters) or not any(each.damaged and not each.can_vote for each in survivors):
+    if 2 * len(voters & intact) > len(voters) or not any(each.corrupt and not each.can_vote for each in survivors):
         return None
     return _combine(survivors)
 
 
-def _combine(survivors: Sequence[Survivor]) -> tuple[Survivor, Damage]:
+def _combine(survivors: Sequence[Survivor]) -> tuple[Survivor, Corruption]:
     """Combine the intact parts of all survivors' logs. Return the first survivor with that log, and what is still missing."""
     try:
-        remains = {survivor.id: survivor.damaged or (Remains(survivor.directory),) for survivor in survivors}
+        remains = {survivor.id: survivor.corrupt or (Remains(survivor.directory),) for survivor in survivors}
     except (StorageError, OSError) as error:
         raise RecoveryRefused(str(error)) from error
     sources = [each for group in remains.values() for each in group]
@@ -283,7 +283,7 @@ def _combine(survivors: Sequence[Survivor]) -> tuple[Survivor, Damage]:
         and any(each.log.hard_state.vote != UNKNOWN_VOTE for each in remains[survivor.id])
     ]
     lost_entries = max(max(ends, default=0) - best.last_index, int(any(each.order > log.order for each in sources)))
-    return best, Damage(log=log, lost_entries=lost_entries, is_end_known=2 * len(complete) >= len(voters))
+    return best, Corruption(log=log, lost_entries=lost_entries, is_end_known=2 * len(complete) >= len(voters))
 
 
 def _check_snapshots(survivors: Sequence[Survivor], best: Survivor) -> None:
@@ -333,8 +333,8 @@ def apply_plan(plan: RecoveryPlan, now: datetime) -> Path:
     Raises `RecoveryRefused` if that fails, or if the log has changed since it was read.
     """
     best = plan.best
-    if plan.damage is not None:
-        return apply_salvage(best, plan.damage, now, plan.configuration)
+    if plan.corruption is not None:
+        return apply_salvage(best, plan.corruption, now, plan.configuration)
     copy = best.directory / _name_copy(now)
     try:
         log = LogStore(best.directory / LOG_FILE)
@@ -352,19 +352,19 @@ def apply_plan(plan: RecoveryPlan, now: datetime) -> Path:
     return copy
 
 
-def apply_salvage(best: Survivor, damage: Damage, now: datetime, configuration: Configuration | None = None) -> Path:
+def apply_salvage(best: Survivor, corruption: Corruption, now: datetime, configuration: Configuration | None = None) -> Path:
     """Replace the files of `best` by the intact parts of all logs, and return the directory with the previous files.
 
     Unless a new `configuration` is given, that server has no vote afterwards. Raises `RecoveryRefused`.
     """
 
     def create(new: Path) -> None:
-        read = best.damaged[0].log
-        found = DamagedLog(best.directory / LOG_FILE)
+        read = best.corrupt[0].log
+        found = CorruptLogReader(best.directory / LOG_FILE)
         if (read.hard_state, read.terms) != (found.hard_state, found.terms):
             raise RecoveryRefused(f"{best.directory} has changed since it was read: run the recovery again")
         # The vote in the last term may be unknown, so `force_configuration` must begin a later one.
-        damage.log.write(new, best.id, HardState(best.term, UNKNOWN_VOTE))
+        corruption.log.write(new, best.id, HardState(best.term, UNKNOWN_VOTE))
         if configuration is not None:
             with closing(LogStore(new / LOG_FILE)) as log:
                 force_configuration(log, recover(log, SnapshotStore(new / SNAPSHOTS)), configuration)

@@ -13,7 +13,7 @@ from discovery.model.feature import Schema
 from discovery.raft.core import Options as RaftOptions
 from discovery.raft.core import Raft
 from discovery.raft.messages import EntryKind
-from discovery.state.growth import Mark
+from discovery.state.growth import Watermark
 from discovery.state.store import StateStore
 from discovery.storage.disk import SpaceReserve
 from discovery.storage.errors import CorruptLog, MissingCount, StorageFailed, UnsupportedFormat
@@ -147,10 +147,10 @@ class RaftNode:
         self.snapshots.start()
 
     def _on_memory_measured(self) -> None:
-        self.replica.watermark.update()
+        self.replica.admission.update()
         self.replica.handover.report_memory()
-        if self._memory.percent >= Mark.FIRST:
-            # The feed refers to deleted rows, which could otherwise keep the server above a mark.
+        if self._memory.percent >= Watermark.FIRST:
+            # The feed refers to deleted rows, which could otherwise keep the server above a watermark.
             self.replica.reader.try_read(lambda store: store.feed.limit_memory(self._memory.limit_bytes // 100))
 
     def has_contact(self, server_id: ServerId) -> bool:
@@ -201,10 +201,12 @@ def open_storage(
         except CorruptLog as error:
             if is_replaced:
                 raise
-            is_replaced = _handle_damage(error, directory, server_id, log, can_rebuild=can_rebuild)
+            is_replaced = _handle_corruption(error, directory, server_id, log, can_rebuild=can_rebuild)
 
 
-def _handle_damage(error: CorruptLog, directory: Path, server_id: ServerId, log: logging.Logger, *, can_rebuild: bool) -> bool:
+def _handle_corruption(
+    error: CorruptLog, directory: Path, server_id: ServerId, log: logging.Logger, *, can_rebuild: bool
+) -> bool:
     """Repair corrupt Raft files or set them aside, so that opening them can be tried again.
 
     Raises `StorageError` if neither works. Return whether the files were replaced.
@@ -216,10 +218,10 @@ def _handle_damage(error: CorruptLog, directory: Path, server_id: ServerId, log:
                 extra=fields(error=str(error)),
             )
             return False
-        if folder := repair_alone(directory, server_id):
+        if kept := repair_alone(directory, server_id):
             log.warning(
                 "corrupt Raft files were replaced by their intact parts, no data is lost; check the disk",
-                extra=fields(error=str(error), folder=folder),
+                extra=fields(error=str(error), folder=kept),
             )
         elif can_rebuild:
             log.error(

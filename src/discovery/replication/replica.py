@@ -54,7 +54,7 @@ from discovery.raft.messages import (
     encode,
 )
 from discovery.raft.ready import LogRead
-from discovery.state.growth import Mark
+from discovery.state.growth import Watermark
 from discovery.state.store import Result, StateStore
 from discovery.storage.errors import StorageError
 from discovery.storage.log import LogStore
@@ -72,7 +72,7 @@ from .freshness import Freshness
 from .leadership import Leadership
 from .leadership_transfer import Handover
 from .log_writer import LogWriter
-from .memory import MemoryMonitor, Watermark
+from .memory import MemoryAdmission, MemoryMonitor
 from .proposals import IsCommitted, Proposals, encode_proposal, nothing_committed
 from .read_barriers import ReadBarriers
 from .statistics import LeaderDelays, describe_raft
@@ -184,7 +184,7 @@ class Replica:
         self.changes = ConfigurationChanges(raft, self._schedule)
         self.followers = Followers(metrics, raft, self.timings.heartbeat_interval)
         self.handover = Handover(raft, space, memory, self.freshness.find_condition, hooks.may_lead, log)
-        self.watermark = Watermark(
+        self.admission = MemoryAdmission(
             raft,
             store,
             memory,
@@ -194,7 +194,7 @@ class Replica:
         self.compaction = Compaction(raft=raft, log_store=log_store, writer=self._writer, space=space, guard=self._guarded)
         self.delays = LeaderDelays(metrics.loop_delays)
         self._proposals = Proposals(
-            self._loop, metrics, (space.record_proposal, self.watermark.record_proposal), self._is_large_tree
+            self._loop, metrics, (space.record_proposal, self.admission.record_proposal), self._is_large_tree
         )
         self.barriers = ReadBarriers(raft, metrics, self._schedule)
         space.measure_proposals = self._proposals.measure_bytes
@@ -231,7 +231,7 @@ class Replica:
             return Condition.DISK_HANGS.reason
         if self.space.is_low or self.space.is_full:
             return "its disk is almost full"
-        if self.watermark.monitor.percent >= Mark.DATA:
+        if self.admission.monitor.percent >= Watermark.DATA:
             return LOW_MEMORY_PROBLEM
         return "its disk is very slow" if self.handover.write_times.is_slow else ""
 
@@ -318,19 +318,19 @@ class Replica:
 
     # --- Writes and reads ---
 
-    def propose(self, command: c.Command[c.R], mark: Mark | None = None) -> "asyncio.Future[c.R | RequestFailed]":
+    def propose(self, command: c.Command[c.R], watermark: Watermark | None = None) -> "asyncio.Future[c.R | RequestFailed]":
         """Append a command to the log, and return a future of its result.
 
         The call or the future raises `NoLeader` if the command was certainly not executed. The future raises `OutcomeUnknown` if
         the command may still be executed. The call raises `CapabilityUnavailable` if some servers do not know the command, and
-        `LowMemory` from the command's memory mark on. `mark` overrides that mark.
+        `LowMemory` from the command's memory watermark on. `watermark` overrides that watermark.
         """
         if self._raft.role is not Role.LEADER or self._stopped:
             raise NoLeader
         if self.space.is_low or self.space.is_full:
             self._check_space(command)
-        if self.watermark.percent >= Mark.DATA:
-            command = self.watermark.admit(command, mark)
+        if self.admission.percent >= Watermark.DATA:
+            command = self.admission.admit(command, watermark)
         if capability := self.reader.schema.capability_of.get(type(command)):
             self.hooks.require_capability(capability)
         waiter = self._proposals.add(command)
@@ -338,13 +338,13 @@ class Replica:
         return waiter
 
     def propose_group(
-        self, commands: Sequence[c.Command[c.R]], mark: Mark | None = None
+        self, commands: Sequence[c.Command[c.R]], watermark: Watermark | None = None
     ) -> "asyncio.Future[list[c.R | RequestFailed]]":
         """Propose several commands together in one log entry. If the call raises, no command was proposed.
 
         The commands must not need a capability, because this method does not check capabilities.
         """
-        waiter = self._add_group(commands, mark)
+        waiter = self._add_group(commands, watermark)
         self._schedule()
         return waiter
 
@@ -362,25 +362,25 @@ class Replica:
         return waiter
 
     def _add_group(
-        self, commands: Sequence[c.Command[c.R]], mark: Mark | None = None
+        self, commands: Sequence[c.Command[c.R]], watermark: Watermark | None = None
     ) -> "asyncio.Future[list[c.R | RequestFailed]]":
         if not self.is_leader:
             raise NoLeader
         if self.space.is_low or self.space.is_full:
             for command in commands:
                 self._check_space(command)
-        if self.watermark.percent >= Mark.DATA:
-            commands = [self.watermark.admit(command, mark) for command in commands]
+        if self.admission.percent >= Watermark.DATA:
+            commands = [self.admission.admit(command, watermark) for command in commands]
         return self._proposals.add_group(commands)
 
     def _is_large_tree(self, prefix: str) -> bool:
         # The size is unknown while an entry is half applied.
         return self.reader.try_read(StateStore.kv_is_large, prefix) is not False
 
-    def check_proposal(self, command: c.Command[object], mark: Mark | None = None) -> None:
+    def check_proposal(self, command: c.Command[object], watermark: Watermark | None = None) -> None:
         """Raise what `propose` would raise for the size or encoding of a command, or for a lack of disk space or memory."""
         self._check_space(command)
-        self.watermark.admit(command, mark)
+        self.admission.admit(command, watermark)
         encode_proposal((command,))
 
     def _check_space(self, command: c.Command[object]) -> None:
@@ -477,8 +477,8 @@ class Replica:
                 if type(message) is AppendEntries and message.entries:
                     self.applier.received_blocks.check(message, self._raft)
                 self._raft.step(message, now)
-                if type(message) is HeartbeatReply and message.disk and message.disk.memory_percent >= Mark.FIRST:
-                    self.watermark.update()
+                if type(message) is HeartbeatReply and message.disk and message.disk.memory_percent >= Watermark.FIRST:
+                    self.admission.update()
         except MalformedMessage as error:
             raise MessageRefused(message, error) from None
         except Exception as error:
@@ -701,7 +701,7 @@ class Replica:
 
     def _on_applied(self, entry: Entry, results: list[Result]) -> None:
         self.compaction.record_applied(len(results), len(entry.data))
-        self.watermark.monitor.record_write(len(entry.data))
+        self.admission.monitor.record_write(len(entry.data))
         if entry.kind is EntryKind.COMMAND:
             self._proposals.applied(entry, results)
         elif entry.kind is EntryKind.CONFIGURATION:

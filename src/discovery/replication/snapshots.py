@@ -199,7 +199,7 @@ class Snapshots:
             now=now,
             last=self._last,
             state=self._measure_state(),
-            is_state_complete=not replica.freshness.condition.lacks_state,
+            is_state_complete=not replica.freshness.condition.is_missing_state,
             peak_bytes=self._peak_bytes,
             commands=commands,
             log_bytes=log_bytes,

@@ -23,7 +23,7 @@ from discovery.replication.memory import MemoryMonitor
 from discovery.replication.replica import Replica
 from discovery.replication.store_reader import StoreReader
 from discovery.state.catalog_state import CatalogState
-from discovery.state.growth import Mark
+from discovery.state.growth import Watermark
 from discovery.state.store import StateStore
 from discovery.tasks import BackgroundTasks, authors, runtime
 from discovery.telemetry import Metrics
@@ -43,7 +43,7 @@ from .execution.selection import Selection
 from .execution.sizes import RepeatedData
 from .execution.store_reads import LongCatalogRead, LongRead, StoreRead
 from .hooks import FeatureHooks
-from .leader.access import AccessDuty
+from .leader.access import AccessTask
 from .leader.acl_replication import AclReplicator
 from .leader.autopilot import Autopilot
 from .leader.primary import Primary
@@ -151,10 +151,10 @@ class GroupContext:
         )
         self.dispatcher.add(method, endpoint)
 
-    async def propose(self, command: Command[R], duration: Sample | None = None, *, mark: Mark | None = None) -> R:
+    async def propose(self, command: Command[R], duration: Sample | None = None, *, watermark: Watermark | None = None) -> R:
         """Execute a command on the leader, and return its result. Raises `NoLeader`, `OutcomeUnknown` and the command's error."""
         started = runtime.monotonic()
-        result = await self.replica.propose(self.add_author(command), mark)
+        result = await self.replica.propose(self.add_author(command), watermark)
         if duration is not None:
             duration.observe(runtime.monotonic() - started)
         if isinstance(result, DiscoveryError):
@@ -195,7 +195,7 @@ class ServerContext(GroupContext):
     agent_options: Options
     """The agent's configuration at its start, from which features read their own options."""
     identities: ServerIdentityResolver
-    access_duty: AccessDuty
+    access_task: AccessTask
     autopilot: Autopilot
     leader_link: LeaderLink
     datacenters: Datacenters

@@ -34,7 +34,7 @@ from .execution.datacenters import ForwardToDatacenter
 from .execution.dispatch import Dispatcher, LeaderLink
 from .execution.follower_reads import FollowerReads
 from .execution.lock_delays import MAX_DELAY, LockDelays
-from .leader.duties import LeaderTasks
+from .leader.leader_tasks import LeaderTasks
 from .options import GroupOptions
 from .request_limits import PortLimits
 
@@ -147,15 +147,15 @@ class Group(Generic[IdentitiesT]):
     async def _catch_up(self) -> bool:
         return await self.dispatcher.confirm_consistency()
 
-    def attach(self, context: GroupContext, duties: LeaderTasks, limits: PortLimits) -> None:
+    def attach(self, context: GroupContext, leader_tasks: LeaderTasks, limits: PortLimits) -> None:
         """Finish the setup with the parts that can be created only after this group and its key endpoints exist."""
-        self._duties = duties
+        self._leader_tasks = leader_tasks
         self._limits = limits
         self.keys = ServerKeys(context, self.guard, self._leader_link)
 
     def start(self) -> None:
         self.raft_node.start()
-        self.tasks.spawn(keep_running(self._duties.reap_tombstones))
+        self.tasks.spawn(keep_running(self._leader_tasks.reap_tombstones))
         self.tasks.spawn(keep_running(self.replica.handover.run, self.replica.transfer_leadership))
 
     def find_no_leader_reason(self) -> str:

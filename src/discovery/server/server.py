@@ -90,11 +90,11 @@ from .execution.datacenters import Datacenters
 from .execution.essential_watches import is_essential_watch
 from .features import ServerFeatures
 from .group import Group
-from .leader.access import AccessDuty
+from .leader.access import AccessTask
 from .leader.acl_replication import AclReplicator
 from .leader.autopilot import Autopilot, AutopilotOptions
 from .leader.cluster_id import ClusterIdCreator
-from .leader.duties import LeaderDuties
+from .leader.leader_tasks import MainLeaderTasks
 from .leader.primary import Primary
 from .leader.reconcile_members import GossipCalls, Reconciler
 from .leader.restores import Restores
@@ -208,8 +208,8 @@ class Server:
         )
         self._network = NetworkWatch(self.replica, gossip, self._leader_link, self._dialer, book.find)
         self.autopilot = self._create_autopilot()
-        self.duties = self._create_leader_duties()
-        self._restores = Restores(self.replica, self.duties, self._features.find_external_data, gossip.announce_restore)
+        self.leader_tasks = self._create_leader_tasks()
+        self._restores = Restores(self.replica, self.leader_tasks, self._features.find_external_data, gossip.announce_restore)
         self._archive = self._create_archive()
         self.dispatcher = dispatcher = group.dispatcher
         self.read_now = dispatcher.read_now
@@ -227,7 +227,7 @@ class Server:
         self.limits = RequestLimits(options.limits.request_limits, metrics.rpc_rate_limit_exceeded, log)
         self._port_limits = PortLimits(self.limits, options.limits.client_request_rate, book.is_trusted_host)
 
-        group.attach(self.context, self.duties, self._port_limits)
+        group.attach(self.context, self.leader_tasks, self._port_limits)
         self.direct_keys = group.keys
         self._announced_cluster_id = ""
         self.replica.reader.follow(self._on_applied)
@@ -247,8 +247,8 @@ class Server:
             is_removed=self._protections.is_removed,
             require_capability=capabilities.require,
             may_lead=lambda: not options.is_read_replica,
-            leadership_acquired=lambda: self.duties.start(),
-            leadership_lost=lambda: self.duties.stop(),
+            leadership_acquired=lambda: self.leader_tasks.start(),
+            leadership_lost=lambda: self.leader_tasks.stop(),
             failed=failed,
             failure_effect="the server stops",
         )
@@ -355,7 +355,7 @@ class Server:
             log=self._log.getChild("autopilot"),
         )
 
-    def _create_leader_duties(self) -> LeaderDuties:
+    def _create_leader_tasks(self) -> MainLeaderTasks:
         gossip = self._gossip
         reconciler = Reconciler(
             replica=self.replica,
@@ -382,7 +382,7 @@ class Server:
             metrics=self._metrics,
             log=self._log,
         )
-        return LeaderDuties(
+        return MainLeaderTasks(
             replica=self.replica,
             reconciler=reconciler,
             autopilot=self.autopilot,
@@ -449,7 +449,7 @@ class Server:
             blocking_queries=self.blocking_queries,
             identities=self.identities,
             access=options.access,
-            access_duty=AccessDuty(
+            access_task=AccessTask(
                 replica=self.replica,
                 options=options.access,
                 datacenter=options.datacenter,
@@ -476,7 +476,7 @@ class Server:
             is_called_by_server=self._is_called_by_server,
             save_backup=self._archive.save_own_state,
             replace_state=self._restores.replace_state,
-            add_leader_task=self.duties.add,
+            add_leader_task=self.leader_tasks.add,
             load_feature=self._features.install,
         )
 
@@ -485,10 +485,10 @@ class Server:
         context = self.context
         options = self._options
         context.add_endpoint(methods.STATUS_BOOTSTRAP, self._handle_bootstrap_proposal, rule=SERVERS_ONLY, any_server=True)
-        status.install(context, self.duties.liveness)
+        status.install(context, self.leader_tasks.liveness)
         catalog.install(context)
         kv.install(context)
-        session.install(context, self.duties.sessions)
+        session.install(context, self.leader_tasks.sessions)
         prepared_queries.install(context, self._guard)
         operator.install(context, self._describe_progress)
         events.install(context, self._gossip)
@@ -500,11 +500,11 @@ class Server:
         acl_legacy.install(acl)
         acl_system.install(acl)
         if options.access.enabled:
-            self.duties.add(context.access_duty.run)
+            self.leader_tasks.add(context.access_task.run)
         if context.acl_replicator is not None:
-            self.duties.add(context.acl_replicator.run)
+            self.leader_tasks.add(context.acl_replicator.run)
         if context.primary is not None and not (context.access.enabled and context.access.replicate_tokens):
-            self.duties.add(context.primary.delete_token_copies)
+            self.leader_tasks.add(context.primary.delete_token_copies)
 
     def _create_archive(self) -> SnapshotArchive:
         return SnapshotArchive(
@@ -621,7 +621,7 @@ class Server:
 
     async def stop(self) -> None:
         """Stop at once. Call `transfer_leadership` before, so that the cluster is not without a leader for a while."""
-        await self.duties.close()
+        await self.leader_tasks.close()
         await self._tasks.cancel_all()
         await self.raft_node.stop()
         await self._listener.close()
@@ -740,7 +740,7 @@ class Server:
 
     def member_changed(self, member: Member) -> None:
         """Report that a member of the LAN pool joined, failed, left or changed its tags."""
-        self.duties.liveness.on_member_changed(member)
+        self.leader_tasks.liveness.on_member_changed(member)
         for notify in self.context.hooks.on_member_changed:
             notify(member)
         self.raft_node.addresses.update_from_gossip([member])
@@ -751,7 +751,7 @@ class Server:
         if parse_server(member) is not None:
             self._start_bootstrap()
         if self.replica.leader_ready:
-            self.duties.member_changed(member)
+            self.leader_tasks.member_changed(member)
 
     def _announce_cluster_id(self) -> None:
         cluster_id = self.replica.configuration.cluster_id
@@ -762,9 +762,9 @@ class Server:
 
     def member_reaped(self, member: Member) -> None:
         """Report that a member was deleted from the LAN pool."""
-        self.duties.liveness.on_member_changed(member)
+        self.leader_tasks.liveness.on_member_changed(member)
         if self.replica.leader_ready:
-            self.duties.member_reaped(member)
+            self.leader_tasks.member_reaped(member)
 
     def wan_changed(self) -> None:
         """Report that members of the WAN pool have changed."""

@@ -68,8 +68,8 @@ class FeatureState:
         """Return the handler for each type in `Feature.commands`."""
         return []
 
-    def find_mark(self, command: object) -> int | None:
-        """Return the `growth.Mark` of a command that may add data, or None if it does not depend on the stored rows."""
+    def find_watermark(self, command: object) -> int | None:
+        """Return the `growth.Watermark` of a command that may add data, or None if it does not depend on the stored rows."""
         return None
 
     def sections(self) -> Mapping[str, Section]:

@@ -1,8 +1,8 @@
-"""Classification of commands by the memory mark at which the leader rejects them. `replication/memory.py` explains the marks.
+"""Classification of commands by the memory watermark at which the leader rejects them. See `replication/memory.py`.
 
-The rule: a command that may add data stops at `Mark.DATA`. One that clients need to continue their current work, or that replaces
-a row by one that is no larger, stops at `Mark.LAST`. Deletions, revocations and changes of health never stop. To replace an
-intention by a denial is a revocation too.
+The rule: a command that may add data stops at `Watermark.DATA`. One that clients need to continue their current work, or that
+replaces a row by one that is no larger, stops at `Watermark.LAST`. Deletions, revocations and changes of health never stop. To
+replace an intention by a denial is a revocation too.
 
 These functions only look up single rows, so they may run while an entry is half applied. At worst they then misjudge a size.
 """
@@ -51,7 +51,7 @@ _UNDO_BYTES_PER_KEY: Final = 500
 _UNDO_BYTES_PER_ROW: Final = 1000
 
 
-class Mark(IntEnum):
+class Watermark(IntEnum):
     """Percentage of the memory limit from which a server rejects a kind of growth."""
 
     FIRST = 70
@@ -59,7 +59,7 @@ class Mark(IntEnum):
     DATA = 75
     LAST = 85
     RESERVE = 100
-    """Small additions that take access away. They pass the last mark, but only in a limited number (`Watermark.admit`)."""
+    """Small additions that take access away. A limited number of them pass the last watermark (`MemoryAdmission.admit`)."""
     NEVER = sys.maxsize
 
 
@@ -86,42 +86,42 @@ def needs_space(schema: Schema, command: c.Command[object]) -> bool:
             return bool(feature and feature.needs_space and feature.needs_space(command))
 
 
-def find_mark(store: StateStore, command: c.Command[object]) -> Mark:
-    """Return the mark from which the leader rejects a command.
+def find_watermark(store: StateStore, command: c.Command[object]) -> Watermark:
+    """Return the watermark from which the leader rejects a command.
 
     This refines `needs_space`. Every write uses disk space, but a write uses memory only if it leaves larger rows behind.
     """
     match command:
         case c.KV():
-            return _find_key_mark(store, command.op, command.key, command.value, command.flags)
+            return _find_key_watermark(store, command.op, command.key, command.value, command.flags)
         case c.Register():
-            return find_registration_mark(store, command.request)
+            return find_registration_watermark(store, command.request)
         case c.Txn():
-            return min((_find_operation_mark(store, op) for op in command.request.ops), default=Mark.NEVER)
+            return min((_find_operation_watermark(store, op) for op in command.request.ops), default=Watermark.NEVER)
         case c.AclSet():
-            return Mark.LAST if any(_list_acl_additions(store, command)) else Mark.NEVER
+            return Watermark.LAST if any(_list_acl_additions(store, command)) else Watermark.NEVER
         case c.CoordinateBatch():
             # Agents use only the default segment, so each node has one row. Other callers can invent segments.
             keys = ((fold(node), segment) for node, segment, _ in command.updates if segment)
-            return Mark.NEVER if all(key in store.coordinates.table.rows for key in keys) else Mark.DATA
+            return Watermark.NEVER if all(key in store.coordinates.table.rows for key in keys) else Watermark.DATA
         case c.RestoreChunk():
             # A restore drops the state before it loads the backup, and may be the operator's way out.
-            return Mark.NEVER
+            return Watermark.NEVER
         case _ if not needs_space(store.schema, command):
-            return Mark.NEVER
+            return Watermark.NEVER
         case _:
-            mark = store.find_owner(type(command)).find_mark(command) if type(command) in store.schema.owners else None
-            return Mark(mark or (Mark.LAST if command.is_essential else Mark.DATA))
+            watermark = store.find_owner(type(command)).find_watermark(command) if type(command) in store.schema.owners else None
+            return Watermark(watermark or (Watermark.LAST if command.is_essential else Watermark.DATA))
 
 
-def find_registration_mark(store: StateStore, request: RegisterRequest) -> Mark:
-    marks = [_find_check_mark(store, request.node, check) for check in request.checks or ()]
+def find_registration_watermark(store: StateStore, request: RegisterRequest) -> Watermark:
+    watermarks = [_find_check_watermark(store, request.node, check) for check in request.checks or ()]
     if store.catalog.changes_node(request):
         node = Node(request.id, request.node, request.address, request.datacenter, request.tagged_addresses, request.node_meta)
-        marks.append(_compare_sizes(store.catalog.find_node(request.node), replace(node, locality=request.locality)))
+        watermarks.append(_compare_sizes(store.catalog.find_node(request.node), replace(node, locality=request.locality)))
     if request.service is not None:
-        marks.append(_find_service_mark(store, request.node, request.service))
-    return min(marks, default=Mark.NEVER)
+        watermarks.append(_find_service_watermark(store, request.node, request.service))
+    return min(watermarks, default=Watermark.NEVER)
 
 
 def estimate_undo_bytes(store: StateStore, ops: Iterable[TxnOp]) -> int:
@@ -141,7 +141,7 @@ def estimate_undo_bytes(store: StateStore, ops: Iterable[TxnOp]) -> int:
 def shorten_outputs(store: StateStore, command: c.Command[c.R]) -> c.Command[c.R]:
     """Return the command with each check output cut short that would use more memory than the stored one.
 
-    Above the last mark, a change of health must still succeed, but must not add data.
+    Above the last watermark, a change of health must still succeed, but must not add data.
     """
 
     def shorten(node: str, check: HealthCheck) -> HealthCheck:
@@ -164,31 +164,31 @@ def shorten_outputs(store: StateStore, command: c.Command[c.R]) -> c.Command[c.R
     return command
 
 
-def _find_operation_mark(store: StateStore, op: TxnOp) -> Mark:
+def _find_operation_watermark(store: StateStore, op: TxnOp) -> Watermark:
     if op.kv is not None:
         entry = op.kv.dir_ent
-        return _find_key_mark(store, op.kv.verb, entry.key, entry.value, entry.flags)
+        return _find_key_watermark(store, op.kv.verb, entry.key, entry.value, entry.flags)
     if op.node is not None and op.node.verb in _GROWING_OPERATIONS:
         return _compare_rows(store.catalog.find_node(op.node.node.node), op.node.node)
     if op.service is not None and op.service.verb in _GROWING_OPERATIONS:
-        return _find_service_mark(store, op.service.node, op.service.service)
+        return _find_service_watermark(store, op.service.node, op.service.service)
     if op.check is not None and op.check.verb in _GROWING_OPERATIONS:
-        return _find_check_mark(store, op.check.check.node, op.check.check)
-    return Mark.NEVER
+        return _find_check_watermark(store, op.check.check.node, op.check.check)
+    return Watermark.NEVER
 
 
-def _find_key_mark(store: StateStore, op: str, key: str, value: bytes | None, flags: int) -> Mark:
+def _find_key_watermark(store: StateStore, op: str, key: str, value: bytes | None, flags: int) -> Watermark:
     stored = store.kv.rows.get(key)
     grows = stored is None or len(value or b"") > len(stored.value or b"")
     if op == "unlock":
         # The release of a lock stores a value too.
-        return Mark.LAST if grows and stored is not None else Mark.NEVER
+        return Watermark.LAST if grows and stored is not None else Watermark.NEVER
     if op not in _GROWING_OPERATIONS:
-        return Mark.NEVER
+        return Watermark.NEVER
     if op != "lock" and _marks_instance(store, key, value):
-        return Mark.NEVER
+        return Watermark.NEVER
     is_essential = op == "lock" or flags == SEMAPHORE_FLAGS or key.startswith(MARKER_PREFIX)
-    return Mark.DATA if grows and not is_essential else Mark.LAST
+    return Watermark.DATA if grows and not is_essential else Watermark.LAST
 
 
 def _marks_instance(store: StateStore, key: str, value: bytes | None) -> bool:
@@ -198,15 +198,15 @@ def _marks_instance(store: StateStore, key: str, value: bytes | None) -> bool:
     return service is not None and key == build_marker_prefix(node) + service.id and has_marker_value(DirEntry(value=value))
 
 
-def _find_service_mark(store: StateStore, node: str, service: NodeService) -> Mark:
+def _find_service_watermark(store: StateStore, node: str, service: NodeService) -> Watermark:
     service = replace(with_defaults(service), weights=service.weights or DEFAULT_WEIGHTS)
     return _compare_rows(store.catalog.find_service(node, service.id), service)
 
 
-def _find_check_mark(store: StateStore, node: str, check: HealthCheck) -> Mark:
+def _find_check_watermark(store: StateStore, node: str, check: HealthCheck) -> Watermark:
     stored = store.catalog.find_check(node, check.check_id)
     if stored is None:
-        return Mark.LAST if is_reserved(check.check_id) else Mark.DATA
+        return Watermark.LAST if is_reserved(check.check_id) else Watermark.DATA
     return _compare_rows(_extract_definition(stored), _extract_definition(check))
 
 
@@ -225,15 +225,15 @@ def _extract_definition(check: HealthCheck) -> HealthCheck:
     )
 
 
-def _compare_rows(stored: _Row | None, new: _Row) -> Mark:
+def _compare_rows(stored: _Row | None, new: _Row) -> Watermark:
     is_same = stored is not None and with_indexes(stored, 0, 0) == with_indexes(new, 0, 0)
-    return Mark.NEVER if is_same else _compare_sizes(stored, new)
+    return Watermark.NEVER if is_same else _compare_sizes(stored, new)
 
 
-def _compare_sizes(stored: _Row | None, new: _Row) -> Mark:
-    """Return the mark for a changed row. It is never `NEVER`, because text of one size can use four times the memory."""
+def _compare_sizes(stored: _Row | None, new: _Row) -> Watermark:
+    """Return the watermark for a changed row. It is never `NEVER`, because text of one size can use four times the memory."""
     grows = stored is None or measure_bytes(with_indexes(new, 0, 0)) > measure_bytes(with_indexes(stored, 0, 0))
-    return Mark.DATA if grows else Mark.LAST
+    return Watermark.DATA if grows else Watermark.LAST
 
 
 def _list_acl_additions(store: StateStore, command: c.AclSet) -> Iterator[bool]:

@@ -148,7 +148,7 @@ def restrict_to_owner(path: Path) -> None:
 
     Links are not followed, except `path` itself if it leads to a directory. Files of other users remain as they are.
     """
-    files = [os.path.join(folder, name) for folder, _, names in os.walk(path) for name in names] or [str(path)]
+    files = [os.path.join(directory, name) for directory, _, names in os.walk(path) for name in names] or [str(path)]
     for file in files:
         with contextlib.suppress(FileNotFoundError, PermissionError):
             mode = os.lstat(file).st_mode
@@ -193,8 +193,8 @@ def write_temporary_file(
     The new name matches `TEMPORARY_FILES`. The arguments are those of `atomic_write`.
     """
     # Each registration gets here, so this avoids the cost of `Path` objects and of a buffered file.
-    folder, slash, name = str(path).rpartition("/")
-    temporary = f"{folder}{slash}.{name:.50}.{os.urandom(4).hex()}.tmp"
+    directory, slash, name = str(path).rpartition("/")
+    temporary = f"{directory}{slash}.{name:.50}.{os.urandom(4).hex()}.tmp"
     try:
         admit_write(path, len(data))
         descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)

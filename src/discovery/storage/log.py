@@ -478,7 +478,7 @@ class LogStore:
         `checkpoints.py` runs the checkpoints instead. Secure deletion is off, because it writes zeros over all deleted entries,
         so that a compaction would need much free space.
         """
-        # `damaged_log` relies on this layout, and a build of SQLite may have other defaults. Only an empty file can change it.
+        # `corrupt_log` relies on this layout, and a build of SQLite may have other defaults. Only an empty file can change it.
         self._database.execute(f"PRAGMA page_size = {PAGE_SIZE}")
         self._database.execute("PRAGMA auto_vacuum = NONE")
         synchronous = "OFF" if self._is_temporary else "FULL"

@@ -21,14 +21,14 @@ from discovery.base.identifiers import ServerId
 from discovery.raft.messages import UNKNOWN_VOTE, HardState
 
 from .acknowledged_writes import AcknowledgedWrites
-from .damaged_log import DamagedLog
+from .corrupt_log import CorruptLogReader
 from .errors import DataDirectoryOwnerMismatch
 from .files import LOG_FILE, SNAPSHOTS, fsync_dir, make_directory
 from .log import LogStore, lock_log
 from .salvage import Remains, salvage_without_loss
 from .snapshots import SnapshotStore
 
-DAMAGED: Final = "damaged"
+CORRUPT: Final = "damaged"
 """Prefix of the directories with files that have failed an integrity check. `operator recover` reads only these directories."""
 REPLACEMENT: Final = "replacement"
 _NEW: Final = "new"
@@ -36,7 +36,7 @@ _EMPTY_LOG_BYTES: Final = 256 << 10
 _FILES: Final = (LOG_FILE, f"{LOG_FILE}-wal", f"{LOG_FILE}-shm", f"{LOG_FILE}-journal", f"{LOG_FILE}.mark", SNAPSHOTS)
 
 
-def set_aside(directory: Path, server_id: ServerId, reason: str = DAMAGED) -> Path:
+def set_aside(directory: Path, server_id: ServerId, reason: str = CORRUPT) -> Path:
     """Move the log and the snapshots to the directory `<reason>-<number>` in `directory`, and return that directory.
 
     The server gets an empty log with `UNKNOWN_VOTE`. So it does not bootstrap a new cluster, and votes only after a leader has
@@ -63,7 +63,7 @@ def repair_alone(directory: Path, server_id: ServerId) -> Path | None:
         raise DataDirectoryOwnerMismatch(directory, str(owner), server_id)
     if (log := salvage_without_loss(remains)) is None:
         return None
-    return _keep_files(directory, DAMAGED, lambda new: log.write(new, server_id, remains.log.hard_state))
+    return _keep_files(directory, CORRUPT, lambda new: log.write(new, server_id, remains.log.hard_state))
 
 
 def trust_without_count(directory: Path, server_id: ServerId, *, can_rebuild: bool) -> bool:
@@ -97,12 +97,12 @@ def estimate_repair_bytes(directory: Path) -> int:
 def _keep_files(directory: Path, reason: str, create: Callable[[Path], None]) -> Path:
     finish_replacement(directory)
     number = max(map(_get_number, list_set_aside(directory, reason)), default=0) + 1
-    folder = replace_files(directory, f"{reason}-{number}", create)
+    kept = replace_files(directory, f"{reason}-{number}", create)
     _prune(list_set_aside(directory, reason))
-    return folder
+    return kept
 
 
-def list_set_aside(directory: Path, reason: str = DAMAGED) -> list[Path]:
+def list_set_aside(directory: Path, reason: str = CORRUPT) -> list[Path]:
     """Return the directories that `set_aside` has created for this reason, oldest first."""
     return sorted((path for path in directory.glob(f"{reason}-*") if _get_number(path) and path.is_dir()), key=_get_number)
 
@@ -156,22 +156,22 @@ def _move(names: tuple[str, ...], source: Path, target: Path) -> None:
             fsync_dir(source)
 
 
-def _prune(folders: list[Path]) -> None:
+def _prune(directories: list[Path]) -> None:
     """Delete all of these directories of old files, except the newest one and the one that has the latest log entry.
 
     If the files were set aside twice without a rebuild in between, the newest directory is almost empty and an older one has the
     data.
     """
-    if len(folders) > 1:
-        latest = max(reversed(folders), key=_find_last_entry)
-        for folder in folders[:-1]:
-            if folder != latest:
-                shutil.rmtree(folder)
+    if len(directories) > 1:
+        latest = max(reversed(directories), key=_find_last_entry)
+        for kept in directories[:-1]:
+            if kept != latest:
+                shutil.rmtree(kept)
 
 
-def _find_last_entry(folder: Path) -> tuple[int, int]:
-    entries = [(term, index) for index, term in DamagedLog(folder / LOG_FILE).terms.items()]
-    snapshots = [(meta.term, meta.index) for meta in SnapshotStore(folder / SNAPSHOTS).list()]
+def _find_last_entry(kept: Path) -> tuple[int, int]:
+    entries = [(term, index) for index, term in CorruptLogReader(kept / LOG_FILE).terms.items()]
+    snapshots = [(meta.term, meta.index) for meta in SnapshotStore(kept / SNAPSHOTS).list()]
     return max(entries + snapshots, default=(0, 0))
 
 

@@ -36,7 +36,7 @@ import msgspec
 from discovery.base.identifiers import ServerId
 from discovery.raft.messages import Configuration, Entry, HardState, SnapshotMeta, decode_configuration
 
-from .damaged_log import DamagedLog
+from .corrupt_log import CorruptLogReader
 from .errors import CorruptSnapshot
 from .files import LOG_FILE, SNAPSHOTS
 from .log import LogStore
@@ -50,7 +50,7 @@ class Remains:
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
-        self.log = DamagedLog(directory / LOG_FILE)
+        self.log = CorruptLogReader(directory / LOG_FILE)
         self.files = SnapshotStore(directory / SNAPSHOTS)
         self.snapshots: list[SnapshotMeta] = []
         self.terms = dict(self.log.terms)

@@ -84,7 +84,7 @@ class SnapshotStore:
             try:
                 metas.append(_read_meta(path))
             except CorruptSnapshot as error:
-                _log_damaged(error)
+                _log_corrupt(error)
         return metas
 
     def newest(self, load: Load = read_all) -> SnapshotMeta | None:
@@ -93,7 +93,7 @@ class SnapshotStore:
             try:
                 self._load(meta, load)
             except (CorruptSnapshot, RequestFailed) as error:
-                _log_damaged(error)
+                _log_corrupt(error)
             else:
                 return meta
         return None
@@ -219,7 +219,7 @@ def _read_state(path: Path, meta: SnapshotMeta) -> Iterator[bytes]:
         raise CorruptSnapshot(f"{path} is corrupt: size or checksum do not match")
 
 
-def _log_damaged(error: Exception) -> None:
+def _log_corrupt(error: Exception) -> None:
     # This package may not import `telemetry.fields`, which returns the same structure.
     log.error("skipping corrupt snapshot", extra={"fields": {"error": str(error)}})
 

@@ -237,14 +237,14 @@ class RequestBudget:
 
     def find_largest(self, fraction: float) -> tuple[_Group, str]:
         """Return the group that has to give way, and the resource of which more than `fraction` is used."""
-        lacks_memory = self.used_bytes > self.max_bytes * fraction
-        measure = attrgetter("size" if lacks_memory else "descriptors")
+        is_low_on_memory = self.used_bytes > self.max_bytes * fraction
+        measure = attrgetter("size" if is_low_on_memory else "descriptors")
         largest = {kind: max(kind.callers.values(), key=measure) for kind in self._kinds if kind.callers}
         caller = max(largest.values(), key=measure)
         if measure(caller) < sum(map(measure, self._kinds)) * _DOMINANT_FRACTION:
             essential = self._kinds[_ESSENTIAL]
             caller = largest[max(largest, key=lambda kind: measure(kind) / (_ESSENTIAL_DISCOUNT if kind is essential else 1))]
-        return max(caller.groups, key=measure), "memory" if lacks_memory else "file descriptors"
+        return max(caller.groups, key=measure), "memory" if is_low_on_memory else "file descriptors"
 
     def reject(self, owner: Owner, resource: str) -> TooManyRequests:
         """Count and log a rejection, and return the error for the client."""

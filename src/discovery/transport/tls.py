@@ -26,11 +26,11 @@ from discovery.tasks import runtime
 
 from .tls_handshake import (
     AlertingContext,
-    Authority,
+    CaCertificate,
     TlsFailure,
     describe_tls_error,
-    is_from_added_authority,
-    list_authorities,
+    is_from_added_ca,
+    list_ca_certificates,
     load_issued_certificate,
     provide_file,
 )
@@ -231,17 +231,17 @@ class Tls:
         self.incoming_uncertified: ssl.SSLContext | None = contexts.incoming_uncertified
         self.trust(self.trusted)
 
-    def trust(self, authorities: str) -> None:
+    def trust(self, ca_certificates: str) -> None:
         """Also accept client agents whose certificates are from these CAs, given in PEM.
 
         They replace those of the previous call. Open connections stay open.
         """
-        if self.trusted and authorities != self.trusted:
+        if self.trusted and ca_certificates != self.trusted:
             # OpenSSL cannot remove a CA from a context. The files are not read again, because they may be unusable now.
             self.incoming = self.portable.create_contexts().incoming
-        self.trusted = authorities
-        if authorities and self.incoming is not None:
-            self.incoming.add_authorities(authorities)
+        self.trusted = ca_certificates
+        if ca_certificates and self.incoming is not None:
+            self.incoming.add_ca_certificates(ca_certificates)
 
     @property
     def options(self) -> TlsOptions:
@@ -273,7 +273,7 @@ class Tls:
         )
 
     @property
-    def authorities(self) -> list[str]:
+    def ca_certificates(self) -> list[str]:
         """CAs from the files, for clients that receive their certificate from this server."""
         found = self.incoming_uncertified.get_ca_certs(binary_form=True) if self.incoming_uncertified is not None else []
         return [ssl.DER_cert_to_PEM_cert(certificate) for certificate in found]
@@ -299,7 +299,7 @@ class Tls:
         certificate = tls_session.getpeercert() or {}
         if self.server_name_setting and ("DNS", self.server_name()) not in certificate.get("subjectAltName", ()):
             return TlsFailure(f"certificate that does not contain the name {self.server_name()}", self.server_name_setting)
-        if certificate and is_from_added_authority(tls_session):
+        if certificate and is_from_added_ca(tls_session):
             return TlsFailure("certificate from the mesh CA, which cannot name a server", "ca_file or ca_path")
         return None
 
@@ -370,7 +370,7 @@ def _create_context(protocol: int, options: TlsOptions) -> AlertingContext:
     context.allowed_common_names = options.allowed_common_names
     context.allowed_hosts = options.allowed_hosts
     _set_ciphers(context, options.cipher_suites)
-    _load_authorities(context, options)
+    _load_ca_certificates(context, options)
     _load_certificate(context, options)
     return context
 
@@ -392,30 +392,30 @@ def _set_ciphers(context: ssl.SSLContext, names: str) -> None:
         raise InvalidTls("tls_cipher_suites", f"tls_cipher_suites: {', '.join(missing)} is not available on this machine")
 
 
-def _load_authorities(context: ssl.SSLContext, options: TlsOptions) -> None:
+def _load_ca_certificates(context: ssl.SSLContext, options: TlsOptions) -> None:
     """Trust `ca_file`. If it is not set, trust all certificates in the directory `ca_path`, like Consul."""
     if (options.ca_file or options.ca_path) in options.absent_files:
         return
     if options.ca_file:
-        _load_authority(context, "ca_file", Path(options.ca_file))
+        _load_ca(context, "ca_file", Path(options.ca_file))
     elif options.ca_path:
         for path in list_certificate_files(Path(options.ca_path)):
-            _load_authority(context, "ca_path", path)
+            _load_ca(context, "ca_path", path)
     elif options.verify_incoming or options.verify_outgoing or options.verify_server_hostname:
         raise InvalidTls("ca_file", "certificates cannot be verified without ca_file or ca_path, set one of them")
 
 
-def _load_authority(context: ssl.SSLContext, option: str, path: Path) -> None:
+def _load_ca(context: ssl.SSLContext, option: str, path: Path) -> None:
     try:
         context.load_verify_locations(path)
     except OSError as error:
         raise InvalidTls(option, f"{option} {path} can't be used: {_describe_reason(error)}") from None
 
 
-def _read_intermediates(cert_file: str) -> list[Authority]:
+def _read_intermediates(cert_file: str) -> list[CaCertificate]:
     parser = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    _load_authority(parser, "cert_file", Path(cert_file))
-    return [each for each in list_authorities(parser) if each.subject != each.issuer]
+    _load_ca(parser, "cert_file", Path(cert_file))
+    return [each for each in list_ca_certificates(parser) if each.subject != each.issuer]
 
 
 def list_certificate_files(directory: Path) -> list[Path]:
@@ -433,7 +433,7 @@ def _load_certificate(context: ssl.SSLContext, options: TlsOptions) -> None:
     if not options.cert_file or options.cert_file in options.absent_files:
         return
     if options.key_file in options.absent_files:
-        _load_authority(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), "cert_file", Path(options.cert_file))
+        _load_ca(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), "cert_file", Path(options.cert_file))
         return
     try:
         # Without a password, OpenSSL would ask for one on the terminal. It is ignored for keys that are not encrypted.

@@ -35,13 +35,13 @@ class TlsFailure(NamedTuple):
 
 FAILED_HANDSHAKE: Final = re.compile(r"TLS handshake with \S+ failed: .*?\(setting: .*?\)")
 
-_UNKNOWN_AUTHORITY: Final = TlsFailure("the peer's certificate is from an unknown authority", "ca_file or ca_path")
+_UNKNOWN_CA: Final = TlsFailure("the peer's certificate is from an unknown authority", "ca_file or ca_path")
 _PLAIN: Final = TlsFailure("the peer does not use TLS", "verify_outgoing of the peer")
 _VERSION: Final = TlsFailure("the peer supports no common TLS version", "tls_min_version")
 
 _X509_NOT_YET_VALID: Final = 9
 _X509_EXPIRED: Final = 10
-_X509_UNKNOWN_AUTHORITY: Final = frozenset({2, 18, 19, 20, 21})
+_X509_UNKNOWN_CA: Final = frozenset({2, 18, 19, 20, 21})
 _X509_WRONG_NAME: Final = frozenset({62, 64})
 """OpenSSL's verification results (X509_V_ERR_...)."""
 
@@ -133,7 +133,7 @@ class _AlertingSession(ssl.SSLObject):
         return data
 
 
-class Authority(NamedTuple):
+class CaCertificate(NamedTuple):
     """CA certificate in DER format.
 
     Its subject and issuer are stored without case and spaces, so that names that OpenSSL treats as equal also compare as equal
@@ -145,23 +145,23 @@ class Authority(NamedTuple):
     certificate: bytes
 
 
-def list_authorities(context: ssl.SSLContext) -> list[Authority]:
+def list_ca_certificates(context: ssl.SSLContext) -> list[CaCertificate]:
     """Return the CAs that a context has loaded."""
 
     def fold(name: Any) -> frozenset[str]:
         return frozenset("".join(value.lower().split()) for part in name for _, value in part)
 
     loaded = zip(context.get_ca_certs(), context.get_ca_certs(binary_form=True), strict=True)
-    return [Authority(fold(fields["subject"]), fold(fields["issuer"]), certificate) for fields, certificate in loaded]
+    return [CaCertificate(fold(fields["subject"]), fold(fields["issuer"]), certificate) for fields, certificate in loaded]
 
 
 class AlertingContext(ssl.SSLContext):
     """TLS context whose peers learn why a handshake has failed."""
 
     sslobject_class = _AlertingSession
-    added_authorities: frozenset[bytes] = frozenset()
-    """Certificates in DER that this context trusts only because of `add_authorities`."""
-    intermediates: Sequence[Authority] = ()
+    added_ca_certificates: frozenset[bytes] = frozenset()
+    """Certificates in DER that this context trusts only because of `add_ca_certificates`."""
+    intermediates: Sequence[CaCertificate] = ()
     """Intermediate CAs in this agent's certificate file. They are valid only together with a trusted root."""
     allowed_common_names: Sequence[str] = ()
     allowed_hosts: Sequence[str] = ()
@@ -183,13 +183,13 @@ class AlertingContext(ssl.SSLContext):
             return TlsFailure("the peer's certificate is valid for no allowed host", "peer_cert_allowed_hostname")
         return None
 
-    def add_authorities(self, authorities: str) -> None:
+    def add_ca_certificates(self, ca_certificates: str) -> None:
         """Trust the CAs in a PEM text, and remember which of them are new. Raises `ssl.SSLError`."""
         # Only what OpenSSL lists is loaded, so that no certificate is trusted without being remembered in the same encoding.
         parser = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-        parser.load_verify_locations(cadata=authorities)
+        parser.load_verify_locations(cadata=ca_certificates)
         known = self.get_ca_certs(binary_form=True)
-        for subject, _, certificate in list_authorities(parser):
+        for subject, _, certificate in list_ca_certificates(parser):
             if certificate in known:
                 continue
             # OpenSSL takes the first loaded issuer with a matching name, before those that the peer sends. So a copy of an
@@ -197,7 +197,7 @@ class AlertingContext(ssl.SSLContext):
             for intermediate in self.intermediates:
                 if intermediate.subject == subject:
                     self.load_verify_locations(cadata=intermediate.certificate)
-            self.added_authorities |= {certificate}
+            self.added_ca_certificates |= {certificate}
             self.load_verify_locations(cadata=certificate)
 
     def wrap_bio(self, incoming: ssl.MemoryBIO, outgoing: ssl.MemoryBIO, *arguments: Any, **options: Any) -> ssl.SSLObject:
@@ -218,15 +218,15 @@ def _is_name_of(host: str, kind: str, name: object) -> bool:
     return kind == "IP Address" and not str(name).startswith("<") and ipaddress.ip_address(str(name).strip()) == address
 
 
-def is_from_added_authority(session: ssl.SSLObject) -> bool:
-    """Return whether the peer's certificate may have been accepted only because of `AlertingContext.add_authorities`.
+def is_from_added_ca(session: ssl.SSLObject) -> bool:
+    """Return whether the peer's certificate may have been accepted only because of `AlertingContext.add_ca_certificates`.
 
     This compares the root certificate of the verified chain, and not the issuer's name, which any CA could copy. A resumed
     session has no chain, so the result is True if any CAs were added. That does not affect agents, because they never
     resume sessions.
     """
     context = session.context
-    if not (isinstance(context, AlertingContext) and context.added_authorities):
+    if not (isinstance(context, AlertingContext) and context.added_ca_certificates):
         return False
     if sys.version_info >= (3, 13):
         chain = session.get_verified_chain()
@@ -234,7 +234,7 @@ def is_from_added_authority(session: ssl.SSLObject) -> bool:
         # Python 3.11 and 3.12 have the method only on the inner object.
         unpublished = session._sslobj.get_verified_chain() or ()  # type: ignore[attr-defined]
         chain = [ssl.PEM_cert_to_DER_cert(certificate.public_bytes()) for certificate in unpublished]
-    return not chain or chain[-1] in context.added_authorities
+    return not chain or chain[-1] in context.added_ca_certificates
 
 
 async def accept_tls(sock: socket.socket, create: Callable[[], asyncio.BaseProtocol], context: ssl.SSLContext) -> None:
@@ -302,8 +302,8 @@ def _describe_refused_certificate(error: ssl.SSLCertVerificationError, verified_
         return TlsFailure("the peer's certificate has expired", verified_by)
     if code == _X509_NOT_YET_VALID:
         return TlsFailure("the peer's certificate is not valid yet, check the clocks of both machines", verified_by)
-    if code in _X509_UNKNOWN_AUTHORITY:
-        return _UNKNOWN_AUTHORITY
+    if code in _X509_UNKNOWN_CA:
+        return _UNKNOWN_CA
     if code in _X509_WRONG_NAME:
         return TlsFailure(f"the peer's certificate does not contain the name {expected_name}", "verify_server_hostname")
     return TlsFailure(f"the peer's certificate is invalid: {error.verify_message}", verified_by)

@@ -47,7 +47,7 @@ _WITH_ARGUMENT: Final = (
 _PERCENT: Final = f"(?a)%%|%({'|'.join((*_WITHOUT_ARGUMENT.split(), *_WITH_ARGUMENT))})%|(?P<invalid>%[^%]*%?)"
 
 
-def find_format_mistakes(json_format: str, text_format: str) -> Iterator[str]:
+def find_format_problems(json_format: str, text_format: str) -> Iterator[str]:
     """Yield the errors in the fields `JSONFormat` and `TextFormat` of `AccessLogs`, at most one for each."""
     for field, text, check in (("JSONFormat", json_format, _check_json), ("TextFormat", text_format, _check_value)):
         if (size := len(text.encode(errors="replace"))) > _MAX_BYTES:

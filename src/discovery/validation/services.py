@@ -14,7 +14,7 @@ from discovery.base.limits import MAX_PORT
 from discovery.model.mesh.service_kinds import API_GATEWAY, CONNECT_PROXY, GATEWAYS, INGRESS_GATEWAY
 from discovery.model.records import Connect, ExposePath, NodeService, Proxy, ServicePort, Upstream, Weights
 
-from .envoy_access_logs import find_format_mistakes
+from .envoy_access_logs import find_format_problems
 
 WAN_FEDERATION_KEY: Final = "consul-wan-federation"
 """Key in the metadata of a mesh gateway through which Consul's servers reach those of other datacenters."""
@@ -107,7 +107,7 @@ def validate_mesh_service(kind: str, port: int, proxy: Proxy, connect: Connect, 
         yield from _validate_gateway(kind, port, proxy, connect)
 
 
-def find_service_mistakes(service: NodeService) -> Iterator[str]:
+def find_service_problems(service: NodeService) -> Iterator[str]:
     """Yield an error for each setting that would make connections fail, reach the wrong service, or go unlogged.
 
     Agents and the leader both call this function, so it is the place for a new rule (docs/contributing/formats.md).
@@ -116,7 +116,7 @@ def find_service_mistakes(service: NodeService) -> Iterator[str]:
     if service.connect.native and not (service.port or service.ports or service.socket_path):
         yield "A service with Connect.Native needs a Port or a SocketPath"
     if logs := service.proxy.access_logs:
-        yield from find_format_mistakes(logs.json_format, logs.text_format)
+        yield from find_format_problems(logs.json_format, logs.text_format)
         if logs.type not in ("", "stdout", "stderr", "file"):
             yield f'AccessLogs.Type is {logs.type!r:.100}, expected "stdout", "stderr" or "file"'
         if bool(logs.path) != (logs.type == "file"):

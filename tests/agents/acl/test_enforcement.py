@@ -15,8 +15,8 @@ from tests.framework.waiting import until
 
 
 @contextlib.contextmanager
-def run_cluster(folder: Path) -> Iterator[Cluster]:
-    cluster = Cluster(folder, 3, clients=1, flags=[f"-hcl={ACL}"])
+def run_cluster(directory: Path) -> Iterator[Cluster]:
+    cluster = Cluster(directory, 3, clients=1, flags=[f"-hcl={ACL}"])
     for server in cluster.servers:
         server.flags = (*server.flags, f"-hcl={SERVER_ACL}")
     with running(cluster):
@@ -105,8 +105,8 @@ def test_failing_instance_is_withdrawn_after_its_token_is_deleted(cluster: Clust
     assert instances(server, "pay")
 
 
-def test_mistakes_get_400_through_every_agent(cluster: Cluster) -> None:
-    mistakes: list[tuple[str, str, object]] = [
+def test_errors_get_400_through_every_agent(cluster: Cluster) -> None:
+    problems: list[tuple[str, str, object]] = [
         ("GET", "catalog/nodes?filter=foo", None),
         ("GET", "acl/policy/x", None),
         ("GET", "health/service/a?passing=maybe", None),
@@ -117,7 +117,7 @@ def test_mistakes_get_400_through_every_agent(cluster: Cluster) -> None:
         ("PUT", "snapshot", b"x"),
     ]
     for agent in (*cluster.servers, *cluster.clients):
-        assert [status(agent, method, path, MANAGEMENT, body) for method, path, body in mistakes] == [400] * len(mistakes)
+        assert [status(agent, method, path, MANAGEMENT, body) for method, path, body in problems] == [400] * len(problems)
         # Programs recognize an unknown session by status 500. Its name must not make the error a rejection.
         assert status(agent, "PUT", "kv/a?acquire=Permission+denied", MANAGEMENT, b"") == 500
 
@@ -155,17 +155,17 @@ def test_blocking_queries_return_when_permissions_change(cluster: Cluster, back_
 def test_concurrent_reads_of_keys_keep_their_tokens_and_outcomes(shared_cluster: Cluster, mode: str) -> None:
     """The client agent and the followers forward them together. The parameter `other` selects the normal path."""
     cluster = shared_cluster
-    folder, leader = f"together{mode[1:]}", cluster.leader()
+    directory, leader = f"together{mode[1:]}", cluster.leader()
     secrets = [
-        create_token(leader, f"{folder}-{name}", f'key_prefix "{folder}/{name}" {{ policy = "read" }}')[1] for name in "ab"
+        create_token(leader, f"{directory}-{name}", f'key_prefix "{directory}/{name}" {{ policy = "read" }}')[1] for name in "ab"
     ]
     values = {"a": b"1", "a-empty": b"", "a-long": bytes(500_000), "b": b"2"}
     for key, value in values.items():
-        manage(leader, "PUT", f"/v1/kv/{folder}/{key}", value)
+        manage(leader, "PUT", f"/v1/kv/{directory}/{key}", value)
     for server in cluster.servers:
-        until(partial(server.http, "GET", f"/v1/kv/{folder}/b?stale&token={MANAGEMENT}"), "replication")
+        until(partial(server.http, "GET", f"/v1/kv/{directory}/b?stale&token={MANAGEMENT}"), "replication")
     paths = [
-        f"/v1/kv/{folder}/{key}?token={token}{mode}{raw}"
+        f"/v1/kv/{directory}/{key}?token={token}{mode}{raw}"
         for key in (*values, "a-missing")
         for token in (*secrets, "unknown")
         for raw in ("", "&raw")

@@ -56,8 +56,8 @@ def add_operator(agent: Agent, secret: str) -> None:
 
 
 @contextlib.contextmanager
-def run_server(folder: Path, name: str, *flags: str) -> Iterator[Agent]:
-    agent = Agent(folder, name, "-server", "-bootstrap", SHORT_TIMEOUTS, *flags)
+def run_server(directory: Path, name: str, *flags: str) -> Iterator[Agent]:
+    agent = Agent(directory, name, "-server", "-bootstrap", SHORT_TIMEOUTS, *flags)
     try:
         yield agent.start()
     finally:
@@ -110,7 +110,7 @@ def test_revoked_secret_stays_revoked_and_a_new_one_works(server: Agent, way: st
         ),
     ],
 )
-def test_operator_can_give_a_revoked_secret_its_rights_again(server: Agent, path: str, body: dict[str, object]) -> None:
+def test_operator_can_give_a_revoked_secret_its_permissions_again(server: Agent, path: str, body: dict[str, object]) -> None:
     call(server, "DELETE", find_path(server, LEAKED))
     assert call(server, "PUT", path, body)[0] == 200
     restart(server)
@@ -202,7 +202,7 @@ def test_deletion_names_the_datacenter_that_may_keep_a_copy(server: Agent, tmp_p
         assert "have not confirmed the deletion: dc2." in delete_token()
 
 
-def test_reset_names_the_tokens_that_keep_all_rights(server: Agent) -> None:
+def test_reset_names_the_tokens_that_keep_all_permissions(server: Agent) -> None:
     assert call(server, "PUT", "acl/token/00000000-0000-0000-0000-000000000002", ALL)[0] == 200
     call(server, "PUT", "acl/role", {"Name": "admins", **ALL})
     token = call(server, "PUT", "acl/token", {"Roles": [{"Name": "admins"}]})[1]

@@ -51,15 +51,15 @@ def wait_until_accepted(agent: Agent, secret: str) -> None:
 
 
 @contextlib.contextmanager
-def run_datacenters(folder: Path) -> Iterator[dict[str, Agent]]:
+def run_datacenters(directory: Path) -> Iterator[dict[str, Agent]]:
     """Start dc1, and with `down_policy = "deny"` one datacenter that copies tokens and one that does not."""
-    primary = Agent(folder, "primary", "-server", "-bootstrap", SHORT_TIMEOUTS, configure(), PRIMARY)
+    primary = Agent(directory, "primary", "-server", "-bootstrap", SHORT_TIMEOUTS, configure(), PRIMARY)
     agents = [primary]
     for name, copies in (("remote", "false"), ("copy", "true")):
         flags = (f"-datacenter={name}", configure(f'down_policy = "deny" enable_token_replication = {copies}'))
         wan = (f"-retry-join-wan={primary.address}", "-retry-interval-wan=1s")
-        server = Agent(folder, name, "-server", "-bootstrap", SHORT_TIMEOUTS, *flags, *wan)
-        agents += [server, Agent(folder, f"{name}-client", *flags, f"-retry-join={server.address}", "-retry-interval=1s")]
+        server = Agent(directory, name, "-server", "-bootstrap", SHORT_TIMEOUTS, *flags, *wan)
+        agents += [server, Agent(directory, f"{name}-client", *flags, f"-retry-join={server.address}", "-retry-interval=1s")]
     with contextlib.ExitStack() as stack:
         for agent in agents:
             stack.callback(agent.kill)

@@ -78,7 +78,7 @@ def send_requests(agent: Agent, leader: Agent, name: str) -> tuple[Outcomes, int
 def test_text_of_an_error_is_a_harmless_name(agents: dict[str, Agent], route: str, text: str) -> None:
     # This name has the same length and punctuation, so the same validations apply to it.
     harmless = codecs.encode(text, "rot13")
-    # The leader's own duties also write entries, but not during each attempt.
+    # The leader's own tasks also write entries, but not during each attempt.
     for _ in range(5):
         expected, expected_entries = send_requests(agents[route], agents["leader"], harmless)
         outcomes, entries = send_requests(agents[route], agents["leader"], text)

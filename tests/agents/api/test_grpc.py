@@ -8,7 +8,7 @@ import grpc
 import pytest
 
 from tests.framework.agents import Agent
-from tests.framework.certificates import Authority
+from tests.framework.certificates import Ca
 from tests.framework.operations.grpc_calls import NO_PROXY, is_serving
 from tests.framework.operations.tls import certificate_of, files
 
@@ -19,13 +19,13 @@ NAME = "grpc.example"
 
 
 @pytest.fixture(scope="module")
-def authority(tmp_path_factory: pytest.TempPathFactory) -> Authority:
-    return Authority(tmp_path_factory.mktemp("authority"))
+def ca(tmp_path_factory: pytest.TempPathFactory) -> Ca:
+    return Ca(tmp_path_factory.mktemp("authority"))
 
 
 @pytest.fixture(scope="module")
-def agent(tmp_path_factory: pytest.TempPathFactory, authority: Authority) -> Iterator[Agent]:
-    settings = f"tls {{ grpc {{ {files(authority, authority.issue('grpc', NAME))} }} }}"
+def agent(tmp_path_factory: pytest.TempPathFactory, ca: Ca) -> Iterator[Agent]:
+    settings = f"tls {{ grpc {{ {files(ca, ca.issue('grpc', NAME))} }} }}"
     flags = (f"-grpc-port={PLAIN_PORT}", f"-grpc-tls-port={TLS_PORT}", f"-hcl={settings}")
     agent = Agent(tmp_path_factory.mktemp("grpc"), "a", "-dev", *flags)
     try:
@@ -34,13 +34,13 @@ def agent(tmp_path_factory: pytest.TempPathFactory, authority: Authority) -> Ite
         agent.kill()
 
 
-def test_grpc_certificate_is_renewed_by_a_reload(agent: Agent, authority: Authority) -> None:
-    credentials = grpc.ssl_channel_credentials(Path(authority.file).read_bytes())
+def test_grpc_certificate_is_renewed_by_a_reload(agent: Agent, ca: Ca) -> None:
+    credentials = grpc.ssl_channel_credentials(Path(ca.file).read_bytes())
     options = [NO_PROXY, ("grpc.ssl_target_name_override", NAME)]
     with grpc.secure_channel(f"{agent.address}:{TLS_PORT}", credentials, options) as channel:
         assert is_serving(channel)
         first = certificate_of(agent, TLS_PORT)
-        authority.issue("grpc", NAME)
+        ca.issue("grpc", NAME)
         agent.http("PUT", "/v1/agent/reload")
         assert certificate_of(agent, TLS_PORT) != first
         assert is_serving(channel)

@@ -8,7 +8,7 @@ import pytest
 from dnslib import RCODE
 
 from tests.framework.agents import Cluster, background, running
-from tests.framework.certificates import Authority
+from tests.framework.certificates import Ca
 from tests.framework.operations.acls import ACL, MANAGEMENT, SERVER_ACL, create_token, manage
 from tests.framework.operations.tls import SERVER_NAME, files
 from tests.framework.waiting import until
@@ -19,12 +19,12 @@ RULES = 'service "watched" { policy = "read" } node_prefix "node-" { policy = "r
 
 
 def test_view_serves_http_and_dns_until_the_token_or_the_server_is_gone(tmp_path: Path) -> None:
-    authority, cluster = Authority(tmp_path), Cluster(tmp_path, 1, clients=1, flags=[f"-hcl={ACL}"])
+    ca, cluster = Ca(tmp_path), Cluster(tmp_path, 1, clients=1, flags=[f"-hcl={ACL}"])
     server, client = cluster.agents
     for agent, name in ((server, SERVER_NAME), (client, "client.dc1.consul")):
         agent.flags = (
             *agent.flags,
-            f"-hcl=tls {{ internal_rpc {{ {files(authority, authority.issue(agent.name, name))} {VERIFY} }} }}",
+            f"-hcl=tls {{ internal_rpc {{ {files(ca, ca.issue(agent.name, name))} {VERIFY} }} }}",
         )
     server.flags = (*server.flags, f"-hcl={SERVER_ACL}")
     with running(cluster), background() as pool:

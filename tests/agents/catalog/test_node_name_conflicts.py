@@ -22,9 +22,9 @@ def build_acl_flag(tokens: str) -> str:
 class Site:
     """One server, and the clients that a test starts. Each client has a new data directory."""
 
-    def __init__(self, folder: Path, server: Agent, stack: contextlib.ExitStack) -> None:
+    def __init__(self, directory: Path, server: Agent, stack: contextlib.ExitStack) -> None:
         self.server = server
-        self._folder = folder
+        self._directory = directory
         self._stack = stack
         self._count = 0
 
@@ -41,9 +41,9 @@ class Site:
         if service:
             secret = self.create_token(ServiceIdentities=[{"ServiceName": service}])
             flags.append(f'-hcl=service {{ name = "{service}" token = "{secret}" }}')
-        folder = self._folder / str(self._count)
-        folder.mkdir()
-        agent = Agent(folder, name, *flags, address=address).start()
+        directory = self._directory / str(self._count)
+        directory.mkdir()
+        agent = Agent(directory, name, *flags, address=address).start()
         self._stack.callback(agent.kill)
         return agent
 

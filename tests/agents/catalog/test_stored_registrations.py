@@ -26,7 +26,7 @@ def test_changes_fail_while_they_cannot_be_stored_but_others_succeed(tmp_path: P
         agent.http("PUT", "/v1/agent/check/register", {"Name": "heartbeat", "TTL": "1h"})
         # A file cannot take the name of a directory.
         files = (("services", "web"), ("checks", "memory"), ("checks", "_node_maintenance"))
-        obstacles = [agent.data_dir / folder / file_name(name) for folder, name in files]
+        obstacles = [agent.data_dir / directory / file_name(name) for directory, name in files]
         for obstacle in obstacles:
             obstacle.mkdir(parents=True)
         for path, body in CHANGES:

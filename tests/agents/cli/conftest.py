@@ -24,8 +24,8 @@ def fake_agent(loopback_address: str) -> Iterator[FakeAgent]:
 
 @pytest.fixture(scope="module")
 def agent(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
-    folder: Path = tmp_path_factory.mktemp("agent")
-    started = Agent(folder, "node1", "-dev").start()
+    directory: Path = tmp_path_factory.mktemp("agent")
+    started = Agent(directory, "node1", "-dev").start()
     try:
         yield started.ready()
     finally:

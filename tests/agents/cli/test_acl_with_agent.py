@@ -15,8 +15,8 @@ SETTINGS = 'acl { enabled = true default_policy = "deny" } audit { enabled = tru
 
 @pytest.fixture(scope="module")
 def protected_agent(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
-    folder: Path = tmp_path_factory.mktemp("agent")
-    started = Agent(folder, "node1", "-server", "-bootstrap-expect=1", f"-hcl={SETTINGS}").start()
+    directory: Path = tmp_path_factory.mktemp("agent")
+    started = Agent(directory, "node1", "-server", "-bootstrap-expect=1", f"-hcl={SETTINGS}").start()
     try:
         yield started.ready()
     finally:
@@ -53,9 +53,9 @@ def test_login_gives_the_permissions_of_binding_rules(protected_agent: Agent, op
     client = Operator(protected_agent)
     flags = ("login", "-method=ci", "-bearer-token-file=bearer", "-token-sink-file=sink")
     (tmp_path / "bearer").write_text(signer.sign(team="Shop", aud="x"))
-    assert 'claim "aud"' in client.run(*flags, folder=tmp_path, code=1).err
+    assert 'claim "aud"' in client.run(*flags, directory=tmp_path, code=1).err
     (tmp_path / "bearer").write_text(signer.sign(team="Shop"))
-    client.run(*flags, folder=tmp_path)
+    client.run(*flags, directory=tmp_path)
     client.token = (tmp_path / "sink").read_text()
     assert client.read("acl", "token", "read", "-self")["ServiceIdentities"] == [{"ServiceName": "shop-web"}]
     client.run("logout")

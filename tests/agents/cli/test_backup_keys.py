@@ -30,7 +30,7 @@ def server(tmp_path: Path) -> Iterator[Agent]:
 
 @pytest.fixture
 def run(server: Agent, tmp_path: Path) -> Run:
-    return partial(run_in_process, address=f"{server.address}:{HTTP_PORT}", variables={}, folder=tmp_path)
+    return partial(run_in_process, address=f"{server.address}:{HTTP_PORT}", variables={}, directory=tmp_path)
 
 
 def test_backup_is_read_like_the_cluster(run: Run, tmp_path: Path) -> None:

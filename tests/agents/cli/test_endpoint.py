@@ -159,7 +159,7 @@ def certificates(tmp_path: Path) -> Path:
         ("cert", "create", "-server", "-additional-dnsname=agent.example"),
         ("cert", "create", "-cli"),
     ):
-        assert run("tls", *arguments, folder=tmp_path).code == 0
+        assert run("tls", *arguments, directory=tmp_path).code == 0
     return tmp_path
 
 
@@ -175,19 +175,19 @@ def tls_agent(certificates: Path, loopback_address: str) -> Iterator[FakeAgent]:
 
 
 def test_https_verifies_the_certificate_and_its_name(tls_agent: FakeAgent, certificates: Path) -> None:
-    address, authority = f"https://{tls_agent.address}", str(certificates / "consul-agent-ca.pem")
+    address, ca = f"https://{tls_agent.address}", str(certificates / "consul-agent-ca.pem")
     unknown = run_query(address)
     assert unknown.code == 1
     assert "tls: " in unknown.err
     assert "certificate" in unknown.err
     assert "Set -ca-file" in unknown.err
-    other_name = run_query(address, CONSUL_CACERT=authority)
+    other_name = run_query(address, CONSUL_CACERT=ca)
     assert other_name.code == 1
     assert f"IP address mismatch, certificate is not valid for '{tls_agent.address.split(':')[0]}'" in other_name.err
     assert "Set -tls-server-name" in other_name.err
     assert tls_agent.request_lines == []
-    assert run_query(address, CONSUL_CACERT=authority, CONSUL_TLS_SERVER_NAME="server.dc1.consul") == KEYS_RESULT
-    flags = (f"-ca-file={authority}", "-tls-server-name=agent.example")
+    assert run_query(address, CONSUL_CACERT=ca, CONSUL_TLS_SERVER_NAME="server.dc1.consul") == KEYS_RESULT
+    flags = (f"-ca-file={ca}", "-tls-server-name=agent.example")
     assert run("kv", "get", *flags, "-keys", address=address) == KEYS_RESULT
 
 

@@ -86,7 +86,7 @@ ARGUMENT_ERRORS = [
 def test_argument_errors_are_reported_before_any_request(
     arguments: str, text: str, fake_agent: FakeAgent, tmp_path: Path
 ) -> None:
-    assert fake_agent.run(*arguments.split(" "), folder=tmp_path) == (1, "", f"{text}\n")
+    assert fake_agent.run(*arguments.split(" "), directory=tmp_path) == (1, "", f"{text}\n")
     assert fake_agent.request_lines == []
 
 
@@ -157,7 +157,7 @@ def test_unreachable_agent_is_reported(arguments: str, head: str, target: str, l
     reason = (
         f"dial tcp {address}: connect: connection refused. Is an agent running there? If it listens elsewhere, set -http-addr"
     )
-    result = run_in_process(*arguments.split(" "), address=address, folder=tmp_path)
+    result = run_in_process(*arguments.split(" "), address=address, directory=tmp_path)
     assert result == (1, "", f'{head} "http://{address}{target}": {reason}\n')
     assert list(tmp_path.iterdir()) == []
 

@@ -14,7 +14,7 @@ from tests.framework.installed_programs import needs
 @pytest.mark.parametrize("kind", [Agent, pytest.param(ConsulAgent, marks=needs("consul"))])
 def test_partial_restore_changes_only_the_prefix(tmp_path: Path, kind: type[Agent]) -> None:
     with run_agent(kind(tmp_path, "node", "-server", "-bootstrap")) as agent:
-        run = partial(run_in_process, address=f"{agent.address}:{HTTP_PORT}", variables={}, folder=tmp_path)
+        run = partial(run_in_process, address=f"{agent.address}:{HTTP_PORT}", variables={}, directory=tmp_path)
         for key in ("app/changed", "app/flags?flags=7", "app/same", "apple"):
             agent.put(key, b"old")
         agent.put("app/empty", b"")
@@ -33,7 +33,7 @@ def test_partial_restore_changes_only_the_prefix(tmp_path: Path, kind: type[Agen
 
 @pytest.mark.parametrize("selection", ["-only=kv/odd//a", "-key=odd//a"])
 def test_partial_restore_takes_doubled_slashes_literally(agent: Agent, address: str, tmp_path: Path, selection: str) -> None:
-    run = partial(run_in_process, address=address, variables={}, folder=tmp_path)
+    run = partial(run_in_process, address=address, variables={}, directory=tmp_path)
     agent.put("odd/a", b"clean")
     assert run("kv", "import", '[{"key": "odd//a", "value": "b2xk"}]').code == 0
     assert run("snapshot", "save", "file").code == 0
@@ -43,7 +43,7 @@ def test_partial_restore_takes_doubled_slashes_literally(agent: Agent, address: 
 
 
 def test_partial_restore_leaves_locked_keys_alone(agent: Agent, address: str, tmp_path: Path) -> None:
-    run = partial(run_in_process, address=address, variables={}, folder=tmp_path)
+    run = partial(run_in_process, address=address, variables={}, directory=tmp_path)
     for key in ("jobs/leader", "jobs/plain"):
         agent.put(key, b"old")
     assert run("snapshot", "save", "file").code == 0
@@ -73,6 +73,6 @@ def test_refused_restore_changes_nothing(agent: Agent, address: str, tmp_path: P
     (tmp_path / "file").write_bytes(archive)
     (tmp_path / "damaged").write_bytes(archive[:-1])
     agent.put("a", b"new")
-    result = run_in_process("snapshot", "restore", *arguments.split(), address=address, variables={}, folder=tmp_path)
+    result = run_in_process("snapshot", "restore", *arguments.split(), address=address, variables={}, directory=tmp_path)
     assert error in result.err
     assert (result.code, agent.get("a")) == (1, b"new")

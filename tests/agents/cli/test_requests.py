@@ -531,18 +531,18 @@ def test_services_are_read_from_hcl_json_and_directories(fake_agent: FakeAgent, 
     fake_agent.set_response("PUT /v1/agent/service/register", b"")
     for service in ("cache", "s1-a", "s2"):
         fake_agent.set_response(f"PUT /v1/agent/service/deregister/{service}", b"")
-    result = fake_agent.run("services", "register", "cache.hcl", "more", folder=tmp_path)
+    result = fake_agent.run("services", "register", "cache.hcl", "more", directory=tmp_path)
     assert result == (0, "Registered service: cache\nRegistered service: s1\nRegistered service: s2\n", "")
     assert read_request_body(fake_agent, 0) == {"Name": "cache", "Port": 6379, "Tags": ["a"], "Check": {"TTL": "10s"}}
     assert read_request_body(fake_agent, 1) == {"Name": "s1", "ID": "s1-a", "Port": 1}
-    result = fake_agent.run("services", "deregister", "cache.hcl", "more", folder=tmp_path)
+    result = fake_agent.run("services", "deregister", "cache.hcl", "more", directory=tmp_path)
     assert result.out == "Deregistered service: cache\nDeregistered service: s1-a\nDeregistered service: s2\n"
 
 
 def test_invalid_service_file_prevents_all_registrations(fake_agent: FakeAgent, tmp_path: Path) -> None:
     (tmp_path / "good.hcl").write_text('service { name = "good" }')
     (tmp_path / "bad.hcl").write_text('service { nam = "x" }')
-    result = fake_agent.run("services", "register", "good.hcl", "bad.hcl", folder=tmp_path)
+    result = fake_agent.run("services", "register", "good.hcl", "bad.hcl", directory=tmp_path)
     assert (result.code, result.out, fake_agent.request_lines) == (1, "", [])
     assert result.err.startswith("Error: failed to parse bad.hcl: 1 error occurred:\n\t* invalid config key service.nam")
 
@@ -550,7 +550,7 @@ def test_invalid_service_file_prevents_all_registrations(fake_agent: FakeAgent, 
 @pytest.mark.parametrize("command", ["register", "deregister"])
 def test_service_file_with_another_extension_is_an_error(fake_agent: FakeAgent, tmp_path: Path, command: str) -> None:
     (tmp_path / "svc.conf").write_text('service { name = "x" }')
-    result = fake_agent.run("services", command, "svc.conf", folder=tmp_path)
+    result = fake_agent.run("services", command, "svc.conf", directory=tmp_path)
     assert result == (1, "", "Error: file svc.conf has unknown extension; must be .hcl or .json, or config format must be set\n")
 
 
@@ -581,10 +581,10 @@ def test_config_write_accepts_hcl_and_json(fake_agent: FakeAgent, tmp_path: Path
     fake_agent.set_response("PUT /v1/config", True)
     fake_agent.set_response("PUT /v1/config?cas=3", False)
     for arguments, stdin in ((["e.hcl"], ""), (["-"], json.dumps(entry))):
-        result = fake_agent.run("config", "write", *arguments, stdin=stdin, folder=tmp_path)
+        result = fake_agent.run("config", "write", *arguments, stdin=stdin, directory=tmp_path)
         assert result == (0, "Config entry written: service-defaults/web\n", "")
         assert read_request_body(fake_agent) == entry
-    result = fake_agent.run("config", "write", "-cas", "-modify-index=3", "e.hcl", folder=tmp_path)
+    result = fake_agent.run("config", "write", "-cas", "-modify-index=3", "e.hcl", directory=tmp_path)
     assert result == (1, "", "Config entry not updated: service-defaults/web\n")
 
 
@@ -599,7 +599,7 @@ def test_intention_create_accepts_arguments_and_files(fake_agent: FakeAgent, tmp
         "Meta": {"a": "b"},
     }
     (tmp_path / "i.json").write_text('{"SourceName":"f1","DestinationName":"f2","Action":"allow"}')
-    assert fake_agent.run("intention", "create", "-file", "i.json", folder=tmp_path).out == "Created: f1 => f2 (allow)\n"
+    assert fake_agent.run("intention", "create", "-file", "i.json", directory=tmp_path).out == "Created: f1 => f2 (allow)\n"
     assert read_request_body(fake_agent)["SourceName"] == "f1"
 
 

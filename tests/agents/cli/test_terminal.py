@@ -23,7 +23,7 @@ def test_waiting_command_writes_plain_progress_to_a_pipe(
 ) -> None:
     (tmp_path / "old.snap").write_bytes(b"abc")
     release = fake_agent.blocked_requests[line] = threading.Event()
-    with start(*command.split(), address=fake_agent.address, folder=tmp_path) as process:
+    with start(*command.split(), address=fake_agent.address, directory=tmp_path) as process:
         assert process.stderr is not None
         assert PROGRESS_LINE.fullmatch(next(text for text in process.stderr if text.startswith(report)))
         release.set()

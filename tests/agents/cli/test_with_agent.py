@@ -94,7 +94,7 @@ def test_kv_put_acquires_and_releases_locks(agent: Agent, address: str) -> None:
 
 def test_registered_service_appears_in_the_catalog(agent: Agent, address: str, tmp_path: Path) -> None:
     (tmp_path / "web.hcl").write_text('service { id = "web1" name = "web" port = 80 tags = ["v2", "v1"] check { ttl = "10m" } }')
-    registered = run("services", "register", "web.hcl", address=address, folder=tmp_path)
+    registered = run("services", "register", "web.hcl", address=address, directory=tmp_path)
     assert registered == expect_output("Registered service: web\n")
     assert agent.http("GET", "/v1/agent/services")["web1"]["Port"] == 80
     until(lambda: "web" in agent.http("GET", "/v1/catalog/services"), "the service to reach the catalog")
@@ -171,25 +171,25 @@ def test_operator_commands_manage_raft_and_autopilot(agent: Agent, address: str)
 
 def test_snapshot_restores_the_saved_state(address: str, tmp_path: Path) -> None:
     assert run("kv", "put", "kept", "1", address=address).code == 0
-    saved = run("snapshot", "save", "s.snap", address=address, folder=tmp_path)
+    saved = run("snapshot", "save", "s.snap", address=address, directory=tmp_path)
     assert re.fullmatch(r"Saved and verified snapshot to index \d+\n", saved.out)
     index = saved.out.split()[-1]
-    output = run("snapshot", "inspect", "s.snap", folder=tmp_path).out
+    output = run("snapshot", "inspect", "s.snap", directory=tmp_path).out
     assert re.fullmatch(
         rf"ID           \d+-{index}-\d+\nSize         \d+\nIndex        {index}\nTerm         \d+\nVersion      -1\n\n", output
     )
     assert run("kv", "put", "kept", "2", address=address).code == 0
-    assert run("snapshot", "restore", "s.snap", address=address, folder=tmp_path) == expect_output("Restored snapshot\n")
+    assert run("snapshot", "restore", "s.snap", address=address, directory=tmp_path) == expect_output("Restored snapshot\n")
     assert run("kv", "get", "kept", address=address) == expect_output("1\n")
     (tmp_path / "bad.snap").write_bytes(b"no snapshot")
-    bad = run("snapshot", "restore", "bad.snap", address=address, folder=tmp_path)
+    bad = run("snapshot", "restore", "bad.snap", address=address, directory=tmp_path)
     reason = "failed to decompress snapshot: gzip: invalid header"
     assert bad == (1, "", f"Error restoring snapshot: Unexpected response code: 400 ({reason})\n")
 
 
 def test_config_commands_manage_entries(address: str, tmp_path: Path) -> None:
     def config(*arguments: str) -> Result:
-        return run("config", *arguments, address=address, folder=tmp_path)
+        return run("config", *arguments, address=address, directory=tmp_path)
 
     which = ("-kind=service-defaults", "-name=web")
     (tmp_path / "e.hcl").write_text('Kind = "service-defaults"\nName = "web"\nProtocol = "http"\n')
@@ -275,6 +275,6 @@ def test_leave_stops_the_agent(way: str, tmp_path: Path) -> None:
 
 def test_validate_prints_the_result(tmp_path: Path) -> None:
     (tmp_path / "good.hcl").write_text(f'data_dir = "{tmp_path}/data"\nbind_addr = "127.0.0.1"\n')
-    result = run("validate", "good.hcl", folder=tmp_path)
+    result = run("validate", "good.hcl", directory=tmp_path)
     assert (result.code, result.out) == (0, "Configuration is valid!\n")
     assert run("validate") == (1, "", "Must specify at least one config file or directory\n")

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.framework.agents import HTTP_PORT, SERVER_PORT, Agent, Cluster, current_back_end, fresh_address, run_agent, running
-from tests.framework.certificates import Authority
+from tests.framework.certificates import Ca
 from tests.framework.waiting import until
 
 HTTPS_PORT, GRPC_PORT = 8501, 8502
@@ -29,10 +29,10 @@ limits {{
 
 @pytest.fixture(scope="module")
 def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
-    folder = tmp_path_factory.mktemp("limits")
-    tls = 'tls {{ https {{ cert_file = "{}" key_file = "{}" }} }}'.format(*Authority(folder).issue("s1", "localhost"))
+    directory = tmp_path_factory.mktemp("limits")
+    tls = 'tls {{ https {{ cert_file = "{}" key_file = "{}" }} }}'.format(*Ca(directory).issue("s1", "localhost"))
     ports = (f"-https-port={HTTPS_PORT}", f"-grpc-port={GRPC_PORT}")
-    with run_agent(folder, "s1", "-dev", *ports, f"-hcl={LIMITS} {tls}") as started:
+    with run_agent(directory, "s1", "-dev", *ports, f"-hcl={LIMITS} {tls}") as started:
         yield started
 
 

@@ -13,7 +13,7 @@ import pytest
 from dnslib import DNSRecord
 
 from tests.framework.agents import Agent, fresh_address, run_agent
-from tests.framework.certificates import Authority
+from tests.framework.certificates import Ca
 from tests.framework.waiting import until
 
 effect_of = pytest.mark.effect_of
@@ -140,8 +140,8 @@ def speaks(protocol: str, address: str, port: int) -> bool:
         return b" 200 " in response.readline() if protocol.startswith("http") else response.read(4)[3] == 4
 
 
-def configure_ports(folder: Path) -> str:
-    certificate, key = Authority(folder).issue("agent")
+def configure_ports(directory: Path) -> str:
+    certificate, key = Ca(directory).issue("agent")
     ports = " ".join(f"{name} = {port}" for name, port in (PORTS | CLUSTER_PORTS).items())
     files = f'{{ cert_file = "{certificate}" key_file = "{key}" }}'
     return f"-hcl=ports {{ {ports} }} tls {{ https {files} grpc {files} }}"
@@ -184,12 +184,12 @@ def test_other_agents_use_the_advertised_address_and_ports(tmp_path: Path) -> No
 @pytest.fixture
 def socket_file() -> Iterator[Path]:
     """Return a path that is short enough for a socket."""
-    with tempfile.TemporaryDirectory() as folder:
-        yield Path(folder, "http")
+    with tempfile.TemporaryDirectory() as directory:
+        yield Path(directory, "http")
 
 
-def create_socket_agent(folder: Path, file: Path, setting: str) -> Agent:
-    return Agent(folder, "n1", "-dev", f'-hcl=ports {{ http = 18500 }} addresses {{ http = "unix://{file}" }} {setting}')
+def create_socket_agent(directory: Path, file: Path, setting: str) -> Agent:
+    return Agent(directory, "n1", "-dev", f'-hcl=ports {{ http = 18500 }} addresses {{ http = "unix://{file}" }} {setting}')
 
 
 @effect_of("unix_sockets.mode")

@@ -27,9 +27,9 @@ def resolve(agent: Agent, name: str) -> list[str]:
 
 
 @contextmanager
-def run_client(folder: Path, dns_config: str) -> Iterator[tuple[Agent, Agent, str]]:
+def run_client(directory: Path, dns_config: str) -> Iterator[tuple[Agent, Agent, str]]:
     """Yield a server, a client that has looked up each of `NAMES`, and the accessor of the client's default token."""
-    cluster = Cluster(folder, 1, clients=1, flags=[f"-hcl={ACL}", f"-hcl=dns_config {{ {dns_config} }}"])
+    cluster = Cluster(directory, 1, clients=1, flags=[f"-hcl={ACL}", f"-hcl=dns_config {{ {dns_config} }}"])
     server, client = cluster.agents
     server.flags += (f"-hcl={SERVER_ACL}",)
     with running(cluster):

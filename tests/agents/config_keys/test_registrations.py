@@ -10,7 +10,7 @@ import pytest
 
 from tests.framework import command_line
 from tests.framework.agents import HTTP_PORT, SEEDS, Agent, BackEnd, run_agent
-from tests.framework.certificates import Authority
+from tests.framework.certificates import Ca
 from tests.framework.operations.tls import files
 from tests.framework.virtual.agents import run_virtual_agents
 from tests.framework.waiting import until
@@ -32,12 +32,12 @@ def back_end(request: pytest.FixtureRequest) -> Iterator[BackEnd]:
 
 @pytest.fixture(scope="module")
 def shared_agent(tmp_path_factory: pytest.TempPathFactory, back_end: BackEnd) -> Iterator[Agent]:
-    folder = tmp_path_factory.mktemp("registrations")
-    authority = Authority(folder)
-    settings = f"""tls {{ defaults {{ {files(authority, authority.issue("agent", TLS_NAME))} }} }}
+    directory = tmp_path_factory.mktemp("registrations")
+    ca = Ca(directory)
+    settings = f"""tls {{ defaults {{ {files(ca, ca.issue("agent", TLS_NAME))} }} }}
         ports {{ https = 8501 grpc = 8502 grpc_tls = 8503 }} enable_agent_tls_for_checks = true enable_script_checks = true
         enable_external_checks = true external_checks_allow_local = ["127.0.0.0/8"]"""
-    with run_agent(folder, "node", "-dev", f"-hcl={settings}") as agent:
+    with run_agent(directory, "node", "-dev", f"-hcl={settings}") as agent:
         yield agent
 
 

@@ -116,7 +116,7 @@ def test_dead_server_is_removed_only_with_cleanup(tmp_path: Path, back_end: Back
 
 
 @pytest.mark.effect_of("autopilot.last_contact_threshold", "autopilot.max_trailing_logs")
-def test_silent_server_is_healthy_until_it_lacks_entries(tmp_path: Path, back_end: BackEnd) -> None:
+def test_silent_server_is_healthy_until_it_is_missing_entries(tmp_path: Path, back_end: BackEnd) -> None:
     def read_health() -> Any:
         health = json.loads(leader.status_of("GET", "/v1/operator/autopilot/health")[2])
         (found,) = (each for each in health["Servers"] if each["Name"] == silent.name)
@@ -167,10 +167,10 @@ def test_leader_names_autopilot_keys_that_came_after_the_creation_of_the_cluster
 
 @pytest.mark.effect_of("backup.directory", "backup.interval", "backup.retain")
 def test_newest_backups_remain(tmp_path: Path) -> None:
-    folder = tmp_path / "backups"
-    with run_agent(tmp_path, "s1", *SINGLE, f'-hcl=backup {{ directory = "{folder}" interval = "5s" retain = 2 }}') as server:
+    directory = tmp_path / "backups"
+    with run_agent(tmp_path, "s1", *SINGLE, f'-hcl=backup {{ directory = "{directory}" interval = "5s" retain = 2 }}') as server:
         until(lambda: server.log().count("backup saved") >= 4, "four backups")
-        until(lambda: len(list(folder.glob("*.snap"))) == 2, "two files", 3)
+        until(lambda: len(list(directory.glob("*.snap"))) == 2, "two files", 3)
 
 
 @pytest.mark.effect_of("pod.stop_timeout")

@@ -17,9 +17,9 @@ LOCAL3_NOTICE = 19 * 8 + 5
 @pytest.mark.effect_of("enable_syslog", "syslog_facility")
 def test_syslog_receives_the_log_with_its_facility(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     # The path of a socket must be short.
-    with tempfile.TemporaryDirectory() as folder, socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as daemon:
-        monkeypatch.setattr("discovery.telemetry.log_outputs._SYSLOG_ADDRESS", f"{folder}/log")
-        daemon.bind(f"{folder}/log")
+    with tempfile.TemporaryDirectory() as directory, socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as daemon:
+        monkeypatch.setattr("discovery.telemetry.log_outputs._SYSLOG_ADDRESS", f"{directory}/log")
+        daemon.bind(f"{directory}/log")
         daemon.listen()
         daemon.setblocking(False)
         flags = ("-dev", "-log-level=info", "-syslog", '-hcl=syslog_facility = "LOCAL3"')

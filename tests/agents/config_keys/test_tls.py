@@ -13,7 +13,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from tests.framework.agents import Agent, Cluster, run_agent, running
-from tests.framework.certificates import Authority
+from tests.framework.certificates import Ca
 from tests.framework.operations.tls import GRPC_TLS_PORT, HTTPS_PORT, REQUESTS, SERVER_NAME, connect, files, trusting_anybody
 from tests.framework.waiting import until
 
@@ -40,9 +40,9 @@ def probe(agent: Agent, protocol: str, caller: ssl.SSLContext) -> bytes:
 
 @pytest.fixture(scope="module")
 def listening(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Agent, Table]]:
-    folder = tmp_path_factory.mktemp("tls")
-    table = Table(folder)
-    with run_agent(folder, "s", "-dev", PORTS, f"-config-file={table.file}") as agent:
+    directory = tmp_path_factory.mktemp("tls")
+    table = Table(directory)
+    with run_agent(directory, "s", "-dev", PORTS, f"-config-file={table.file}") as agent:
         yield agent, table
 
 
@@ -73,9 +73,9 @@ def test_flat_key_protects_only_its_interfaces(listening: tuple[Agent, Table], k
 
 @effect_of("verify_raft_hostname")
 def test_servers_without_their_name_form_a_cluster_if_raft_does_not_verify_it(tmp_path: Path) -> None:
-    authority = Authority(tmp_path)
+    ca = Ca(tmp_path)
     verify = "verify_incoming = true verify_outgoing = true verify_raft_hostname = false"
-    own = files(authority, authority.issue("old", "old.example"))
+    own = files(ca, ca.issue("old", "old.example"))
     with running(Cluster(tmp_path, 2, flags=[f"-hcl={own} {verify}"])) as cluster:
         assert cluster.followers()[0].put("a", b"1")
 
@@ -105,15 +105,15 @@ def test_servers_without_their_name_form_a_cluster_if_raft_does_not_verify_it(tm
 def test_client_agent_refuses_a_server_until_it_has_the_right_certificate(
     tmp_path: Path, settings: str, is_signed: bool, error: str
 ) -> None:
-    authority = Authority(tmp_path)
-    signer = authority if is_signed else Authority(tmp_path, "foreign")
-    with run_agent(tmp_path, "s", "-dev", f"-hcl={files(authority, signer.issue('s', 'other.example'))}") as server:
+    ca = Ca(tmp_path)
+    signer = ca if is_signed else Ca(tmp_path, "foreign")
+    with run_agent(tmp_path, "s", "-dev", f"-hcl={files(ca, signer.issue('s', 'other.example'))}") as server:
         # Each repeated call costs a real handshake.
-        settings += f' ca_file = "{authority.file}" performance {{ rpc_hold_timeout = "10ms" }}'
+        settings += f' ca_file = "{ca.file}" performance {{ rpc_hold_timeout = "10ms" }}'
         client = Agent(tmp_path, "c", f"-retry-join={server.address}", f"-hcl={settings}").start()
         try:
             until(lambda: error.encode() in client.status_of("GET", "/v1/kv/a")[2], "the rejection of the certificate")
-            authority.issue("s", SERVER_NAME)
+            ca.issue("s", SERVER_NAME)
             server.http("PUT", "/v1/agent/reload")
             until(lambda: client.put("a", b"1"), "a write through the client agent")
         finally:
@@ -128,9 +128,9 @@ def read_check(agent: Agent, target: Agent, **fields: object) -> str:
 
 
 @effect_of("enable_agent_tls_for_checks")
-def test_checks_use_the_authority_and_the_certificate_of_the_agent(tmp_path: Path) -> None:
-    authority = Authority(tmp_path)
-    settings = f"{files(authority, authority.issue('s', SERVER_NAME))} verify_incoming_https = true"
+def test_checks_use_the_ca_and_the_certificate_of_the_agent(tmp_path: Path) -> None:
+    ca = Ca(tmp_path)
+    settings = f"{files(ca, ca.issue('s', SERVER_NAME))} verify_incoming_https = true"
     with run_agent(tmp_path, "s", "-dev", PORTS, f"-hcl={settings} enable_agent_tls_for_checks = true") as agent:
         assert "200 OK" in read_check(agent, agent, TLSServerName=SERVER_NAME)
 
@@ -141,9 +141,9 @@ def test_checks_use_the_authority_and_the_certificate_of_the_agent(tmp_path: Pat
 @pytest.fixture
 def issued(tmp_path: Path) -> Iterator[tuple[Agent, Agent]]:
     """Start a server that requires certificates, and a client agent that gets one from it."""
-    authority = Authority(tmp_path)
-    issuing = f"{files(authority, authority.issue('s', SERVER_NAME))} verify_incoming_rpc = true"
-    requesting = f"""ca_file = "{authority.file}" enable_agent_tls_for_checks = true tls {{ grpc {{ use_auto_cert = true }} }}
+    ca = Ca(tmp_path)
+    issuing = f"{files(ca, ca.issue('s', SERVER_NAME))} verify_incoming_rpc = true"
+    requesting = f"""ca_file = "{ca.file}" enable_agent_tls_for_checks = true tls {{ grpc {{ use_auto_cert = true }} }}
         auto_encrypt {{ tls = true dns_san = ["c.example"] ip_san = ["198.51.100.7"] }}"""
     with (
         run_agent(tmp_path, "s", "-dev", f"-hcl={issuing} auto_encrypt {{ allow_tls = true }}") as server,
@@ -173,7 +173,7 @@ def test_checks_present_the_issued_certificate_also_after_a_reload(issued: tuple
 
 
 @effect_of("connect.enabled")
-def test_server_without_connect_has_no_authority(tmp_path: Path) -> None:
+def test_server_without_connect_has_no_ca(tmp_path: Path) -> None:
     with run_agent(tmp_path, "s", "-server", "-bootstrap", "-hcl=connect { enabled = false }") as agent:
         for path in ("/v1/connect/ca/roots", "/v1/agent/connect/ca/leaf/web"):
             assert b"Connect must be enabled" in agent.status_of("GET", path)[2]

@@ -31,10 +31,10 @@ def register(agent: Agent, name: str, **fields: object) -> None:
 
 @pytest.fixture(scope="module")
 def agents(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agents]:
-    folder = tmp_path_factory.mktemp("wan")
-    remote = Agent(folder, "s2", "-server", "-bootstrap", "-datacenter=dc2")
-    server = Agent(folder, "s1", "-server", "-bootstrap", f"-retry-join-wan={remote.address}", TRANSLATE)
-    agents = Agents(server, Agent(folder, "c1", f"-retry-join={server.address}", TRANSLATE), remote)
+    directory = tmp_path_factory.mktemp("wan")
+    remote = Agent(directory, "s2", "-server", "-bootstrap", "-datacenter=dc2")
+    server = Agent(directory, "s1", "-server", "-bootstrap", f"-retry-join-wan={remote.address}", TRANSLATE)
+    agents = Agents(server, Agent(directory, "c1", f"-retry-join={server.address}", TRANSLATE), remote)
     with contextlib.ExitStack() as stack:
         for agent in agents:
             stack.callback(agent.start().kill)

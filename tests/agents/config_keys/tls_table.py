@@ -10,7 +10,7 @@ from typing import Any, Final, NamedTuple
 import pytest
 
 from tests.framework.agents import Agent
-from tests.framework.certificates import Authority
+from tests.framework.certificates import Ca
 from tests.framework.waiting import until
 
 Probe = Callable[[ssl.SSLContext], bytes]
@@ -52,18 +52,18 @@ def list_cases(block: str, *values: object) -> list[Any]:
 class Table:
     """Certificates of two CAs, and the configuration file `file`. The first CA is in `tls.defaults`."""
 
-    def __init__(self, folder: Path) -> None:
-        self.file = folder / "tls.json"
-        usual, other = Authority(folder, "usual_ca"), Authority(folder, "other_ca")
+    def __init__(self, directory: Path) -> None:
+        self.file = directory / "tls.json"
+        usual, other = Ca(directory, "usual_ca"), Ca(directory, "other_ca")
         self._pairs = {"usual": usual.issue("usual", "server.dc1.consul"), "other": other.issue("other", "server.dc1.consul")}
-        (folder / "authorities").mkdir()
-        shutil.copy(other.file, folder / "authorities")
+        (directory / "authorities").mkdir()
+        shutil.copy(other.file, directory / "authorities")
         self._defaults = {"ca_file": usual.file, "cert_file": self._pairs["usual"][0], "key_file": self._pairs["usual"][1]}
         self._values = {
             "cert_file": self._pairs["other"][0],
             "key_file": self._pairs["other"][1],
             "ca_file": other.file,
-            "ca_path": str(folder / "authorities"),
+            "ca_path": str(directory / "authorities"),
             "verify_incoming": True,
             "tls_min_version": "TLSv1_3",
             "tls_cipher_suites": "TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256",

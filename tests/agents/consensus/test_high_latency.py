@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 import pytest
 
 from tests.framework.agents import SHORT_TIMEOUTS, Agent, BackEnd, Cluster, current_back_end, running
-from tests.framework.certificates import Authority
+from tests.framework.certificates import Ca
 from tests.framework.faults.latency import DelayingProxy
 from tests.framework.features.etcd.helpers import etcd_flag
 from tests.framework.operations.tls import SERVER_NAME, files
@@ -63,8 +63,8 @@ class Zones(NamedTuple):
 
 @pytest.fixture
 def zones(tmp_path: Path, back_end: BackEnd) -> Iterator[Zones]:
-    authority = Authority(tmp_path)
-    settings = f"-hcl={SETTINGS}{files(authority, authority.issue('agent', SERVER_NAME))}"
+    ca = Ca(tmp_path)
+    settings = f"-hcl={SETTINGS}{files(ca, ca.issue('agent', SERVER_NAME))}"
     cluster = Cluster(tmp_path, 5, clients=1, flags=[SHORT_TIMEOUTS, settings])
     for server in cluster.servers:
         server.flags += (etcd_flag(),)

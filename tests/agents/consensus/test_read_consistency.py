@@ -87,7 +87,7 @@ def encode(text: str) -> str:
 class Scene:
     """Three servers, one of which gets into a condition, and a client agent that reaches only that one."""
 
-    def __init__(self, folder: Path, stack: ExitStack) -> None:
+    def __init__(self, directory: Path, stack: ExitStack) -> None:
         self._stack = stack
         self._replicas: dict[object, Replica] = {}
         start = Replica.start
@@ -97,7 +97,7 @@ class Scene:
             start(replica)
 
         stack.enter_context(mock.patch.object(Replica, "start", record_and_start))
-        cluster = Cluster(folder, 3, clients=1, flags=[f"-hcl={SETTINGS}"])
+        cluster = Cluster(directory, 3, clients=1, flags=[f"-hcl={SETTINGS}"])
         for each in cluster.servers:
             each.flags = (*each.flags, f'-hcl=etcd {{ enabled = true listen_client_urls = ["http://{each.address}:2379"] }}')
         stack.enter_context(running(cluster))

@@ -16,13 +16,13 @@ SOURCE_PORTS = 256
 
 
 @contextlib.contextmanager
-def run_replicas(folder: Path, dns_address: str) -> Iterator[list[Agent]]:
+def run_replicas(directory: Path, dns_address: str) -> Iterator[list[Agent]]:
     """Start the voter and the replicas. Each replica has its own number as the TTL of nodes, which shows in its responses."""
-    cluster = Cluster(folder, 1, flags=['-hcl=autopilot { server_stabilization_time = "100ms" }'])
+    cluster = Cluster(directory, 1, flags=['-hcl=autopilot { server_stabilization_time = "100ms" }'])
     for number, flag in enumerate(("-read-replica", "-non-voting-server"), 1):
         dns = f'-hcl=addresses {{ dns = "{dns_address}" }} dns_config {{ reuse_port = true, node_ttl = "{number}s" }}'
         join = (f"-retry-join={cluster.servers[0].address}", "-retry-interval=1s")
-        cluster.servers.append(Agent(folder, f"r{number}", "-server", flag, dns, *join))
+        cluster.servers.append(Agent(directory, f"r{number}", "-server", flag, dns, *join))
     with running(cluster):
         yield cluster.servers
 

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from tests.framework.agents import SHORT_TIMEOUTS, Agent, Cluster, running
-from tests.framework.certificates import Authority
+from tests.framework.certificates import Ca
 from tests.framework.plugins.tiers import split_cases
 from tests.framework.samples.archives import make_archive, member
 from tests.framework.waiting import until
@@ -23,12 +23,12 @@ MAX_GROWTH_BYTES = 64 << 20
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    folder: Path = tmp_path_factory.mktemp("tls")
-    authority = Authority(folder)
-    certificate, key = authority.issue("server", "server.dc1.consul")
-    tls = f'ca_file = "{authority.file}" cert_file = "{certificate}" key_file = "{key}"'
+    directory: Path = tmp_path_factory.mktemp("tls")
+    ca = Ca(directory)
+    certificate, key = ca.issue("server", "server.dc1.consul")
+    tls = f'ca_file = "{ca.file}" cert_file = "{certificate}" key_file = "{key}"'
     flags = [f"-hcl={tls} verify_incoming_rpc = true verify_outgoing = true verify_server_hostname = true"]
-    with running(Cluster(folder, 2, clients=1, flags=[SHORT_TIMEOUTS, *flags])) as started:
+    with running(Cluster(directory, 2, clients=1, flags=[SHORT_TIMEOUTS, *flags])) as started:
         started.servers[0].put("before", b"1")
         yield started
 

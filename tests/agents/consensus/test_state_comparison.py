@@ -90,83 +90,83 @@ def test_sound_servers_agree_after_snapshots_and_a_restore(tmp_path: Path) -> No
 
 
 def test_leader_reports_a_difference_by_itself_and_one_command_repairs_it(cluster: Cluster, back_end: BackEnd) -> None:
-    leader, client, (damaged, _) = cluster.leader(), cluster.clients[0], cluster.followers()
-    change_log(damaged)
+    leader, client, (corrupt, _) = cluster.leader(), cluster.clients[0], cluster.followers()
+    change_log(corrupt)
 
     def has_difference() -> bool:
         back_end.sleep(2)
         return bool(read_gauge(leader) == 1)
 
     until(has_difference, "the regular comparison", FIRST_SECONDS + 30)
-    assert f"server={damaged.name} index=" in leader.log()
+    assert f"server={corrupt.name} index=" in leader.log()
     (report,) = (each for each in client.http("GET", "/v1/internal/ui/servers")["Servers"] if "Comparison" in each)
     assert [(each["Node"], each["Tables"]) for each in report["Comparison"]["Servers"] if each["Tables"]] == [
-        (damaged.name, ["kv"])
+        (corrupt.name, ["kv"])
     ]
     target: Any = SimpleNamespace(is_responding=True, client=Client(Endpoint(host=client.address, port=HTTP_PORT)))
     (error,) = (each for each in check_raft(target) if each.level == "error")
-    assert error.text.startswith(f"The data on {damaged.name} differed")
+    assert error.text.startswith(f"The data on {corrupt.name} differed")
     compared = call(client, "operator", "state", "compare")
     assert compared.code == 2
-    assert f'"discovery operator state repair {damaged.name}"' in compared.err
+    assert f'"discovery operator state repair {corrupt.name}"' in compared.err
 
-    repaired = call(client, "operator", "state", "repair", damaged.name)
-    assert (repaired.code, repaired.out) == (0, f"Server {damaged.name} matches the majority\n")
-    assert damaged.get("key", "&stale") == b"right"
+    repaired = call(client, "operator", "state", "repair", corrupt.name)
+    assert (repaired.code, repaired.out) == (0, f"Server {corrupt.name} matches the majority\n")
+    assert corrupt.get("key", "&stale") == b"right"
     assert read_gauge(leader) == 0
-    assert b"wrong" in (damaged.data_dir / "raft/differing-1" / LOG_FILE).read_bytes()
-    assert "internal error" not in damaged.log()
+    assert b"wrong" in (corrupt.data_dir / "raft/differing-1" / LOG_FILE).read_bytes()
+    assert "internal error" not in corrupt.log()
     # It votes again.
     leader.kill()
-    until(lambda: damaged.put("key", b"later"), "a write without the former leader", 60)
-    damaged.signal(signal.SIGTERM)
-    damaged.wait()
+    until(lambda: corrupt.put("key", b"later"), "a write without the former leader", 60)
+    corrupt.signal(signal.SIGTERM)
+    corrupt.wait()
 
 
 def test_leader_that_differs_is_repaired_through_its_own_agent(cluster: Cluster) -> None:
-    damaged = cluster.followers()[0]
-    change_log(damaged)
-    make_leader(cluster, damaged)
-    wait_for_difference(cluster, damaged)
-    assert call(damaged, "operator", "state", "repair", damaged.name).code == 0
+    corrupt = cluster.followers()[0]
+    change_log(corrupt)
+    make_leader(cluster, corrupt)
+    wait_for_difference(cluster, corrupt)
+    assert call(corrupt, "operator", "state", "repair", corrupt.name).code == 0
     assert [server.get("key", "&stale") for server in cluster.servers] == [b"right"] * 3
 
 
 def test_leader_that_differs_does_not_pass_its_state_to_a_repaired_server(tmp_path: Path) -> None:
     with running(Cluster(tmp_path, 5, flags=FLAGS)) as cluster:
         write_key(cluster)
-        leader, damaged, *_ = cluster.followers()
+        leader, corrupt, *_ = cluster.followers()
         change_log(leader)
-        change_log(damaged)
+        change_log(corrupt)
         make_leader(cluster, leader)
-        wait_for_difference(cluster, leader, damaged)
-        assert call(leader, "operator", "state", "repair", "-timeout=25s", damaged.name).code == 0
-        assert damaged.get("key", "&stale") == b"right"
+        wait_for_difference(cluster, leader, corrupt)
+        assert call(leader, "operator", "state", "repair", "-timeout=25s", corrupt.name).code == 0
+        assert corrupt.get("key", "&stale") == b"right"
         wait_for_difference(cluster, leader)
 
 
 def test_repair_needs_a_majority_and_a_server_that_differs(cluster: Cluster) -> None:
-    leader, (damaged, other) = cluster.leader(), cluster.followers()
+    leader, (corrupt, other) = cluster.leader(), cluster.followers()
 
     def refuse(name: str) -> str:
         status, _, body = cluster.clients[0].status_of("PUT", f"/v1/operator/state/repair?node={name}")
         assert status == 400
         return body.decode()
 
-    change_log(damaged)
-    wait_for_difference(cluster, damaged)
+    change_log(corrupt)
+    wait_for_difference(cluster, corrupt)
     assert "does not differ" in refuse(other.name)
     assert "was not found" in refuse("c1")
     assert "Missing ?node" in refuse("")
     other.kill()
-    assert compare(leader) == {leader.name: "differs", damaged.name: "differs", other.name: "unknown"}
-    assert "no majority" in refuse(damaged.name)
+    assert compare(leader) == {leader.name: "differs", corrupt.name: "differs", other.name: "unknown"}
+    assert "no majority" in refuse(corrupt.name)
     assert "it does not reply" in refuse(other.name)
     other.start().ready()
     change_log(other, b"third")
     wait_for_difference(cluster, *cluster.servers)
-    assert "no majority" in refuse(damaged.name)
-    assert not [folder for server in cluster.servers for folder in server.data_dir.glob("raft/differing*")]
+    assert "no majority" in refuse(corrupt.name)
+    assert not [directory for server in cluster.servers for directory in server.data_dir.glob("raft/differing*")]
     leader.http("PUT", "/v1/snapshot", leader.exchange("GET", "/v1/snapshot?stale")[2])
     wait_for_difference(cluster)
 
@@ -175,23 +175,23 @@ def test_repaired_agent_keeps_its_tokens_and_needs_usable_certificates(tmp_path:
     cluster = SecureCluster(tmp_path)
     with running(cluster):
         write_key(cluster)
-        client, (damaged, _) = cluster.clients[0], cluster.followers()
-        change_log(damaged)
-        wait_for_difference(cluster, damaged)
+        client, (corrupt, _) = cluster.clients[0], cluster.followers()
+        change_log(corrupt)
+        wait_for_difference(cluster, corrupt)
         token = client.http("PUT", "/v1/acl/token", {})["SecretID"]
-        damaged.http("PUT", "/v1/agent/token/default", {"Token": token})
-        assert "Permission denied" in call(client, "operator", "state", "repair", f"-token={token}", damaged.name).err
+        corrupt.http("PUT", "/v1/agent/token/default", {"Token": token})
+        assert "Permission denied" in call(client, "operator", "state", "repair", f"-token={token}", corrupt.name).err
 
         key_file = Path(cluster.server_pair[1])
         key = key_file.read_bytes()
         key_file.write_text("not a key")
-        refused = call(client, "operator", "state", "repair", "-timeout=10s", damaged.name)
+        refused = call(client, "operator", "state", "repair", "-timeout=10s", corrupt.name)
         assert (refused.code, "could not start again" in refused.err) == (1, True), refused
-        assert not list(damaged.data_dir.glob("raft/differing*"))
+        assert not list(corrupt.data_dir.glob("raft/differing*"))
 
         key_file.write_bytes(key)
-        assert call(client, "operator", "state", "repair", damaged.name).code == 0
-        assert damaged.http("GET", "/v1/acl/token/self")["SecretID"] == token
+        assert call(client, "operator", "state", "repair", corrupt.name).code == 0
+        assert corrupt.http("GET", "/v1/acl/token/self")["SecretID"] == token
 
 
 @pytest.mark.long
@@ -202,23 +202,23 @@ def test_repaired_agent_continues_with_all_its_parts(tmp_path: Path) -> None:
     history {{ retention = "1h" }} connect {{ enabled = true }} ports {{ sql = 5432 }} service {{ name = "web" }}"""
     with running(Cluster(tmp_path, 3, flags=[*FLAGS, "-ui", settings])) as cluster:
         write_key(cluster)
-        leader, (damaged, _) = cluster.leader(), cluster.followers()
+        leader, (corrupt, _) = cluster.leader(), cluster.followers()
 
         def is_range_healthy() -> bool:
             return [each["State"] for each in leader.http("GET", "/v1/operator/range/list")["Ranges"]] == ["healthy"]
 
         leader.http("POST", "/v1/operator/range/prefix/big/", {})
         until(is_range_healthy, "the range", 120)
-        change_log(damaged)
-        wait_for_difference(cluster, damaged)
-        assert f"state repair {damaged.name}" in doctor(f"-http-addr={leader.address}:{HTTP_PORT}")["error raft"]
+        change_log(corrupt)
+        wait_for_difference(cluster, corrupt)
+        assert f"state repair {corrupt.name}" in doctor(f"-http-addr={leader.address}:{HTTP_PORT}")["error raft"]
 
-        assert call(leader, "operator", "state", "repair", damaged.name).code == 0
-        assert damaged.get("key", "&stale") == b"right"
+        assert call(leader, "operator", "state", "repair", corrupt.name).code == 0
+        assert corrupt.get("key", "&stale") == b"right"
         until(is_range_healthy, "the range", 120)
-        assert damaged.put("big/key", b"1")
-        assert "web" in call(damaged, "sql", "SELECT name FROM services").out
-        until(lambda: len(damaged.dns("web.service.consul").rr) == 3, "all instances in DNS")
-        assert "internal error" not in damaged.log()
-        damaged.signal(signal.SIGTERM)
-        damaged.wait()
+        assert corrupt.put("big/key", b"1")
+        assert "web" in call(corrupt, "sql", "SELECT name FROM services").out
+        until(lambda: len(corrupt.dns("web.service.consul").rr) == 3, "all instances in DNS")
+        assert "internal error" not in corrupt.log()
+        corrupt.signal(signal.SIGTERM)
+        corrupt.wait()

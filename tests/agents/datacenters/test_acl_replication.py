@@ -18,7 +18,7 @@ from tests.framework.waiting import until
 @pytest.fixture(scope="module")
 def datacenters(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Agent]]:
     """Start a server in the primary datacenter dc1, one in dc2, which replicates tokens, and one in dc3, which does not."""
-    folder = tmp_path_factory.mktemp("datacenters")
+    directory = tmp_path_factory.mktemp("datacenters")
     addresses = [fresh_address() for _ in range(3)]
     tokens = f'agent = "{MANAGEMENT}"'
     secondary = f'tokens {{ {tokens} replication = "{MANAGEMENT}" }} }} primary_datacenter = "dc1"'
@@ -30,7 +30,7 @@ def datacenters(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Agent
     with contextlib.ExitStack() as stack:
         servers = [
             Agent(
-                folder,
+                directory,
                 f"s{number}",
                 *("-server", "-bootstrap", f"-datacenter=dc{number}", SHORT_TIMEOUTS),
                 f'-hcl=acl {{ enabled = true default_policy = "deny" {rest}',

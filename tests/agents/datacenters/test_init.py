@@ -82,7 +82,7 @@ def test_later_run_follows_the_cluster_or_names_the_difference(tmp_path: Path, s
 
     for file in tmp_path.glob("consul-agent-ca*.pem"):
         file.unlink()
-    assert run("tls", "ca", "create", folder=tmp_path).code == 0
+    assert run("tls", "ca", "create", directory=tmp_path).code == 0
     assert "is not from the CA" in init(tmp_path, first, spare)["ClusterDifferences"][0]
 
 
@@ -108,10 +108,10 @@ def test_commands_of_the_operator_work_without_the_first_servers(tmp_path: Path,
     assert run("members", variables=variables | {"CONSUL_HTTP_ADDR": f"https://{stopped}:8501"}).code == 1
 
 
-def read_tokens(folder: Path, client: str, secondary: str) -> dict[str, str]:
+def read_tokens(directory: Path, client: str, secondary: str) -> dict[str, str]:
     keys = {client: "agent", secondary: "replication"}
-    own = {host: read_setting(folder / host / "secrets.hcl", key) for host, key in keys.items()}
-    return json.loads((folder / "cluster.json").read_text())["tokens"] | own
+    own = {host: read_setting(directory / host / "secrets.hcl", key) for host, key in keys.items()}
+    return json.loads((directory / "cluster.json").read_text())["tokens"] | own
 
 
 def test_valid_and_deleted_tokens_are_replaced_in_all_datacenters(tmp_path: Path, start: Start) -> None:
@@ -139,7 +139,7 @@ def test_failed_replacement_changes_no_file(tmp_path: Path) -> None:
     init(tmp_path, fresh_address())
     files = {path: path.read_bytes() for path in tmp_path.rglob("*") if path.is_file()}
     for name, text in (("dsn", "expected management, agent, dns, metrics"), ("dns", "no files were changed")):
-        result = run("init", "-replace-token=client", f"-replace-token={name}", folder=tmp_path)
+        result = run("init", "-replace-token=client", f"-replace-token={name}", directory=tmp_path)
         assert result.code == 1
         assert text in result.err
     assert {path: path.read_bytes() for path in files} == files

@@ -185,7 +185,7 @@ def test_promoted_secondary_is_followed_without_consent(tmp_path: Path, flags: t
 
 
 @pytest.mark.parametrize("rules", ["", 'acl = "read"', 'acl = "write"'], ids=["nothing", "no tokens", "no entries"])
-def test_promoted_secondary_that_lacks_copies_is_not_followed(tmp_path: Path, rules: str) -> None:
+def test_promoted_secondary_that_is_missing_copies_is_not_followed(tmp_path: Path, rules: str) -> None:
     primary, second = create_servers(tmp_path, ACL)
     third = Agent(tmp_path, "s3", *second.flags, "-datacenter=dc3")
     with run_datacenters(primary, second):

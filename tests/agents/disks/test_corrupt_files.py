@@ -13,7 +13,7 @@ from tests.framework.agents import SHORT_TIMEOUTS, Cluster, running
 from tests.framework.command_line import run
 from tests.framework.waiting import until
 from tests.framework.workloads.stored_keys import read_all, stop, value_of, wait_until_healthy, write
-from tests.unit.storage.rig import damage_file, flip_in, list_raft_files
+from tests.unit.storage.rig import corrupt_file, flip_in, list_raft_files
 
 SNAPSHOTS = '-hcl=raft_snapshot_threshold = 8 raft_snapshot_interval = "1s"'
 KEYS = 12
@@ -28,7 +28,7 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
         yield cluster
 
 
-def test_server_repairs_any_damage_and_votes_again(tmp_path: Path) -> None:
+def test_server_repairs_any_corruption_and_votes_again(tmp_path: Path) -> None:
     rng = random.Random(0)
     with running(Cluster(tmp_path, 3, flags=[SNAPSHOTS, "-hcl=raft_trailing_logs = 2"])) as cluster:
         write(cluster.leader(), range(KEYS))
@@ -37,7 +37,7 @@ def test_server_repairs_any_damage_and_votes_again(tmp_path: Path) -> None:
             victim = rng.choice(cluster.followers())
             stop(victim, number=rng.choice([signal.SIGTERM, signal.SIGKILL]))
             for path in rng.sample(list_raft_files(victim.data_dir / "raft"), 2):
-                damage_file(path, rng.choice(["flip", "cut"]), rng.random())
+                corrupt_file(path, rng.choice(["flip", "cut"]), rng.random())
             victim.start().ready()
             wait_until_healthy(cluster)
             assert read_all(victim, "stale") == list(map(value_of, range(KEYS)))
@@ -47,23 +47,23 @@ def test_server_repairs_any_damage_and_votes_again(tmp_path: Path) -> None:
         until(lambda: victim.put("after", b"1"), "a write that needs the repaired server")
 
 
-def test_damaged_server_keeps_its_files_and_elects_no_leader_that_lacks_writes(cluster: Cluster) -> None:
-    behind, damaged = cluster.followers()
+def test_corrupt_server_keeps_its_files_and_elects_no_leader_that_is_missing_writes(cluster: Cluster) -> None:
+    behind, corrupt = cluster.followers()
     complete = cluster.leader()
     behind.kill()
     write(complete, range(KEYS, KEYS + 1))
-    stop(damaged, complete)
-    flip_in(damaged.data_dir / "raft", value_of(KEYS))
-    before = (damaged.data_dir / "raft/raft.db").read_bytes()
-    damaged.start()
+    stop(corrupt, complete)
+    flip_in(corrupt.data_dir / "raft", value_of(KEYS))
+    before = (corrupt.data_dir / "raft/raft.db").read_bytes()
+    corrupt.start()
     behind.start()
-    until(lambda: f"no vote because the log was lost: {damaged.name}" in behind.log(), "the refused vote")
+    until(lambda: f"no vote because the log was lost: {corrupt.name}" in behind.log(), "the refused vote")
     assert behind.leader() == ""
-    assert damaged.status_of("GET", "/v1/kv/k00?stale")[0] != 404
+    assert corrupt.status_of("GET", "/v1/kv/k00?stale")[0] != 404
     complete.start()
     wait_until_healthy(cluster)
-    assert read_all(damaged, "stale") == list(map(value_of, range(KEYS + 1)))
-    assert (damaged.data_dir / "raft/damaged-1/raft.db").read_bytes() == before
+    assert read_all(corrupt, "stale") == list(map(value_of, range(KEYS + 1)))
+    assert (corrupt.data_dir / "raft/damaged-1/raft.db").read_bytes() == before
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL], ids=["stopped", "killed"])
@@ -107,12 +107,13 @@ def test_recovery_names_the_entries_without_an_intact_copy(cluster: Cluster, sur
     for server in cluster.servers:
         flip_in(server.data_dir / "raft", value_of(7))
     directories = [str(each.data_dir) for each in cluster.servers[:survivors]]
-    damage = json.loads(run("operator", "recover", "-dry-run", "-format=json", *directories).out)["Damage"]
-    assert damage["LostEntries"] >= KEYS - 7
-    assert damage["MayLoseLaterWrites"] == (survivors == 1)
-    last = damage["LastIntactIndex"]
+    corruption = json.loads(run("operator", "recover", "-dry-run", "-format=json", *directories).out)["Damage"]
+    assert corruption["LostEntries"] >= KEYS - 7
+    assert corruption["MayLoseLaterWrites"] == (survivors == 1)
+    last = corruption["LastIntactIndex"]
     assert (
-        f"Entries {last + 1} to {last + damage['LostEntries']} are LOST" in run("operator", "recover", "-yes", *directories).out
+        f"Entries {last + 1} to {last + corruption['LostEntries']} are LOST"
+        in run("operator", "recover", "-yes", *directories).out
     )
     assert list(cluster.servers[0].data_dir.glob("raft/before-recovery-*/raft.db"))
     for server in cluster.servers:

@@ -42,7 +42,7 @@ def delay_fsyncs(server: Agent) -> Iterator[None]:
             strace.terminate()
 
 
-def test_writes_continue_if_only_the_leader_lacks_space(tmp_path: Path) -> None:
+def test_writes_continue_if_only_the_leader_is_missing_space(tmp_path: Path) -> None:
     cluster = RangeCluster(tmp_path, clients=1)
     with contextlib.ExitStack() as stack:
         for server in cluster.servers:

@@ -75,8 +75,8 @@ def leave_one_behind(cluster: Cluster, end: signal.Signals) -> tuple[Agent, Agen
     return a, b, c
 
 
-def check_worst_order(folder: Path, end: signal.Signals, choose_loss: Callable[[Path], Loss]) -> None:
-    with running(Cluster(folder, 3, flags=FLAGS)) as cluster:
+def check_worst_order(directory: Path, end: signal.Signals, choose_loss: Callable[[Path], Loss]) -> None:
+    with running(Cluster(directory, 3, flags=FLAGS)) as cluster:
         a, b, c = leave_one_behind(cluster, end)
         loss = choose_loss(c.data_dir)
         apply_loss(c.data_dir, loss)
@@ -96,7 +96,7 @@ def keep_only_database(directory: Path) -> Loss:
     return dict.fromkeys(list_files(directory, "raft/raft.db?*"), "deleted")
 
 
-def test_database_file_alone_elects_no_leader_that_lacks_writes(tmp_path: Path) -> None:
+def test_database_file_alone_elects_no_leader_that_is_missing_writes(tmp_path: Path) -> None:
     check_worst_order(tmp_path, signal.SIGKILL, keep_only_database)
 
 
@@ -226,7 +226,7 @@ def test_founders_create_the_cluster_although_one_has_lost_the_count_of_its_empt
 # --- Errors at the start ---
 
 
-def test_damage_on_a_full_disk_is_named_with_the_space_for_its_repair(tmp_path: Path) -> None:
+def test_corruption_on_a_full_disk_is_named_with_the_space_for_its_repair(tmp_path: Path) -> None:
     with running(Cluster(tmp_path, 3, flags=[SHORT_TIMEOUTS])) as cluster:
         victim = cluster.followers()[0]
         write(cluster.leader(), range(3))
@@ -236,8 +236,8 @@ def test_damage_on_a_full_disk_is_named_with_the_space_for_its_repair(tmp_path: 
         disk_of(victim).fill()
         assert victim.start().wait() == 1
         # If the changed page is in each later frame too, only the count of writes shows the damage.
-        damage = r"(?:raft\.db-wal is corrupt:|because the write-ahead log was corrupted,)"
-        found = re.search(rf"{damage} .* needs up to (\d+) MiB of free space .*No space left", victim.log())
+        corruption = r"(?:raft\.db-wal is corrupt:|because the write-ahead log was corrupted,)"
+        found = re.search(rf"{corruption} .* needs up to (\d+) MiB of free space .*No space left", victim.log())
         assert found is not None, victim.log()[-500:]
         disk_of(victim).fill(int(found[1]) << 20)
         victim.start().wait_for_value("k00", value_of(0))

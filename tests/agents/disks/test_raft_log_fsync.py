@@ -13,10 +13,10 @@ pytestmark = pytest.mark.processes("disks")
 WRITES = 30
 
 
-def count_log_syncs(folder: Path, *flags: str) -> int:
+def count_log_syncs(directory: Path, *flags: str) -> int:
     """Return how often an agent syncs its Raft log during `WRITES` sequential writes."""
-    trace = folder / "trace"
-    agent = Agent(folder, "traced", *flags)
+    trace = directory / "trace"
+    agent = Agent(directory, "traced", *flags)
     # With -D the agent remains the child of this process, so that `kill` reaches it.
     agent.prefix = [needs_strace(), "-D", "-f", "-y", "-o", str(trace), "-e", "trace=fsync,fdatasync"]
     try:

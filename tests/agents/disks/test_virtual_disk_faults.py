@@ -88,7 +88,7 @@ def test_server_keeps_its_data_after_a_torn_write(server: Agent) -> None:
         assert server.start().ready().get("key") == b"%d" % seed
 
 
-def test_flipped_bits_damage_the_log_and_the_snapshot(tmp_path: Path) -> None:
+def test_flipped_bits_corruption_the_log_and_the_snapshot(tmp_path: Path) -> None:
     rng, snapshots = random.Random(0), SnapshotStore(tmp_path / SNAPSHOTS)
     assert flip_snapshot_bit(tmp_path, rng) is None
     snapshots.save(SnapshotMeta(1, 1, Configuration(), 1), [b"state"])

@@ -34,8 +34,8 @@ class Resolver:
     max_srv_records: ClassVar[int] = 65535
     """SRV records that the resolver can forward in one response."""
 
-    def __init__(self, folder: Path, agent: str) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path, agent: str) -> None:
+        self.directory = directory
         self.port = free_port()
         self.agent_host, _, self.agent_port = agent.partition(":")
         self._process: subprocess.Popen[bytes] | None = None
@@ -48,8 +48,8 @@ class Resolver:
         raise NotImplementedError
 
     def start(self) -> None:
-        with (self.folder / "log").open("wb") as log:
-            self._process = subprocess.Popen(self.command(), stdout=log, stderr=log, cwd=self.folder)
+        with (self.directory / "log").open("wb") as log:
+            self._process = subprocess.Popen(self.command(), stdout=log, stderr=log, cwd=self.directory)
         self._wait_until_ready()
 
     def stop(self) -> None:
@@ -72,10 +72,10 @@ class Resolver:
         raise AssertionError(f"{self.program} does not respond:\n{self.log()}")
 
     def log(self) -> str:
-        return (self.folder / "log").read_text(errors="replace")[-4000:]
+        return (self.directory / "log").read_text(errors="replace")[-4000:]
 
     def _write(self, name: str, text: str) -> str:
-        path = self.folder / name
+        path = self.directory / name
         path.write_text(text)
         return str(path)
 
@@ -111,7 +111,7 @@ server:
     logfile: ""
     username: ""
     chroot: ""
-    directory: "{self.folder}"
+    directory: "{self.directory}"
     pidfile: ""
     do-not-query-localhost: no
     use-caps-for-id: yes
@@ -144,11 +144,11 @@ class Bind(Resolver):
         forward = f"type forward; forward only; forwarders {{ {self.agent_host} port {self.agent_port}; }};"
         config = f"""
 options {{
-    directory "{self.folder}";
+    directory "{self.directory}";
     listen-on port {self.port} {{ {self.address}; }};
     listen-on-v6 {{ none; }};
     pid-file none;
-    session-keyfile "{self.folder}/session.key";
+    session-keyfile "{self.directory}/session.key";
     recursion yes;
     allow-query {{ any; }};
     dnssec-validation no;
@@ -186,12 +186,12 @@ DNSStubListener=no
 DNSStubListenerExtra={self.address}:{self.port}
 """
         self._write("resolved.conf", config)
-        self.folder.chmod(0o755)
+        self.directory.chmod(0o755)
         user = "systemd-resolve:x:61999:61999::/:/usr/sbin/nologin"
         passwd = self._write("passwd", f"{Path('/etc/passwd').read_text()}{user}\n")
         prepare = (
             f"mount --bind {passwd} /etc/passwd",
-            f"mount --bind {self.folder} /etc/systemd",
+            f"mount --bind {self.directory} /etc/systemd",
             "mount -t tmpfs tmpfs /run",
             "mkdir -p /run/systemd",
             "ip link add veth0 type veth peer name veth1",

@@ -52,11 +52,11 @@ def running_backend(agent: Agent) -> Iterator[None]:
 
 
 @contextmanager
-def running_haproxy(folder: Path, agents: list[Agent]) -> Iterator[str]:
+def running_haproxy(directory: Path, agents: list[Agent]) -> Iterator[str]:
     """Run HAProxy, and return its address."""
     port = free_port()
     nameservers = "\n".join(f"    nameserver {agent.name} {agent.address}:{DNS_PORT}" for agent in agents)
-    config = folder / "haproxy.cfg"
+    config = directory / "haproxy.cfg"
     config.write_text(f"""
 global
     maxconn 200
@@ -84,7 +84,7 @@ backend web
     balance roundrobin
     server-template web 10 _web._tcp.service.consul resolvers agents init-addr none check inter 500ms
 """)
-    with (folder / "haproxy.log").open("wb") as log:
+    with (directory / "haproxy.log").open("wb") as log:
         process = subprocess.Popen(["haproxy", "-db", "-f", str(config)], stdout=log, stderr=log)
     try:
         yield f"{HOST}:{port}"

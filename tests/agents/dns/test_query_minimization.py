@@ -22,10 +22,10 @@ dns_config { soa { min_ttl = 60 } }
 def resolver(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Resolver]:
     if StrictUnbound.path() is None:
         pytest.skip("unbound is not installed (Debian package unbound)")
-    folder = tmp_path_factory.mktemp("minimization")
-    server = Agent(folder, "s1.example.test", "-server", "-bootstrap-expect=1")
-    client = Agent(folder, "c1", f"-retry-join={server.address}", f"-hcl={CONFIG}")
-    unbound = StrictUnbound(folder, f"{client.address}:{DNS_PORT}")
+    directory = tmp_path_factory.mktemp("minimization")
+    server = Agent(directory, "s1.example.test", "-server", "-bootstrap-expect=1")
+    client = Agent(directory, "c1", f"-retry-join={server.address}", f"-hcl={CONFIG}")
+    unbound = StrictUnbound(directory, f"{client.address}:{DNS_PORT}")
     try:
         server.start().ready()
         client.start().ready()

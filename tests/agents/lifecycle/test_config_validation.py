@@ -59,20 +59,20 @@ INVALID: list[Mapping[str, object]] = [
 ]
 
 
-def write_base(folder: Path, address: str) -> None:
-    data = folder / "data"
-    (folder / "a.hcl").write_text(f'server = true bootstrap = true bind_addr = "{address}" data_dir = "{data}"\n{VALID}')
+def write_base(directory: Path, address: str) -> None:
+    data = directory / "data"
+    (directory / "a.hcl").write_text(f'server = true bootstrap = true bind_addr = "{address}" data_dir = "{data}"\n{VALID}')
 
 
 def run(*arguments: str, address: str = "") -> Result:
     return run_in_process(*arguments, address=f"{address or fresh_address()}:{HTTP_PORT}", variables={})
 
 
-def start(folder: Path) -> str:
+def start(directory: Path) -> str:
     """Return the error of a start."""
 
     async def start_and_stop() -> None:
-        sources = Sources(paths=(folder,))
+        sources = Sources(paths=(directory,))
         agent = AgentInProcess(SCHEMA, sources, load(SCHEMA.features, sources), logs)
         await agent.start()
         await agent.stop()
@@ -86,24 +86,24 @@ def start(folder: Path) -> str:
     return str(caught.value)
 
 
-def assert_refused(folder: Path, error: str) -> None:
-    validation = run("validate", "-require-certificates", str(folder))
-    for result in (validation, run("migrate", "consul", "-dry-run", f"-config-dir={folder}")):
+def assert_refused(directory: Path, error: str) -> None:
+    validation = run("validate", "-require-certificates", str(directory))
+    for result in (validation, run("migrate", "consul", "-dry-run", f"-config-dir={directory}")):
         assert result.code == 1
         assert error in result.err
-    assert read_first_error(folder) == error
+    assert read_first_error(directory) == error
 
 
-def read_first_error(folder: Path) -> str:
-    findings = json.loads(run("doctor", "-format=json", f"-config-dir={folder}").out)
+def read_first_error(directory: Path) -> str:
+    findings = json.loads(run("doctor", "-format=json", f"-config-dir={directory}").out)
     return next(str(finding["Text"]) for finding in findings if finding["Level"] == "error")
 
 
 @pytest.fixture(scope="module")
 def agent(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
-    folder, address = tmp_path_factory.mktemp("approval"), fresh_address()
-    write_base(folder, address)
-    agent = Agent(folder, "running", f"-config-dir={folder}", "-ui", address=address)
+    directory, address = tmp_path_factory.mktemp("approval"), fresh_address()
+    write_base(directory, address)
+    agent = Agent(directory, "running", f"-config-dir={directory}", "-ui", address=address)
     try:
         agent.start()
         until(lambda: agent.http("GET", "/v1/agent/services"), "the HTTP API")
@@ -115,12 +115,12 @@ def agent(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
 
 @pytest.mark.parametrize("document", INVALID, ids=lambda document: json.dumps(document)[:70])
 def test_invalid_definition_is_refused_everywhere(agent: Agent, document: Mapping[str, object]) -> None:
-    folder = agent.data_dir.parent
-    (folder / "b.json").write_text(f"\n\n{json.dumps(document)}")
-    (folder / "c.hcl").write_text(ADDED)
-    error = start(folder)
-    assert f"({folder}/b.json:3:" in error
-    assert_refused(folder, error)
+    directory = agent.data_dir.parent
+    (directory / "b.json").write_text(f"\n\n{json.dumps(document)}")
+    (directory / "c.hcl").write_text(ADDED)
+    error = start(directory)
+    assert f"({directory}/b.json:3:" in error
+    assert_refused(directory, error)
     reload = run("reload", address=agent.address)
     assert reload.code == 1
     assert error in reload.err
@@ -174,7 +174,7 @@ def test_unit_override_has_the_new_data_directory() -> None:
 
 
 @pytest.mark.parametrize("user", [0, 4711])
-def test_unit_override_lifts_limits_that_block_the_old_folders(user: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unit_override_lifts_limits_that_block_the_old_directories(user: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "getuid", lambda: user)
     lines = describe_unit_override(["-data-dir=/opt/new"], []).split()
     assert ("ProtectSystem=full" in lines, "CapabilityBoundingSet=~" in lines) == (True, user == 0)

@@ -35,24 +35,24 @@ def assert_only_local_addresses(text: str) -> None:
         assert ipaddress.ip_address(address).is_loopback or address == "255.255.255.255", f"{address} is not a local address"
 
 
-def create_certificates(folder: Path) -> None:
+def create_certificates(directory: Path) -> None:
     """Create a CA, and a certificate for each role."""
-    assert discovery("tls", "ca", "create", cwd=folder).returncode == 0
+    assert discovery("tls", "ca", "create", cwd=directory).returncode == 0
     for role in ("server", "client", "cli"):
-        assert discovery("tls", "cert", "create", f"-{role}", cwd=folder).returncode == 0
+        assert discovery("tls", "cert", "create", f"-{role}", cwd=directory).returncode == 0
 
 
 class HardenedAgent(Agent):
     """Agent with an example configuration, in which only the paths, the addresses and the gossip key are replaced."""
 
-    def __init__(self, folder: Path, role: str, example: str, gossip_key: str, servers: str, *flags: str) -> None:
-        super().__init__(folder, role, *flags)
-        self.socket = f"unix://{folder}/{role}.sock"
+    def __init__(self, directory: Path, role: str, example: str, gossip_key: str, servers: str, *flags: str) -> None:
+        super().__init__(directory, role, *flags)
+        self.socket = f"unix://{directory}/{role}.sock"
         text = (EXAMPLES / example).read_text()
         for old, new in {
-            "/etc/discovery/tls/ca.pem": folder / "consul-agent-ca.pem",
-            "/etc/discovery/tls/agent.pem": folder / f"dc1-{role}-consul-0.pem",
-            "/etc/discovery/tls/agent-key.pem": folder / f"dc1-{role}-consul-0-key.pem",
+            "/etc/discovery/tls/ca.pem": directory / "consul-agent-ca.pem",
+            "/etc/discovery/tls/agent.pem": directory / f"dc1-{role}-consul-0.pem",
+            "/etc/discovery/tls/agent-key.pem": directory / f"dc1-{role}-consul-0-key.pem",
             "unix:///run/discovery/http.sock": self.socket,
             "127.0.0.1 ": f"{self.address} ",
             EXAMPLE_SERVERS: servers,
@@ -62,7 +62,7 @@ class HardenedAgent(Agent):
         }.items():
             text = text.replace(old, str(new))
         assert_only_local_addresses(text)
-        self.configuration = folder / f"{role}.hcl"
+        self.configuration = directory / f"{role}.hcl"
         self.configuration.write_text(text)
 
     def command(self) -> list[str]:
@@ -79,11 +79,11 @@ class HardenedAgent(Agent):
 
 @pytest.fixture(scope="module")
 def agents(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[HardenedAgent, HardenedAgent]]:
-    folder = tmp_path_factory.mktemp("hardened")
-    create_certificates(folder)
+    directory = tmp_path_factory.mktemp("hardened")
+    create_certificates(directory)
     key = discovery("keygen").stdout.strip()
-    server = HardenedAgent(folder, "server", "hardened.hcl", key, "[]", "-bootstrap-expect=1")
-    client = HardenedAgent(folder, "client", "hardened-client.hcl", key, f'["{server.address}"]', "-retry-interval=1s")
+    server = HardenedAgent(directory, "server", "hardened.hcl", key, "[]", "-bootstrap-expect=1")
+    client = HardenedAgent(directory, "client", "hardened-client.hcl", key, f'["{server.address}"]', "-retry-interval=1s")
     try:
         server.start()
         client.start()
@@ -101,12 +101,12 @@ def request_leader(server: Agent, context: ssl.SSLContext) -> bytes:
 
 
 def test_https_requires_a_client_certificate(agents: tuple[HardenedAgent, HardenedAgent]) -> None:
-    server, folder = agents[0], agents[0].configuration.parent
-    context = ssl.create_default_context(cafile=str(folder / "consul-agent-ca.pem"))
+    server, directory = agents[0], agents[0].configuration.parent
+    context = ssl.create_default_context(cafile=str(directory / "consul-agent-ca.pem"))
     context.check_hostname = False
     with pytest.raises(OSError):
         request_leader(server, context)
-    context.load_cert_chain(folder / "dc1-cli-consul-0.pem", folder / "dc1-cli-consul-0-key.pem")
+    context.load_cert_chain(directory / "dc1-cli-consul-0.pem", directory / "dc1-cli-consul-0-key.pem")
     assert server.address.encode() in request_leader(server, context)
 
 

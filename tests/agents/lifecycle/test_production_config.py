@@ -42,15 +42,15 @@ def isolated_addresses() -> Iterator[None]:
 class ProductionAgent(Agent):
     """Agent with the production file. Only its paths are replaced, and per host the settings that differ between hosts."""
 
-    def __init__(self, folder: Path, address: str, role: str) -> None:
-        super().__init__(folder, f"{role}-{address}", address=address)
+    def __init__(self, directory: Path, address: str, role: str) -> None:
+        super().__init__(directory, f"{role}-{address}", address=address)
         text = PRODUCTION_FILE.read_text()
         for old, new in {"ca.pem": "ca.pem", "consul.pem": "agent.pem", "consul-key.pem": "agent-key.pem"}.items():
-            text = text.replace(f'"/etc/consul/{old}"', f'"{folder}/{address}/tls/{new}"')
+            text = text.replace(f'"/etc/consul/{old}"', f'"{directory}/{address}/tls/{new}"')
         if role == "client":
             text = text.replace("server = true\nbootstrap_expect = 3\n", "")
             assert "server = true" not in text
-        self.configuration = folder / f"{self.name}.hcl"
+        self.configuration = directory / f"{self.name}.hcl"
         self.configuration.write_text(text)
 
     def command(self) -> list[str]:

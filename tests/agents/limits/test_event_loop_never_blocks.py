@@ -18,7 +18,7 @@ import pytest
 import discovery
 from discovery.local.persist import file_name
 from tests.framework.agents import Agent, Cluster, running
-from tests.framework.certificates import Authority
+from tests.framework.certificates import Ca
 from tests.framework.features.ranges import RangeCluster, list_range_processes
 from tests.framework.waiting import until
 from tests.framework.workloads.stall_observers import create_gossip_key, run_applications
@@ -89,8 +89,8 @@ def _is_shared(name_file: Path) -> bool:
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     directory = tmp_path_factory.mktemp("traced")
-    authority = Authority(directory)
-    certificate, key = authority.issue("agent", "server.dc1.consul")
+    ca = Ca(directory)
+    certificate, key = ca.issue("agent", "server.dc1.consul")
     cluster = Cluster(directory, 1, clients=1)
     gossip_key = create_gossip_key()
     for agent in cluster.agents:
@@ -104,7 +104,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
               tokens {{ initial_management = "root" default = "root" }}
             }}
             tls {{
-              defaults {{ ca_file = "{authority.file}" cert_file = "{certificate}" key_file = "{key}" verify_outgoing = true }}
+              defaults {{ ca_file = "{ca.file}" cert_file = "{certificate}" key_file = "{key}" verify_outgoing = true }}
             }}
             log_file = "{directory}/{agent.name}-file.log"
             auto_reload_config = true

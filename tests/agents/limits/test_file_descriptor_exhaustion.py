@@ -12,7 +12,7 @@ import msgspec
 import pytest
 
 from tests.framework.agents import HTTP_PORT, Agent, fresh_address, run_agent
-from tests.framework.certificates import Authority
+from tests.framework.certificates import Ca
 from tests.framework.waiting import TIMEOUT_SECONDS, until
 
 pytestmark = pytest.mark.processes("memory")
@@ -23,7 +23,7 @@ LIMIT = 4
 @pytest.fixture(scope="module")
 def agent(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
     directory = tmp_path_factory.mktemp("exhaustion")
-    certificate, key = Authority(directory).issue("agent", "localhost")
+    certificate, key = Ca(directory).issue("agent", "localhost")
     settings = f"""
         ports {{ https = {HTTPS_PORT} }}
         tls {{ https {{ cert_file = "{certificate}" key_file = "{key}" }} }}

@@ -15,7 +15,7 @@ from typing import Final
 import pytest
 
 from tests.framework.agents import Agent, Cluster, background, running
-from tests.framework.certificates import Authority
+from tests.framework.certificates import Ca
 from tests.framework.features.etcd.helpers import etcd_flag
 from tests.framework.features.mesh.envoy import ACL, MANAGEMENT_TOKEN, Mesh
 from tests.framework.operations.metrics import scrape
@@ -52,7 +52,7 @@ class Site:
         self.client = self.cluster.clients[0]
         self.client.flags += (f'-hcl=acl {{ tokens {{ default = "{MANAGEMENT_TOKEN}" }} }}',)
         self.client.flags += ('-hcl=telemetry { prometheus_retention_time = "1h" }',)
-        certificate, key = Authority(directory).issue("agent", "localhost")
+        certificate, key = Ca(directory).issue("agent", "localhost")
         https = f'-hcl=ports {{ https = {HTTPS_PORT} }} tls {{ https {{ cert_file = "{certificate}" key_file = "{key}" }} }}'
         for server in self.cluster.servers:
             limit = f'-hcl=limits {{ max_memory = "{LIMIT_MIB}MiB" }} connect {{ enabled = true }}'

@@ -36,8 +36,8 @@ ACL: Final = '-hcl=acl { enabled = true default_policy = "deny" tokens { master 
 
 @pytest.fixture(scope="module")
 def agent(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
-    folder: Path = tmp_path_factory.mktemp("agent")
-    with run_agent(folder, "server", "-server", "-bootstrap", ACL) as agent:
+    directory: Path = tmp_path_factory.mktemp("agent")
+    with run_agent(directory, "server", "-server", "-bootstrap", ACL) as agent:
         yield agent
 
 

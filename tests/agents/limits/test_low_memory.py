@@ -76,7 +76,7 @@ def fail_and_recover(cluster: Cluster, note: str = "") -> None:
 
 
 @pytest.mark.effect_of("limits.max_memory")
-def test_each_mark_rejects_more_and_writes_resume(cluster: Cluster, tmp_path: Path) -> None:
+def test_each_watermark_rejects_more_and_writes_resume(cluster: Cluster, tmp_path: Path) -> None:
     (client,) = cluster.clients
     session = succeed(client, "PUT", "session/create", {"TTL": "1h"})["ID"]
     token = succeed(client, "PUT", "acl/token", {})["AccessorID"]
@@ -262,7 +262,7 @@ def test_recovery_does_not_reveal_the_previous_port(cluster: Cluster) -> None:
     until(lambda: not succeed(client, "GET", "catalog/service/web"), "the withdrawal", 3)
 
 
-def test_agent_of_a_server_rejects_new_registrations_above_the_last_mark(cluster: Cluster) -> None:
+def test_agent_of_a_server_rejects_new_registrations_above_the_last_watermark(cluster: Cluster) -> None:
     server = cluster.leader()
     register(server, "old")
     set_level(90, *cluster.servers)
@@ -307,7 +307,7 @@ def test_agent_returns_with_only_the_services_that_it_had(cluster: Cluster, even
     assert not resolves(cluster, "new")
 
 
-def test_failed_node_leaves_dns_above_the_last_mark(cluster: Cluster) -> None:
+def test_failed_node_leaves_dns_above_the_last_watermark(cluster: Cluster) -> None:
     (client,) = cluster.clients
     set_level(90, *cluster.servers)
     client.kill()
@@ -316,7 +316,7 @@ def test_failed_node_leaves_dns_above_the_last_mark(cluster: Cluster) -> None:
     until(lambda: resolves(cluster, "web"), "the return", 60)
 
 
-def test_secondary_datacenter_copies_a_new_denial_above_the_last_mark(tmp_path: Path) -> None:
+def test_secondary_datacenter_copies_a_new_denial_above_the_last_watermark(tmp_path: Path) -> None:
     flags = ("-server", "-bootstrap", ACL, '-hcl=primary_datacenter = "dc1"')
     replication = f'-hcl=acl {{ enable_token_replication = true tokens {{ replication = "{MANAGEMENT}" }} }}'
     primary = Agent(tmp_path, "p", *flags)

@@ -33,8 +33,8 @@ while True:
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    folder: Path = tmp_path_factory.mktemp("limits")
-    with running(Cluster(folder, 3, flags=[f"-hcl=limits {{ client_request_rate = {CLIENT_RATE} }}"])) as started:
+    directory: Path = tmp_path_factory.mktemp("limits")
+    with running(Cluster(directory, 3, flags=[f"-hcl=limits {{ client_request_rate = {CLIENT_RATE} }}"])) as started:
         yield started
 
 

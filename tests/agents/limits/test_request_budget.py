@@ -10,7 +10,7 @@ from typing import Final
 import pytest
 
 from tests.framework.agents import HTTP_PORT, Agent, Cluster, run_agent, running
-from tests.framework.certificates import Authority
+from tests.framework.certificates import Ca
 from tests.framework.operations.acls import MANAGEMENT, Operator, create_token, send
 from tests.framework.operations.doctor import examine
 from tests.framework.operations.metrics import METRICS, scrape
@@ -147,7 +147,7 @@ def test_idle_connections_with_invalid_tokens_do_not_displace_watches(tmp_path: 
 
 @pytest.mark.parametrize("port", [HTTP_PORT, HTTPS_PORT])
 def test_burst_of_watches_exceeds_the_connection_limit(tmp_path: Path, port: int) -> None:
-    certificate, key = Authority(tmp_path).issue("agent", "localhost")
+    certificate, key = Ca(tmp_path).issue("agent", "localhost")
     settings = f"""-hcl=ports {{ https = {HTTPS_PORT} }} limits {{ http_max_conns_per_client = 20 }}
         tls {{ https {{ cert_file = "{certificate}" key_file = "{key}" }} }}"""
     with run_agent(tmp_path, "agent", "-dev", settings) as agent, HttpRequests(agent, port) as watches:

@@ -32,10 +32,10 @@ pytestmark = [
 class Host(Agent):
     """Agent with the files of `init`, on a host that has its own hosts file."""
 
-    def __init__(self, folder: Path, hosts: Network, number: int) -> None:
-        super().__init__(folder, f"host{number}")
-        self.config_dir = folder / f"etc{number}"
-        self.hosts_file = folder / f"hosts{number}"
+    def __init__(self, directory: Path, hosts: Network, number: int) -> None:
+        super().__init__(directory, f"host{number}")
+        self.config_dir = directory / f"etc{number}"
+        self.hosts_file = directory / f"hosts{number}"
         self.hosts_file.write_text("127.0.0.1 localhost\n")
         self.prefix = [*hosts.prefix(number), "sh", "-c", f'mount --bind {self.hosts_file} /etc/hosts && exec "$@"', "sh"]
         self._hosts, self._number = hosts, number

@@ -30,23 +30,25 @@ class Site:
         self.directory.mkdir()
 
     def run(self, *arguments: str) -> Result:
-        return run_in_process("init", *arguments, folder=self.directory)
+        return run_in_process("init", *arguments, directory=self.directory)
 
     def init(self, *arguments: str) -> Any:
         result = self.run("-format=json", *arguments)
         assert result.code == 0, result.err
         return json.loads(result.out)
 
-    def start(self, name: str, folder: str, *flags: str) -> Agent:
+    def start(self, name: str, directory: str, *flags: str) -> Agent:
         copy = self.root / f"{name}-config"
         copy.mkdir()
-        for file in (self.directory / folder).glob("*.hcl"):
+        for file in (self.directory / directory).glob("*.hcl"):
             text = file.read_text().replace("/etc/discovery", str(copy))
             (copy / file.name).write_text(text.replace("/var/lib/discovery", str(self.root / name)))
         (copy / "tls").mkdir()
-        for file in (self.directory / folder / "tls").iterdir():
+        for file in (self.directory / directory / "tls").iterdir():
             (copy / "tls" / file.name).write_bytes(file.read_bytes())
-        agent = Agent(self.root, name, f"-config-dir={copy}", FAST_GOSSIP, *flags, address=None if folder == "client" else folder)
+        agent = Agent(
+            self.root, name, f"-config-dir={copy}", FAST_GOSSIP, *flags, address=None if directory == "client" else directory
+        )
         self._stack.callback(agent.kill)
         return agent.start()
 
@@ -82,12 +84,12 @@ def test_retired_client_does_not_return(site: Site, monkeypatch: pytest.MonkeyPa
     site.init(f"-client=app={host}" if is_named else f"-client=other={host}", first)
     server = site.start("s1", first).ready()
     site.init("-create-tokens")
-    folder, name = (host, host) if is_named else ("client", "app")
-    secret = read_setting(site.directory / folder / "secrets.hcl", "agent")
-    (site.directory / folder / "notes.txt").write_text("mine")
+    directory, name = (host, host) if is_named else ("client", "app")
+    secret = read_setting(site.directory / directory / "secrets.hcl", "agent")
+    (site.directory / directory / "notes.txt").write_text("mine")
     # The service has a token of its own, which stays valid.
     token = call(server, "PUT", "acl/token", {"ServiceIdentities": [{"ServiceName": "shop"}]}, token=site.token)[1]["SecretID"]
-    client = site.start("app", folder, f'-hcl=service {{ name = "shop" port = 80 token = "{token}" }}')
+    client = site.start("app", directory, f'-hcl=service {{ name = "shop" port = 80 token = "{token}" }}')
     until(lambda: server.dns("shop.service.consul").rr, "the service")
 
     with monkeypatch.context() as patch:
@@ -158,7 +160,7 @@ def test_tokens_that_can_write_the_node_are_deleted_or_reported(site: Site) -> N
 
 
 @pytest.mark.parametrize("name", ["", "client", "client/", "10.0.0.1"])
-def test_shared_folder_and_last_server_are_refused(site: Site, name: str) -> None:
+def test_shared_directory_and_last_server_are_refused(site: Site, name: str) -> None:
     site.init("10.0.0.1")
     before = sorted(site.directory.rglob("*"))
     result = site.run(f"-retire={name}")

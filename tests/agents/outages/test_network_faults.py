@@ -10,7 +10,7 @@ from typing import Any, NamedTuple, TypeVar
 import pytest
 
 from tests.framework.agents import SEEDS, SHORT_TIMEOUTS, Agent, BackEnd, Cluster, background, current_back_end, running
-from tests.framework.certificates import Authority
+from tests.framework.certificates import Ca
 from tests.framework.faults.nemesis import KEEP_FAILED_SERVERS
 from tests.framework.instruments import measure
 from tests.framework.operations.tls import files
@@ -231,13 +231,13 @@ def test_write_through_a_distant_follower_takes_two_round_trips(cluster: Cluster
 
 
 def test_request_to_another_datacenter_waits_in_silence_and_fails_at_a_cut(tmp_path: Path, back_end: BackEnd) -> None:
-    authority = Authority(tmp_path)
+    ca = Ca(tmp_path)
     tokens = " ".join(f'{slot} = "{TOKEN}"' for slot in ("initial_management", "agent", "default", "replication"))
     settings = f"""-hcl=primary_datacenter = "dc1" verify_incoming = true verify_outgoing = true verify_server_hostname = true
         acl {{ enabled = true default_policy = "deny" enable_token_replication = true tokens {{ {tokens} }} }}"""
 
     def create(name: str, *flags: str) -> Agent:
-        tls = files(authority, authority.issue(name, f"server.{name}.consul"))
+        tls = files(ca, ca.issue(name, f"server.{name}.consul"))
         return Agent(tmp_path, name, "-server", "-bootstrap", f"-datacenter={name}", SHORT_TIMEOUTS, f"{settings} {tls}", *flags)
 
     primary = create("dc1")

@@ -82,12 +82,12 @@ def run_cluster(*, hcl: str = "", server_hcl: str = "", seed: int = 0) -> Iterat
         return removed
 
     with (
-        tempfile.TemporaryDirectory() as folder,
+        tempfile.TemporaryDirectory() as directory,
         run_virtual_agents(seed) as back_end,
         mock.patch.multiple(ServerList, update=update_in_order, rebalance=lambda _: None),
         mock.patch.object(server_settings, "COORDINATE_UPDATE_PERIOD", _COORDINATE_SECONDS),
     ):
-        fleet = Fleet(Path(folder), back_end, random.Random(0))
+        fleet = Fleet(Path(directory), back_end, random.Random(0))
         fleet.sizes = {"dc1": 3}
         fleet.policies, fleet.tokens = fleet.policies | {"app": _RULES}, {**fleet.tokens, TOKEN: "app"}
         fleet.parts = [_Settings(fleet, hcl, server_hcl)]

@@ -79,11 +79,11 @@ def start_backend() -> Iterator[Callable[..., Backend]]:
 
 
 @asynccontextmanager
-async def open_client(library: str, agent: Client, authority: str = "", **options: Any) -> AsyncIterator[Send]:
+async def open_client(library: str, agent: Client, ca: str = "", **options: Any) -> AsyncIterator[Send]:
     resolver = Resolver(agent, **{"timeout": 90, "idle_seconds": 120, **options})
     verify = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    if authority:
-        verify.load_verify_locations(authority)
+    if ca:
+        verify.load_verify_locations(ca)
     async with AsyncExitStack() as cleanup:
         session = await cleanup.enter_async_context(aiohttp.ClientSession(middlewares=[Middleware(resolver)]))
         adapted = cleanup.enter_context(Session(resolver))
@@ -95,7 +95,7 @@ async def open_client(library: str, agent: Client, authority: str = "", **option
 
         async def send(url: str, method: str = "GET", body: Any = None) -> int:
             if library == "requests":
-                return int((await asyncio.to_thread(adapted.request, method, url, data=body, verify=authority or True)).text)
+                return int((await asyncio.to_thread(adapted.request, method, url, data=body, verify=ca or True)).text)
             if library == "httpx":
                 return int((await asyncio.to_thread(blocking.request, method, url, content=body)).text)
             if library == "httpx-async":

@@ -57,9 +57,9 @@ class Server:
 
 
 @contextlib.contextmanager
-def run_server(folder: Path, kind: str = "discovery") -> Iterator[Server]:
+def run_server(directory: Path, kind: str = "discovery") -> Iterator[Server]:
     create = ConsulAgent if kind == "consul" else agents.Agent
-    with run_agent(create(folder, kind, "-server", "-bootstrap", f"-hcl={_SETTINGS}")) as process:
+    with run_agent(create(directory, kind, "-server", "-bootstrap", f"-hcl={_SETTINGS}")) as process:
         server = Server(process)
         server.wait_until_ready()
         yield server

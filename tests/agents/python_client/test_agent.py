@@ -9,7 +9,7 @@ import pytest
 
 from discovery.testing import run_agent
 from discovery_client import AgentUnavailable, ApiError, AsyncClient, Client, PermissionDenied, connection
-from tests.framework.certificates import Authority
+from tests.framework.certificates import Ca
 from tests.framework.ports import free_port
 
 
@@ -44,14 +44,14 @@ def test_invalid_address_is_refused(address: str) -> None:
 
 
 async def test_agent_is_reached_with_mutual_tls_and_through_a_socket(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    authority, port = Authority(tmp_path), free_port()
-    certificate, key = authority.issue("agent", "agent.test")
-    tls = {"https": {"ca_file": authority.file, "cert_file": certificate, "key_file": key, "verify_incoming": True}}
+    ca, port = Ca(tmp_path), free_port()
+    certificate, key = ca.issue("agent", "agent.test")
+    tls = {"https": {"ca_file": ca.file, "cert_file": certificate, "key_file": key, "verify_incoming": True}}
     # The path of a socket may have only about 100 characters.
-    with tempfile.TemporaryDirectory() as folder:
-        socket = f"unix://{folder}/http.sock"
+    with tempfile.TemporaryDirectory() as directory:
+        socket = f"unix://{directory}/http.sock"
         with run_agent({"tls": tls, "ports": {"https": port}, "addresses": {"http": f"127.0.0.1 {socket}"}}):
-            variables = {"HTTP_SSL": "true", "CACERT": authority.file, "CLIENT_CERT": certificate, "CLIENT_KEY": key}
+            variables = {"HTTP_SSL": "true", "CACERT": ca.file, "CLIENT_CERT": certificate, "CLIENT_KEY": key}
             for name, value in {**variables, "TLS_SERVER_NAME": "agent.test"}.items():
                 monkeypatch.setenv(f"CONSUL_{name}", value)
             for address in (f"127.0.0.1:{port}", socket):

@@ -16,7 +16,7 @@ from tests.framework.repository import list_imports
 
 from .servers import TOKEN, Server
 
-FOLDER = ROOT / "packaging/python-client"
+DIRECTORY = ROOT / "packaging/python-client"
 USE = """
 import sys
 sys.modules.update(fcntl=None, psutil=None)
@@ -33,17 +33,17 @@ while client.request("GET", f"/v1/agent/service/{name}").status == 404:
 """
 
 
-def run(*command: str | Path, folder: Path | None = None) -> str:
-    return subprocess.run(command, cwd=folder, stdout=subprocess.PIPE, text=True, timeout=240, check=True).stdout
+def run(*command: str | Path, directory: Path | None = None) -> str:
+    return subprocess.run(command, cwd=directory, stdout=subprocess.PIPE, text=True, timeout=240, check=True).stdout
 
 
 def test_library_has_the_version_of_the_agent() -> None:
-    assert tomllib.loads((FOLDER / "pyproject.toml").read_text())["project"]["version"] == __version__
+    assert tomllib.loads((DIRECTORY / "pyproject.toml").read_text())["project"]["version"] == __version__
 
 
 def test_only_adapters_import_optional_packages() -> None:
     optional = {"aiohttp": {"aiohttp"}, "httpx": {"httpx"}, "requests": {"requests", "urllib3"}, "workers": {"psutil"}}
-    for path in (FOLDER / "discovery_client").glob("*.py"):
+    for path in (DIRECTORY / "discovery_client").glob("*.py"):
         assert list_imports(path) <= {"httpcore", *optional.get(path.stem, ())}, path
         assert "from discovery" not in path.read_text()
 
@@ -59,19 +59,21 @@ def test_library_works_without_fcntl_and_psutil(server: Server, name: str) -> No
 def test_library_installs_alone_and_outlives_the_agent(server: Server, name: str, tmp_path: Path) -> None:
     # The builds write into their source directories.
     source, python = tmp_path / "source", tmp_path / "venv/bin/python"
-    for folder in ("src", "packaging/python-client"):
-        shutil.copytree(ROOT / folder, source / folder, symlinks=True, ignore=shutil.ignore_patterns("__pycache__", "*.egg-info"))
+    for directory in ("src", "packaging/python-client"):
+        shutil.copytree(
+            ROOT / directory, source / directory, symlinks=True, ignore=shutil.ignore_patterns("__pycache__", "*.egg-info")
+        )
     for file in ("pyproject.toml", "README.md", "LICENSE"):
         shutil.copy(ROOT / file, source)
     run(sys.executable, "-m", "venv", "--without-pip", tmp_path / "venv")
     pip = ("env", "-u", "PYTHONPATH", sys.executable, "-m", "pip", "--disable-pip-version-check", f"--python={python}")
     with package_registries():
-        run(*pip, "install", "--no-compile", "./packaging/python-client", folder=source)
+        run(*pip, "install", "--no-compile", "./packaging/python-client", directory=source)
     assert len(run(*pip, "freeze").splitlines()) <= 8
     assert not list((tmp_path / "venv").rglob("*.so"))
     assert list((tmp_path / "venv").rglob("discovery_client/py.typed"))
 
-    run(sys.executable, "-c", "import setuptools.build_meta as backend; backend.build_wheel('dist')", folder=source)
+    run(sys.executable, "-c", "import setuptools.build_meta as backend; backend.build_wheel('dist')", directory=source)
     [agent] = source.glob("dist/*.whl")
     with zipfile.ZipFile(agent) as wheel:
         assert not [file for file in wheel.namelist() if file.startswith("discovery_client")]

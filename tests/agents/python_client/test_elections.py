@@ -87,15 +87,15 @@ def test_leader_exists_within_seconds_after_an_outage(tmp_path: Path, kind: str)
 @pytest.mark.parametrize(
     ("command", "stop_signal"),
     [
-        pytest.param("flask --app {folder}/app run --port {{port}}", signal.SIGINT, id="flask"),
-        pytest.param("{gunicorn} --chdir {folder} app:app", signal.SIGTERM, id="gunicorn", marks=pytest.mark.long),
-        pytest.param("{gunicorn} --chdir {folder} -k gevent app:app", signal.SIGTERM, id="gevent", marks=pytest.mark.long),
+        pytest.param("flask --app {directory}/app run --port {{port}}", signal.SIGINT, id="flask"),
+        pytest.param("{gunicorn} --chdir {directory} app:app", signal.SIGTERM, id="gunicorn", marks=pytest.mark.long),
+        pytest.param("{gunicorn} --chdir {directory} -k gevent app:app", signal.SIGTERM, id="gevent", marks=pytest.mark.long),
     ],
 )
 @with_long_consul
 def test_flask_application_of_the_page_hands_over(server: Server, tmp_path: Path, command: str, stop_signal: int) -> None:
     (tmp_path / "app.py").write_text(read_examples("Elect a leader")[0])
-    command = command.format(folder=tmp_path, gunicorn=GUNICORN)
+    command = command.format(directory=tmp_path, gunicorn=GUNICORN)
     environment = {"CONSUL_HTTP_ADDR": server.address, "CONSUL_HTTP_TOKEN": TOKEN}
 
     def show(application: web_servers.Server) -> Any:

@@ -25,12 +25,12 @@ COMMANDS = {"shop": f"{UVICORN} examples.shop:app", "stock": f"{GUNICORN} --work
 
 
 @contextmanager
-def run_consul(folder: Path) -> Iterator[Agent]:
+def run_consul(directory: Path) -> Iterator[Agent]:
     ports = Ports(*(free_port() for _ in Ports._fields))
-    config = folder / "consul.json"
+    config = directory / "consul.json"
     config.write_text(json.dumps({"acl": ACL, "disable_update_check": True, "ports": {**ports._asdict(), "grpc": -1}}))
     command = [str(find("consul")), "agent", "-dev", "-node=real", f"-config-file={config}"]
-    with (folder / "consul.log").open("w+b") as log, subprocess.Popen(command, stdout=log, stderr=log) as process:
+    with (directory / "consul.log").open("w+b") as log, subprocess.Popen(command, stdout=log, stderr=log) as process:
         try:
             yield Agent(ports, "real", "secret", log)
         finally:

@@ -43,7 +43,7 @@ def test_both_forms_have_the_same_methods() -> None:
 
 
 @with_long_consul
-def test_mistake_raises_instead_of_returning_the_default(server: Server, name: str) -> None:
+def test_error_raises_instead_of_returning_the_default(server: Server, name: str) -> None:
     with server.connect_synchronously(str(uuid.uuid4())) as client:
         with pytest.raises(PermissionDenied):
             client.kv.get(name, "default")
@@ -100,7 +100,7 @@ async def test_short_examples_of_the_page_work(server: Server, monkeypatch: pyte
 
 
 @with_long_consul
-def test_forgotten_token_does_not_look_like_an_empty_folder(server: Server, name: str) -> None:
+def test_forgotten_token_does_not_look_like_an_empty_directory(server: Server, name: str) -> None:
     token = server.create_token(name, f'key_prefix "{name}/" {{ policy = "read" }}')
     with server.connect_synchronously(token) as client, server.connect_synchronously("") as anonymous:
         assert client.kv.get_settings(name) == {}

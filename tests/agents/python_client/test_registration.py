@@ -40,19 +40,19 @@ def agent() -> Iterator[Agent]:
         yield agent
 
 
-def serve(agent: Agent, kind: str, folder: Path, drain_seconds: float = 0) -> AbstractContextManager[Server]:
-    """Run a service that is named after `folder`, with the token of its service identity."""
-    token = agent.request("PUT", "/v1/acl/token", {"ServiceIdentities": [{"ServiceName": folder.name}]})["SecretID"]
-    environment = {**agent.environment, "CONSUL_HTTP_TOKEN": token, "NAME": folder.name, "DRAIN": str(drain_seconds)}
-    return run_server(SERVERS[kind], folder, environment)
+def serve(agent: Agent, kind: str, directory: Path, drain_seconds: float = 0) -> AbstractContextManager[Server]:
+    """Run a service that is named after `directory`, with the token of its service identity."""
+    token = agent.request("PUT", "/v1/acl/token", {"ServiceIdentities": [{"ServiceName": directory.name}]})["SecretID"]
+    environment = {**agent.environment, "CONSUL_HTTP_TOKEN": token, "NAME": directory.name, "DRAIN": str(drain_seconds)}
+    return run_server(SERVERS[kind], directory, environment)
 
 
-def list_instances(agent: Agent, folder: Path, query: str = "") -> Any:
-    return [entry["Service"] for entry in agent.request("GET", f"/v1/health/service/{folder.name}?{query}")]
+def list_instances(agent: Agent, directory: Path, query: str = "") -> Any:
+    return [entry["Service"] for entry in agent.request("GET", f"/v1/health/service/{directory.name}?{query}")]
 
 
-def wait_until_passing(agent: Agent, folder: Path) -> Any:
-    [instance] = wait_for(lambda: list_instances(agent, folder, "passing"), "the instance to pass its check")
+def wait_until_passing(agent: Agent, directory: Path) -> Any:
+    [instance] = wait_for(lambda: list_instances(agent, directory, "passing"), "the instance to pass its check")
     return instance
 
 

@@ -22,7 +22,7 @@ from discovery_client import Client
 from discovery_client.httpx import Transport
 from discovery_client.requests import Session
 from discovery_client.resolver import get_default_resolver
-from tests.framework.certificates import Authority
+from tests.framework.certificates import Ca
 from tests.framework.ports import free_port
 from tests.framework.waiting import wait_until
 
@@ -129,12 +129,12 @@ async def test_only_idempotent_request_is_repeated(server: Server, start_backend
 
 @pytest.mark.parametrize("library", LIBRARIES)
 async def test_certificate_must_have_the_service_name(server: Server, start_backend, name: str, library: str, tmp_path) -> None:
-    authority, tls = Authority(tmp_path), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    tls.load_cert_chain(*authority.issue(name, f"{name}.service.consul"))
+    ca, tls = Ca(tmp_path), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    tls.load_cert_chain(*ca.issue(name, f"{name}.service.consul"))
     backend = start_backend(tls)
     server.register(name, backend.port)
     server.register(f"other-{name}", backend.port)
-    async with open_client(library, server.connect_synchronously(), authority.file) as send:
+    async with open_client(library, server.connect_synchronously(), ca.file) as send:
         assert await send(f"https://{name}.service.consul/") == backend.port
         # The open connection has the right address, but was verified for another name.
         with pytest.raises(ERRORS, match="CERTIFICATE_VERIFY_FAILED"):

@@ -21,8 +21,8 @@ pytestmark = with_long_consul
 class TokenFile:
     """File with a token for the keys and the service `name`."""
 
-    def __init__(self, server: Server, name: str, folder: Path) -> None:
-        self.path = folder / "token"
+    def __init__(self, server: Server, name: str, directory: Path) -> None:
+        self.path = directory / "token"
         self._server, self._name = server, name
         rules = f'key_prefix "{name}" {{ policy = "write" }} service "{name}" {{ policy = "write" }}'
         server.create_token(name, rules + ' session_prefix "" { policy = "write" } node_prefix "" { policy = "read" }')

@@ -41,7 +41,7 @@ class Server:
 
 
 @contextmanager
-def run_server(command: str, folder: Path, environment: Mapping[str, str]) -> Iterator[Server]:
+def run_server(command: str, directory: Path, environment: Mapping[str, str]) -> Iterator[Server]:
     """Run a Python module in a process group of its own. `command` may contain `{port}`."""
     port = free_port()
     # A test run in the background ignores SIGINT, and its children would inherit that.
@@ -49,7 +49,7 @@ def run_server(command: str, folder: Path, environment: Mapping[str, str]) -> It
     process = subprocess.Popen(
         [sys.executable, "-m", *command.format(port=port).split()],
         cwd=ROOT,
-        env={**os.environ, **environment, "PORT": str(port), "TMPDIR": str(folder)},
+        env={**os.environ, **environment, "PORT": str(port), "TMPDIR": str(directory)},
         start_new_session=True,
     )
     signal.signal(signal.SIGINT, previous)

@@ -66,10 +66,10 @@ def nested(values: dict[str, Any]) -> dict[str, Any]:
 
 @pytest.fixture(scope="module")
 def agent(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
-    folder = tmp_path_factory.mktemp("secrets")
-    file = folder / "secrets.json"
+    directory = tmp_path_factory.mktemp("secrets")
+    file = directory / "secrets.json"
     file.write_text(json.dumps(nested({**secret_values(), "telemetry.prometheus_retention_time": "1h"})))
-    agent = Agent(folder, "hiding", "-server", "-bootstrap", "-log-level=trace", f"-config-file={file}")
+    agent = Agent(directory, "hiding", "-server", "-bootstrap", "-log-level=trace", f"-config-file={file}")
     try:
         yield agent.start().ready()
     finally:

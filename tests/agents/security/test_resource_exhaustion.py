@@ -22,7 +22,7 @@ from discovery.transport.listeners.options import Listener
 from discovery.transport.listeners.tls_listener import _PLAIN_BYTES
 from discovery.wire.grpc import MESSAGE_PREFIX
 from tests.framework.agents import DNS_PORT, HTTP_PORT, SERVER_PORT, Agent, BackEnd, Cluster, fresh_address, running
-from tests.framework.certificates import Authority
+from tests.framework.certificates import Ca
 from tests.framework.waiting import TIMEOUT_SECONDS, until
 from tests.framework.workloads.mixed_activity import HTTPS_PORT
 
@@ -35,11 +35,11 @@ OPEN_FILES = 1024
 
 @pytest.fixture(scope="module")
 def cluster(back_end: BackEnd, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    folder = tmp_path_factory.mktemp("limits")
-    created = Cluster(folder, 1, clients=1)
-    authority = Authority(folder)
+    directory = tmp_path_factory.mktemp("limits")
+    created = Cluster(directory, 1, clients=1)
+    ca = Ca(directory)
     for agent in created.agents:
-        pair = 'cert_file = "{}" key_file = "{}"'.format(*authority.issue(agent.name, "localhost", address=agent.address))
+        pair = 'cert_file = "{}" key_file = "{}"'.format(*ca.issue(agent.name, "localhost", address=agent.address))
         settings = f"""
             acl {{ enabled = true default_policy = "deny" tokens {{ initial_management = "{MANAGEMENT}" }} }}
             ports {{ https = {HTTPS_PORT} grpc = {GRPC_PORT} grpc_tls = {GRPC_TLS_PORT} }}

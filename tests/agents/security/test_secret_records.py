@@ -73,8 +73,8 @@ def test_audit_log_names_the_token_that_was_used(agent: Agent, query: str, in_bo
     assert MANAGEMENT not in line
 
 
-def list_exposed(folder: Path) -> list[Path]:
-    return [file for file in folder.rglob("*") if file.is_file() and file.stat().st_mode & 0o77]
+def list_exposed(directory: Path) -> list[Path]:
+    return [file for file in directory.rglob("*") if file.is_file() and file.stat().st_mode & 0o77]
 
 
 def test_files_with_secrets_are_private(agent: Agent) -> None:

@@ -12,7 +12,7 @@ import pytest
 import yaml
 
 from tests.framework.agents import HTTP_PORT, Cluster, fresh_address, running
-from tests.framework.certificates import Authority
+from tests.framework.certificates import Ca
 from tests.framework.installed_programs import find, needs
 from tests.framework.operations.metrics import query
 from tests.framework.operations.tls import SERVER_NAME, files
@@ -21,8 +21,8 @@ from tests.framework.waiting import until
 
 pytestmark = pytest.mark.processes("other programs")
 
-FOLDER = ROOT / "monitoring"
-RULES = [rule for path in FOLDER.glob("*-alerts.yml") for rule in yaml.safe_load(path.read_text())["groups"][0]["rules"]]
+DIRECTORY = ROOT / "monitoring"
+RULES = [rule for path in DIRECTORY.glob("*-alerts.yml") for rule in yaml.safe_load(path.read_text())["groups"][0]["rules"]]
 SELECTOR = re.compile(r"\w*\{[^}]*\}|\b(?:consul|raft|process)_\w+")
 OF_LEADER = re.compile("autopilot_|ranges_|commit_stalled|differing_servers|health_service|root_ca_expiry|members_")
 OF_OTHER_CLUSTERS = re.compile("replication_(lag|primary)|peering_")
@@ -35,7 +35,7 @@ OF_OTHER_CLUSTERS = re.compile("replication_(lag|primary)|peering_")
 @needs("promtool")
 @pytest.mark.parametrize("arguments", ["check config --syntax-only prometheus.yml", "test rules alert-tests.yml"])
 def test_promtool_accepts_the_files(arguments: str) -> None:
-    subprocess.run([str(find("promtool")), *arguments.split()], cwd=FOLDER, check=True)
+    subprocess.run([str(find("promtool")), *arguments.split()], cwd=DIRECTORY, check=True)
 
 
 def test_each_selector_names_the_job_of_the_agents() -> None:
@@ -45,8 +45,8 @@ def test_each_selector_names_the_job_of_the_agents() -> None:
 @needs("promtool")
 def test_series_of_a_service_raise_no_alert(tmp_path: Path) -> None:
     """The series with which the alerts are tested come from the job `services`, while the agent is healthy."""
-    cases = yaml.safe_load((FOLDER / "alert-tests.yml").read_text().replace('job="discovery"', 'job="services"'))
-    cases["rule_files"] = [str(FOLDER / name) for name in cases["rule_files"]]
+    cases = yaml.safe_load((DIRECTORY / "alert-tests.yml").read_text().replace('job="discovery"', 'job="services"'))
+    cases["rule_files"] = [str(DIRECTORY / name) for name in cases["rule_files"]]
     cases["tests"] = [case for case in cases["tests"] if case["name"] != "DiscoveryWatchdog"]
     for case in cases["tests"]:
         case["input_series"].append({"series": 'up{job="discovery",instance="agent"}', "values": "1+0x60"})
@@ -60,18 +60,18 @@ def test_series_of_a_service_raise_no_alert(tmp_path: Path) -> None:
 
 def test_each_alert_is_tested_and_documented() -> None:
     names = {rule["alert"] for rule in RULES}
-    assert names == {test["name"] for test in yaml.safe_load((FOLDER / "alert-tests.yml").read_text())["tests"]}
+    assert names == {test["name"] for test in yaml.safe_load((DIRECTORY / "alert-tests.yml").read_text())["tests"]}
     assert names == set(re.findall(r"(?m)^### `(\w+)`", (ROOT / "docs/reference/alerts.md").read_text()))
 
 
 @pytest.fixture
 def prometheus(tmp_path: Path) -> Iterator[str]:
     """Yield the address of a Prometheus that scrapes a server and a client. Only the server has its host in names of gauges."""
-    authority = Authority(tmp_path)
-    settings = files(authority, authority.issue("agent", SERVER_NAME)) + ' telemetry { prometheus_retention_time = "1m" }'
+    ca = Ca(tmp_path)
+    settings = files(ca, ca.issue("agent", SERVER_NAME)) + ' telemetry { prometheus_retention_time = "1m" }'
     cluster = Cluster(tmp_path, 1, clients=1, flags=[f"-hcl={settings}"])
     cluster.clients[0].flags += ("-hcl=telemetry { disable_hostname = true }",)
-    job, _ = yaml.safe_load((FOLDER / "prometheus.yml").read_text())["scrape_configs"]
+    job, _ = yaml.safe_load((DIRECTORY / "prometheus.yml").read_text())["scrape_configs"]
     # These agents use plain HTTP without tokens. The test of docs/operations/deploy.md uses the whole job.
     del job["scheme"], job["authorization"], job["tls_config"]
     job |= {"scrape_interval": "1s", "static_configs": [{"targets": [f"{each.address}:{HTTP_PORT}" for each in cluster.agents]}]}
@@ -93,6 +93,6 @@ def test_agents_provide_all_series_of_rules_and_panels(prometheus: str) -> None:
             count = 1 if OF_LEADER.search(selector) else 2
             until(partial(query, prometheus, f"count(count by (instance) ({selector})) == {count}"), f"{count} of {selector}")
         query(prometheus, rule["expr"])
-    for panel in json.loads((FOLDER / "dashboard.json").read_text())["panels"]:
+    for panel in json.loads((DIRECTORY / "dashboard.json").read_text())["panels"]:
         for target in panel.get("targets", ()):
             until(partial(query, prometheus, target["expr"]), f"data for the panel {panel['title']}")

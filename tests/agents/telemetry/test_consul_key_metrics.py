@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from tests.framework.agents import Agent, Cluster, run_agent, running
-from tests.framework.certificates import Authority
+from tests.framework.certificates import Ca
 from tests.framework.operations.acls import MANAGEMENT, call
 from tests.framework.operations.metrics import METRICS, scrape
 from tests.framework.operations.tls import SERVER_NAME, create_auto_encrypt_agents, files
@@ -54,9 +54,9 @@ def test_last_contact_grows_while_a_follower_is_down(tmp_path: Path) -> None:
 
 
 def test_certificate_expiry_follows_the_renewed_leaf(tmp_path: Path) -> None:
-    authority = Authority(tmp_path)
-    intermediate = Authority(tmp_path, "intermediate", authority)
-    settings = files(authority, intermediate.issue("agent", SERVER_NAME, days=2))
+    ca = Ca(tmp_path)
+    intermediate = Ca(tmp_path, "intermediate", ca)
+    settings = files(ca, intermediate.issue("agent", SERVER_NAME, days=2))
     with run_agent(tmp_path, "s", "-server", "-bootstrap", METRICS, f"-hcl={settings}") as server:
         until(partial(has_certificate_days, server, 2), "the first certificate's expiry")
         intermediate.issue("agent", SERVER_NAME, days=90)

@@ -36,8 +36,8 @@ def with_slow_disk(agent: Agent) -> Agent:
 
 
 @contextlib.contextmanager
-def run_cluster(folder: Path) -> Iterator[Cluster]:
-    cluster = Cluster(folder, 3, clients=1, flags=[f"-hcl={SETTINGS}"])
+def run_cluster(directory: Path) -> Iterator[Cluster]:
+    cluster = Cluster(directory, 3, clients=1, flags=[f"-hcl={SETTINGS}"])
     for server in cluster.servers:
         with_slow_disk(server)
     with running(cluster):

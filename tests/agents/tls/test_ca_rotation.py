@@ -8,7 +8,7 @@ from pathlib import Path
 
 from discovery.features.mesh.ca.renewal import ROTATION_SECONDS
 from tests.framework.agents import Agent, Cluster, background, current_back_end, running
-from tests.framework.certificates import Authority
+from tests.framework.certificates import Ca
 from tests.framework.operations.tls import SERVER_NAME, VERIFY
 from tests.framework.waiting import TIMEOUT_SECONDS, until
 
@@ -50,8 +50,8 @@ def install(path: Path, sources: Sequence[str], agents: Sequence[Agent] = ()) ->
         agent.http("PUT", "/v1/agent/reload")
 
 
-def test_both_authorities_rotate_without_a_failed_request(tmp_path: Path) -> None:
-    old, new = Authority(tmp_path, "old_ca"), Authority(tmp_path, "new_ca")
+def test_both_cas_rotate_without_a_failed_request(tmp_path: Path) -> None:
+    old, new = Ca(tmp_path, "old_ca"), Ca(tmp_path, "new_ca")
     trusted, own = tmp_path / "trusted.pem", tmp_path / "own.pem"
     install(trusted, [old.file])
     install(own, old.issue("old_server", SERVER_NAME))

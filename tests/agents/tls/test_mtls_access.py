@@ -7,7 +7,7 @@ import pytest
 
 from discovery.transport.connection_types import RAFT
 from tests.framework.agents import SERVER_PORT, Agent
-from tests.framework.certificates import Authority
+from tests.framework.certificates import Ca
 from tests.framework.faults.raft_attacks import encode_frame
 from tests.framework.operations.tls import GRPC_TLS_PORT, HTTPS_PORT, REQUESTS, connect
 from tests.framework.waiting import until
@@ -23,27 +23,27 @@ Caller = tuple[Agent, dict[str, ssl.SSLContext | None]]
 
 @pytest.fixture(scope="module")
 def server_and_callers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Caller]:
-    folder = tmp_path_factory.mktemp("matrix")
-    authority, foreign = Authority(folder), Authority(folder, "foreign_ca")
-    own = authority.issue("agent", SERVER_NAME)
+    directory = tmp_path_factory.mktemp("matrix")
+    ca, foreign = Ca(directory), Ca(directory, "foreign_ca")
+    own = ca.issue("agent", SERVER_NAME)
     pairs = {
         "none": None,
         "foreign": foreign.issue("foreign", SERVER_NAME),
-        "client": authority.issue("client", CLIENT_NAME),
-        "server": authority.issue("server", SERVER_NAME),
-        "expired": authority.issue("expired", SERVER_NAME, days=-1),
-        "wrong_name": authority.issue("wrong_name", "server.dc2.consul"),
+        "client": ca.issue("client", CLIENT_NAME),
+        "server": ca.issue("server", SERVER_NAME),
+        "expired": ca.issue("expired", SERVER_NAME, days=-1),
+        "wrong_name": ca.issue("wrong_name", "server.dc2.consul"),
     }
     callers: dict[str, ssl.SSLContext | None] = {"plain": None}
     for name, pair in pairs.items():
-        context = callers[name] = ssl.create_default_context(cafile=authority.file)
+        context = callers[name] = ssl.create_default_context(cafile=ca.file)
         context.check_hostname = False
         if pair is not None:
             context.load_cert_chain(*pair)
     verify = "verify_incoming = true verify_outgoing = true verify_server_hostname = true"
-    files = f'ca_file = "{authority.file}" cert_file = "{own[0]}" key_file = "{own[1]}"'
+    files = f'ca_file = "{ca.file}" cert_file = "{own[0]}" key_file = "{own[1]}"'
     settings = f"tls {{ defaults {{ {files} {verify} }} }} ports {{ grpc_tls = {GRPC_TLS_PORT} }}"
-    agent = Agent(folder, "s", "-server", "-bootstrap", f"-https-port={HTTPS_PORT}", f"-hcl={settings}")
+    agent = Agent(directory, "s", "-server", "-bootstrap", f"-https-port={HTTPS_PORT}", f"-hcl={settings}")
     try:
         yield agent.start().ready(), callers
     finally:
@@ -62,7 +62,7 @@ def exchange(agent: Agent, port: int, context: ssl.SSLContext | None, request: b
 
 @pytest.mark.parametrize("caller", CALLERS)
 @pytest.mark.parametrize("protocol", REQUESTS)
-def test_only_certificates_of_the_authority_give_access(protocol: str, caller: str, server_and_callers: Caller) -> None:
+def test_only_certificates_of_the_ca_give_access(protocol: str, caller: str, server_and_callers: Caller) -> None:
     agent, callers = server_and_callers
     port, request = REQUESTS[protocol]
     response = exchange(agent, port, callers[caller], request)

@@ -13,7 +13,7 @@ import pytest
 from discovery.cli.commands.tls import TLS
 from discovery.cli.init.command import INIT
 from tests.framework.agents import HTTP_PORT, SERVER_PORT, Agent, fresh_address
-from tests.framework.certificates import Authority
+from tests.framework.certificates import Ca
 from tests.framework.operations.tls import HTTPS_PORT, SERVER_NAME, certificate_of, files, trusting_anybody
 from tests.framework.waiting import until
 
@@ -40,9 +40,9 @@ def test_https_without_certificate_fails_every_request(tmp_path: Path) -> None:
 
 
 def test_a_reload_renews_all_certificates_or_none(tmp_path: Path) -> None:
-    authority = Authority(tmp_path)
-    rpc, https = authority.issue("rpc", SERVER_NAME), authority.issue("https", SERVER_NAME)
-    settings = f"tls {{ internal_rpc {{ {files(authority, rpc)} }} https {{ {files(authority, https)} }} }}"
+    ca = Ca(tmp_path)
+    rpc, https = ca.issue("rpc", SERVER_NAME), ca.issue("https", SERVER_NAME)
+    settings = f"tls {{ internal_rpc {{ {files(ca, rpc)} }} https {{ {files(ca, https)} }} }}"
     agent = Agent(tmp_path, "renewing", "-dev", "-https-port=8501", f"-hcl={settings}").start().ready()
     ports = (SERVER_PORT, HTTPS_PORT)
     try:
@@ -54,7 +54,7 @@ def test_a_reload_renews_all_certificates_or_none(tmp_path: Path) -> None:
         before = connection.sock
 
         key = Path(https[1]).read_bytes()
-        authority.issue("rpc", SERVER_NAME)
+        ca.issue("rpc", SERVER_NAME)
         Path(https[1]).write_bytes(Path(rpc[1]).read_bytes())
         with pytest.raises(urllib.error.HTTPError) as refused:
             agent.http("PUT", "/v1/agent/reload")
@@ -62,7 +62,7 @@ def test_a_reload_renews_all_certificates_or_none(tmp_path: Path) -> None:
         assert [certificate_of(agent, port) for port in ports] == first
 
         Path(https[1]).write_bytes(key)
-        authority.issue("https", SERVER_NAME)
+        ca.issue("https", SERVER_NAME)
         agent.http("PUT", "/v1/agent/reload")
         renewed = [certificate_of(agent, port) for port in ports]
         assert not set(renewed) & set(first)
@@ -76,9 +76,9 @@ def test_a_reload_renews_all_certificates_or_none(tmp_path: Path) -> None:
 
 
 def test_settings_of_internal_rpc_protect_the_server_port_in_both_directions(tmp_path: Path) -> None:
-    authority = Authority(tmp_path)
-    server_files = files(authority, authority.issue("server", SERVER_NAME))
-    client_files = files(authority, authority.issue("client", "client.dc1.consul"))
+    ca = Ca(tmp_path)
+    server_files = files(ca, ca.issue("server", SERVER_NAME))
+    client_files = files(ca, ca.issue("client", "client.dc1.consul"))
     verify = "verify_incoming = true verify_outgoing = true verify_server_hostname = true"
     server = Agent(
         tmp_path, "s", "-server", "-bootstrap", f"-hcl=tls {{ defaults {{ {server_files} }} internal_rpc {{ {verify} }} }}"
@@ -133,15 +133,15 @@ def test_agent_uses_a_renewed_certificate_without_a_restart(tmp_path: Path, monk
 
 
 def test_prometheus_learns_when_its_own_certificate_expires(tmp_path: Path) -> None:
-    authority = Authority(tmp_path)
-    settings = files(authority, authority.issue("agent", SERVER_NAME))
+    ca = Ca(tmp_path)
+    settings = files(ca, ca.issue("agent", SERVER_NAME))
     settings += ' tls { https { verify_incoming = true } } telemetry { prometheus_retention_time = "1m" }'
     agent = Agent(tmp_path, "s", "-server", "-bootstrap", f"-https-port={HTTPS_PORT}", f"-hcl={settings}").start().ready()
     path, pattern = "/v1/agent/metrics?format=prometheus", rb"(?m)^consul_caller_tls_certificate_days_left{file=.+} (.+)$"
     try:
         for days in (20, 300):
             context = trusting_anybody()
-            context.load_cert_chain(*authority.issue("prometheus", days=days))
+            context.load_cert_chain(*ca.issue("prometheus", days=days))
             with closing(http.client.HTTPSConnection(agent.address, HTTPS_PORT, context=context, timeout=30)) as connection:
                 connection.request("GET", path)
                 assert [round(float(value)) for value in re.findall(pattern, connection.getresponse().read())] == [days]

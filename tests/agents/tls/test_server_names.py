@@ -19,7 +19,7 @@ from discovery.transport.listener import Listener
 from discovery.transport.rpc.server import RpcServer, is_called_by_server
 from discovery.transport.tls import TlsOptions, read_contexts
 from discovery.wire import msgpack_rpc
-from tests.framework.certificates import Authority
+from tests.framework.certificates import Ca
 from tests.unit.transport.rpc.helpers import METHODS, start_listener
 
 SERVER = "server.dc1.consul"
@@ -29,13 +29,13 @@ Pair = tuple[str, str]
 class Port:
     """Server port that tells each caller its role. All callers have the address of a server."""
 
-    def __init__(self, folder: Path, *, depth: int = 0, source: str = "ca_file", **flags: Any) -> None:
-        (folder / "files").mkdir()
-        (folder / "mesh").mkdir()
-        self.root = Authority(folder / "files")
-        self.issuer = Authority(folder, "issuer", self.root) if depth else self.root
+    def __init__(self, directory: Path, *, depth: int = 0, source: str = "ca_file", **flags: Any) -> None:
+        (directory / "files").mkdir()
+        (directory / "mesh").mkdir()
+        self.root = Ca(directory / "files")
+        self.issuer = Ca(directory, "issuer", self.root) if depth else self.root
         self.pair = self.issuer.issue("server", SERVER)
-        flags |= {source: self.root.file if source == "ca_file" else str(folder / "files")}
+        flags |= {source: self.root.file if source == "ca_file" else str(directory / "files")}
         self.options = TlsOptions(
             cert_file=self.pair[0], key_file=self.pair[1], verify_incoming=True, issues_certificates=True, **flags
         )
@@ -46,8 +46,8 @@ class Port:
         unused = read_contexts(TlsOptions())
         return Contexts(read_contexts(self.options), unused, unused, {}, None, CheckContexts(), {})
 
-    def trust(self, *authorities: Authority) -> None:
-        self.certificates.trust("".join(Path(each.file).read_text() for each in authorities))
+    def trust(self, *ca_certificates: Ca) -> None:
+        self.certificates.trust("".join(Path(each.file).read_text() for each in ca_certificates))
 
     @asynccontextmanager
     async def listen(self) -> AsyncIterator[None]:
@@ -87,8 +87,8 @@ class Port:
         return await asyncio.to_thread(call)
 
 
-def append_certificates(file: str, *authorities: Authority) -> None:
-    Path(file).write_text(Path(file).read_text() + "".join(Path(each.file).read_text() for each in authorities))
+def append_certificates(file: str, *ca_certificates: Ca) -> None:
+    Path(file).write_text(Path(file).read_text() + "".join(Path(each.file).read_text() for each in ca_certificates))
 
 
 def create_context(pair: Pair) -> ssl.SSLContext:
@@ -101,10 +101,10 @@ def create_context(pair: Pair) -> ssl.SSLContext:
 @pytest.mark.parametrize("flags", [{"verify_server_hostname": True}, {}, {"verify_raft_hostname": False}], ids=str)
 @pytest.mark.parametrize("source", ["ca_file", "ca_path"])
 @pytest.mark.parametrize("depth", [0, 1])
-async def test_authority_of_the_mesh_names_only_clients(tmp_path: Path, depth: int, source: str, flags: dict[str, bool]) -> None:
+async def test_ca_of_the_mesh_names_only_clients(tmp_path: Path, depth: int, source: str, flags: dict[str, bool]) -> None:
     port = Port(tmp_path, depth=depth, source=source, **flags)
-    mesh, successor = Authority(tmp_path / "mesh", "mesh"), Authority(tmp_path / "mesh", "successor")
-    issuers = (mesh, Authority(tmp_path / "mesh", "secondary", mesh))
+    mesh, successor = Ca(tmp_path / "mesh", "mesh"), Ca(tmp_path / "mesh", "successor")
+    issuers = (mesh, Ca(tmp_path / "mesh", "secondary", mesh))
     forged = [issuer.issue(f"forged{number}", SERVER) for number, issuer in enumerate(issuers)]
     padded = mesh.issue("padded", SERVER)
     append_certificates(padded[0], port.issuer, port.root)
@@ -123,7 +123,7 @@ async def test_authority_of_the_mesh_names_only_clients(tmp_path: Path, depth: i
 @pytest.mark.parametrize("depth", [0, 1])
 async def test_removed_root_of_the_mesh_is_refused_without_a_reload(tmp_path: Path, depth: int, source: str) -> None:
     port = Port(tmp_path, depth=depth, source=source)
-    retired, active = Authority(tmp_path / "mesh", "retired"), Authority(tmp_path / "mesh", "active")
+    retired, active = Ca(tmp_path / "mesh", "retired"), Ca(tmp_path / "mesh", "active")
     stolen = create_context(retired.issue("stolen", SERVER))
     port.trust(active, retired)
     async with port.listen():
@@ -138,9 +138,9 @@ async def test_removed_root_of_the_mesh_is_refused_without_a_reload(tmp_path: Pa
 
 
 @pytest.mark.parametrize("name", ["ca", "issuer", " Issuer"])
-async def test_copied_name_of_an_authority_names_no_server(tmp_path: Path, name: str) -> None:
+async def test_copied_name_of_an_ca_names_no_server(tmp_path: Path, name: str) -> None:
     port = Port(tmp_path, depth=name != "ca")
-    mesh = Authority(tmp_path / "mesh", name)
+    mesh = Ca(tmp_path / "mesh", name)
     port.trust(mesh)
     async with port.listen():
         assert "server" not in await port.find_roles(mesh.issue("forged", SERVER))
@@ -151,8 +151,8 @@ async def test_server_of_a_renewed_intermediate_with_the_same_name_is_accepted(t
     """The certificates have no key identifiers, so only the chain that the peer sends tells the intermediates apart."""
     port = Port(tmp_path, depth=1)
     (tmp_path / "renewed").mkdir()
-    renewed = Authority(tmp_path / "renewed", "issuer", port.root)
-    port.trust(Authority(tmp_path / "mesh", "mesh"))
+    renewed = Ca(tmp_path / "renewed", "issuer", port.root)
+    port.trust(Ca(tmp_path / "mesh", "mesh"))
     async with port.listen():
         assert await port.find_roles(renewed.issue("other", SERVER)) == ("server", "server")
 
@@ -160,7 +160,7 @@ async def test_server_of_a_renewed_intermediate_with_the_same_name_is_accepted(t
 @pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
 async def test_resumed_session_of_the_mesh_is_no_server(tmp_path: Path, version: ssl.TLSVersion) -> None:
     port = Port(tmp_path)
-    port.trust(mesh := Authority(tmp_path / "mesh", "mesh"))
+    port.trust(mesh := Ca(tmp_path / "mesh", "mesh"))
     context = create_context(mesh.issue("forged", SERVER))
     context.maximum_version = version
     async with port.listen():

@@ -42,10 +42,10 @@ def is_selected(scenario: Scenario, options: argparse.Namespace) -> bool:
     return any(fnmatch.filter((scenario.name, scenario.topic), pattern) for pattern in options.only or ["*"])
 
 
-def check_all(server: Server, scenarios: list[Scenario], folder: Path) -> Counter[str]:
+def check_all(server: Server, scenarios: list[Scenario], directory: Path) -> Counter[str]:
     """Print each unexpected result, and return the number of scenarios for each outcome."""
     intended, outcomes = read_intended_differences(), Counter[str]()
-    with (folder / "differences.log").open("w") as log:
+    with (directory / "differences.log").open("w") as log:
         for scenario in scenarios:
             lines = check(server, scenario)
             print(f"{'DIFFERS' if lines else 'PASSED'} {scenario.name}", *lines, sep="\n", file=log)
@@ -69,16 +69,16 @@ def main() -> int:
             for scenario in scenarios:
                 print(f"{scenario.topic}/{scenario.name}  {scenario.definition.get('about', '')}")
             continue
-        folder = OUTPUT / name
-        shutil.rmtree(folder, ignore_errors=True)
-        folder.mkdir(parents=True)
-        with run_server(folder, name, options.program, [f"-hcl={text}" for text in options.hcl]) as server:
+        directory = OUTPUT / name
+        shutil.rmtree(directory, ignore_errors=True)
+        directory.mkdir(parents=True)
+        with run_server(directory, name, options.program, [f"-hcl={text}" for text in options.hcl]) as server:
             if options.record:
                 for scenario in scenarios:
                     missing = record(server, scenario)
                     print(f"recorded {scenario.name}", *(f"  nothing to save in {each}" for each in missing), sep="\n")
                 continue
-            counts = check_all(server, scenarios, folder)
+            counts = check_all(server, scenarios, directory)
         print(
             f"{name}: {counts['passed']} passed, {counts['status']} differ only by 400 in place of 500, "
             f"{counts['intended']} differ as intended, {counts['failed']} failed",

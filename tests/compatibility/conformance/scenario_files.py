@@ -9,8 +9,8 @@ from typing import Any
 
 Json = dict[str, Any]
 
-FOLDER = Path(__file__).parent
-SETS = {"main": FOLDER / "scenarios", **{name: FOLDER / "scenarios" / name for name in ("acl", "connect", "peering")}}
+DIRECTORY = Path(__file__).parent
+SETS = {"main": DIRECTORY / "scenarios", **{name: DIRECTORY / "scenarios" / name for name in ("acl", "connect", "peering")}}
 """Directories of scenarios. Each needs a server with the settings in its `server.hcl`."""
 FILE_KEYS = {"topic", "about", "token", "scenario"}
 SCENARIO_KEYS = {"name", "about", "steps", "cleanup", "slow", "timed"}
@@ -64,7 +64,7 @@ class Scenario:
         return str(self.definition["name"])
 
     def get_recording_file(self) -> Path:
-        return FOLDER / "recordings" / self.file.relative_to(SETS["main"]).with_suffix(".json")
+        return DIRECTORY / "recordings" / self.file.relative_to(SETS["main"]).with_suffix(".json")
 
 
 def load_scenarios(set_name: str) -> list[Scenario]:

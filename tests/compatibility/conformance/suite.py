@@ -11,9 +11,9 @@ from tests.framework.agents import Agent
 
 from .client import Server
 from .runner import Runner
-from .scenario_files import FOLDER, SETS, Scenario, ScenarioError, compute_digest, load_scenarios
+from .scenario_files import DIRECTORY, SETS, Scenario, ScenarioError, compute_digest, load_scenarios
 
-DIFFERENCES_FILE = FOLDER / "differences.txt"
+DIFFERENCES_FILE = DIRECTORY / "differences.txt"
 MAX_DIFFERENCES_PER_STEP = 25
 STATUS_REASON = "a mistake of the client gets 400, not 500"
 """Reason in differences.txt that allows no other difference."""
@@ -83,9 +83,9 @@ def judge(scenario: Scenario, lines: list[str]) -> str:
 
 
 @contextlib.contextmanager
-def run_server(folder: Path, set_name: str, program: Sequence[str] = (), flags: Sequence[str] = ()) -> Iterator[Server]:
-    """Run a development agent for a set of scenarios, with its log in `folder`. The default program is this checkout."""
-    agent = Agent(folder, "conform", "-dev", f"-config-file={SETS[set_name] / 'server.hcl'}", *flags)
+def run_server(directory: Path, set_name: str, program: Sequence[str] = (), flags: Sequence[str] = ()) -> Iterator[Server]:
+    """Run a development agent for a set of scenarios, with its log in `directory`. The default program is this checkout."""
+    agent = Agent(directory, "conform", "-dev", f"-config-file={SETS[set_name] / 'server.hcl'}", *flags)
     agent.program = list(program) or agent.program
     agent.start()
     try:

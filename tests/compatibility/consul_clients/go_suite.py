@@ -13,7 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import NamedTuple
 
-from tests.framework.certificates import Authority
+from tests.framework.certificates import Ca
 
 MODULE = Path(__file__).parent / "go_client"
 TESTS_AT_A_TIME = 2 * (os.cpu_count() or 1)
@@ -48,22 +48,22 @@ def compile_suite(package: str, scratch: Path) -> "GoSuite":
     return GoSuite(program, scratch / "package", scratch)
 
 
-def _write_certificates(folder: Path) -> None:
+def _write_certificates(directory: Path) -> None:
     """Write the files that the client's tests read from `../test`, a directory that the Go module does not contain."""
     for name, root, owners in (("client_certs", "rootca", ("client", "server")), ("hostname", "CertAuth", ("Alice",))):
-        (folder / name).mkdir(parents=True)
-        authority = Authority(folder / name, root)
-        for path in map(Path, (authority.file, *(authority.issue(owner, "consul.test")[0] for owner in owners))):
+        (directory / name).mkdir(parents=True)
+        ca = Ca(directory / name, root)
+        for path in map(Path, (ca.file, *(ca.issue(owner, "consul.test")[0] for owner in owners))):
             path.rename(path.with_suffix(".crt"))
-    (folder / "ca_path").mkdir()
-    Authority(folder / "ca_path")
+    (directory / "ca_path").mkdir()
+    Ca(directory / "ca_path")
 
 
 class GoSuite:
     """The compiled tests of one package. Each runs in a process of its own, so that a panic ends only one test."""
 
-    def __init__(self, program: Path, working_folder: Path, scratch: Path, *, seconds: int = 120) -> None:
-        self._program, self._folder, self._timeout = str(program), working_folder, f"{seconds}s"
+    def __init__(self, program: Path, working_directory: Path, scratch: Path, *, seconds: int = 120) -> None:
+        self._program, self._directory, self._timeout = str(program), working_directory, f"{seconds}s"
         (scratch / "consul").symlink_to(Path(sys.executable).with_name("discovery"))
         self._variables = {**os.environ, "PATH": f"{scratch}{os.pathsep}{os.environ['PATH']}"}
 
@@ -92,7 +92,7 @@ class GoSuite:
         command = [self._program, "-test.v", "-test.timeout", self._timeout, "-test.run", f"^{name}$"]
         with subprocess.Popen(
             command,
-            cwd=self._folder,
+            cwd=self._directory,
             env=self._variables,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,

@@ -10,7 +10,7 @@ import pytest
 from tests.features.dataplane.client import add_auth_method
 from tests.features.login.sso import ACL
 from tests.framework.agents import Cluster, running
-from tests.framework.certificates import Authority
+from tests.framework.certificates import Ca
 from tests.framework.namespaces import package_registries
 from tests.framework.operations.tls import files
 from tests.framework.waiting import until
@@ -36,13 +36,13 @@ def test_library_logs_in_lists_the_servers_and_moves(tmp_path: Path) -> None:
         last = "".join(read_events(message)[-1:])
         return {server.address for server in cluster.servers if f'"{server.address}"' in last}
 
-    program, log, authority = tmp_path / "program", tmp_path / "program.log", Authority(tmp_path)
+    program, log, ca = tmp_path / "program", tmp_path / "program.log", Ca(tmp_path)
     with package_registries():
         subprocess.run(["go", "build", "-o", program], cwd=MODULE, env=os.environ | {"CGO_ENABLED": "0"}, check=True)
-    tls = f"-hcl=tls {{ grpc {{ {files(authority, authority.issue('server', 'server.dc1.consul'))} }} }}"
+    tls = f"-hcl=tls {{ grpc {{ {files(ca, ca.issue('server', 'server.dc1.consul'))} }} }}"
     with running(Cluster(tmp_path, 3, flags=(ACL, tls, "-grpc-tls-port=8503"))) as cluster, log.open("w") as output:
         first, addresses = cluster.followers()[0], {server.address for server in cluster.servers}
-        with subprocess.Popen([program, first.address, authority.file, "pods", add_auth_method(first)], stdout=output) as process:
+        with subprocess.Popen([program, first.address, ca.file, "pods", add_auth_method(first)], stdout=output) as process:
             try:
                 until(lambda: list_addresses("updated known Consul servers") == addresses, "a list of three servers")
                 assert list_addresses("connected to Consul server") == {first.address}

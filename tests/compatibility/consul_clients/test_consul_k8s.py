@@ -8,7 +8,7 @@ import httpx
 import pytest
 
 from tests.framework.agents import HTTP_PORT, run_agent
-from tests.framework.certificates import Authority
+from tests.framework.certificates import Ca
 from tests.framework.features.etcd.programs import run_in_background
 from tests.framework.features.kubernetes.manifests import endpoint, endpoints, service
 from tests.framework.features.kubernetes.sync_api_server import run_api_server
@@ -51,11 +51,11 @@ pytestmark = [pytest.mark.long, pytest.mark.processes("other programs"), pytest.
 # The project neither contains nor builds consul-k8s, so this runs only with a copy that was built by hand.
 @pytest.mark.skipif(not PROGRAM, reason="consul-k8s is not part of CI; set CONSUL_K8S_PROGRAM")
 def test_sync_catalog_registers_and_removes_a_service(tmp_path: Path) -> None:
-    authority = Authority(tmp_path)
-    certificate, key = authority.issue("server", "server.dc1.consul")
+    ca = Ca(tmp_path)
+    certificate, key = ca.issue("server", "server.dc1.consul")
     config = {
         "ports": {"https": HTTPS_PORT, "grpc_tls": GRPC_TLS_PORT},
-        "tls": {"defaults": {"ca_file": authority.file, "cert_file": certificate, "key_file": key}},
+        "tls": {"defaults": {"ca_file": ca.file, "cert_file": certificate, "key_file": key}},
         "acl": {"enabled": True, "default_policy": "deny", "tokens": {"initial_management": MANAGEMENT, "agent": MANAGEMENT}},
     }
     (tmp_path / "server.json").write_text(json.dumps(config))
@@ -81,7 +81,7 @@ def test_sync_catalog_registers_and_removes_a_service(tmp_path: Path) -> None:
             *("sync-catalog", f"-kubeconfig={tmp_path / 'kubeconfig'}", f"-listen={server.address}:8080"),
             *("-to-k8s=false", "-allow-k8s-namespace=shop", "-consul-write-interval=1s", f"-token={token}"),
             *(f"-addresses={server.address}", f"-http-port={HTTPS_PORT}", f"-grpc-port={GRPC_TLS_PORT}"),
-            *("-use-tls", f"-ca-cert-file={authority.file}", "-tls-server-name=server.dc1.consul"),
+            *("-use-tls", f"-ca-cert-file={ca.file}", "-tls-server-name=server.dc1.consul"),
         ):
             until(lambda: list_instances() == [("10.1.0.1", 8080), ("10.1.0.2", 8080)], "both instances to appear", 90)
             api.apply(endpoints("web", [endpoint("10.1.0.1", ready=True)]))

@@ -43,21 +43,23 @@ class Shop(NamedTuple):
         until(lambda: self.read("/color") == color, f"the color {color}", timeout)
 
 
-def build(folder: Path) -> str:
+def build(directory: Path) -> str:
     """Download the libraries, compile the application, and return its class path."""
-    shutil.copytree(SOURCE, folder)
+    shutil.copytree(SOURCE, directory)
     with package_registries():
-        subprocess.run(["mvn", "--quiet", "dependency:copy-dependencies", "-DoutputDirectory=libraries"], cwd=folder, check=True)
-    class_path = f"{folder}/classes:{folder}/libraries/*"
-    subprocess.run(["javac", "-cp", class_path, "-d", "classes", "Shop.java"], cwd=folder, check=True)
+        subprocess.run(
+            ["mvn", "--quiet", "dependency:copy-dependencies", "-DoutputDirectory=libraries"], cwd=directory, check=True
+        )
+    class_path = f"{directory}/classes:{directory}/libraries/*"
+    subprocess.run(["javac", "-cp", class_path, "-d", "classes", "Shop.java"], cwd=directory, check=True)
     return class_path
 
 
 @pytest.fixture(scope="module")
 def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
-    folder = tmp_path_factory.mktemp("spring")
-    class_path = build(folder / "shop")
-    with running(Cluster(folder, 1, clients=1)) as cluster:
+    directory = tmp_path_factory.mktemp("spring")
+    class_path = build(directory / "shop")
+    with running(Cluster(directory, 1, clients=1)) as cluster:
         shop = Shop(fresh_address(), cluster.clients[0], cluster.servers[0])
         assert shop.server.put(COLOR_KEY, b"red")
         settings = [

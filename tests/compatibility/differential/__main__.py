@@ -56,9 +56,9 @@ def main() -> int:
     # Imported test modules have already asked for the release of the default program.
     read_consul_release.cache_clear()
     with (
-        tempfile.TemporaryDirectory() as folder,
-        run_installation(Path(folder, "consul"), arguments.consul) as consul,
-        run_installation(Path(folder, "ours")) as ours,
+        tempfile.TemporaryDirectory() as directory,
+        run_installation(Path(directory, "consul"), arguments.consul) as consul,
+        run_installation(Path(directory, "ours")) as ours,
     ):
         search = Search(consul, ours, read_release(), arguments.patience)
         for path in arguments.record or ():

@@ -103,8 +103,8 @@ def have_same_effect(step: Step, theirs: Result, ours: Result) -> bool:
 
 def _classify(step: Step, result: Result) -> int | str:
     # We return 400 for many mistakes for which Consul returns 500. A request with two mistakes may fail for either one.
-    can_have_two_mistakes = step.is_write or "filter=" in step.request
-    return 400 if result.status == 500 or (can_have_two_mistakes and is_refusal(step, result)) else result.status
+    can_have_two_errors = step.is_write or "filter=" in step.request
+    return 400 if result.status == 500 or (can_have_two_errors and is_refusal(step, result)) else result.status
 
 
 def _describe_refusal(body: Any) -> str:
@@ -120,7 +120,7 @@ def compare(step: Step, theirs: Result, ours: Result) -> Iterator[Difference]:
         return
     if step.watch and ours.has_woken is False and theirs.has_woken is not False:
         yield Difference(Group(step.watch.endpoint, f"wake-up after {step.endpoint}", "missing"), "returned", "still waits")
-    if step.watch and step.watches_folder and ours.has_woken and theirs.has_woken is False:
+    if step.watch and step.watches_directory and ours.has_woken and theirs.has_woken is False:
         yield Difference(Group(step.watch.endpoint, f"wake-up after {step.endpoint}", "extra"), "still waits", "returned")
     if _classify(step, theirs) != _classify(step, ours):
         reason = next((_describe_refusal(each.body) for each in (ours, theirs) if is_refusal(step, each) and each.body), "status")

@@ -45,13 +45,13 @@ def read_release() -> str:
 class Installation:
     """A server and a client agent in `dc1` and a server in `dc2`, all with ACLs, of our program or of Consul."""
 
-    def __init__(self, folder: Path, program: str | None) -> None:
-        folder.mkdir(parents=True, exist_ok=True)
+    def __init__(self, directory: Path, program: str | None) -> None:
+        directory.mkdir(parents=True, exist_ok=True)
         as_server = ("-server", "-bootstrap-expect=1", "-hcl=performance { raft_multiplier = 1 }", _SETTINGS)
-        server = Agent(folder, "server", *as_server)
-        client = Agent(folder, "client", f"-retry-join={server.address}", "-retry-interval=1s", _SETTINGS)
+        server = Agent(directory, "server", *as_server)
+        client = Agent(directory, "client", f"-retry-join={server.address}", "-retry-interval=1s", _SETTINGS)
         remote = Agent(
-            folder, "remote", *as_server, "-datacenter=dc2", f"-retry-join-wan={server.address}", "-retry-interval-wan=1s"
+            directory, "remote", *as_server, "-datacenter=dc2", f"-retry-join-wan={server.address}", "-retry-interval-wan=1s"
         )
         self.agents = {agent.name: agent for agent in (server, client, remote)}
         for agent in self.agents.values():
@@ -184,7 +184,7 @@ class Installation:
             after, new_index = self._exchange(read)
             # A write to the ACLs can change the result for a token without changing the data.
             has_changed = is_stable and after != before and ("acl/" not in write.endpoint or read.token == _SECRET)
-            if has_changed or write.watches_folder:
+            if has_changed or write.watches_directory:
                 # With the same result and index, there is nothing to wait for.
                 seconds = _WAKE_UP_SECONDS if has_changed or new_index != index else 0
                 return result._replace(has_woken=bool(select.select([waiting.sock], [], [], seconds)[0]))
@@ -287,9 +287,9 @@ def _describe_records(records: Sequence[RR]) -> list[dict[str, Any]]:
 
 
 @contextlib.contextmanager
-def run_installation(folder: Path, program: str | None = None) -> Iterator[Installation]:
+def run_installation(directory: Path, program: str | None = None) -> Iterator[Installation]:
     """Start the agents of Consul's program at this path, or ours. Kill them afterwards."""
-    installation = Installation(folder, program)
+    installation = Installation(directory, program)
     try:
         for agent in installation.agents.values():
             agent.start()

@@ -46,7 +46,7 @@ class Step(msgspec.Struct, frozen=True, omit_defaults=True):
     """Name for the ID in the response."""
     watch: "Step | None" = None
     """Read that waits as a blocking query while this write is sent."""
-    watches_folder: bool = False
+    watches_directory: bool = False
     """Programs rely on whether `watch` returns, even if its result stays the same."""
     variant: tuple[str, Any] | None = None
     """Request and body in another form. They are sent instead, if Consul accepts them."""
@@ -241,7 +241,7 @@ class _Sequence:
         match self._topic:
             case "keys":
                 keys = [self._step("PUT kv/{key}", "a", token=MANAGEMENT) for _ in range(3)]
-                keys += [Step(f"PUT kv/config/{folder}/a", "PUT kv", "a") for folder in ("app", "db")]
+                keys += [Step(f"PUT kv/config/{directory}/a", "PUT kv", "a") for directory in ("app", "db")]
                 writers = [self._write_key] * 3 + [self._transact, self._change_setting]
                 return self._prepare_sessions() + keys, writers, _KEY_READS
             case "sessions":
@@ -511,11 +511,11 @@ class _Sequence:
     def _change_setting(self) -> Step:
         """Write a key while a directory is watched, as Spring Cloud Consul does. Only `app/` and `db/` have keys."""
         rng = self._rng
-        folder = rng.choice(("app", "db", "db", "shop", "app,dev"))
-        watch = Step(f"GET kv/config/{folder}/?{rng.choice(('recurse', 'keys'))}", "GET kv", agent=self._agent)
+        directory = rng.choice(("app", "db", "db", "shop", "app,dev"))
+        watch = Step(f"GET kv/config/{directory}/?{rng.choice(('recurse', 'keys'))}", "GET kv", agent=self._agent)
         if rng.random() < 0.3:
-            return Step("DELETE kv/config/app/b", "DELETE kv", watch=watch, watches_folder=True)
-        return Step(f"PUT kv/config/app/{rng.choice('ab')}", "PUT kv", rng.choice("abc"), watch=watch, watches_folder=True)
+            return Step("DELETE kv/config/app/b", "DELETE kv", watch=watch, watches_directory=True)
+        return Step(f"PUT kv/config/app/{rng.choice('ab')}", "PUT kv", rng.choice("abc"), watch=watch, watches_directory=True)
 
     def _create_query(self, template: str = "POST query") -> Step:
         query = self._bodies.create(records.PreparedQuery)

@@ -45,7 +45,7 @@ def test_refusals_are_grouped_by_their_reason_without_names() -> None:
 
 
 @pytest.mark.parametrize(
-    ("watches_folder", "theirs", "ours", "kinds"),
+    ("watches_directory", "theirs", "ours", "kinds"),
     [
         (False, True, False, ["missing"]),
         (False, False, True, []),
@@ -54,8 +54,8 @@ def test_refusals_are_grouped_by_their_reason_without_names() -> None:
         (True, False, False, []),
     ],
 )
-def test_return_of_blocking_query_is_compared(watches_folder: bool, theirs: bool, ours: bool, kinds: list[str]) -> None:
-    write = replace(WRITE, watch=READ, watches_folder=watches_folder)
+def test_return_of_blocking_query_is_compared(watches_directory: bool, theirs: bool, ours: bool, kinds: list[str]) -> None:
+    write = replace(WRITE, watch=READ, watches_directory=watches_directory)
     groups = list_groups(write, Result(200, True, theirs), Result(200, True, ours))
     assert groups == [("wake-up after PUT kv", kind) for kind in kinds]
 

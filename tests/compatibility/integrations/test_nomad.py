@@ -135,13 +135,13 @@ def client_settings() -> dict[str, object]:
 
 
 @contextlib.contextmanager
-def run_agents(folder: Path, has_acl: bool) -> Iterator[list[Agent]]:
+def run_agents(directory: Path, has_acl: bool) -> Iterator[list[Agent]]:
     """Run a server and two client agents, each on a host of its own."""
     if not can_create_namespaces():
         pytest.skip("needs the permission to create network namespaces")
     flags = ["-client=0.0.0.0", "-hcl=ports { grpc = 8502 }", *([f"-hcl={SETTINGS}"] if has_acl else [])]
     with network(3) as hosts:
-        cluster = Cluster(folder, 1, clients=2, flags=flags, addresses=hosts.addresses[:1])
+        cluster = Cluster(directory, 1, clients=2, flags=flags, addresses=hosts.addresses[:1])
         for host, agent in enumerate(cluster.agents):
             agent.prefix, agent.address = hosts.prefix(host), hosts.addresses[host]
         with running(cluster):

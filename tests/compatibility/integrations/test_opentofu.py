@@ -45,13 +45,13 @@ LISTS = (
 class Tofu:
     """Working directory with `opentofu.tf`."""
 
-    def __init__(self, folder: Path, agent: Agent, peer: Agent) -> None:
-        folder.mkdir()
-        shutil.copy(Path(__file__).with_name("opentofu.tf"), folder)
-        self._folder, self._program = folder, Path(str(find("tofu")))
+    def __init__(self, directory: Path, agent: Agent, peer: Agent) -> None:
+        directory.mkdir()
+        shutil.copy(Path(__file__).with_name("opentofu.tf"), directory)
+        self._directory, self._program = directory, Path(str(find("tofu")))
         self._variables = {
             "PATH": os.environ["PATH"],
-            "HOME": str(folder),
+            "HOME": str(directory),
             "CHECKPOINT_DISABLE": "1",
             "CONSUL_HTTP_ADDR": f"{agent.address}:{HTTP_PORT}",
             "CONSUL_HTTP_TOKEN": MANAGEMENT,
@@ -66,7 +66,7 @@ class Tofu:
 
     def run(self, *arguments: str) -> str:
         command = [str(self._program), *arguments, "-no-color"]
-        done = subprocess.run(command, cwd=self._folder, env=self._variables, capture_output=True, text=True)
+        done = subprocess.run(command, cwd=self._directory, env=self._variables, capture_output=True, text=True)
         assert done.returncode == 0, done.stderr or done.stdout
         return done.stdout
 

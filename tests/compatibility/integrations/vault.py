@@ -19,16 +19,16 @@ needs_vault = pytest.mark.skipif(shutil.which("vault") is None, reason="vault is
 class Vault:
     """One Vault server. `storage` is its block of that name, by default a directory. `tls` has the files of its certificate."""
 
-    def __init__(self, folder: Path, storage: dict[str, Any] | None = None, tls: tuple[str, str] | None = None) -> None:
+    def __init__(self, directory: Path, storage: dict[str, Any] | None = None, tls: tuple[str, str] | None = None) -> None:
         self.address = fresh_address()
         self.url = f"{'https' if tls else 'http'}://{self.address}:8200"
         self.token = self.key = ""
         self.process: subprocess.Popen[bytes] | None = None
-        self._file = folder / f"vault-{self.address}.json"
+        self._file = directory / f"vault-{self.address}.json"
         self.log_file = self._file.with_suffix(".log")
         listener = {"tls_cert_file": tls[0], "tls_key_file": tls[1]} if tls else {"tls_disable": "true"}
         settings = {
-            "storage": storage or {"file": {"path": str(folder / f"vault-{self.address}")}},
+            "storage": storage or {"file": {"path": str(directory / f"vault-{self.address}")}},
             "listener": {"tcp": {"address": f"{self.address}:8200", **listener}},
             "api_addr": self.url,
             "disable_mlock": True,

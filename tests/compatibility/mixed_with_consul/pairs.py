@@ -68,9 +68,9 @@ def run_step(client: Agent, step: Step, ids: dict[str, str]) -> None:
         ids |= {step.saves: created.get("ID") or created["AccessorID"], f"{step.saves}-secret": created.get("SecretID", "")}
 
 
-def create_pair(folder: Path, server_type: type[Agent], client_type: type[Agent]) -> tuple[Agent, Agent]:
-    server = server_type(folder, "server", "-server", "-bootstrap", SETTINGS)
-    return server, client_type(folder, "client", f"-retry-join={server.address}", "-retry-interval=1s", SETTINGS)
+def create_pair(directory: Path, server_type: type[Agent], client_type: type[Agent]) -> tuple[Agent, Agent]:
+    server = server_type(directory, "server", "-server", "-bootstrap", SETTINGS)
+    return server, client_type(directory, "client", f"-retry-join={server.address}", "-retry-interval=1s", SETTINGS)
 
 
 @contextmanager

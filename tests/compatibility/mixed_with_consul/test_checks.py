@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 import pytest
 
 from tests.framework.agents import Agent
-from tests.framework.certificates import Authority
+from tests.framework.certificates import Ca
 from tests.framework.consul import ConsulAgent, run_agent
 from tests.framework.installed_programs import needs
 from tests.framework.waiting import until
@@ -92,11 +92,11 @@ def generate_request(rng: random.Random, scheme: str) -> dict[str, Any]:
     return {"HTTP": url, "Method": rng.choice(METHODS), "Header": header, "Body": rng.choice(["", "", "ä\r\n"])}
 
 
-def create_cases(folder: Path) -> dict[str, Case]:
+def create_cases(directory: Path) -> dict[str, Case]:
     rng = random.Random(SEED)
     tls, http2_tls = (ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER) for _ in range(2))
     for context in (tls, http2_tls):
-        context.load_cert_chain(*Authority(folder).issue("server"))
+        context.load_cert_chain(*Ca(directory).issue("server"))
     http2_tls.set_alpn_protocols(["h2"])
     secure = {"HTTP": "https://127.0.0.1:PORT/", "TLSSkipVerify": True}
     cases = {f"URL {url!r}": Case({"HTTP": url}) for url in URLS}

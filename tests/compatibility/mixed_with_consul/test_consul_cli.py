@@ -23,15 +23,15 @@ pytestmark = needs("consul")
 class CommandLine:
     """Command line of Consul in a directory."""
 
-    def __init__(self, agent: Agent, folder: Path) -> None:
+    def __init__(self, agent: Agent, directory: Path) -> None:
         self.agent = agent
-        self.folder = folder
+        self.directory = directory
         self._environment = {"CONSUL_HTTP_ADDR": f"{agent.address}:{HTTP_PORT}", "PATH": "/usr/bin:/bin"}
 
     def start(self, *arguments: str, output: int | IO[bytes] = subprocess.PIPE) -> "subprocess.Popen[str]":
         return subprocess.Popen(
             [str(CONSUL), *arguments],
-            cwd=self.folder,
+            cwd=self.directory,
             env=self._environment,
             stdin=subprocess.DEVNULL,
             stdout=output,
@@ -51,7 +51,7 @@ class CommandLine:
         return out
 
     def write(self, name: str, text: str) -> str:
-        (self.folder / name).write_text(text)
+        (self.directory / name).write_text(text)
         return name
 
 
@@ -193,7 +193,7 @@ def read_holders(agent: Agent) -> dict[str, bool]:
 
 
 def test_event_and_monitor_commands_succeed(consul: CommandLine) -> None:
-    log = consul.folder / "log"
+    log = consul.directory / "log"
     with log.open("wb") as output:
         monitor = consul.start("monitor", "-log-level=debug", output=output)
     try:
@@ -209,7 +209,7 @@ def test_event_and_monitor_commands_succeed(consul: CommandLine) -> None:
 def test_debug_command_writes_an_archive(consul: CommandLine) -> None:
     captures = [f"-capture={part}" for part in ("agent", "host", "cluster", "metrics")]
     consul("debug", "-duration=10s", "-interval=5s", *captures, "-output=archive")
-    assert (consul.folder / "archive.tar.gz").stat().st_size > 0
+    assert (consul.directory / "archive.tar.gz").stat().st_size > 0
 
 
 def test_leave_stops_the_agent(tmp_path: Path) -> None:

@@ -16,26 +16,26 @@ from tests.framework.waiting import until
 pytestmark = needs("consul")
 
 
-def list_files(folder: Path, *, has_fixed_name: bool) -> dict[str, int]:
+def list_files(directory: Path, *, has_fixed_name: bool) -> dict[str, int]:
     """Return the permissions of the files by the form of their names, or nothing if the log is not between two rotations."""
     found = {
-        re.sub(r"\d{19}", "TIME", path.name): stat.S_IMODE(path.stat().st_mode) for path in folder.iterdir() if path.is_file()
+        re.sub(r"\d{19}", "TIME", path.name): stat.S_IMODE(path.stat().st_mode) for path in directory.iterdir() if path.is_file()
     }
     return found if len(found) >= 2 + has_fixed_name else {}
 
 
-def describe_files(program: list[str], folder: Path, log_file: str, *, has_fixed_name: bool = True) -> dict[str, object]:
+def describe_files(program: list[str], directory: Path, log_file: str, *, has_fixed_name: bool = True) -> dict[str, object]:
     """Run a client agent until it has rotated its log. Return the permissions of its files, and the form of their content."""
-    folder.mkdir()
+    directory.mkdir()
     address = fresh_address()
-    flags = [f"-data-dir={folder}/data", f"-bind={address}", f"-client={address}", f"-pid-file={folder}/pid", "-node=a"]
-    flags += [f"-log-file={folder}/{log_file}", "-log-rotate-bytes=1", "-log-rotate-max-files=1"]
+    flags = [f"-data-dir={directory}/data", f"-bind={address}", f"-client={address}", f"-pid-file={directory}/pid", "-node=a"]
+    flags += [f"-log-file={directory}/{log_file}", "-log-rotate-bytes=1", "-log-rotate-max-files=1"]
     command = [*program, "agent", *flags, "-hcl=disable_update_check = true"]
     with subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, umask=0o022) as process:
         try:
-            pid = until((folder / "pid").read_text, "the PID file")
-            node_id = until((folder / "data/node-id").read_text, "the node ID")
-            files = until(lambda: list_files(folder, has_fixed_name=has_fixed_name), "a rotated log file")
+            pid = until((directory / "pid").read_text, "the PID file")
+            node_id = until((directory / "data/node-id").read_text, "the node ID")
+            files = until(lambda: list_files(directory, has_fixed_name=has_fixed_name), "a rotated log file")
         finally:
             # Consul can miss a SIGTERM during its start.
             process.kill()

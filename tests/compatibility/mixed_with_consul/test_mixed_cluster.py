@@ -69,10 +69,10 @@ def test_consul_client_moves_and_is_renamed(tmp_path: Path) -> None:
     with running(Cluster(tmp_path, 1)) as cluster:
         server = cluster.servers[0]
         for number, name in enumerate(("real", "real", "renamed")):
-            folder = tmp_path / str(number)
-            folder.mkdir()
+            directory = tmp_path / str(number)
+            directory.mkdir()
             flags = (f"-retry-join={server.address}", "-node-id=11111111-1111-4111-8111-111111111111")
-            with run_agent(ConsulAgent(folder, name, *flags)) as consul:
+            with run_agent(ConsulAgent(directory, name, *flags)) as consul:
                 register_web(consul, server)
                 until(partial(resolves_to, server, consul), "the service", 60)
                 assert [str(record.rdata) for record in server.dns("web.service.consul").rr] == [consul.address]
@@ -133,7 +133,7 @@ def test_our_client_works_with_consul_servers(tmp_path: Path) -> None:
         until(lambda: server.http("GET", "/v1/catalog/node/ours") is None, "Consul to deregister it")
 
 
-def test_consul_client_denies_intentions_whose_conditions_it_lacks(tmp_path: Path) -> None:
+def test_consul_client_denies_intentions_whose_conditions_it_is_missing(tmp_path: Path) -> None:
     with (
         storing_protections(),
         run_agent(Agent(tmp_path, "ours", "-server", "-bootstrap")) as server,

@@ -246,11 +246,11 @@ def test_restore_of_our_primary_reaches_a_consul_secondary(ours_first: tuple[Age
 
 
 def migrate(old: Agent, stack: contextlib.ExitStack) -> Agent:
-    folder = old.data_dir.parent / "new"
-    folder.mkdir(exist_ok=True)
+    directory = old.data_dir.parent / "new"
+    directory.mkdir(exist_ok=True)
     flags = [flag for flag in old.flags if not flag.startswith("-pid-file")]
     flags += ["-yes", "-writers-stopped", "-accept-losses", f"-stop-command=kill $(cat {old.data_dir}.pid)"]
-    new = MigrationRun(folder, old.name, *flags, f"-http-addr={old.address}:8500", address=old.address)
+    new = MigrationRun(directory, old.name, *flags, f"-http-addr={old.address}:8500", address=old.address)
     start_runs(stack, [new])
     new.finish()
     return new

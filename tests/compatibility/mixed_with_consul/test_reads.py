@@ -177,8 +177,8 @@ def describes_program(row: Any) -> bool:
 @pytest.fixture(scope="module")
 def targets(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Target]]:
     ours, consul_client = create_pair(tmp_path_factory.mktemp("ours"), Agent, ConsulAgent)
-    consul, our_client = create_pair(folder := tmp_path_factory.mktemp("consul"), ConsulAgent, Agent)
-    second = ConsulAgent(folder, "second", f"-retry-join={consul.address}", SETTINGS)
+    consul, our_client = create_pair(directory := tmp_path_factory.mktemp("consul"), ConsulAgent, Agent)
+    second = ConsulAgent(directory, "second", f"-retry-join={consul.address}", SETTINGS)
     ids: dict[Agent, dict[str, str]] = {consul: {}, ours: {}}
     with run_pairs((consul, our_client), (consul, second), (ours, consul_client)):
         for server in ids:

@@ -161,7 +161,7 @@ def test_intention_with_an_id_ends_the_wait_of_a_secondary(server: Agent) -> Non
     assert waiting.result()[1] == {"a": "deny"}
 
 
-def test_secondary_gets_denials_for_conditions_that_it_lacks(server: Agent) -> None:
+def test_secondary_gets_denials_for_conditions_that_it_is_missing(server: Agent) -> None:
     assert change(server, "jwt-provider", {"Name": "p", "JSONWebKeySet": {"Remote": {"URI": "https://example.com/k"}}}) is True
     sources = [
         {"Name": "paths", "Permissions": PERMISSIONS},

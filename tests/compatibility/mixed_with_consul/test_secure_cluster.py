@@ -29,16 +29,16 @@ RESET_BY_CONSUL_LEADER = re.compile(r"failed to decode response: read tcp \S+:83
 """Go's error text, so only a Consul server that forwards a request can report it."""
 
 
-def create_certificates(folder: Path, *commands: str) -> None:
+def create_certificates(directory: Path, *commands: str) -> None:
     assert CONSUL is not None
     for command in ("ca create", "cert create -server", "cert create -client", *commands):
-        subprocess.run([CONSUL, "tls", *command.split()], cwd=folder, check=True, capture_output=True)
+        subprocess.run([CONSUL, "tls", *command.split()], cwd=directory, check=True, capture_output=True)
 
 
-def format_settings(folder: Path, role: str, datacenter: str = "dc1") -> str:
+def format_settings(directory: Path, role: str, datacenter: str = "dc1") -> str:
     return f"""-hcl=verify_incoming_rpc = true verify_outgoing = true verify_server_hostname = true
-    datacenter = "{datacenter}" ca_file = "{folder}/consul-agent-ca.pem"
-    cert_file = "{folder}/{datacenter}-{role}-consul-0.pem" key_file = "{folder}/{datacenter}-{role}-consul-0-key.pem" """
+    datacenter = "{datacenter}" ca_file = "{directory}/consul-agent-ca.pem"
+    cert_file = "{directory}/{datacenter}-{role}-consul-0.pem" key_file = "{directory}/{datacenter}-{role}-consul-0-key.pem" """
 
 
 @pytest.fixture(params=["consul_client", "consul_server"])
@@ -94,8 +94,8 @@ def test_snapshots_pass_through_consul_servers_that_forward_them(tmp_path: Path)
         leader, (follower, _) = cluster.leader(), cluster.followers()
         # Agents choose their server at random, so the test calls each one as a client agent does.
         certificate, key = (str(tmp_path / f"dc1-client-consul-0{end}.pem") for end in ("", "-key"))
-        authority = str(tmp_path / "consul-agent-ca.pem")
-        options = TlsOptions(ca_file=authority, cert_file=certificate, key_file=key, verify_outgoing=True)
+        ca = str(tmp_path / "consul-agent-ca.pem")
+        options = TlsOptions(ca_file=ca, cert_file=certificate, key_file=key, verify_outgoing=True)
         dialer = Dialer(Tls(options))
 
         def save(server: Agent) -> bytes:

@@ -16,7 +16,7 @@ from typing import Any
 from discovery.dns import answer_file
 from tests.features.login.sso import build_method
 from tests.framework.agents import Agent
-from tests.framework.certificates import Authority
+from tests.framework.certificates import Ca
 from tests.framework.features.etcd.helpers import ETCD_PORT, etcd_flag
 from tests.framework.features.ranges import SETTLE_SECONDS, RangeCluster
 from tests.framework.operations.acl_api import JWT
@@ -205,7 +205,7 @@ def _write_access_control(server: Agent, name: str) -> Sequence[str]:
 
 
 def _write_entries(server: Agent, name: str) -> Sequence[str]:
-    certificate, key = (Path(each).read_text() for each in Authority(server.data_dir.parent).issue(name, f"{name}.example"))
+    certificate, key = (Path(each).read_text() for each in Ca(server.data_dir.parent).issue(name, f"{name}.example"))
     api, gateway = f"{name}-api", [{"Kind": "api-gateway", "Name": name}]
     permission = {"Action": "allow", "HTTP": {"PathPrefix": "/a", "Methods": ["GET"]}}
     entries: list[tuple[str, str, dict[str, Any]]] = [

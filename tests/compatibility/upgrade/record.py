@@ -37,9 +37,9 @@ class _RecordingBackEnd(BackEnd):
         return f"127.15.0.{next(_numbers)}"
 
 
-def record_data(release: Release, folder: Path) -> None:
+def record_data(release: Release, directory: Path) -> None:
     """Let the wheel write a data directory with objects in a snapshot, and others in the log only."""
-    first, second = sample_data.create_server(folder, FREQUENT_SNAPSHOTS), sample_data.create_server(folder)
+    first, second = sample_data.create_server(directory, FREQUENT_SNAPSHOTS), sample_data.create_server(directory)
     try:
         responses = sample_data.write(release.start(first), "in-snapshot")
         wait_for_snapshot(first)
@@ -71,9 +71,9 @@ def main() -> None:
     keep_samples(release)
     FILES.mkdir()
     VERSION.write_text(f"{release.version}\n")
-    with tempfile.TemporaryDirectory() as folder, use_back_end(_RecordingBackEnd()):
-        record_data(release, Path(folder))
-        complete_data.record(release, Path(folder), COMPLETE)
+    with tempfile.TemporaryDirectory() as directory, use_back_end(_RecordingBackEnd()):
+        record_data(release, Path(directory))
+        complete_data.record(release, Path(directory), COMPLETE)
 
 
 if __name__ == "__main__":

@@ -39,12 +39,12 @@ class Release(NamedTuple):
     """Version, and the directory that contains its package. All releases use the libraries of the tests."""
 
     version: str
-    folder: Path
+    directory: Path
 
     @property
     def prefix(self) -> list[str]:
         """First words of a command whose Python imports this release."""
-        return ["env", "-u", "PYTHONDONTWRITEBYTECODE", f"PYTHONPATH={self.folder}"]
+        return ["env", "-u", "PYTHONDONTWRITEBYTECODE", f"PYTHONPATH={self.directory}"]
 
     def start(self, agent: Agent) -> Agent:
         """Start or restart `agent` with this release, and wait until it knows a leader."""
@@ -58,27 +58,27 @@ class Release(NamedTuple):
 CURRENT = Release(discovery.__version__, Path(discovery.__file__).parents[1])
 
 
-def export_commit(commit: str, folder: Path, *paths: str) -> None:
-    """Write `paths` of a commit, or all its files, into `folder`. Skip the test if the git history is not available."""
+def export_commit(commit: str, directory: Path, *paths: str) -> None:
+    """Write `paths` of a commit, or all its files, into `directory`. Skip the test if the git history is not available."""
     probe = ["git", "cat-file", "-e", commit]
     if not shutil.which("git") or subprocess.run(probe, cwd=ROOT, capture_output=True, check=False).returncode:
         pytest.skip(f"commit {commit} of an earlier release is missing; use a full git clone, or run git fetch --unshallow")
     archive = subprocess.check_output(["git", "archive", commit, *paths], cwd=ROOT)
-    subprocess.run(["tar", "-x"], input=archive, cwd=folder, check=True)
+    subprocess.run(["tar", "-x"], input=archive, cwd=directory, check=True)
 
 
 def build_release(commit: str) -> Release:
     """Build and unpack the wheel of a commit, without network access. Parallel workers and later runs share the result."""
-    folder = _BUILDS / commit
+    directory = _BUILDS / commit
     _BUILDS.mkdir(parents=True, exist_ok=True)
-    with folder.with_suffix(".lock").open("w") as lock:
+    with directory.with_suffix(".lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        if not folder.exists():
+        if not directory.exists():
             # The rename is atomic, so an interrupted build is never reused.
             with tempfile.TemporaryDirectory(dir=_BUILDS) as work:
-                _build_unpacked_wheel(commit, Path(work)).rename(folder)
-    [metadata] = folder.glob("*.dist-info")
-    return Release(metadata.stem.partition("-")[2], folder)
+                _build_unpacked_wheel(commit, Path(work)).rename(directory)
+    [metadata] = directory.glob("*.dist-info")
+    return Release(metadata.stem.partition("-")[2], directory)
 
 
 def _build_unpacked_wheel(commit: str, work: Path) -> Path:
@@ -106,15 +106,15 @@ def save_data_dirs(file: Path, *agents: Agent) -> None:
             archive.add(agent.data_dir, agent.name)
 
 
-def unpack_data_dirs(file: Path, folder: Path) -> None:
+def unpack_data_dirs(file: Path, directory: Path) -> None:
     """Extract data directories with the boot ID of this machine, because an agent drops the results of checks after a reboot."""
     with tarfile.open(file) as archive:
-        archive.extractall(folder)
-    _set_boot_id(folder, Path("/proc/sys/kernel/random/boot_id").read_text().strip())
+        archive.extractall(directory)
+    _set_boot_id(directory, Path("/proc/sys/kernel/random/boot_id").read_text().strip())
 
 
-def _set_boot_id(folder: Path, boot_id: str) -> None:
-    for heartbeat in folder.glob("**/checks/alive/*"):
+def _set_boot_id(directory: Path, boot_id: str) -> None:
+    for heartbeat in directory.glob("**/checks/alive/*"):
         heartbeat.write_text(json.dumps(json.loads(heartbeat.read_text()) | {"Boot": boot_id}))
 
 

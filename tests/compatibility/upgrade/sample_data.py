@@ -13,8 +13,8 @@ FLAGS = (
 )
 
 
-def create_server(folder: Path, *flags: str) -> Agent:
-    return Agent(folder, "server", "-server", "-bootstrap", *FLAGS, *flags)
+def create_server(directory: Path, *flags: str) -> Agent:
+    return Agent(directory, "server", "-server", "-bootstrap", *FLAGS, *flags)
 
 
 def write(agent: Agent, name: str) -> dict[str, Any]:

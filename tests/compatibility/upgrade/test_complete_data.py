@@ -25,7 +25,7 @@ def current_recording(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture
 def recorded(request: pytest.FixtureRequest) -> tuple[Release, Path]:
-    """Return a release, and the folder of its recording."""
+    """Return a release, and the directory of its recording."""
     if request.param == "previous":
         return request.getfixturevalue("previous"), COMPLETE
     return CURRENT, request.getfixturevalue("current_recording")

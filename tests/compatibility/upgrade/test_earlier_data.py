@@ -23,7 +23,7 @@ WITH_OLD_ENTRIES = [EARLIER / version for version in ("0.2.0", "0.3.0", "0.4.0")
 ADVISED_COMMIT = "847c8c30"
 """Commit of release 0.5.0, the last one that can apply old log entries."""
 COMPLETE_RECORDINGS = pytest.mark.parametrize(
-    "recording", sorted(EARLIER.glob(f"*/{COMPLETE.name}")), ids=lambda folder: folder.parent.name
+    "recording", sorted(EARLIER.glob(f"*/{COMPLETE.name}")), ids=lambda directory: directory.parent.name
 )
 ADVISED_SETTINGS = "raft_snapshot_threshold = 1 raft_trailing_logs = 1"
 ADVICE = f"Run 0.5.0 on each server with -hcl='{ADVISED_SETTINGS}'"
@@ -97,7 +97,7 @@ def take_advised_snapshots(work: Path, recording: Path) -> None:
 
 # The data directories of the later releases are loaded below, with all kinds of data.
 @pytest.mark.parametrize(
-    "recording", split_cases(short=WITH_OLD_ENTRIES[:1], long=WITH_OLD_ENTRIES[1:]), ids=lambda folder: folder.name
+    "recording", split_cases(short=WITH_OLD_ENTRIES[:1], long=WITH_OLD_ENTRIES[1:]), ids=lambda directory: directory.name
 )
 def test_data_directory_is_refused_until_the_advised_snapshot(server: Agent, recording: Path) -> None:
     advised = build_release(ADVISED_COMMIT)
@@ -110,7 +110,7 @@ def test_data_directory_is_refused_until_the_advised_snapshot(server: Agent, rec
     verify(CURRENT.start(server), recording, local=True)
 
 
-@pytest.mark.parametrize("recording", RECORDINGS, ids=lambda folder: folder.name)
+@pytest.mark.parametrize("recording", RECORDINGS, ids=lambda directory: directory.name)
 def test_backup_is_restored(server: Agent, recording: Path) -> None:
     CURRENT.start(server).http("PUT", "/v1/snapshot", (recording / BACKUP.name).read_bytes())
     verify(server, recording, local=False)

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from tests.framework.agents import Agent, Cluster, running
-from tests.framework.certificates import Authority
+from tests.framework.certificates import Ca
 from tests.framework.operations.state_comparison import compare_states
 from tests.framework.waiting import until
 
@@ -120,9 +120,9 @@ def replace(server: Agent, release: Release, loads: Sequence[Load], servers: Seq
         assert judged_writes.read_own_state(each, name) == judged_writes.read_own_state(server, name)
 
 
-def require_tls(agent: Agent, authority: Authority, role: str) -> None:
-    certificate, key = authority.issue(agent.name, f"{role}.dc1.consul")
-    files = f'ca_file = "{authority.file}" cert_file = "{certificate}" key_file = "{key}"'
+def require_tls(agent: Agent, ca: Ca, role: str) -> None:
+    certificate, key = ca.issue(agent.name, f"{role}.dc1.consul")
+    files = f'ca_file = "{ca.file}" cert_file = "{certificate}" key_file = "{key}"'
     verify = "verify_incoming = true verify_outgoing = true verify_server_hostname = true"
     agent.flags = (*agent.flags, f"-hcl=tls {{ internal_rpc {{ {files} {verify} }} }}", f"-encrypt={GOSSIP_KEY}")
 
@@ -131,11 +131,11 @@ def require_tls(agent: Agent, authority: Authority, role: str) -> None:
 def test_upgrade_and_rollback_fail_no_request(tmp_path: Path, previous: Release, has_judged_writes: bool) -> None:
     # With so short a log, a restarted server receives a snapshot from its leader.
     flags = [*sample_data.FLAGS, FREQUENT_SNAPSHOTS, "-hcl=performance { raft_multiplier = 3 }"]
-    cluster, authority = Cluster(tmp_path, 3, clients=2, flags=flags), Authority(tmp_path)
+    cluster, ca = Cluster(tmp_path, 3, clients=2, flags=flags), Ca(tmp_path)
     older, newer = cluster.clients
     for agent in cluster.agents:
         agent.prefix = previous.prefix
-        require_tls(agent, authority, "server" if agent in cluster.servers else "client")
+        require_tls(agent, ca, "server" if agent in cluster.servers else "client")
     with running(cluster):
         assert all("TLS-Outgoing: true, TLS-Incoming: true" in agent.log() for agent in cluster.agents)
         old = sample_data.write(newer, "old")

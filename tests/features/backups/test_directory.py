@@ -23,7 +23,7 @@ def add(directory: BackupDirectory, data: bytes) -> Path:
 
 
 @pytest.mark.parametrize("data", [VALID[:-1], pack(META, STATE[:-1])], ids=["archive", "state"])
-def test_damaged_backup_leaves_no_file(tmp_path: Path, data: bytes) -> None:
+def test_corrupt_backup_leaves_no_file(tmp_path: Path, data: bytes) -> None:
     with pytest.raises(RequestFailed):
         add(BackupDirectory(SCHEMA, tmp_path, "dc1-a"), data)
     assert not list(tmp_path.iterdir())

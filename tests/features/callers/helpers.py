@@ -14,10 +14,10 @@ ENABLED: Final = "-hcl=callers { enabled = true }"
 
 
 def run_cluster(
-    folder: Path, servers: int = 1, *, clients: int = 1, flags: Sequence[str] = ()
+    directory: Path, servers: int = 1, *, clients: int = 1, flags: Sequence[str] = ()
 ) -> AbstractContextManager[Cluster]:
     """Run a cluster whose agents all count their lookups."""
-    return running(Cluster(folder, servers, clients=clients, flags=[ENABLED, *flags]))
+    return running(Cluster(directory, servers, clients=clients, flags=[ENABLED, *flags]))
 
 
 def read_records(server: Agent) -> dict[str, record.Record]:
@@ -51,5 +51,5 @@ def list_uses(agent: Agent, query: str = "") -> list[tuple[str, str]]:
     return [(row["Service"], row["Node"]) for row in ask(agent, query)["Callers"]]
 
 
-def list_lacking(agent: Agent, query: str = "") -> list[tuple[str, str]]:
-    return [(lack["Node"] or lack["Datacenter"], lack["Reason"]) for lack in ask(agent, query)["Lacking"]]
+def list_missing(agent: Agent, query: str = "") -> list[tuple[str, str]]:
+    return [(missing["Node"] or missing["Datacenter"], missing["Reason"]) for missing in ask(agent, query)["Lacking"]]

@@ -86,7 +86,7 @@ def with_member(member: Member) -> Cluster:
     return replace(CLUSTER, members={**CLUSTER.members, member.name: member})
 
 
-def lack(node: str, reason: str, start: int = START, end: int = NOW, datacenter: str = "dc1") -> s.Lack:
+def missing(node: str, reason: str, start: int = START, end: int = NOW, datacenter: str = "dc1") -> s.Lack:
     return s.Lack(node=node, datacenter=datacenter, reason=reason, start=format_time(start), end=format_time(end))
 
 
@@ -187,24 +187,24 @@ def test_period_ends_where_entries_expire() -> None:
         (Member("c"), s.SILENT),
     ],
 )
-def test_agent_that_does_not_report_is_lacking_since_its_last_report(member: Member, reason: str) -> None:
+def test_agent_that_does_not_report_is_missing_since_its_last_report(member: Member, reason: str) -> None:
     answer = ask(cluster=with_member(member), service="web")
-    assert (answer.lacking, answer.complete) == ([lack("c", reason)], False)
+    assert (answer.lacking, answer.complete) == ([missing("c", reason)], False)
     end = NOW - SILENT_SECONDS - 1
     answer = ask(record("c", use("web", HOUR), periods=[Period(START, end)]), cluster=with_member(member), service="web")
-    assert (answer.lacking, list_uses(answer)) == ([lack("c", reason, end)], [("web", "c")])
+    assert (answer.lacking, list_uses(answer)) == ([missing("c", reason, end)], [("web", "c")])
 
 
 def test_agent_that_this_server_has_not_seen_yet_is_down() -> None:
-    assert ask(cluster=replace(CLUSTER, agents={"c": "C"})).lacking == [lack("C", s.DOWN)]
-    assert ask(record("c", periods=[Period(START, NOW - HOUR)])).lacking == [lack("c", s.DOWN, NOW - HOUR)]
+    assert ask(cluster=replace(CLUSTER, agents={"c": "C"})).lacking == [missing("C", s.DOWN)]
+    assert ask(record("c", periods=[Period(START, NOW - HOUR)])).lacking == [missing("c", s.DOWN, NOW - HOUR)]
 
 
-def test_agent_that_is_gone_lacks_only_what_a_crash_has_lost() -> None:
+def test_agent_that_is_gone_is_missing_only_what_a_crash_has_lost() -> None:
     end = NOW - GONE_SECONDS - HOUR
     assert ask(record("c", periods=[Period(START, end, True)])).complete
     crashed = record("c", periods=[Period(START, end)])
-    assert ask(crashed).lacking == [lack("c", s.GAP, end, end + SILENT_SECONDS)]
+    assert ask(crashed).lacking == [missing("c", s.GAP, end, end + SILENT_SECONDS)]
     assert ask(crashed, seconds=DAY).complete
 
 
@@ -214,14 +214,14 @@ def test_agent_that_is_gone_lacks_only_what_a_crash_has_lost() -> None:
 def test_crash_and_long_pause_are_gaps_and_a_restart_is_none(is_stopped: bool, pause: int, is_gap: bool) -> None:
     end = NOW - DAY
     paused = record("a", periods=[Period(START, end, is_stopped), Period(end + pause, NOW)])
-    assert ask(paused).lacking == [lack("a", s.GAP, end, end + pause)] * is_gap
+    assert ask(paused).lacking == [missing("a", s.GAP, end, end + pause)] * is_gap
     assert ask(paused, seconds=HOUR).complete
 
 
 def test_agent_that_joined_later_is_no_gap_unless_it_ran_without_counting() -> None:
     assert ask(record("a", periods=[Period(NOW - HOUR, NOW)])).complete
     assert ask(record("a", periods=[Period(NOW - HOUR, NOW)], first=NOW - DAY)).lacking == [
-        lack("a", s.GAP, NOW - DAY, NOW - HOUR)
+        missing("a", s.GAP, NOW - DAY, NOW - HOUR)
     ]
 
 
@@ -257,26 +257,26 @@ def test_time_before_any_agent_counted_is_no_gap() -> None:
 
 
 @pytest.mark.parametrize("question", [{"service": "web"}, {"unused": True}, {"service": "old"}, {"missing": True}, {}])
-def test_dropped_entries_are_lacking_until_their_last_use(question: dict[str, Any]) -> None:
-    assert ask(record("a", dropped=NOW - DAY), **question).lacking == [lack("a", s.DROPPED, end=NOW - DAY)]
+def test_dropped_entries_are_missing_until_their_last_use(question: dict[str, Any]) -> None:
+    assert ask(record("a", dropped=NOW - DAY), **question).lacking == [missing("a", s.DROPPED, end=NOW - DAY)]
     assert ask(record("a", dropped=NOW - DAY), seconds=HOUR, **question).complete
 
 
 def test_folded_entry_may_have_the_lookups_of_another_node() -> None:
     folded = record("a", use("web", DAY, address=ANY))
-    assert ask(folded, node="b").lacking == [lack("a", s.DROPPED, end=NOW - DAY)]
+    assert ask(folded, node="b").lacking == [missing("a", s.DROPPED, end=NOW - DAY)]
     assert [ask(folded, node="a").complete, ask(folded, service="web").complete] == [True, True]
 
 
-@pytest.mark.parametrize(("exported", "is_lacking"), [("web", True), ("*", True), ("db", False)])
-def test_callers_at_peers_are_lacking(exported: str, is_lacking: bool) -> None:
-    cluster, expected = replace(CLUSTER, exported={exported}), [lack("", s.PEERS)] * is_lacking
+@pytest.mark.parametrize(("exported", "is_missing"), [("web", True), ("*", True), ("db", False)])
+def test_callers_at_peers_are_missing(exported: str, is_missing: bool) -> None:
+    cluster, expected = replace(CLUSTER, exported={exported}), [missing("", s.PEERS)] * is_missing
     assert ask(cluster=cluster, service="web").lacking == expected
     assert ask(record("a", use("db")), cluster=cluster, unused=True).lacking == expected
 
 
 @pytest.mark.parametrize("seed", range(30))
-def test_each_moment_that_an_agent_lost_in_a_crash_is_lacking(seed: int) -> None:
+def test_each_moment_that_an_agent_lost_in_a_crash_is_missing(seed: int) -> None:
     rng = random.Random(seed)
     times = sorted(rng.sample(range(START, NOW), 8))
     periods = [Period(start, end) for start, end in zip(times[::2], times[1::2], strict=True)]
@@ -311,9 +311,9 @@ def test_anonymous_token_does_not_learn_whether_a_hidden_caller_exists() -> None
     assert answer == ask(record("b", use("web")), identity=identity, service="web")
 
 
-def test_hidden_node_still_makes_a_service_used_and_is_lacking_without_its_name() -> None:
+def test_hidden_node_still_makes_a_service_used_and_is_missing_without_its_name() -> None:
     answer = ask(record("b", use("web")), identity=token(ALL_SERVICES), cluster=with_member(Member("c", FAILED)), unused=True)
-    assert (answer.unused, answer.lacking) == (["DB"], [lack("", s.DOWN)])
+    assert (answer.unused, answer.lacking) == (["DB"], [missing("", s.DOWN)])
     answer = ask(identity=token('service "web" { policy = "read" }'), unused=True)
     assert (answer.unused, answer.hidden) == (["web"], True)
 
@@ -360,11 +360,11 @@ def test_lookups_in_another_datacenter_count_if_they_are_for_this_one() -> None:
     assert list_uses(ask_both(uses, missing=True)) == [("old", "a")]
 
 
-def test_answer_has_what_another_datacenter_lacks() -> None:
-    assert ask(others={"dc2": s.ReadReply()}).lacking == [lack("", s.DATACENTER, datacenter="dc2")]
+def test_answer_has_what_another_datacenter_is_missing() -> None:
+    assert ask(others={"dc2": s.ReadReply()}).lacking == [missing("", s.DATACENTER, datacenter="dc2")]
     silent = record("a", periods=[Period(START, NOW - DAY)])
-    assert ask_both(silent).lacking == [lack("a", s.SILENT, NOW - DAY, datacenter="dc2")]
-    assert ask_both(remote_identity=token(), unused=True).lacking == [lack("", s.DATACENTER, datacenter="dc2")]
+    assert ask_both(silent).lacking == [missing("a", s.SILENT, NOW - DAY, datacenter="dc2")]
+    assert ask_both(remote_identity=token(), unused=True).lacking == [missing("", s.DATACENTER, datacenter="dc2")]
 
 
 def test_period_begins_when_all_datacenters_counted() -> None:

@@ -15,7 +15,7 @@ from tests.framework.agents import SEEDS, Agent, BackEnd, Cluster, running
 from tests.framework.virtual.agents import run_virtual_agents
 from tests.framework.waiting import until
 
-from .helpers import ENABLED, ask, list_lacking, list_uses, register, run_cluster, wait_for_reports
+from .helpers import ENABLED, ask, list_missing, list_uses, register, run_cluster, wait_for_reports
 
 
 @pytest.fixture(params=SEEDS, ids="seed{}".format, autouse=True)
@@ -50,7 +50,7 @@ def test_period_begins_when_the_servers_began_to_keep_records(tmp_path: Path, ba
 
 
 @pytest.mark.parametrize("has_reported", [False, pytest.param(True, marks=pytest.mark.long)])
-def test_agent_whose_reports_failed_is_still_lacking_when_it_is_gone(
+def test_agent_whose_reports_failed_is_still_missing_when_it_is_gone(
     tmp_path: Path, back_end: BackEnd, monkeypatch: pytest.MonkeyPatch, has_reported: bool
 ) -> None:
     call, refused = reporting.Reporter._call, set() if has_reported else {"c1"}
@@ -72,7 +72,7 @@ def test_agent_whose_reports_failed_is_still_lacking_when_it_is_gone(
         stop(client)
         back_end.sleep(40)
         server.http("PUT", "/v1/agent/force-leave/c1?prune")
-        until(lambda: list_lacking(server, "service=db&since=5m") == [("c1", "gap")], "the gap")
+        until(lambda: list_missing(server, "service=db&since=5m") == [("c1", "gap")], "the gap")
 
 
 def test_flood_does_not_hide_a_lookup_that_has_found_no_instance(tmp_path: Path, back_end: BackEnd) -> None:
@@ -85,4 +85,4 @@ def test_flood_does_not_hide_a_lookup_that_has_found_no_instance(tmp_path: Path,
         names = "&".join(f"service=a{number}" for number in range(2 * r.MAX_OTHER_ENTRIES))
         client.http("GET", f"/v1/discovery/prometheus?{names}")
         until(lambda: ask(server, "missing")["Callers"], "the flood")
-        assert list_lacking(server, "service=db") == list_lacking(server, "unused") == [("c1", "dropped")]
+        assert list_missing(server, "service=db") == list_missing(server, "unused") == [("c1", "dropped")]

@@ -42,10 +42,10 @@ def list_warned(result: command_line.Result) -> list[str]:
 @pytest.fixture(scope="module")
 def agents(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Agent, Agent]]:
     """Yield a server and a client agent. All services but `idle` were looked up once, and only `shared` is on both nodes."""
-    folder = tmp_path_factory.mktemp("callers")
+    directory = tmp_path_factory.mktemp("callers")
     with (
-        run_agent(folder, "s1", "-server", "-bootstrap", ACL, ENABLED) as server,
-        run_agent(folder, "c1", f"-retry-join={server.address}", ACL, ENABLED) as client,
+        run_agent(directory, "s1", "-server", "-bootstrap", ACL, ENABLED) as server,
+        run_agent(directory, "c1", f"-retry-join={server.address}", ACL, ENABLED) as client,
     ):
         for name in ("only", "idle", "pair", "shared", "lonely"):
             register(client, name)

@@ -141,7 +141,7 @@ def test_lost_lookup_is_never_within_a_complete_answer(fleet: Fleet, fault: str)
 
 
 @pytest.mark.parametrize("is_new", [False, True])
-def test_short_run_without_a_report_is_lacking_after_a_prune(fleet: Fleet, is_new: bool) -> None:
+def test_short_run_without_a_report_is_missing_after_a_prune(fleet: Fleet, is_new: bool) -> None:
     fleet.stop(fleet.client)
     fleet.blocked |= {"c1", "c2"}
     if is_new:

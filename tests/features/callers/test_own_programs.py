@@ -22,10 +22,10 @@ Row = tuple[str, str, str, bool]
 @pytest.fixture
 def agent(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
     """Yield a client agent with some services. It reads its watches from `watches.json`."""
-    folder = tmp_path_factory.mktemp("programs")
-    (folder / "watches.json").write_text("{}")
-    flags = ["-hcl=connect { enabled = true }", f"-config-file={folder / 'watches.json'}"]
-    with run_cluster(folder, flags=flags) as cluster:
+    directory = tmp_path_factory.mktemp("programs")
+    (directory / "watches.json").write_text("{}")
+    flags = ["-hcl=connect { enabled = true }", f"-config-file={directory / 'watches.json'}"]
+    with run_cluster(directory, flags=flags) as cluster:
         [client] = cluster.clients
         for name in ("web", "db", "cache", "queue", "mail"):
             client.http("PUT", "/v1/agent/service/register", {"Name": name, "Port": 80})

@@ -163,7 +163,7 @@ def expect(agent: Agent, expected: Report, question: str = "") -> Any:
     return until(find_answer, f"the callers at {agent.name}", REPORT_SECONDS)
 
 
-def list_lacking(answer: Any) -> set[tuple[str, str]]:
+def list_missing(answer: Any) -> set[tuple[str, str]]:
     return {(each["Node"], each["Reason"]) for each in answer["Lacking"]}
 
 
@@ -203,15 +203,15 @@ def test_report_has_exactly_the_callers_after_restarts_and_names_a_stopped_agent
             cluster.leader()
             expected |= {row: 3 * int(count) for row, count in look_up_by_dns(agent).items()}
         for server in cluster.servers:
-            assert list_lacking(expect(server, expected)) == set()
+            assert list_missing(expect(server, expected)) == set()
 
         third.kill()
         expected[Row("queue", third.name, "watch", APP)] = 1
-        until(lambda: list_lacking(ask(first, "service=idle")) == {(third.name, "down")}, "the stopped agent", REPORT_SECONDS)
+        until(lambda: list_missing(ask(first, "service=idle")) == {(third.name, "down")}, "the stopped agent", REPORT_SECONDS)
         answer = expect(first, expected)
-        assert (answer["Complete"], list_lacking(answer)) == (False, {(third.name, "down")})
+        assert (answer["Complete"], list_missing(answer)) == (False, {(third.name, "down")})
         answer = ask(first, "unused")
-        assert (answer["Unused"], answer["Complete"], list_lacking(answer)) == (["idle"], False, {(third.name, "down")})
+        assert (answer["Unused"], answer["Complete"], list_missing(answer)) == (["idle"], False, {(third.name, "down")})
 
     expected |= {row: 1 for row in expected if row.via == "upstream"}
     for server in cluster.servers:

@@ -21,7 +21,7 @@ from tests.framework.agents import BackEnd, Cluster, run_agent, running
 from tests.framework.server_rig import start_cluster
 from tests.framework.waiting import until
 
-from .helpers import ENABLED, ask, list_lacking, list_uses, register, run_cluster, wait_for_reports
+from .helpers import ENABLED, ask, list_missing, list_uses, register, run_cluster, wait_for_reports
 
 ROOT: Final = "aaaaaaaa-0000-0000-0000-000000000001"
 ACLS: Final = f'-hcl=acl {{ enabled = true default_policy = "deny" tokens {{ initial_management = "{ROOT}" agent = "{ROOT}" }} }}'
@@ -48,9 +48,9 @@ def test_questions_use_the_catalog_and_the_members(tmp_path: Path) -> None:
 
         exports = {"Kind": "exported-services", "Name": "default", "Services": [{"Name": "db", "Consumers": [{"Peer": "east"}]}]}
         server.http("PUT", "/v1/config", exports)
-        assert list_lacking(server, "service=db") == [("dc1", "peers")]
+        assert list_missing(server, "service=db") == [("dc1", "peers")]
         client.kill()
-        until(lambda: list_lacking(server, "service=web") == [("c1", "down")], "the failed agent in the answer")
+        until(lambda: list_missing(server, "service=web") == [("c1", "down")], "the failed agent in the answer")
         assert list_uses(server, "service=web") == [("Web", "c1")]
 
 
@@ -86,13 +86,13 @@ def test_agent_that_turns_the_feature_on_later_has_a_gap(tmp_path: Path, back_en
     (server,), (client,) = cluster.servers, cluster.clients
     server.flags += (ENABLED,)
     with running(cluster):
-        assert list_lacking(server) == [("c1", "off")]
+        assert list_missing(server) == [("c1", "off")]
         back_end.sleep(RESTART_SECONDS + 15)
         client.signal(signal.SIGTERM)
         client.wait()
         client.flags += (ENABLED,)
         client.start().ready()
-        until(lambda: list_lacking(server) == [("c1", "gap")], "the gap")
+        until(lambda: list_missing(server) == [("c1", "gap")], "the gap")
 
 
 def test_server_without_records_asks_another_one(tmp_path: Path) -> None:
@@ -100,7 +100,7 @@ def test_server_without_records_asks_another_one(tmp_path: Path) -> None:
     recorder, other, _ = cluster.servers
     recorder.flags += (ENABLED,)
     with running(cluster):
-        until(lambda: list_lacking(other) == [("s2", "off"), ("s3", "off")], "an answer of the first server")
+        until(lambda: list_missing(other) == [("s2", "off"), ("s3", "off")], "an answer of the first server")
         recorder.kill()
         status, _, body = other.status_of("GET", "/v1/callers")
         assert (status, body.decode().strip().endswith(": s1")) == (503, True)
@@ -127,7 +127,7 @@ def test_tokens_decide_what_an_answer_shows(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("is_enabled", [True, False])
-def test_other_datacenter_adds_its_callers_or_is_lacking(tmp_path: Path, is_enabled: bool) -> None:
+def test_other_datacenter_adds_its_callers_or_is_missing(tmp_path: Path, is_enabled: bool) -> None:
     flags = ("-server", "-bootstrap", "-retry-interval-wan=1s")
     with (
         run_agent(tmp_path, "near", *flags, ENABLED) as near,
@@ -141,9 +141,9 @@ def test_other_datacenter_adds_its_callers_or_is_lacking(tmp_path: Path, is_enab
             for name in ("web", "web&dc=dc1", "web.service.dc1.consul", "_web._tcp.dc1.dc.consul"):
                 assert list_uses(far, f"service={name}") == [("web", "far")]
             assert (list_uses(far, "service=web.service.consul"), list_uses(far, "missing")) == ([], [])
-            assert (ask(near, "unused")["Unused"], list_lacking(near)) == (["db"], [])
+            assert (ask(near, "unused")["Unused"], list_missing(near)) == (["db"], [])
             far.signal(signal.SIGSTOP)
         else:
             status, _, body = far.status_of("GET", "/v1/callers")
             assert (status, b"callers { enabled = true }" in body) == (404, True)
-        assert list_lacking(near, "service=web") == [("dc2", "datacenter")]
+        assert list_missing(near, "service=web") == [("dc2", "datacenter")]

@@ -104,13 +104,13 @@ def test_any_entry_is_admitted_with_short_texts_and_possible_numbers(text: str, 
     assert 0 <= min(entry.count, entry.last) <= max(entry.last, record.time, record.periods[0].end) <= NOW + 10
 
 
-def test_damaged_or_oversized_record_is_refused() -> None:
+def test_corrupt_or_oversized_record_is_refused() -> None:
     data = r.encode(r.Record("n1", NOW, (r.Entry("web", "dns"),)))
     many, long = r.Record(entries=(r.Entry("", ""),) * (r.MAX_ENTRIES + 1)), r.Record("n" * (9 << 20))
     flipped = (data[:at] + bytes([data[at] ^ 4]) + data[at + 1 :] for at in range(len(data) - 6))
-    for damaged in (r.encode(many), r.encode(long), *(data[:size] for size in range(len(data))), *flipped):
+    for corrupt in (r.encode(many), r.encode(long), *(data[:size] for size in range(len(data))), *flipped):
         with pytest.raises(r.DECODE_ERRORS):
-            r.decode(damaged)
+            r.decode(corrupt)
 
 
 class Clocks:

@@ -60,7 +60,7 @@ def stop(agent: Agent) -> None:
     agent.wait()
 
 
-def test_counts_continue_after_a_restart_a_crash_and_a_lost_or_damaged_file(tmp_path: Path, back_end: BackEnd) -> None:
+def test_counts_continue_after_a_restart_a_crash_and_a_lost_or_corrupt_file(tmp_path: Path, back_end: BackEnd) -> None:
     with run_cluster(tmp_path) as cluster:
         servers, (client,) = cluster.servers, cluster.clients
         wait_for_reports(cluster)
@@ -71,10 +71,10 @@ def test_counts_continue_after_a_restart_a_crash_and_a_lost_or_damaged_file(tmp_
         look_up(client.start().ready(), "db")
         wait_for_counts(servers, client, {"web": 2, "db": 1})
         file = client.data_dir / reporting.FILE_NAME
-        damages: list[Callable[[], object]] = [file.touch, file.unlink, lambda: file.write_bytes(file.read_bytes()[:-3])]
-        for number, damage in enumerate(damages, 1):
+        corruptions: list[Callable[[], object]] = [file.touch, file.unlink, lambda: file.write_bytes(file.read_bytes()[:-3])]
+        for number, corruption in enumerate(corruptions, 1):
             client.kill()
-            damage()
+            corruption()
             back_end.sleep(3)
             look_up(client.start().ready(), "web")
             wait_for_counts(servers, client, {"web": 2 + number, "db": 1}, 70)

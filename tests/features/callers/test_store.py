@@ -48,7 +48,7 @@ async def test_full_file_takes_smaller_records_and_then_refuses_more(
     assert (tmp_path / s.FILE_NAME).stat().st_size <= s.MAX_BYTES
 
 
-async def test_file_with_a_damaged_record_is_replaced(store: s.RecordStore, tmp_path: Path) -> None:
+async def test_file_with_a_corrupt_record_is_replaced(store: s.RecordStore, tmp_path: Path) -> None:
     await store.put_report(create_record("n1"), NOW)
     before = store.id
     await store.run(lambda connection: connection.execute("UPDATE records SET record = x'00'").close())

@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from discovery.api_client.callers import explain_lack
+from discovery.api_client.callers import explain_missing_source
 from discovery.api_client.client import Client, Response
 from discovery.api_client.endpoint import Endpoint
 from discovery.cli import callers
@@ -63,7 +63,7 @@ def test_table_has_open_watches_first_and_no_empty_column(agent: FakeAgent) -> N
 
 
 @pytest.mark.parametrize("question", QUESTIONS)
-def test_empty_answer_states_its_period_and_all_that_it_lacks(agent: FakeAgent, question: str) -> None:
+def test_empty_answer_states_its_period_and_all_that_it_is_missing(agent: FakeAgent, question: str) -> None:
     def show(**fields: Any) -> str:
         agent.set_response(f"GET /v1/callers?{QUESTIONS[question]}", encode_answer(**fields))
         result = agent.run("callers", question)
@@ -128,6 +128,6 @@ def test_warning_does_not_wait_for_a_silent_agent(monkeypatch: pytest.MonkeyPatc
 
 def test_web_interface_explains_each_reason_as_the_commands_do() -> None:
     script = Path(schema.__file__).with_name("static").joinpath("coverage.js").read_text()
-    lines = [f'  {reason}: "{explain_lack({"Reason": reason})}",' for reason in REASONS]
+    lines = [f'  {reason}: "{explain_missing_source({"Reason": reason})}",' for reason in REASONS]
     assert lines
     assert [line for line in lines if line not in script] == []

@@ -11,7 +11,7 @@ from aiohttp import test_utils
 
 from discovery.base.errors import RequestFailed
 from tests.framework.agents import Agent
-from tests.framework.certificates import Authority
+from tests.framework.certificates import Ca
 from tests.framework.waiting import until
 
 from .fake_aws import REGION, ROLE, SECRET, SESSION_TOKEN, FakeAws, Instance
@@ -88,9 +88,9 @@ async def test_profile_may_name_a_credential_process(aws: FakeAws, environment: 
 
 @pytest.mark.parametrize("setting", ["SSL_CERT_FILE", "AWS_CA_BUNDLE", "REQUESTS_CA_BUNDLE", "ca_bundle"])
 async def test_ec2_and_sts_trust_configured_ca_or_system_ca(tmp_path: Path, setting: str) -> None:
-    aws, authority, other = FakeAws(), Authority(tmp_path), Authority(tmp_path, "other")
+    aws, ca, other = FakeAws(), Ca(tmp_path), Ca(tmp_path, "other")
     tls = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
-    tls.load_cert_chain(*authority.issue("aws"))
+    tls.load_cert_chain(*ca.issue("aws"))
     (tmp_path / "token").write_text("identity")
     server = test_utils.TestServer(aws.app)
     await server.start_server(ssl=tls)
@@ -108,9 +108,9 @@ async def test_ec2_and_sts_trust_configured_ca_or_system_ca(tmp_path: Path, sett
         return await find_addresses(ENTRY | {"region": REGION}, variables | {setting: chosen_ca})
 
     async with server:
-        assert await look_up(other.file, authority.file) == ["10.0.0.1"]
+        assert await look_up(other.file, ca.file) == ["10.0.0.1"]
         with pytest.raises(RequestFailed, match="certificate verify failed"):
-            await look_up(authority.file, other.file)
+            await look_up(ca.file, other.file)
     assert aws.used_keys == ["ASIAWEB"]
 
 

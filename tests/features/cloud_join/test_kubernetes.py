@@ -12,7 +12,7 @@ from aiohttp import test_utils, web
 from kubernetes_asyncio.config import incluster_config
 
 from discovery.base.errors import RequestFailed
-from tests.framework.certificates import Authority
+from tests.framework.certificates import Ca
 from tests.framework.features.kubernetes.kubeconfig import write_kubeconfig
 
 from .lookups import find_addresses
@@ -76,13 +76,13 @@ async def list_pods(request: web.Request) -> web.Response:
 @pytest.fixture
 async def port(tmp_path: Path) -> AsyncIterator[int | None]:
     """Start the fake, and write its credentials to `tmp_path`."""
-    authority = Authority(tmp_path)
-    authority.issue("user")
-    Authority(tmp_path, "other")
-    (tmp_path / "ca.crt").symlink_to(authority.file)
+    ca = Ca(tmp_path)
+    ca.issue("user")
+    Ca(tmp_path, "other")
+    (tmp_path / "ca.crt").symlink_to(ca.file)
     (tmp_path / "token").write_text(f"{TOKEN}\n")
-    tls = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH, cafile=authority.file)
-    tls.load_cert_chain(*authority.issue("api"))
+    tls = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH, cafile=ca.file)
+    tls.load_cert_chain(*ca.issue("api"))
     tls.verify_mode = ssl.CERT_OPTIONAL
     app = web.Application()
     app.router.add_get("/api/v1/namespaces/{namespace}/pods", list_pods)

@@ -145,7 +145,7 @@ def test_forbidden_proxy_looks_like_a_missing_one(agent: Agent) -> None:
         (QUERY, {1: b"a", 2: TCP}, Status.INVALID_ARGUMENT, "not a DNS query"),
     ],
 )
-def test_mistake_gets_its_status(agent: Agent, path: str, fields: dict[int, Field], status: Status, text: str) -> None:
+def test_error_gets_its_status(agent: Agent, path: str, fields: dict[int, Field], status: Status, text: str) -> None:
     outcome = call(agent, path, fields, ROOT)
     assert (outcome.status, text in outcome.text) == (status, True), outcome
 

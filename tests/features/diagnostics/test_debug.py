@@ -40,9 +40,9 @@ CONFIG = {
 
 @pytest.fixture(scope="module")
 def agent(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
-    folder = tmp_path_factory.mktemp("agent")
-    (folder / "agent.json").write_text(json.dumps(CONFIG))
-    started = Agent(folder, "node1", "-dev", f"-config-dir={folder}").start()
+    directory = tmp_path_factory.mktemp("agent")
+    (directory / "agent.json").write_text(json.dumps(CONFIG))
+    started = Agent(directory, "node1", "-dev", f"-config-dir={directory}").start()
     try:
         assert started.ready().put("a", b"")
         yield started
@@ -59,7 +59,7 @@ def test_bundle_has_all_files_and_no_planted_secret(agent: Agent, address: str, 
     def record_handlers() -> dict[str, bytes]:
         (tmp_path / "b.tar.gz").unlink(missing_ok=True)
         flags = ("-duration=2s", "-output=b", f"-token={TOKEN}", "-node=node1", *agent.flags)
-        process = start("debug", *flags, address=address, folder=tmp_path)
+        process = start("debug", *flags, address=address, directory=tmp_path)
         values = (f"PLANTED-{number}".encode() for number in range(10**6))
         until(lambda: agent.put(f"a?token={TOKEN}&x=PLANTED", next(values)) and process.poll() is not None, "the bundle", 90)
         assert process.communicate()[0] == "Saved debug archive: b.tar.gz\n"
@@ -77,7 +77,7 @@ def test_bundle_has_all_files_and_no_planted_secret(agent: Agent, address: str, 
 
 
 def test_interrupted_recording_is_saved(address: str, tmp_path: Path) -> None:
-    process = start("debug", "-duration=1h", "-capture=logs", "-output=b", address=address, folder=tmp_path)
+    process = start("debug", "-duration=1h", "-capture=logs", "-output=b", address=address, directory=tmp_path)
     assert process.stderr is not None
     until(lambda: process.stderr and process.stderr.readline().startswith("Recording for"), "the recording")
     process.send_signal(signal.SIGINT)
@@ -87,7 +87,9 @@ def test_interrupted_recording_is_saved(address: str, tmp_path: Path) -> None:
 
 
 def test_bundle_without_an_agent_explains_the_missing_files(tmp_path: Path) -> None:
-    result = run_in_process("debug", "-archive=false", "-output=b", address=f"{fresh_address()}:1", variables={}, folder=tmp_path)
+    result = run_in_process(
+        "debug", "-archive=false", "-output=b", address=f"{fresh_address()}:1", variables={}, directory=tmp_path
+    )
     assert "agent.json is missing" in result.err
     assert "connection refused" in json.loads((tmp_path / "b/index.json").read_text())["Errors"]["logs.json"]
     assert "Start the agent" in (tmp_path / "b/doctor.json").read_text()
@@ -96,7 +98,7 @@ def test_bundle_without_an_agent_explains_the_missing_files(tmp_path: Path) -> N
 @pytest.mark.parametrize("flag", ["-output=old", "-output=missing/b", "-capture=all", "-duration=0s", "-interval=-1s"])
 def test_invalid_option_is_refused_before_the_recording(address: str, tmp_path: Path, flag: str) -> None:
     (tmp_path / "old.tar.gz").touch()
-    result = run_in_process("debug", flag, address=address, variables={}, folder=tmp_path)
+    result = run_in_process("debug", flag, address=address, variables={}, directory=tmp_path)
     assert result.code == 1
     assert flag.partition("=")[0] in result.err
     assert "Recording" not in result.err

@@ -20,7 +20,7 @@ from discovery.features.diagnostics.doctor.target import Target
 from discovery.gossip.keys import INSTALL, REMOVE, USE
 from discovery.gossip.serf_messages import UserEventMessage
 from tests.framework.agents import DNS_PORT, HTTP_PORT, SERVER_PORT, SHORT_TIMEOUTS, Agent, Cluster, fresh_address, running
-from tests.framework.certificates import Authority
+from tests.framework.certificates import Ca
 from tests.framework.command_line import FakeAgent, run_in_process
 from tests.framework.faults.forged_packets import create_key_queries, send_packet
 from tests.framework.features.kubernetes.pod_registrations import build_pod
@@ -160,9 +160,9 @@ def test_unfinished_key_rotation_gets_a_warning(server: Agent) -> None:
 
 
 def test_expired_certificate_is_found_in_file_metrics_and_handshake(tmp_path: Path, start: Start) -> None:
-    authority = Authority(tmp_path)
-    certificate, key = authority.issue("old", "localhost", days=-1)
-    files = f'-hcl=ca_file="{authority.file}" cert_file="{certificate}" key_file="{key}"'
+    ca = Ca(tmp_path)
+    certificate, key = ca.issue("old", "localhost", days=-1)
+    files = f'-hcl=ca_file="{ca.file}" cert_file="{certificate}" key_file="{key}"'
     agent = start(Agent(tmp_path, "tls", "-dev", "-https-port=8501", files))
     report = examine(agent, "-http-port=-1", "-tls-server-name=localhost")
     assert "old.pem (CN=old) expired 1." in report["error certificates"]
@@ -172,7 +172,7 @@ def test_expired_certificate_is_found_in_file_metrics_and_handshake(tmp_path: Pa
 
 @pytest.mark.parametrize(("days", "level"), [(31, "ok"), (29, "warning"), (-1, "error")])
 def test_client_certificate_of_the_command_is_rated(tmp_path: Path, days: int, level: str) -> None:
-    certificate, key = Authority(tmp_path).issue("operator", days=days)
+    certificate, key = Ca(tmp_path).issue("operator", days=days)
     report = doctor(f"-http-addr=https://{fresh_address()}:8501", f"-client-cert={certificate}", f"-client-key={key}")
     assert report[f"{level} certificates"].startswith(f"The client certificate {certificate} (CN=operator) expire")
 
@@ -186,13 +186,13 @@ def test_root_of_the_mesh_is_announced_30_days_before_its_end(tmp_path: Path, st
 
 
 @pytest.mark.parametrize("trusts_server", [False, True])
-def test_client_of_other_authority_is_found_on_both_sides(tmp_path: Path, start: Start, trusts_server: bool) -> None:
-    def configure(trusted: Authority, pair: tuple[str, str]) -> str:
+def test_client_of_other_ca_is_found_on_both_sides(tmp_path: Path, start: Start, trusts_server: bool) -> None:
+    def configure(trusted: Ca, pair: tuple[str, str]) -> str:
         files = f'ca_file="{trusted.file}" cert_file="{pair[0]}" key_file="{pair[1]}"'
         acl = 'acl { enabled=true default_policy="deny" tokens { master="management-secret" } }'
         return f'-hcl={files} verify_incoming_rpc=true verify_outgoing=true {acl} performance {{ rpc_hold_timeout="10ms" }}'
 
-    right, wrong = Authority(tmp_path), Authority(tmp_path, "wrong")
+    right, wrong = Ca(tmp_path), Ca(tmp_path, "wrong")
     server = start(Agent(tmp_path, "s1", "-server", "-bootstrap", configure(right, right.issue("s1", "server.dc1.consul"))))
     settings = configure(right if trusts_server else wrong, wrong.issue("c1", "client.dc1.consul"))
     client = start(Agent(tmp_path, "c1", f"-retry-join={server.address}", settings))
@@ -333,15 +333,15 @@ def test_different_releases_get_a_warning(server: Agent, monkeypatch: pytest.Mon
 
 
 def test_files_that_the_agent_has_not_loaded_are_named(tmp_path: Path, start: Start) -> None:
-    (folder := tmp_path / "config").mkdir()
+    (directory := tmp_path / "config").mkdir()
     for name in ("changed", "removed", "rewritten"):
-        (folder / f"{name}.hcl").write_text(f"# {name}")
-    agent = start(Agent(tmp_path, "s1", "-server", "-bootstrap", SHORT_TIMEOUTS, f"-config-dir={folder}")).ready()
-    (folder / "shop.hcl").write_text('service { name = "shop" }')
-    (folder / "changed.hcl").write_text("ports { dns = 8653 }")
-    (folder / "removed.hcl").unlink()
-    (folder / "rewritten.hcl").write_text("# rewritten")
-    files = f"{folder}/changed.hcl (changed), {folder}/removed.hcl (removed), {folder}/shop.hcl (new)"
+        (directory / f"{name}.hcl").write_text(f"# {name}")
+    agent = start(Agent(tmp_path, "s1", "-server", "-bootstrap", SHORT_TIMEOUTS, f"-config-dir={directory}")).ready()
+    (directory / "shop.hcl").write_text('service { name = "shop" }')
+    (directory / "changed.hcl").write_text("ports { dns = 8653 }")
+    (directory / "removed.hcl").unlink()
+    (directory / "rewritten.hcl").write_text("# rewritten")
+    files = f"{directory}/changed.hcl (changed), {directory}/removed.hcl (removed), {directory}/shop.hcl (new)"
     assert f"The files differ from what the agent has loaded: {files}." in examine(agent)["warning configuration"]
     agent.http("PUT", "/v1/agent/reload")
     warnings = examine(agent)["warning configuration"]

@@ -28,9 +28,9 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
 
 @pytest.fixture(scope="module")
 def client(tmp_path_factory: pytest.TempPathFactory, server: Agent) -> Iterator[Agent]:
-    folder = tmp_path_factory.mktemp("client")
-    (folder / "own.json").write_text(json.dumps({"acl": {"tokens": WORKING}}))
-    agent = Agent(folder, "c1", ACL, f"-config-file={folder / 'own.json'}", f"-retry-join={server.address}").start()
+    directory = tmp_path_factory.mktemp("client")
+    (directory / "own.json").write_text(json.dumps({"acl": {"tokens": WORKING}}))
+    agent = Agent(directory, "c1", ACL, f"-config-file={directory / 'own.json'}", f"-retry-join={server.address}").start()
     try:
         until(lambda: agent.http("GET", f"/v1/health/node/c1?token={ROOT}"), "the node in the catalog")
         yield agent

@@ -35,7 +35,7 @@ async def test_low_memory_rejects_keys_before_leases_and_never_deletions(tmp_pat
         await write(backend, o.Put(b"a"), o.LeaseGrant(1, 600))
         for percent, rejected in ((75, [True, False, False, False]), (85, [True, True, True, True])):
             with mock.patch.object(MemoryMonitor, "percent", percent):
-                server.replica.watermark.update()
+                server.replica.admission.update()
                 role = o.RoleAdd(f"role-{percent}")
                 results = await write(backend, o.Put(b"b"), o.Put(b"lock", lease=1), o.LeaseGrant(percent, 600), role)
                 assert [each == errors.LOW_MEMORY for each in results] == rejected

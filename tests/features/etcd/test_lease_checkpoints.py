@@ -41,9 +41,9 @@ async def find_leader(cluster: Cluster) -> Any:
 
 
 @asynccontextmanager
-async def start_with_checkpoint(folder: Path, size: int) -> AsyncIterator[Cluster]:
+async def start_with_checkpoint(directory: Path, size: int) -> AsyncIterator[Cluster]:
     """Start a cluster with the leases 1 and 2 and their first checkpoints."""
-    async with start_cluster(folder) as cluster:
+    async with start_cluster(directory) as cluster:
         set_checkpoints(cluster, enabled=True)
         await cluster.bootstrap(size)
         backend = await find_leader(cluster)

@@ -33,16 +33,16 @@ PUT = 'grpc_method="Put",grpc_service="etcdserverpb.KV",grpc_type="unary"'
 
 @pytest.fixture(scope="module")
 def agent(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
-    folder, address = tmp_path_factory.mktemp("agent"), fresh_address()
+    directory, address = tmp_path_factory.mktemp("agent"), fresh_address()
     text = f"""
-        data-dir: {folder}/data
+        data-dir: {directory}/data
         listen-client-urls: http://{address}:2379
         listen-peer-urls: http://{address}:2380
         listen-metrics-urls: http://{address}:{METRICS_PORT}
         metrics: extensive
         quota-backend-bytes: {QUOTA_BYTES}
     """
-    member = Member(folder, "member", text, address)
+    member = Member(directory, "member", text, address)
     member.flags += ("-http-port=8500",)
     with run_members([member]):
         # A member from etcd's file has no HTTP port.

@@ -292,7 +292,7 @@ def test_renamed_object_is_listed_under_its_current_name(cluster: Cluster, kind:
     assert "renamed" in remaining[f"{kind} ours"]["Details"]
 
 
-def test_report_refuses_to_show_an_empty_list_for_a_mistake(cluster: Cluster) -> None:
+def test_report_refuses_to_show_an_empty_list_for_an_error(cluster: Cluster) -> None:
     server, ann = cluster.servers[0], User(cluster.servers[0], "ann")
     accessor, secret = ann.token["AccessorID"], ann.token["SecretID"]
     results = {f"Use -accessor={accessor}": report(server, secret), "acl:read": report(server, accessor, token=NO_ACL_READ)}

@@ -158,7 +158,7 @@ def test_restore_gives_a_gap_and_the_restored_state(tmp_path: Path) -> None:
 
 
 @pytest.mark.processes("disks")
-def test_damaged_file_and_full_disk_stop_only_the_history(tmp_path: Path) -> None:
+def test_corrupt_file_and_full_disk_stop_only_the_history(tmp_path: Path) -> None:
     with small_disk(tmp_path / "disk", "100m") as disk:
         agent = Agent(disk, "server", *SERVER, HISTORY)
         agent.log_file, file = tmp_path / "server.log", agent.data_dir / "history.db"

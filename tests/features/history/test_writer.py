@@ -278,7 +278,7 @@ async def test_file_of_another_format_is_refused(file: File, version: int, advic
         await HistoryStore(file.path).read(lambda _: None)
 
 
-async def test_damage_that_sqlite_does_not_notice_stops_the_history(file: File, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_corruption_that_sqlite_does_not_notice_stops_the_history(file: File, monkeypatch: pytest.MonkeyPatch) -> None:
     file.connection.execute("DELETE FROM meta")
     store, metrics, has_stopped = HistoryStore(file.path), Mock(), asyncio.Event()
     metrics.gauge = lambda metric: Mock(set=lambda _: has_stopped.set()) if metric is STOPPED else Mock()

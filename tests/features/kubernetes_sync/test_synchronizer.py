@@ -18,7 +18,7 @@ from discovery.model.rpc import methods
 from discovery.model.rpc import requests as r
 from discovery.model.rpc.delegate import Delegate
 from discovery.state.containers.chunks import join_chunks
-from discovery.state.growth import find_mark
+from discovery.state.growth import find_watermark
 from discovery.state.store import StateStore
 from discovery.telemetry import Metrics
 from tests.framework.features.kubernetes.manifests import KINDS, FakeApi, Kubernetes, endpoint, endpoints, node, service
@@ -46,7 +46,7 @@ class Catalog:
             reply = r.IndexedNodeServiceList(node_services=self.store.catalog_reads.node_service_list(request.node).value)
         elif method is methods.INTERNAL_SERVICE_SUMMARIES:
             reply = r.IndexedServiceSummaries(services=join_chunks(self.store.catalog_reads.service_summaries().value))
-        elif self.memory_percent >= (mark := find_mark(self.store, c.Txn(request))):
+        elif self.memory_percent >= (mark := find_watermark(self.store, c.Txn(request))):
             raise LowMemory(self.memory_percent, mark)
         else:
             self.transactions += 1

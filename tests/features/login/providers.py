@@ -13,7 +13,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from tests.framework.agents import time_of_day
-from tests.framework.certificates import Authority
+from tests.framework.certificates import Ca
 
 HOST = "127.0.0.1"
 
@@ -103,7 +103,7 @@ class KubernetesApi:
 
 
 @asynccontextmanager
-async def serve(provider: OidcProvider | KubernetesApi, folder: Path) -> AsyncIterator[None]:
+async def serve(provider: OidcProvider | KubernetesApi, directory: Path) -> AsyncIterator[None]:
     """Serve a provider over TLS, with a certificate of its own CA. Set its URL and CA."""
     application = web.Application()
     if isinstance(provider, OidcProvider):
@@ -111,10 +111,10 @@ async def serve(provider: OidcProvider | KubernetesApi, folder: Path) -> AsyncIt
     else:
         application.router.add_post("/apis/authentication.k8s.io/v1/tokenreviews", provider.review)
         application.router.add_get("/api/v1/namespaces/{namespace}/serviceaccounts/{name}", provider.service_account)
-    authority = Authority(folder)
-    provider.ca = Path(authority.file).read_text()  # noqa: ASYNC240 (a small file of this test)
+    ca = Ca(directory)
+    provider.ca = Path(ca.file).read_text()  # noqa: ASYNC240 (a small file of this test)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    context.load_cert_chain(*authority.issue("provider"))
+    context.load_cert_chain(*ca.issue("provider"))
     runner = web.AppRunner(application)
     await runner.setup()
     site = web.TCPSite(runner, HOST, 0, ssl_context=context)

@@ -21,7 +21,7 @@ import pytest
 from aiohttp import web
 
 from tests.framework.agents import Agent
-from tests.framework.certificates import Authority
+from tests.framework.certificates import Ca
 from tests.framework.namespaces import package_registries
 
 from .providers import OidcProvider, Signer, serve
@@ -125,9 +125,9 @@ class FakeProvider(OidcProvider):
 
 
 @contextmanager
-def run_fake_provider(folder: Path) -> Iterator[FakeProvider]:
+def run_fake_provider(directory: Path) -> Iterator[FakeProvider]:
     provider, loop, stack = FakeProvider(), asyncio.new_event_loop(), AsyncExitStack()
-    loop.run_until_complete(stack.enter_async_context(serve(provider, folder)))
+    loop.run_until_complete(stack.enter_async_context(serve(provider, directory)))
     thread = threading.Thread(target=loop.run_forever)
     thread.start()
     try:
@@ -155,18 +155,20 @@ class RealProvider(NamedTuple):
 
 
 @contextmanager
-def run_real_provider(folder: Path, *redirect_uris: str) -> Iterator[RealProvider]:
+def run_real_provider(directory: Path, *redirect_uris: str) -> Iterator[RealProvider]:
     """Install and run `oidc-provider`. Of its people, `ann` is in the group `ops`, and `bob` is not."""
     if not shutil.which("npm"):
         pytest.skip("needs npm")
-    folder = Path(shutil.copytree(Path(__file__).with_name("npm_provider"), folder / "provider"))
+    directory = Path(shutil.copytree(Path(__file__).with_name("npm_provider"), directory / "provider"))
     with package_registries():
-        subprocess.run(["npm", "ci", "--prefer-offline", "--ignore-scripts", "--no-audit", "--no-fund"], cwd=folder, check=True)
-    authority = Authority(folder)
-    command = ["node", "provider.mjs", *authority.issue("provider"), SECRET, *redirect_uris]
-    with subprocess.Popen(command, cwd=folder, stdout=subprocess.PIPE, text=True) as process:
+        subprocess.run(
+            ["npm", "ci", "--prefer-offline", "--ignore-scripts", "--no-audit", "--no-fund"], cwd=directory, check=True
+        )
+    ca = Ca(directory)
+    command = ["node", "provider.mjs", *ca.issue("provider"), SECRET, *redirect_uris]
+    with subprocess.Popen(command, cwd=directory, stdout=subprocess.PIPE, text=True) as process:
         try:
             issuer = next(line for line in process.stdout or () if line.startswith("ready ")).split()[1]
-            yield RealProvider(issuer, Path(authority.file).read_text())
+            yield RealProvider(issuer, Path(ca.file).read_text())
         finally:
             process.kill()

@@ -11,7 +11,7 @@ import pytest
 
 from tests.framework import command_line
 from tests.framework.agents import HTTP_PORT, Agent, run_agent
-from tests.framework.certificates import Authority
+from tests.framework.certificates import Ca
 
 from .providers import Signer
 from .sso import ACL, ROOT, call
@@ -81,7 +81,7 @@ def test_long_field_is_refused_by_name(agent: Agent, field: str, value: object) 
 
 def test_reviewer_token_needs_acl_write(agent: Agent, tmp_path: Path) -> None:
     secret = SIGNER.sign(sub="reviewer")
-    config = {"Host": "https://127.0.0.1:1", "CACert": Path(Authority(tmp_path).file).read_text(), "serviceaccountJWT": secret}
+    config = {"Host": "https://127.0.0.1:1", "CACert": Path(Ca(tmp_path).file).read_text(), "serviceaccountJWT": secret}
     agent.http("PUT", f"/v1/acl/auth-method?token={ROOT}", {"Name": "k8s", "Type": "kubernetes", "Config": config})
     agent.http("PUT", f"/v1/acl/policy?token={ROOT}", {"Name": "auditor", "Rules": 'acl = "read"'})
     reader = agent.http("PUT", f"/v1/acl/token?token={ROOT}", {"Policies": [{"Name": "auditor"}]})["SecretID"]

@@ -48,10 +48,10 @@ def running_provider(tmp_path_factory: pytest.TempPathFactory) -> Iterator[FakeP
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    folder = tmp_path_factory.mktemp("oidc")
-    cluster = Cluster(folder, 1, clients=1, flags=[ACL, "-ui", "-hcl=enable_debug = true"])
+    directory = tmp_path_factory.mktemp("oidc")
+    cluster = Cluster(directory, 1, clients=1, flags=[ACL, "-ui", "-hcl=enable_debug = true"])
     cluster.servers[0].flags += ('-hcl=history { retention = "1h" }',)
-    cluster.clients[0].flags += (f'-hcl=audit {{ enabled = true sink "file" {{ path = "{folder}/audit.json" }} }}',)
+    cluster.clients[0].flags += (f'-hcl=audit {{ enabled = true sink "file" {{ path = "{directory}/audit.json" }} }}',)
     with running(cluster):
         yield cluster
 
@@ -341,7 +341,7 @@ def test_command_ignores_foreign_redirects(agent: Agent, provider: FakeProvider,
     flags = ("-type=oidc", "-method=sso", "-token-sink-file=sink", "-oidc-callback-listen-addr=localhost:0")
     variables = {"BROWSER": f"sh -c 'echo \"$0\" >{tmp_path}/new && mv {tmp_path}/new {tmp_path}/url' %s"}
     with command_line.start(
-        "login", *flags, address=f"{agent.address}:{HTTP_PORT}", folder=tmp_path, variables=variables
+        "login", *flags, address=f"{agent.address}:{HTTP_PORT}", directory=tmp_path, variables=variables
     ) as command:
         try:
             url = until((tmp_path / "url").read_text, "the browser").strip()

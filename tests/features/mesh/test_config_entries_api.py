@@ -29,14 +29,14 @@ sources { name = "*" action = "allow" }
 
 
 @pytest.fixture(scope="module")
-def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
+def directory(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return tmp_path_factory.mktemp("configuration")
 
 
 @pytest.fixture(scope="module")
-def server(tmp_path_factory: pytest.TempPathFactory, folder: Path) -> Iterator[Agent]:
-    (folder / "server.hcl").write_text(SETTINGS + BOOTSTRAP)
-    agent = Agent(tmp_path_factory.mktemp("entries"), "s1", "-server", "-bootstrap", f"-config-dir={folder}")
+def server(tmp_path_factory: pytest.TempPathFactory, directory: Path) -> Iterator[Agent]:
+    (directory / "server.hcl").write_text(SETTINGS + BOOTSTRAP)
+    agent = Agent(tmp_path_factory.mktemp("entries"), "s1", "-server", "-bootstrap", f"-config-dir={directory}")
     try:
         agent.start()
         until(lambda: call(agent, "GET", "config/service-router/needs-http")[0] == 200, "the entries of the configuration")
@@ -53,11 +53,11 @@ def run(server: Agent, command: str, *arguments: str, stdin: str = "") -> str:
 
 
 @pytest.mark.effect_of("config_entries.bootstrap")
-def test_reload_creates_only_missing_bootstrap_entries(server: Agent, folder: Path) -> None:
+def test_reload_creates_only_missing_bootstrap_entries(server: Agent, directory: Path) -> None:
     call(server, "PUT", "config", {"Kind": "service-router", "Name": "needs-http", "Meta": {"changed": "yes"}})
-    (folder / "z.hcl").write_text('config_entries { bootstrap { kind = "mesh" colour = 1 } }')
+    (directory / "z.hcl").write_text('config_entries { bootstrap { kind = "mesh" colour = 1 } }')
     assert "config_entries.bootstrap[2]" in call(server, "PUT", "agent/reload")[1]
-    (folder / "z.hcl").write_text('config_entries { bootstrap { kind = "mesh" } }')
+    (directory / "z.hcl").write_text('config_entries { bootstrap { kind = "mesh" } }')
     assert call(server, "PUT", "agent/reload")[0] == 200
     until(lambda: call(server, "GET", "config/mesh/mesh")[0] == 200, "the new entry")
     assert len(call(server, "GET", "config/service-router?filter=Meta.changed==yes")[1]) == 1

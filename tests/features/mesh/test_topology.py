@@ -42,8 +42,8 @@ _ENTRIES: list[dict[str, Any]] = [
 
 @pytest.fixture(scope="module")
 def client(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
-    folder = tmp_path_factory.mktemp("topology")
-    with run_agent(folder, "s1", "-dev", "-log-level=info", _ACL) as server:
+    directory = tmp_path_factory.mktemp("topology")
+    with run_agent(directory, "s1", "-dev", "-log-level=info", _ACL) as server:
         for name, upstreams in _UPSTREAMS.items():
             listeners = [each | {"LocalBindPort": 9000 + place} for place, each in enumerate(upstreams)]
             proxy = {"DestinationServiceName": name, "Upstreams": listeners}
@@ -53,7 +53,7 @@ def client(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
         server.http("PUT", f"/v1/catalog/register?token={_ROOT}", plain)
         for entry in _ENTRIES:
             server.http("PUT", f"/v1/config?token={_ROOT}", entry)
-        with run_agent(folder, "c1", f"-retry-join={server.address}", _ACL) as agent:
+        with run_agent(directory, "c1", f"-retry-join={server.address}", _ACL) as agent:
             until(lambda: read(agent, "web"), "the client to reach the server")
             yield agent
 

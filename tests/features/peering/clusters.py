@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from tests.framework.agents import Agent, Cluster, running
-from tests.framework.certificates import Authority
+from tests.framework.certificates import Ca
 from tests.framework.faults.low_memory import add_limit_file
 from tests.framework.operations.tls import files
 from tests.framework.waiting import until
@@ -22,20 +22,27 @@ class Side:
     """One cluster, in a datacenter with its name. With `is_secure`, it has TLS between its agents, and default deny."""
 
     def __init__(
-        self, folder: Path, name: str, *, servers: int = 1, clients: int = 0, is_secure: bool = False, flags: Sequence[str] = ()
+        self,
+        directory: Path,
+        name: str,
+        *,
+        servers: int = 1,
+        clients: int = 0,
+        is_secure: bool = False,
+        flags: Sequence[str] = (),
     ) -> None:
         self.name = name
         self.token = f"{name.encode().hex():0<8.8}-7b3c-4d58-9e21-0c4b8f7a6d13" if is_secure else ""
         """Management token, which the methods of this class send."""
-        (folder := folder / name).mkdir(exist_ok=True)
+        (directory := directory / name).mkdir(exist_ok=True)
         common = [f"-datacenter={name}", *flags]
         if is_secure:
-            authority = Authority(folder)
-            tls = files(authority, authority.issue(name, f"server.{name}.consul"))
+            ca = Ca(directory)
+            tls = files(ca, ca.issue(name, f"server.{name}.consul"))
             tokens = f'tokens {{ initial_management = "{self.token}" agent = "{self.token}" }}'
             common.append(f'-hcl=acl {{ enabled = true default_policy = "deny" {tokens} }}')
             common.append(f"-hcl=verify_incoming = true verify_outgoing = true verify_server_hostname = true {tls}")
-        self.cluster = Cluster(folder, servers, clients=clients, flags=common)
+        self.cluster = Cluster(directory, servers, clients=clients, flags=common)
         for server in self.cluster.servers:
             server.flags += (f"-grpc-tls-port={GRPC_TLS_PORT}",)
 

@@ -20,7 +20,7 @@ from typing import Any, Final
 from discovery.wire.grpc import MESSAGE_PREFIX
 from discovery.wire.http2.frames import DATA, HEAD_BYTES, PREFACE
 from tests.framework.agents import Agent, fresh_address
-from tests.framework.certificates import Authority
+from tests.framework.certificates import Ca
 from tests.framework.waiting import until
 
 RECORDING: Final = Path(__file__).with_name("consul-1.16.4.json")
@@ -30,10 +30,10 @@ HEARTBEAT: Final = base64.b64encode(b"\x2a\x00").decode()
 TERMINATED: Final = base64.b64encode(b"\x22\x00").decode()
 
 
-def _start_consul(program: str, folder: Path, name: str) -> Agent:
+def _start_consul(program: str, directory: Path, name: str) -> Agent:
     """Start a server of the datacenter `name`."""
     flags = ("-server", "-bootstrap-expect=1", f"-datacenter={name}", "-grpc-port=8502", "-hcl=disable_update_check = true")
-    agent = Agent(folder, name, *flags)
+    agent = Agent(directory, name, *flags)
     agent.program = [program]
     return agent.start()
 
@@ -85,7 +85,7 @@ async def _forward(source: asyncio.StreamReader, target: asyncio.StreamWriter, m
             streams[head[5:]] = data
 
 
-async def _record(folder: Path, agents: dict[str, Agent]) -> dict[str, Any]:
+async def _record(directory: Path, agents: dict[str, Agent]) -> dict[str, Any]:
     acceptor, dialer = agents.values()
     sent: dict[str, list[str]] = {role: [] for role in ROLES}
     steps = []
@@ -122,17 +122,17 @@ async def _record(folder: Path, agents: dict[str, Agent]) -> dict[str, Any]:
         return bool(is_complete and [each["Checks"][0]["Status"] for each in imports["api"]] == [status])
 
     created = await asyncio.to_thread(until, lambda: acceptor.http("POST", "/v1/peering/token", {"PeerName": "other"}), "a token")
-    token, authority = json.loads(base64.b64decode(created["PeeringToken"])), Authority(folder)
-    (context := ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)).load_cert_chain(*authority.issue("proxy", token["ServerName"]))
+    token, ca = json.loads(base64.b64decode(created["PeeringToken"])), Ca(directory)
+    (context := ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)).load_cert_chain(*ca.issue("proxy", token["ServerName"]))
     with closing(await asyncio.start_server(pass_on, address := fresh_address(), 8503, ssl=context)):
-        root = await asyncio.to_thread(Path(authority.file).read_text)
+        root = await asyncio.to_thread(Path(ca.file).read_text)
         await asyncio.to_thread(run, token | {"CA": [root], "ManualServerAddresses": [f"{address}:8503"]})
     return {"token": created["PeeringToken"], "steps": steps}
 
 
 def main(program: str) -> None:
-    with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
-        agents = {role: _start_consul(program, Path(folder), role) for role in ROLES}
+    with tempfile.TemporaryDirectory() as directory, ExitStack() as stack:
+        agents = {role: _start_consul(program, Path(directory), role) for role in ROLES}
         for agent in agents.values():
             stack.callback(agent.kill)
         for agent in agents.values():
@@ -140,7 +140,7 @@ def main(program: str) -> None:
         # Consul sends its addresses only if it was already in the catalog when autopilot last reported a change.
         agents["acceptor"].kill()
         agents["acceptor"].start().ready()
-        RECORDING.write_text(json.dumps(asyncio.run(_record(Path(folder), agents)), indent=1) + "\n")
+        RECORDING.write_text(json.dumps(asyncio.run(_record(Path(directory), agents)), indent=1) + "\n")
 
 
 if __name__ == "__main__":

@@ -11,7 +11,7 @@ import pytest
 from discovery.features.peering.transport import DialError, dial
 from discovery.transport.grpc.calls import Router
 from discovery.wire.grpc import GrpcError, Status
-from tests.framework.certificates import Authority
+from tests.framework.certificates import Ca
 from tests.framework.operations.grpc_calls import PATH, in_virtual_time, serve
 
 NAME = "server.dc1.peering.west.consul"
@@ -29,7 +29,7 @@ async def listen(files: tuple[str, str]) -> AsyncIterator[str]:
 
 @in_virtual_time
 async def test_dial_rejects_addresses_that_are_not_the_peer(tmp_path: Path) -> None:
-    peer, other = Authority(tmp_path), Authority(tmp_path, "other")
+    peer, other = Ca(tmp_path), Ca(tmp_path, "other")
     roots = [await asyncio.to_thread(Path(peer.file).read_text)]
     async with (
         listen(other.issue("other_ca", NAME)) as other_ca,

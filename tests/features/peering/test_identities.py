@@ -14,7 +14,7 @@ from discovery.features.mesh.ca.identity import ServerIdentity, agent_uri, gatew
 from discovery.transport.tls import Tls, TlsOptions
 from discovery.transport.tls_handshake import load_issued_certificate
 from tests.framework.agents import SERVER_PORT, Agent, running
-from tests.framework.certificates import Authority
+from tests.framework.certificates import Ca
 from tests.framework.virtual.agents import run_virtual_agents
 
 from .clusters import Side, establish
@@ -28,11 +28,9 @@ def test_client_cannot_request_the_identity_of_a_server() -> None:
 
 
 def test_certificate_of_a_gateway_is_not_that_of_an_agent(tmp_path: Path) -> None:
-    authority = Authority(tmp_path)
-    certificate, key = authority.issue("server")
-    options = TlsOptions(
-        ca_file=authority.file, cert_file=certificate, key_file=key, verify_incoming=True, issues_certificates=True
-    )
+    ca = Ca(tmp_path)
+    certificate, key = ca.issue("server")
+    options = TlsOptions(ca_file=ca.file, cert_file=certificate, key_file=key, verify_incoming=True, issues_certificates=True)
     for uri, is_agent in ((agent_uri("id.consul", "dc1", "gateway"), True), (gateway_uri("id.consul", "dc1"), False)):
         session = mock.Mock(getpeercert=mock.Mock(return_value={"subjectAltName": [("URI", uri)]}))
         assert Tls(options).is_agent(session) == is_agent

@@ -20,7 +20,7 @@ from discovery.wire.grpc import MESSAGE_PREFIX, Status
 from tests.agents.security.cost.grpc_client import Connection, pack
 from tests.features.dataplane import client as dataplane
 from tests.framework.agents import Agent, BackEnd, Cluster, current_back_end, run_agent, running
-from tests.framework.certificates import Authority
+from tests.framework.certificates import Ca
 from tests.framework.virtual.agents import VirtualBackEnd, run_virtual_agents
 from tests.framework.waiting import until
 
@@ -119,12 +119,12 @@ def test_certificate_is_renewed_before_it_expires(tmp_path: Path, back_end: Back
 
 
 def test_connection_of_a_peer_reaches_only_peering(tmp_path: Path) -> None:
-    authority = Authority(tmp_path)
-    certificate, key = authority.issue("server", "localhost")
-    files = f'ca_file = "{authority.file}" cert_file = "{certificate}" key_file = "{key}"'
+    ca = Ca(tmp_path)
+    certificate, key = ca.issue("server", "localhost")
+    files = f'ca_file = "{ca.file}" cert_file = "{certificate}" key_file = "{key}"'
     with run_agent(tmp_path, "server", *SINGLE, f"-hcl=tls {{ grpc {{ {files} verify_incoming = true }} }}") as server:
         token = create_token(server)
-        roots = (*token["CA"], Path(authority.file).read_text())
+        roots = (*token["CA"], Path(ca.file).read_text())
         for version in VERSIONS:
             (context := trust(*roots)).maximum_version = version
             with closing(Connection(server, opened=(opened := connect(server, context, token["ServerName"])))) as connection:
@@ -139,7 +139,7 @@ def test_connection_of_a_peer_reaches_only_peering(tmp_path: Path) -> None:
             with pytest.raises(ssl.SSLError, match="ALERT"), connect(server, context, "localhost", session) as opened:
                 opened.recv(1)
 
-        (context := trust(*roots)).load_cert_chain(*authority.issue("proxy"))
+        (context := trust(*roots)).load_cert_chain(*ca.issue("proxy"))
         exchange = wire.encode_exchange_request(token["PeerID"], token["EstablishmentSecret"])
         with closing(Connection(server, opened=connect(server, context, "localhost"))) as connection:
             assert call(connection, HEALTH) == call(connection, EXCHANGE_SECRET_PATH, exchange) == Status.OK

@@ -88,10 +88,10 @@ def build_instances(peer: str, name: str, statuses: Iterable[str], **fields: Any
     ]
 
 
-def start_rig(folder: Path) -> Iterator[Rig]:
+def start_rig(directory: Path) -> Iterator[Rig]:
     with (
         mock.patch.object(catalog, "install", wraps=catalog.install) as install,
-        running(Cluster(folder, 1, clients=1, flags=[f"-hcl={SETTINGS}"])) as cluster,
+        running(Cluster(directory, 1, clients=1, flags=[f"-hcl={SETTINGS}"])) as cluster,
     ):
         rig = Rig(cluster.servers[0], cluster.clients[0], install.call_args.args[0])
         for peer in NETWORKS:

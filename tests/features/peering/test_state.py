@@ -239,7 +239,7 @@ def test_peer_gets_only_what_names_it(harness: StoreHarness, listed: list[str], 
 
 
 @pytest.mark.parametrize("missing", ["peerings", "peer_nodes"])
-def test_snapshot_with_imports_that_lack_their_owner_is_refused(harness: StoreHarness, missing: str) -> None:
+def test_snapshot_with_imports_that_are_missing_their_owner_is_refused(harness: StoreHarness, missing: str) -> None:
     harness.apply(s.ServiceImport("a", "api", [instance("api")]))
     whole = harness.store.capture()
     sections = {name: list(whole.rows(name)).copy for name in s.PEERING.sections if name != missing}

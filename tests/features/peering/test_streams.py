@@ -11,7 +11,7 @@ from dnslib import RCODE
 from discovery.features.peering.leader import REFRESH_SECONDS
 from discovery.syntax.timestamp import Timestamp
 from tests.framework.agents import SEEDS, BackEnd, time_of_day
-from tests.framework.certificates import Authority
+from tests.framework.certificates import Ca
 from tests.framework.virtual.agents import current_links, run_virtual_agents
 from tests.framework.waiting import until
 
@@ -178,7 +178,7 @@ def test_rotation_of_the_root_reaches_the_peer_with_and_without_a_stream(tmp_pat
         for number, (side, other, is_down) in enumerate([(west, east, False), (east, west, False), (west, east, True)]):
             if is_down:
                 east.agent.kill()
-            key = Path(Authority(tmp_path).issue(f"key{number}")[1]).read_text()
+            key = Path(Ca(tmp_path).issue(f"key{number}")[1]).read_text()
             side.http("PUT", "connect/ca/configuration", {"Provider": "consul", "Config": {"PrivateKey": key}})
             if is_down:
                 west.wait_for_state("east", "FAILING")

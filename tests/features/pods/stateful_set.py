@@ -53,8 +53,8 @@ class Pod:
 class StatefulSet:
     """Servers, and a client agent through which each step writes a key. `resolve` must replace `socket.getaddrinfo`."""
 
-    def __init__(self, folder: Path) -> None:
-        self._folder = folder
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
         self.replicas = 0
         self.pods: dict[int, Pod] = {}
         self.flags_of: Callable[[int], list[str]] = lambda number: []
@@ -69,7 +69,7 @@ class StatefulSet:
         self.now = current_back_end().now
 
     def create_client(self) -> Agent:
-        return Agent(self._folder, "node", f"-retry-join={SERVICE}", "-hcl=leave_on_terminate = false", *CLIENT_FLAGS)
+        return Agent(self._directory, "node", f"-retry-join={SERVICE}", "-hcl=leave_on_terminate = false", *CLIENT_FLAGS)
 
     def resolve(self, host: str, *arguments: Any, **keywords: Any) -> Any:
         hosts = (
@@ -117,7 +117,7 @@ class StatefulSet:
             if number not in self.pods and self.starts_at.get(number, 0) <= self.now():
                 flags = ["-server", SHORT_TIMEOUTS, f"-retry-join={SERVICE}", f"-bootstrap-expect={self.replicas}"]
                 flags += *SERVER_FLAGS, *self.flags_of(number)
-                self.pods[number] = Pod(Agent(self._folder, f"server-{number}", *flags).start())
+                self.pods[number] = Pod(Agent(self._directory, f"server-{number}", *flags).start())
         self._write()
 
     def _remove(self, number: int) -> None:
@@ -168,5 +168,5 @@ class StatefulSet:
         self.settle()
         assert set(self.acknowledged) <= set(self.client.http("GET", "/v1/kv/writes?keys&consistent"))
         assert self.client.http("GET", f"/v1/session/info/{self._session}")
-        assert not [file.name for file in self._folder.glob("*.log") if "after pod.stop_timeout" in file.read_text()]
+        assert not [file.name for file in self._directory.glob("*.log") if "after pod.stop_timeout" in file.read_text()]
         assert self.longest_pause <= longest_pause

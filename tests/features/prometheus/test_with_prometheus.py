@@ -27,11 +27,11 @@ pytestmark = [pytest.mark.processes("other programs"), needs("prometheus")]
 
 
 @contextlib.contextmanager
-def run_prometheus(folder: Path, program: str = "prometheus") -> Iterator[str]:
-    """Start Prometheus with the `prometheus.yml` in `folder`, and yield its address."""
+def run_prometheus(directory: Path, program: str = "prometheus") -> Iterator[str]:
+    """Start Prometheus with the `prometheus.yml` in `directory`, and yield its address."""
     address = f"{fresh_address()}:9090"
     command = [str(find(program)), "--config.file=prometheus.yml", "--storage.tsdb.path=tsdb"]
-    with subprocess.Popen([*command, f"--web.listen-address={address}"], cwd=folder) as process:
+    with subprocess.Popen([*command, f"--web.listen-address={address}"], cwd=directory) as process:
         try:
             yield address
         finally:
@@ -139,26 +139,26 @@ def _read_gauge(metrics: Any, name: str) -> float:
 def test_job_of_init_scrapes_services_with_the_tag(tmp_path: Path, start: Start) -> None:
     host, exporter = fresh_address(), fresh_address()
     init(tmp_path, host)
-    server, folder = start("s1", host), tmp_path / "prometheus"
+    server, directory = start("s1", host), tmp_path / "prometheus"
     admin = partial(call, server, token=(tmp_path / "operator/management.token").read_text().strip())
-    configuration = yaml.safe_load((folder / "prometheus.yml").read_text())
+    configuration = yaml.safe_load((directory / "prometheus.yml").read_text())
     configuration["global"]["scrape_interval"] = "1s"
     assert configuration["scrape_configs"][1]["sample_limit"] > 0
     # As with three servers, of which one is down.
     (source,) = sources = configuration["scrape_configs"][1]["http_sd_configs"]
     sources += [source | {"url": source["url"] + "&stale"}, source | {"url": source["url"].replace(host, exporter)}]
-    (folder / "prometheus.yml").write_text(yaml.safe_dump(configuration))
+    (directory / "prometheus.yml").write_text(yaml.safe_dump(configuration))
     with run_exporter(exporter) as (port, headers):
         tagged = {"Name": "web", "Address": exporter, "Port": port, "Tags": ["metrics"], "Connect": {"SidecarService": {}}}
         for service in (tagged, {"Name": "db", "Address": exporter, "Port": port}):
             assert admin("PUT", "agent/service/register", service)[0] == 200
         until(lambda: len(admin("GET", "catalog/services")[1]) == 4, "the services and the sidecar")
-        with run_prometheus(folder) as address:
+        with run_prometheus(directory) as address:
             orders = 'orders{job="services",exported_job="discovery",service="web",node="s1"}'
             until(partial(query, address, f'{orders} == 7 and on () up{{job="discovery"}} == 1'), "scrapes")
             assert [target["scrapeUrl"] for target in list_targets(address, "services")] == [f"http://{exporter}:{port}/metrics"]
     assert "Authorization" not in headers
-    token = (folder / "discovery.token").read_text().strip()
+    token = (directory / "discovery.token").read_text().strip()
     assert call(server, "GET", "kv/a", token=token)[0] == call(server, "PUT", "agent/service/register", tagged, token)[0] == 403
 
 

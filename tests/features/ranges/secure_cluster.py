@@ -15,7 +15,7 @@ from discovery.transport.connection_types import CHILD_PROCESS, TLS
 from discovery.transport.dialer import Dialer
 from discovery.transport.tls import Tls, TlsOptions
 from tests.framework.agents import SERVER_PORT, Agent
-from tests.framework.certificates import Authority
+from tests.framework.certificates import Ca
 from tests.framework.features.ranges import SETTLE_SECONDS, RangeCluster
 from tests.framework.operations.tls import SERVER_NAME, files
 from tests.framework.waiting import TIMEOUT_SECONDS, until
@@ -32,28 +32,24 @@ def list_process_addresses(cluster: RangeCluster) -> list[Address]:
 
 
 class SecureCluster(RangeCluster):
-    def __init__(self, folder: Path) -> None:
-        self.authority = Authority(folder)
-        self.server_pair, self.client_pair = self.authority.issue("server", SERVER_NAME), self.authority.issue("client")
+    def __init__(self, directory: Path) -> None:
+        self.ca = Ca(directory)
+        self.server_pair, self.client_pair = self.ca.issue("server", SERVER_NAME), self.ca.issue("client")
         tokens = f'tokens {{ initial_management = "{MANAGEMENT}" default = "{MANAGEMENT}" }}'
-        super().__init__(folder, clients=1, flags=[f'-hcl=acl {{ enabled = true default_policy = "deny" {tokens} }}'])
+        super().__init__(directory, clients=1, flags=[f'-hcl=acl {{ enabled = true default_policy = "deny" {tokens} }}'])
         checks = "verify_outgoing = true verify_server_hostname = true"
         for server in self.servers:
-            rpc = f"{files(self.authority, self.server_pair)} {checks} verify_incoming = true"
+            rpc = f"{files(self.ca, self.server_pair)} {checks} verify_incoming = true"
             server.flags += ('-hcl=telemetry { prometheus_retention_time = "1h" }',)
             server.flags += (f"-hcl=tls {{ internal_rpc {{ {rpc} }} }} auto_encrypt {{ allow_tls = true }}",)
-        rpc = f'ca_file = "{self.authority.file}" {checks}'
+        rpc = f'ca_file = "{self.ca.file}" {checks}'
         self.clients[0].flags += (f"-hcl=tls {{ internal_rpc {{ {rpc} }} }} auto_encrypt {{ tls = true }}",)
 
     def call(self, pair: tuple[str, str] | None, method: Method[Any, Any], request: Any) -> Any:
         """Call the range without an agent. `pair` is a certificate and its key. None: without TLS."""
         range_id = self.wait_until_healthy(PREFIX)["ID"]
         addresses = list_process_addresses(self)
-        tls = (
-            Tls(TlsOptions(ca_file=self.authority.file, cert_file=pair[0], key_file=pair[1], verify_outgoing=True))
-            if pair
-            else None
-        )
+        tls = Tls(TlsOptions(ca_file=self.ca.file, cert_file=pair[0], key_file=pair[1], verify_outgoing=True)) if pair else None
 
         async def run() -> Any:
             client = GroupClient(Dialer(tls), lambda _: addresses, hold_time=TIMEOUT_SECONDS if pair else 0)
@@ -73,7 +69,7 @@ class SecureCluster(RangeCluster):
 
     def connect(self, server: Agent, pair: tuple[str, str]) -> ssl.SSLSocket:
         """Return a TLS connection to the range process of a server."""
-        context = ssl.create_default_context(cafile=self.authority.file)
+        context = ssl.create_default_context(cafile=self.ca.file)
         context.load_cert_chain(*pair)
         with socket.create_connection((server.address, SERVER_PORT), timeout=TIMEOUT_SECONDS) as plain:
             plain.sendall(bytes([CHILD_PROCESS, 0]))

@@ -69,8 +69,8 @@ def test_operator_creates_inspects_drains_and_deletes_a_range(tmp_path: Path) ->
         assert run_command(agent, "kv", "get", "é ?/a") == "x" * 995 + "\n"
 
 
-def test_mistakes_are_refused_with_advice(tmp_path: Path) -> None:
-    mistakes = {
+def test_errors_are_refused_with_advice(tmp_path: Path) -> None:
+    problems = {
         "create": "Missing PREFIX argument",
         "create vault": "400 .* must end with a slash",
         "create vault/": "400 .* need 3 running servers",
@@ -84,7 +84,7 @@ def test_mistakes_are_refused_with_advice(tmp_path: Path) -> None:
     }
     with run_agent(tmp_path, "only", "-dev") as agent:
         until(lambda: agent.http("GET", "/v1/operator/range/list"), "the server to offer ranges")
-        for arguments, error in mistakes.items():
+        for arguments, error in problems.items():
             with pytest.raises(AssertionError, match=error):
                 run_command(agent, "range", *arguments.split())
         assert read_findings(agent) == {}

@@ -52,18 +52,18 @@ CLUSTER_ID: Final = "secret"
 class Process:
     """Range process without ACLs, whose only replica has the key `v/a`. `client` and `server` are pools of its callers."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, directory: Path) -> None:
         self.own_host = unused_host()
         self.address = Address(f"{self.own_host}:{PORT}")
         self.client = RpcPool(Dialer(bind_address=unused_host(), tls=None))
         self.server = RpcPool(Dialer(bind_address=self.own_host, choose_cluster_id=lambda _: CLUSTER_ID, tls=None))
         settings = Settings(
-            datacenter="dc1", bind_address=self.own_host, directory=str(folder), raft=RAFT, snapshots=NO_SNAPSHOTS,
+            datacenter="dc1", bind_address=self.own_host, directory=str(directory), raft=RAFT, snapshots=NO_SNAPSHOTS,
             space_reserve=SpaceReserve(), hold_time=TIMEOUT, default_query_time=300.0, max_query_time=600.0, limits=Limits(),
             access=AccessOptions(), certificates=Certificates(PortableTls(TlsOptions()), ""), cluster_id=CLUSTER_ID,
             restriction=None,
         )  # fmt: skip
-        Directories(folder).create(RANGE, REPLICA.id)
+        Directories(directory).create(RANGE, REPLICA.id)
         self.host = ReplicaHost(Mock(), settings, _install)
 
     async def start(self) -> None:

@@ -33,7 +33,7 @@ from discovery.transport.dialer import Dialer
 from discovery.transport.rpc.client import NoReply, RpcError, RpcPool
 from discovery.transport.tls import Tls, TlsOptions
 from tests.framework.agents import SERVER_PORT, Agent
-from tests.framework.certificates import Authority
+from tests.framework.certificates import Ca
 from tests.framework.faults.raft_attacks import encode_hello
 from tests.framework.features.ranges import (
     SETTLE_SECONDS,
@@ -186,7 +186,7 @@ def test_process_checks_tokens_and_learns_of_their_deletion(cluster: SecureClust
     until(lambda: put("own/key", token["SecretID"]).startswith("403 ACL not found"), "the rejection of the token")
 
 
-def test_stopped_server_neither_leads_the_range_nor_keeps_old_rights(cluster: SecureCluster) -> None:
+def test_stopped_server_neither_leads_the_range_nor_keeps_old_permissions(cluster: SecureCluster) -> None:
     (client,) = cluster.clients
     range_id = cluster.wait_until_healthy(PREFIX)["ID"]
     rules = f'key_prefix "{PREFIX}" {{ policy = "write" }}'
@@ -206,7 +206,7 @@ def test_stopped_server_neither_leads_the_range_nor_keeps_old_rights(cluster: Se
     healthy = next(each for each in cluster.servers if each is not stopped)
     address = list_process_addresses(cluster)[cluster.servers.index(stopped)]
     tls = TlsOptions(
-        ca_file=cluster.authority.file, cert_file=cluster.client_pair[0], key_file=cluster.client_pair[1], verify_outgoing=True
+        ca_file=cluster.ca.file, cert_file=cluster.client_pair[0], key_file=cluster.client_pair[1], verify_outgoing=True
     )
 
     # A stopped server passes no new connections to its process, so this one must exist before.
@@ -294,7 +294,7 @@ def test_reload_renews_the_certificate_of_the_process(cluster: SecureCluster) ->
             return connection.getpeercert(binary_form=True)
 
     processes = list_range_processes(server)
-    renewed = ssl.PEM_cert_to_DER_cert(Path(cluster.authority.issue("server", SERVER_NAME)[0]).read_text())
+    renewed = ssl.PEM_cert_to_DER_cert(Path(cluster.ca.issue("server", SERVER_NAME)[0]).read_text())
     server.http("PUT", "/v1/agent/reload")
     until(lambda: read_certificate() == renewed, "the new certificate")
     assert list_range_processes(server) == processes
@@ -305,7 +305,7 @@ def attack(
 ) -> list[str]:
     """Return the reply or the error of each call, as a client agent or as a stranger who knows the CA."""
     certificate, key = cluster.client_pair if has_certificate else ("", "")
-    options = TlsOptions(ca_file=cluster.authority.file, cert_file=certificate, key_file=key, verify_outgoing=True)
+    options = TlsOptions(ca_file=cluster.ca.file, cert_file=certificate, key_file=key, verify_outgoing=True)
 
     async def run() -> list[str]:
         pool = RpcPool(Dialer(Tls(options)))
@@ -376,11 +376,11 @@ def test_server_shows_the_metrics_of_its_process(cluster: SecureCluster) -> None
 
 
 def test_root_that_an_operator_gives_to_the_mesh_names_no_server(cluster: SecureCluster, tmp_path: Path) -> None:
-    mesh = Authority(tmp_path, "mesh")
+    mesh = Ca(tmp_path, "mesh")
     settings = {"Provider": "consul", "Config": {"PrivateKey": mesh.export_key(), "RootCert": Path(mesh.file).read_text()}}
     cluster.servers[0].http("PUT", "/v1/connect/ca/configuration", settings)
     forged, range_id = mesh.issue("forged", SERVER_NAME), cluster.wait_until_healthy(PREFIX)["ID"]
-    tls = Tls(TlsOptions(ca_file=cluster.authority.file, cert_file=forged[0], key_file=forged[1], verify_outgoing=True))
+    tls = Tls(TlsOptions(ca_file=cluster.ca.file, cert_file=forged[0], key_file=forged[1], verify_outgoing=True))
 
     async def is_refused(address: Address, method: Method[Any, Any]) -> bool:
         pool = RpcPool(Dialer(tls))

@@ -24,9 +24,11 @@ def back_end(request: pytest.FixtureRequest) -> Iterator[BackEnd]:
 @pytest.fixture(scope="module")
 def cluster(back_end: BackEnd, tmp_path_factory: pytest.TempPathFactory) -> Iterator[RangeCluster]:
     """Yield four servers. The first is alone in its rack, and so has a replica of each range."""
-    folder = tmp_path_factory.mktemp("ranges")
-    (folder / "reloaded.hcl").touch()
-    created = RangeCluster(folder, 4, flags=[f"-config-file={folder}/reloaded.hcl"], settings='processes = 2 zone_tag = "rack"')
+    directory = tmp_path_factory.mktemp("ranges")
+    (directory / "reloaded.hcl").touch()
+    created = RangeCluster(
+        directory, 4, flags=[f"-config-file={directory}/reloaded.hcl"], settings='processes = 2 zone_tag = "rack"'
+    )
     for server, rack in zip(created.servers, "xyyz", strict=True):
         server.flags += (f"-node-meta=rack:{rack}", f'-hcl=ranges {{ data_dir = "{server.data_dir}-disk" }}')
     # The default is then one process on every machine.
@@ -35,7 +37,7 @@ def cluster(back_end: BackEnd, tmp_path_factory: pytest.TempPathFactory) -> Iter
 
 
 @pytest.mark.effect_of("ranges.processes", "ranges.data_dir")
-def test_server_holds_ranges_in_the_configured_processes_and_folder(cluster: RangeCluster) -> None:
+def test_server_holds_ranges_in_the_configured_processes_and_directory(cluster: RangeCluster) -> None:
     server = cluster.servers[0]
     assert len(list_range_processes(server)) == 2
     assert len(list(Path(f"{server.data_dir}-disk").glob("range-*"))) == len(PREFIXES)

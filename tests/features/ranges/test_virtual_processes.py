@@ -42,8 +42,8 @@ def find_other_leader(cluster: RangeCluster, former: Agent) -> str:
     return "" if leader == former.name else str(leader)
 
 
-def read_files(folder: Path) -> dict[Path, bytes]:
-    return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
+def read_files(directory: Path) -> dict[Path, bytes]:
+    return {path: path.read_bytes() for path in directory.rglob("*") if path.is_file()}
 
 
 def test_range_leaves_a_paused_server_and_refuses_a_deleted_token(cluster: RangeCluster, back_end: BackEnd) -> None:

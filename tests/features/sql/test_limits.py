@@ -15,7 +15,7 @@ import psycopg
 import pytest
 
 from discovery.features.sql.process.server import LOGIN_SECONDS, MAX_LOGINS, MAX_RUNNING_STATEMENTS
-from tests.framework.certificates import Authority
+from tests.framework.certificates import Ca
 from tests.framework.features.sql.agents import ACLS, CERTIFICATE_NAME, MANAGEMENT_TOKEN, SqlAgent, run_sql_agent
 from tests.framework.ports import free_port
 from tests.framework.waiting import until
@@ -46,19 +46,19 @@ TOO_SLOW = (
 )
 
 
-def run_limited(folder: Path) -> AbstractContextManager[SqlAgent]:
-    authority = Authority(folder)
-    certificate, key = authority.issue("limited", CERTIFICATE_NAME)
+def run_limited(directory: Path) -> AbstractContextManager[SqlAgent]:
+    ca = Ca(directory)
+    certificate, key = ca.issue("limited", CERTIFICATE_NAME)
     settings = f"""-hcl=
         addresses {{ sql = "0.0.0.0" }}
-        tls {{ sql {{ ca_file = "{authority.file}" cert_file = "{certificate}" key_file = "{key}" }} }}
+        tls {{ sql {{ ca_file = "{ca.file}" cert_file = "{certificate}" key_file = "{key}" }} }}
         sql {{ max_memory = "{MAX_MEMORY_MIB}MiB" }}
         http_config {{ allow_write_http_from = ["127.0.0.1/32"] block_endpoints = ["/v1/session"] }}
-        audit {{ enabled = true sink "file" {{ type = "file" format = "json" path = "{folder}/audit.json" }} }}
+        audit {{ enabled = true sink "file" {{ type = "file" format = "json" path = "{directory}/audit.json" }} }}
     """
-    (folder / "reloaded.hcl").touch()
-    flags = ("-dev", ACLS, settings, f"-config-file={folder}/reloaded.hcl")
-    return run_sql_agent(SqlAgent(folder, "limited", *flags, token=MANAGEMENT_TOKEN, authority=authority, port=free_port()))
+    (directory / "reloaded.hcl").touch()
+    flags = ("-dev", ACLS, settings, f"-config-file={directory}/reloaded.hcl")
+    return run_sql_agent(SqlAgent(directory, "limited", *flags, token=MANAGEMENT_TOKEN, ca=ca, port=free_port()))
 
 
 @pytest.fixture(scope="module")
@@ -132,8 +132,8 @@ def test_http_protections_see_the_address_of_the_client(limited: SqlAgent) -> No
 
 
 def test_reload_can_require_client_certificates(limited: SqlAgent) -> None:
-    assert limited.authority is not None
-    certificate, key = limited.authority.issue("client")
+    assert limited.ca is not None
+    certificate, key = limited.ca.issue("client")
     Path(key).chmod(0o600)
     with configured(limited, "tls { sql { verify_incoming = true } }"):
         until(lambda: not can_connect(limited), "the rejection")
@@ -141,9 +141,9 @@ def test_reload_can_require_client_certificates(limited: SqlAgent) -> None:
 
 
 def test_renewed_certificate_is_used_without_a_reload(limited: SqlAgent) -> None:
-    assert limited.authority is not None
+    assert limited.ca is not None
     with limited.connect() as connection:
-        limited.authority.issue("limited", CERTIFICATE_NAME, "renewed.example")
+        limited.ca.issue("limited", CERTIFICATE_NAME, "renewed.example")
         until(lambda: can_connect(limited, host="renewed.example"), "the new certificate")
         assert connection.execute("SELECT 1").fetchall() == [(1,)]
 

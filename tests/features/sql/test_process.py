@@ -10,7 +10,7 @@ import pytest
 
 from discovery.daemon.children.child import NICENESS, OOM_SCORE_ADJUSTMENT
 from tests.framework.agents import Agent, run_agent
-from tests.framework.certificates import Authority
+from tests.framework.certificates import Ca
 from tests.framework.features.sql.agents import ACLS, MANAGEMENT_TOKEN, SqlAgent, run_sql_agent
 from tests.framework.operations.tls import SERVER_NAME, files
 from tests.framework.waiting import until
@@ -78,10 +78,10 @@ def offers_tls(agent: SqlAgent) -> bool:
 
 
 def test_client_agent_without_http_serves_with_an_issued_certificate(tmp_path: Path) -> None:
-    authority = Authority(tmp_path)
-    issuing = f"-hcl={files(authority, authority.issue('server', SERVER_NAME))} auto_encrypt {{ allow_tls = true }}"
+    ca = Ca(tmp_path)
+    issuing = f"-hcl={files(ca, ca.issue('server', SERVER_NAME))} auto_encrypt {{ allow_tls = true }}"
     with run_agent(tmp_path, "s", "-dev", ACLS, issuing) as server:
-        settings = f'ca_file = "{authority.file}" auto_encrypt {{ tls = true dns_san = ["c.example"] }} ports {{ http = -1 }}'
+        settings = f'ca_file = "{ca.file}" auto_encrypt {{ tls = true dns_san = ["c.example"] }} ports {{ http = -1 }}'
         acls = f'acl {{ enabled = true default_policy = "deny" tokens {{ default = "{MANAGEMENT_TOKEN}" }} }}'
         agent = SqlAgent(tmp_path, "c", f"-retry-join={server.address}", "-retry-interval=1s", f"-hcl={settings} {acls}")
         body = {"NodeIdentities": [{"NodeName": "s", "Datacenter": "dc1"}]}

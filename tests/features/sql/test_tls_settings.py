@@ -15,9 +15,9 @@ from .raw_client import SSL_REQUEST, STARTUP, RawClient
 
 @pytest.fixture(scope="module")
 def listening(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[SqlAgent, Table]]:
-    folder = tmp_path_factory.mktemp("tls")
-    table = Table(folder)
-    with run_sql_agent(SqlAgent(folder, "s", "-dev", f"-config-file={table.file}")) as agent:
+    directory = tmp_path_factory.mktemp("tls")
+    table = Table(directory)
+    with run_sql_agent(SqlAgent(directory, "s", "-dev", f"-config-file={table.file}")) as agent:
         yield agent, table
 
 

@@ -20,13 +20,13 @@ class Agents(NamedTuple):
 
 @pytest.fixture(scope="module")
 def agents(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agents]:
-    folder = tmp_path_factory.mktemp("ui_api")
+    directory = tmp_path_factory.mktemp("ui_api")
     tokens = " ".join(f'{slot} = "{MANAGEMENT}"' for slot in ("master", "agent", "replication"))
     acl = f'-hcl=primary_datacenter = "dc1" acl {{ enabled = true default_policy = "deny" tokens {{ {tokens} }} }}'
     flags = (acl, SHORT_TIMEOUTS, "-retry-interval=1s", "-retry-interval-wan=1s")
-    server = Agent(folder, "s1", "-server", "-bootstrap", *flags)
-    client = Agent(folder, "Client", f"-retry-join={server.address}", *flags)
-    remote = Agent(folder, "s2", "-server", "-bootstrap", "-datacenter=dc2", f"-retry-join-wan={server.address}", *flags)
+    server = Agent(directory, "s1", "-server", "-bootstrap", *flags)
+    client = Agent(directory, "Client", f"-retry-join={server.address}", *flags)
+    remote = Agent(directory, "s2", "-server", "-bootstrap", "-datacenter=dc2", f"-retry-join-wan={server.address}", *flags)
     with contextlib.ExitStack() as stack:
         for agent in (server, client, remote):
             stack.callback(agent.start().kill)

@@ -49,18 +49,18 @@ def register_sidecar(status: str) -> c.Register:
     return c.Register(RegisterRequest(node="n1", address="10.0.0.1", service=sidecar, checks=[check]), NOON)
 
 
-def test_keys_fold_by_folder_action_and_time(store: StateStore) -> None:
+def test_keys_fold_by_directory_action_and_time(store: StateStore) -> None:
     store.feed.time = NOON
     store.apply([c.KV("set", "app/early")])
     store.feed.time = LATER
-    store.apply([c.KV("set", f"{folder}/{number}") for number in range(27) for folder in ("app/a", "app/b", "tmp/x")])
+    store.apply([c.KV("set", f"{directory}/{number}") for number in range(27) for directory in ("app/a", "app/b", "tmp/x")])
     store.apply([c.KV("set", "flag"), c.KV("delete-tree", "tmp/")])
     expected = [("deleted", "tmp/x/", 27), ("created", "flag", 1), ("created", "app/", 54), ("created", "app/early", 1)]
     assert summarize(read(store, kinds=["key"])) == expected
 
 
 def test_hidden_changes_affect_no_count_name_or_prefix(store: StateStore) -> None:
-    store.apply([c.KV("set", f"app/{folder}/{number}") for number in range(5) for folder in ("open", "secret")])
+    store.apply([c.KV("set", f"app/{directory}/{number}") for number in range(5) for directory in ("open", "secret")])
     for status in ("passing", "warning"):
         for node, service in (("n1", "web"), ("n2", "web"), ("secret-node", "web"), ("n1", "secret")):
             store.apply([register(node, service, time=LATER, **{service: status})])

@@ -83,13 +83,13 @@ class Site:
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
-    folder = tmp_path_factory.mktemp("names")
-    (file := folder / "dns.json").write_text("{}")
+    directory = tmp_path_factory.mktemp("names")
+    (file := directory / "dns.json").write_text("{}")
     server = ("-server", "-bootstrap", _SETTINGS)
     with (
-        run_agent(folder, "s1", *server) as first,
-        run_agent(folder, "s2", *server, "-datacenter=dc2", f"-retry-join-wan={first.address}") as second,
-        run_agent(folder, "c1", f"-retry-join={first.address}", f"-config-file={file}", _SETTINGS) as client,
+        run_agent(directory, "s1", *server) as first,
+        run_agent(directory, "s2", *server, "-datacenter=dc2", f"-retry-join-wan={first.address}") as second,
+        run_agent(directory, "c1", f"-retry-join={first.address}", f"-config-file={file}", _SETTINGS) as client,
     ):
         yield Site([first, second], client, file)
 

@@ -65,10 +65,10 @@ class Site:
 
 @pytest.fixture(scope="module")
 def shared_site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
-    folder = tmp_path_factory.mktemp("status")
+    directory = tmp_path_factory.mktemp("status")
     with (
-        run_agent(folder, "s1", "-server", "-bootstrap", "-dns-port=-1", _SETTINGS) as server,
-        run_agent(folder, "c1", f"-retry-join={server.address}", _SETTINGS) as client,
+        run_agent(directory, "s1", "-server", "-bootstrap", "-dns-port=-1", _SETTINGS) as server,
+        run_agent(directory, "c1", f"-retry-join={server.address}", _SETTINGS) as client,
     ):
         yield Site(server, client)
 

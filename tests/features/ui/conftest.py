@@ -58,10 +58,10 @@ def tab(browser: BrowserContext) -> Iterator[Tab]:
 @pytest.fixture(scope="package")
 def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
     """Return an agent with the example data, which tests must not change."""
-    folder = tmp_path_factory.mktemp("shop")
-    with run_agent(folder, "server-1", "-dev", "-log-level=info", f"-hcl={_DASHBOARD}") as server:
+    directory = tmp_path_factory.mktemp("shop")
+    with run_agent(directory, "server-1", "-dev", "-log-level=info", f"-hcl={_DASHBOARD}") as server:
         fill_shop(server)
-        with run_agent(folder, "db-03", f"-retry-join={server.address}") as database:
+        with run_agent(directory, "db-03", f"-retry-join={server.address}") as database:
             fail_database(server, database)
         yield server
 

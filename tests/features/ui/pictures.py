@@ -23,20 +23,20 @@ _SETTINGS = "-hcl=connect { enabled = true }"
 
 
 @contextmanager
-def run_example(folder: Path) -> Iterator[Past]:
+def run_example(directory: Path) -> Iterator[Past]:
     """Start three servers with the shop, its mesh and its past. The first one has the history."""
     with ExitStack() as agents:
 
         def start_server(number: int, zone: str, *own: str) -> Agent:
             flags = ("-server", "-ui", _SETTINGS, f"-node-meta=zone:eu-west-1{zone}", *own)
-            return agents.enter_context(run_agent(folder, f"server-{number}", *flags))
+            return agents.enter_context(run_agent(directory, f"server-{number}", *flags))
 
         server = start_server(1, "a", "-bootstrap", HISTORY)
-        start_server(2, "b", f"-retry-join={server.address}", f'-hcl=backup {{ directory = "{folder}/backups" }}')
+        start_server(2, "b", f"-retry-join={server.address}", f'-hcl=backup {{ directory = "{directory}/backups" }}')
         start_server(3, "c", f"-retry-join={server.address}")
         fill_shop(server)
         fill_mesh(server)
-        with run_agent(folder, "db-03", f"-retry-join={server.address}") as database:
+        with run_agent(directory, "db-03", f"-retry-join={server.address}") as database:
             fail_database(server, database)
         until(lambda: server.http("GET", "/v1/operator/autopilot/state")["FailureTolerance"], "three voters", 120)
         until(lambda: server.status_of("POST", "/v1/operator/range/prefix/tenants/", {})[0] == 200, "the range", 120)
@@ -64,8 +64,8 @@ def save_pictures(tab: Tab, past: Past) -> None:
 
 def main() -> None:
     with (
-        TemporaryDirectory() as folder,
-        run_example(Path(folder)) as past,
+        TemporaryDirectory() as directory,
+        run_example(Path(directory)) as past,
         sync_playwright() as playwright,
         playwright.chromium.launch(executable_path=shutil.which("chromium")) as browser,
     ):

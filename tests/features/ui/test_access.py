@@ -224,7 +224,7 @@ def test_token_list_shows_expiry_and_each_id_once(tab: Tab, protected: Agent) ->
 
 
 @pytest.mark.parametrize("is_management", [True, False])
-def test_empty_list_names_a_rule_only_if_the_token_lacks_it(tab: Tab, protected: Agent, is_management: bool) -> None:
+def test_empty_list_names_a_rule_only_if_the_token_is_missing_it(tab: Tab, protected: Agent, is_management: bool) -> None:
     tab.open(protected, "dc1/intentions")
     with tab.page.expect_response(
         lambda response: '"intention","Segment":"","Access":"read"' in (response.request.post_data or "")

@@ -10,7 +10,7 @@ from tests.framework.waiting import until
 from .browser import Tab
 
 
-def test_tabs_show_callers_and_uses_with_what_is_lacking(tab: Tab, agent: Agent, tmp_path: Path) -> None:
+def test_tabs_show_callers_and_uses_with_what_is_missing(tab: Tab, agent: Agent, tmp_path: Path) -> None:
     with (
         run_agent(tmp_path, "app1", "-dev", "-log-level=info", "-hcl=callers { enabled = true }") as server,
         run_agent(tmp_path, "uncounted", f"-retry-join={server.address}"),

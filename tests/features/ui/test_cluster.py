@@ -13,10 +13,10 @@ from tests.framework.agents import HTTP_PORT, Cluster, running
 from .browser import Tab
 
 
-def run_cluster(folder: Path, size: int, clients: int) -> AbstractContextManager[Cluster]:
+def run_cluster(directory: Path, size: int, clients: int) -> AbstractContextManager[Cluster]:
     flags = ["-ui", "-log-level=info", f"-encrypt={'A' * 43}="]
     flags.append('-hcl=gossip_lan { probe_interval = "500ms"  probe_timeout = "400ms" }')
-    return running(Cluster(folder, size, clients=clients, flags=flags))
+    return running(Cluster(directory, size, clients=clients, flags=flags))
 
 
 @pytest.fixture(scope="module")

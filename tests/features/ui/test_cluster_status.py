@@ -9,7 +9,7 @@ from playwright.sync_api import Locator, expect
 
 from discovery import __version__
 from tests.framework.agents import Agent, Cluster, running
-from tests.framework.certificates import Authority
+from tests.framework.certificates import Ca
 from tests.framework.waiting import until
 
 from .browser import Tab
@@ -21,15 +21,15 @@ _START = 1_700_000_000
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     """Return three servers in three zones, and a client agent. Only that serves the interface."""
-    folder = tmp_path_factory.mktemp("zones")
+    directory = tmp_path_factory.mktemp("zones")
     settings = "-hcl=autopilot { cleanup_dead_servers = false }"
-    cluster = Cluster(folder, 3, clients=1, flags=[settings])
-    authority = Authority(folder)
+    cluster = Cluster(directory, 3, clients=1, flags=[settings])
+    ca = Ca(directory)
     for server, zone, days in zip(cluster.servers, ("a", "<b>", "__proto__"), (300.5, 300.5, 0.2), strict=True):
-        certificate, key = authority.issue(server.name, days=days)
+        certificate, key = ca.issue(server.name, days=days)
         server.flags += (f"-node-meta=zone:{zone}", f'-hcl=cert_file = "{certificate}"  key_file = "{key}"')
-    cluster.servers[0].flags += (f'-hcl=backup {{ directory = "{folder}/good" }}',)
-    cluster.servers[1].flags += (f'-hcl=backup {{ directory = "{folder}/bad"  args = ["false"] }}',)
+    cluster.servers[0].flags += (f'-hcl=backup {{ directory = "{directory}/good" }}',)
+    cluster.servers[1].flags += (f'-hcl=backup {{ directory = "{directory}/bad"  args = ["false"] }}',)
     cluster.clients[0].flags += ("-ui",)
     with running(cluster):
         until(lambda: cluster.clients[0].http("GET", "/v1/operator/autopilot/state")["FailureTolerance"], "three voters", 120)

@@ -59,7 +59,7 @@ def test_new_key_survives_refused_navigation_and_is_copied(tab: Tab, agent: Agen
     expect(tab.page.get_by_role("searchbox")).to_have_value("hi")
 
 
-def test_folder_is_exported_duplicated_moved_and_deleted(tab: Tab, agent: Agent) -> None:
+def test_directory_is_exported_duplicated_moved_and_deleted(tab: Tab, agent: Agent) -> None:
     tab.expected_failures = ["404"]
     agent.put(f"ops/one/a?flags={_MAX_FLAGS}", b"\x00\xff")
     agent.put("ops/one/b/c", b"")
@@ -129,7 +129,7 @@ def test_binary_json_and_largest_values_are_shown_live(tab: Tab, agent: Agent) -
     tab.expect_text("524,287 bytes")
 
 
-def test_folder_of_50000_keys_renders_only_visible_rows(tab: Tab, agent: Agent) -> None:
+def test_directory_of_50000_keys_renders_only_visible_rows(tab: Tab, agent: Agent) -> None:
     def write_batch(start: int) -> None:
         agent.http("PUT", "/v1/txn", [{"KV": {"Verb": "set", "Key": f"many/{start + number:05}"}} for number in range(50)])
 

@@ -137,7 +137,7 @@ def test_search_finds_services_keys_and_actions(tab: Tab, shop: Agent) -> None:
     tab.expect_text("11 instances remain, 9 passing.")
 
 
-def test_key_search_covers_names_and_values_of_all_folders(tab: Tab, shop: Agent) -> None:
+def test_key_search_covers_names_and_values_of_all_directories(tab: Tab, shop: Agent) -> None:
     tab.open(shop, "dc1/kv")
     tab.press("f", *"pool")
     expect(tab.names).to_have_text(["app/ledger/pool", "app/payments/pool", "infra/traefik/optionskeepalive-pool: 32"])

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from discovery.features.ui.serving import FEATURES_FOLDER
+from discovery.features.ui.serving import FEATURES_DIRECTORY
 from tests.framework.agents import HTTP_PORT, Agent, run_agent
 
 _SERVER = ("s1", "-server", "-bootstrap")
@@ -67,8 +67,8 @@ def read_assets(agent: Agent, encoding: str) -> dict[str, bytes]:
     """Return the page, and all code, styles and fonts by name."""
     page = get(agent, "/tools/ui/")[2]
     prefix = re.findall(r'src="([^"]+)ui/static/main.js"', page.decode())[0]
-    paths = [path for path in FEATURES_FOLDER.glob("*/static/**/*") if path.suffix in {".js", ".css", ".svg", ".woff2"}]
-    names = [str(path.relative_to(FEATURES_FOLDER)) for path in paths]
+    paths = [path for path in FEATURES_DIRECTORY.glob("*/static/**/*") if path.suffix in {".js", ".css", ".svg", ".woff2"}]
+    names = [str(path.relative_to(FEATURES_DIRECTORY)) for path in paths]
     return {"index.html": page} | {name: get(agent, prefix + name, encoding)[2] for name in names}
 
 
@@ -81,9 +81,9 @@ def test_first_page_has_less_than_75_kb_and_no_files_of_other_features(agent: Ag
 
 def test_code_loses_only_comments_and_indentation_and_keeps_its_lines(agent: Agent) -> None:
     assets = read_assets(agent, "identity")
-    for path in (*FEATURES_FOLDER.glob("*/static/**/*.js"), *FEATURES_FOLDER.glob("*/static/**/*.css")):
+    for path in (*FEATURES_DIRECTORY.glob("*/static/**/*.js"), *FEATURES_DIRECTORY.glob("*/static/**/*.css")):
         for source, sent in zip(
-            path.read_bytes().splitlines(), assets[str(path.relative_to(FEATURES_FOLDER))].splitlines(), strict=True
+            path.read_bytes().splitlines(), assets[str(path.relative_to(FEATURES_DIRECTORY))].splitlines(), strict=True
         ):
             assert sent == source.lstrip() or (not sent and source.lstrip().startswith((b"//", b"/*", b"*"))), path
 
@@ -98,13 +98,13 @@ def test_interface_is_off_by_default(tmp_path: Path) -> None:
 
 @pytest.mark.effect_of("ui_dir")
 def test_ui_dir_serves_only_files_inside_it(tmp_path: Path) -> None:
-    folder = tmp_path / "files"
-    folder.mkdir()
-    (folder / "index.html").write_text("page")
-    (folder / "app.js").write_text("code")
+    directory = tmp_path / "files"
+    directory.mkdir()
+    (directory / "index.html").write_text("page")
+    (directory / "app.js").write_text("code")
     (tmp_path / "secret").write_text("secret")
-    (folder / "link").symlink_to(tmp_path / "secret")
-    with run_agent(tmp_path, *_SERVER, f"-ui-dir={folder}", "-ui-content-path=/") as server:
+    (directory / "link").symlink_to(tmp_path / "secret")
+    with run_agent(tmp_path, *_SERVER, f"-ui-dir={directory}", "-ui-content-path=/") as server:
         assert server.http("GET", "/app.js") == b"code"
         for path in ("/", "/dc1/nodes", "/link", "/../secret", "/%2e%2e%2fsecret", f"/{tmp_path}/secret"):
             assert server.http("GET", path) == b"page"

@@ -16,11 +16,11 @@ Site = tuple[Agent, RealProvider, str]
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
-    folder = tmp_path_factory.mktemp("sso")
-    cluster = Cluster(folder, 1, clients=1, flags=[ACL, "-ui"])
+    directory = tmp_path_factory.mktemp("sso")
+    cluster = Cluster(directory, 1, clients=1, flags=[ACL, "-ui"])
     (client,) = cluster.clients
     redirect = f"http://{client.address}:{HTTP_PORT}/ui/oidc/callback"
-    with run_real_provider(folder, redirect) as provider, running(cluster):
+    with run_real_provider(directory, redirect) as provider, running(cluster):
         create_method(client, build_method(*provider, AllowedRedirectURIs=[redirect]))
         yield client, provider, redirect
 

@@ -23,10 +23,10 @@ TOKEN = "management-secret"
 
 @pytest.fixture(scope="module")
 def agent(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
-    folder = tmp_path_factory.mktemp("watches")
+    directory = tmp_path_factory.mktemp("watches")
     acl = {"enabled": True, "default_policy": "deny", "tokens": {"master": TOKEN, "agent": TOKEN}}
-    (folder / "base.json").write_text(json.dumps({"acl": acl, "connect": {"enabled": True}}))
-    agent = Agent(folder, "watching", "-dev", f"-config-dir={folder}")
+    (directory / "base.json").write_text(json.dumps({"acl": acl, "connect": {"enabled": True}}))
+    agent = Agent(directory, "watching", "-dev", f"-config-dir={directory}")
     try:
         agent.start().ready()
         assert put(agent, "kv/ready", b"") == 200

@@ -39,9 +39,9 @@ class _VirtualNetwork:
 class NetworkedCluster(Cluster):
     """Cluster whose servers run on separate hosts of `net`, or without it in virtual time."""
 
-    def __init__(self, folder: Path, size: int, net: Network | None, flags: Sequence[str]) -> None:
+    def __init__(self, directory: Path, size: int, net: Network | None, flags: Sequence[str]) -> None:
         super().__init__(
-            folder, size, addresses=net.addresses if net else (), flags=[SHORT_TIMEOUTS, KEEP_FAILED_SERVERS, *flags]
+            directory, size, addresses=net.addresses if net else (), flags=[SHORT_TIMEOUTS, KEEP_FAILED_SERVERS, *flags]
         )
         self.network = net or _VirtualNetwork(self.servers)
         for host, server in enumerate(self.servers):
@@ -52,9 +52,9 @@ class NetworkedCluster(Cluster):
 
 
 @contextlib.contextmanager
-def running_on_network(folder: Path, size: int, *flags: str) -> Iterator[NetworkedCluster]:
+def running_on_network(directory: Path, size: int, *flags: str) -> Iterator[NetworkedCluster]:
     hosts = contextlib.nullcontext() if current_back_end().is_virtual else network(size)
-    with hosts as net, running(NetworkedCluster(folder, size, net, flags)) as cluster:
+    with hosts as net, running(NetworkedCluster(directory, size, net, flags)) as cluster:
         assert isinstance(cluster, NetworkedCluster)
         yield cluster
 

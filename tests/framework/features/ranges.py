@@ -28,7 +28,7 @@ class RangeCluster(Cluster):
 
     def __init__(
         self,
-        folder: Path,
+        directory: Path,
         size: int = 3,
         *,
         clients: int = 0,
@@ -36,7 +36,7 @@ class RangeCluster(Cluster):
         settings: str = "",
         addresses: Sequence[str] = (),
     ) -> None:
-        super().__init__(folder, size, clients=clients, flags=flags, addresses=addresses)
+        super().__init__(directory, size, clients=clients, flags=flags, addresses=addresses)
         for number, server in enumerate(self.servers):
             zone = ZONES[number % len(ZONES)]
             server.flags = (

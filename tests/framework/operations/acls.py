@@ -26,9 +26,9 @@ class Operator:
     def __init__(self, agent: Agent, token: str = "") -> None:
         self.address, self.token = f"{agent.address}:{HTTP_PORT}", token
 
-    def run(self, *arguments: str, folder: Path | None = None, code: int = 0) -> Result:
+    def run(self, *arguments: str, directory: Path | None = None, code: int = 0) -> Result:
         variables = {"CONSUL_HTTP_TOKEN": self.token}
-        result = run_in_process(*arguments, address=self.address, variables=variables, folder=folder)
+        result = run_in_process(*arguments, address=self.address, variables=variables, directory=directory)
         assert result.code == code, result
         return result
 

@@ -25,11 +25,13 @@ ACL = f'-hcl=acl {{ enabled = true default_policy = "deny" enable_token_replicat
 WRITE = 'key_prefix "" { policy = "write" }'
 
 
-def create_servers(folder: Path, *flags: str) -> tuple[Agent, Agent]:
+def create_servers(directory: Path, *flags: str) -> tuple[Agent, Agent]:
     """Return the servers of the primary datacenter dc1, and of dc2."""
     flags += ("-server", "-bootstrap", SHORT_TIMEOUTS, '-hcl=primary_datacenter = "dc1" connect { enabled = true }')
-    primary = Agent(folder, "s1", *flags)
-    return primary, Agent(folder, "s2", *flags, "-datacenter=dc2", f"-retry-join-wan={primary.address}", "-retry-interval-wan=1s")
+    primary = Agent(directory, "s1", *flags)
+    return primary, Agent(
+        directory, "s2", *flags, "-datacenter=dc2", f"-retry-join-wan={primary.address}", "-retry-interval-wan=1s"
+    )
 
 
 def read_roots(agent: Agent) -> Any:

@@ -35,7 +35,7 @@ def start(tmp_path: Path) -> Iterator[Start]:
         yield start_agent
 
 
-def init(folder: Path, *arguments: str) -> Any:
-    result = run("init", "-format=json", *arguments, folder=folder)
+def init(directory: Path, *arguments: str) -> Any:
+    result = run("init", "-format=json", *arguments, directory=directory)
     assert result.code == 0, result.err
     return json.loads(result.out)

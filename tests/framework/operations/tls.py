@@ -10,7 +10,7 @@ from discovery.transport.connection_types import RPC, SNAPSHOT, TLS
 from discovery.transport.rpc.snapshots import SnapshotRequest
 from discovery.wire import go_msgpack, msgpack_rpc
 from tests.framework.agents import SERVER_PORT, Agent
-from tests.framework.certificates import Authority
+from tests.framework.certificates import Ca
 
 VERIFY = "verify_incoming = true verify_outgoing = true verify_server_hostname = true"
 HTTPS_PORT = 8501
@@ -27,10 +27,10 @@ REQUESTS = {
 
 def create_auto_encrypt_agents(tmp_path: Path) -> tuple[Agent, Agent]:
     """Return a server that issues certificates, and a client with the same settings, but without a certificate."""
-    authority = Authority(tmp_path)
-    server_files = files(authority, authority.issue("server", SERVER_NAME))
+    ca = Ca(tmp_path)
+    server_files = files(ca, ca.issue("server", SERVER_NAME))
     server = Agent(tmp_path, "s", "-server", "-bootstrap", f"-hcl={server_files} {VERIFY} auto_encrypt {{ allow_tls = true }}")
-    settings = f'ca_file = "{authority.file}" {VERIFY} auto_encrypt {{ tls = true dns_san = ["c.example"] }}'
+    settings = f'ca_file = "{ca.file}" {VERIFY} auto_encrypt {{ tls = true dns_san = ["c.example"] }}'
     client = Agent(tmp_path, "c", f"-retry-join={server.address}", "-https-port=8501", f"-hcl={settings}")
     return server, client
 
@@ -61,8 +61,8 @@ def certificate_of(agent: Agent, port: int) -> bytes:
             return encrypted.getpeercert(binary_form=True) or b""
 
 
-def files(authority: Authority, pair: tuple[str, str]) -> str:
-    return f'ca_file = "{authority.file}" cert_file = "{pair[0]}" key_file = "{pair[1]}"'
+def files(ca: Ca, pair: tuple[str, str]) -> str:
+    return f'ca_file = "{ca.file}" cert_file = "{pair[0]}" key_file = "{pair[1]}"'
 
 
 @contextlib.contextmanager

@@ -15,7 +15,7 @@ from tests.framework.paths import ROOT
 REASONS: Final = ("signals", "crashes", "disks", "memory", "child processes", "browsers", "other programs", "real clock")
 """Arguments of the mark `processes`. "real clock" is for a client or server in the test that cannot wait in virtual time."""
 
-FOLDERS: Final = {
+DIRECTORIES: Final = {
     "tests/agents/python_client": "other programs",
     "tests/compatibility/consul_clients": "other programs",
     "tests/compatibility/integrations": "other programs",
@@ -47,8 +47,8 @@ def _has_reason(test: pytest.Function) -> bool:
         assert mark.args, f"{test.nodeid}: the mark `processes` needs a reason from {REASONS}"
         assert set(mark.args) <= set(REASONS), f"{test.nodeid}: {mark.args} is not in {REASONS}"
         return True
-    is_in_folder = any(test.path.is_relative_to(ROOT / folder) for folder in FOLDERS)
-    return is_in_folder and "both_back_ends" not in test.fixturenames
+    is_in_directory = any(test.path.is_relative_to(ROOT / directory) for directory in DIRECTORIES)
+    return is_in_directory and "both_back_ends" not in test.fixturenames
 
 
 def _get_parameters(test: pytest.Item) -> dict[str, object]:

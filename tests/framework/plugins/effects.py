@@ -91,8 +91,8 @@ def main() -> int:
     keys = [*arguments.keys, *random.Random(arguments.seed).sample(list_applied_keys(), arguments.random)]
     if unmarked := [key for key in keys if key not in find_marked_tests()]:
         parser.error(f"no test has the mark effect_of for {', '.join(unmarked)}")
-    with tempfile.TemporaryDirectory() as folder:
-        source = shutil.copytree(ROOT / "src", Path(folder) / "src")
+    with tempfile.TemporaryDirectory() as directory:
+        source = shutil.copytree(ROOT / "src", Path(directory) / "src")
         unnoticed = [key for key in keys if not _is_key_noticed(source, key)]
     print(f"Seed {arguments.seed}. The tests noticed {len(keys) - len(unnoticed)} of {len(keys)} ignored keys.")
     for key in unnoticed:

@@ -11,12 +11,12 @@ from tests.framework.plugins.tiers import split_examples
 
 @pytest.mark.parametrize("examples", [3, 7])
 def test_each_tier_generates_its_number_of_examples(examples: int, tmp_path: Path) -> None:
-    folders = []
+    directories = []
 
     @split_examples(short=3, long=7)
     @given(st.integers())
-    def check(folder: Path, number: int) -> None:
-        folders.append(folder)
+    def check(directory: Path, number: int) -> None:
+        directories.append(directory)
 
-    check(examples=examples, folder=tmp_path)
-    assert folders == [tmp_path] * examples
+    check(examples=examples, directory=tmp_path)
+    assert directories == [tmp_path] * examples

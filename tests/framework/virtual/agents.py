@@ -115,27 +115,27 @@ def _restoring_globals() -> Iterator[None]:
         saved.install()
 
 
-def _read_files(folder: Path) -> dict[Path, bytes | None]:
-    return {path.relative_to(folder): path.read_bytes() if path.is_file() else None for path in folder.rglob("*")}
+def _read_files(directory: Path) -> dict[Path, bytes | None]:
+    return {path.relative_to(directory): path.read_bytes() if path.is_file() else None for path in directory.rglob("*")}
 
 
 @contextlib.contextmanager
-def _restoring_files(folder: Path) -> Iterator[None]:
+def _restoring_files(directory: Path) -> Iterator[None]:
     """Undo all changes to a directory, if it exists. Sockets in it are removed."""
-    if not folder.is_dir():
+    if not directory.is_dir():
         yield
         return
-    with tempfile.TemporaryDirectory(dir=folder.parent) as temporary:
+    with tempfile.TemporaryDirectory(dir=directory.parent) as temporary:
         copy = Path(temporary, "copy")
         shutil.copytree(
-            folder, copy, symlinks=True, copy_function=lambda old, new: Path(old).is_file() and shutil.copy2(old, new)
+            directory, copy, symlinks=True, copy_function=lambda old, new: Path(old).is_file() and shutil.copy2(old, new)
         )
         yield
         # Another process may have the files of an unchanged directory open.
-        if _read_files(folder) != _read_files(copy):
-            folder.rename(Path(temporary, "changed"))
-            copy.rename(folder)
-            mark_as_synced(folder)
+        if _read_files(directory) != _read_files(copy):
+            directory.rename(Path(temporary, "changed"))
+            copy.rename(directory)
+            mark_as_synced(directory)
 
 
 class _VirtualProcess:

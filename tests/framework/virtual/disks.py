@@ -63,10 +63,10 @@ class VirtualDisk(Disk):
 
     def measure_used_bytes(self) -> int:
         size = 0
-        for folder, _, names in os.walk(self._directory):
+        for directory, _, names in os.walk(self._directory):
             for name in names:
                 with contextlib.suppress(FileNotFoundError):
-                    size += os.lstat(os.path.join(folder, name)).st_size
+                    size += os.lstat(os.path.join(directory, name)).st_size
         return size
 
     def measure_space(self, directory: Path) -> Space:

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.framework.agents import Agent, BackEnd, time_of_day
-from tests.framework.certificates import Authority
+from tests.framework.certificates import Ca
 from tests.framework.features.ranges import RangeCluster, list_range_processes, run_ranges
 from tests.framework.waiting import until
 
@@ -16,10 +16,10 @@ pytestmark = pytest.mark.usefixtures("both_back_ends")
 TOKEN = "5f6c3a1e-8f0b-4a57-9d0e-2b7c41d9a630"
 
 
-def list_flags(folder: Path) -> list[str]:
-    authority = Authority(folder)
-    certificate, key = authority.issue("rpc", "server.dc1.consul")
-    files = f'ca_file = "{authority.file}" cert_file = "{certificate}" key_file = "{key}"'
+def list_flags(directory: Path) -> list[str]:
+    ca = Ca(directory)
+    certificate, key = ca.issue("rpc", "server.dc1.consul")
+    files = f'ca_file = "{ca.file}" cert_file = "{certificate}" key_file = "{key}"'
     tokens = f'initial_management = "{TOKEN}" default = "{TOKEN}"'
     return [
         f"-hcl=tls {{ internal_rpc {{ {files} verify_incoming = true verify_outgoing = true verify_server_hostname = true }} }}",

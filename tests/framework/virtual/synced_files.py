@@ -159,12 +159,12 @@ def _mark_file(path: Path) -> None:
         content.synced, content.changes = bytearray(path.read_bytes()), []
 
 
-def _list_files(folder: Path) -> list[Path]:
-    return sorted(path for path in folder.rglob("*") if path.is_file())
+def _list_files(root: Path) -> list[Path]:
+    return sorted(path for path in root.rglob("*") if path.is_file())
 
 
-def _list_directories(folder: Path) -> list[Path]:
-    return sorted(path for path in (folder, *folder.rglob("*")) if path.is_dir())
+def _list_directories(root: Path) -> list[Path]:
+    return sorted(path for path in (root, *root.rglob("*")) if path.is_dir())
 
 
 @contextlib.contextmanager
@@ -184,37 +184,37 @@ def follow_syncs() -> Iterator[None]:
             os.close(_held.popitem()[1])
 
 
-def mark_as_synced(folder: Path) -> None:
+def mark_as_synced(root: Path) -> None:
     """Count the files in a directory as durable, because the test has written them. No agent may have them open."""
     if os.fsync is _fsync:
-        for path in _list_files(folder):
+        for path in _list_files(root):
             _mark_file(path)
-        for directory in _list_directories(folder):
+        for directory in _list_directories(root):
             _mark_names(directory)
 
 
-def read_synced(folder: Path) -> dict[Path, bytes]:
+def read_synced(root: Path) -> dict[Path, bytes]:
     """Return the files that a directory would have after a power failure at this moment, with their content."""
     files = {
         directory / name: content
-        for directory in _list_directories(folder)
+        for directory in _list_directories(root)
         for name, content in _names.get(directory.stat().st_ino, {}).items()
         if not content.is_of_sqlite
     }
-    files |= {path: content for path in _list_files(folder) if (content := _find_content(path)).is_of_sqlite}
+    files |= {path: content for path in _list_files(root) if (content := _find_content(path)).is_of_sqlite}
     with _lock:
         return {path: bytes(content.synced) for path, content in files.items()}
 
 
-def read_renamed(folder: Path) -> dict[Path, bytes]:
+def read_renamed(root: Path) -> dict[Path, bytes]:
     """Return the files as `read_synced` does, but for a disk that has written all changes of the directories early."""
     with _lock:
-        return {path: bytes(_find_content(path).synced) for path in _list_files(folder)}
+        return {path: bytes(_find_content(path).synced) for path in _list_files(root)}
 
 
-def replace_files(folder: Path, files: dict[Path, bytes]) -> None:
+def replace_files(root: Path, files: dict[Path, bytes]) -> None:
     """Give a directory the files that `read_synced` has returned, and no others."""
-    for path in _list_files(folder):
+    for path in _list_files(root):
         if path not in files:
             path.unlink()
     for path, data in files.items():

@@ -18,7 +18,7 @@ import pytest
 
 from discovery.tasks import runtime
 from tests.framework.agents import Agent, Cluster, background, run_agent, running, time_of_day
-from tests.framework.certificates import Authority
+from tests.framework.certificates import Ca
 from tests.framework.command_line import run
 from tests.framework.instruments import count_descriptors
 from tests.framework.waiting import until
@@ -27,17 +27,27 @@ from .agents import run_virtual_agents
 from .event_loop import START_SECONDS, START_TIME, in_virtual_time
 
 
-def record_history(folder: Path, *seeds: int) -> list[dict[str, list[str]]]:
+def record_history(directory: Path, *seeds: int) -> list[dict[str, list[str]]]:
     """Run `eventful_history.py` in one new process. Return the lines of each log for each seed."""
     history = Path(__file__).with_name("eventful_history.py")
-    command = [sys.executable, "-m", "pytest", str(history), "-m", "not long", "-p", "no:cacheprovider", f"--basetemp={folder}"]
+    command = [
+        sys.executable,
+        "-m",
+        "pytest",
+        str(history),
+        "-m",
+        "not long",
+        "-p",
+        "no:cacheprovider",
+        f"--basetemp={directory}",
+    ]
     environment = os.environ | {"CLUSTER_SEEDS": ",".join(map(str, seeds)), "CLUSTER_START_TIME": str(START_TIME)}
     run = subprocess.run(command, env=environment, capture_output=True, text=True)
     assert run.returncode == 0, run.stdout + run.stderr
     # The kernel chooses the ports of outgoing connections, and OpenSSL the key of the CA.
-    foreign = re.compile(rf"{re.escape(str(folder))}|:\d{{5}}\b| root=\S+")
-    folders = [folder / f"test_history_seed{seed}_0" for seed in seeds]
-    return [{log.name: foreign.sub("", log.read_text()).splitlines() for log in each.glob("*.log")} for each in folders]
+    foreign = re.compile(rf"{re.escape(str(directory))}|:\d{{5}}\b| root=\S+")
+    directories = [directory / f"test_history_seed{seed}_0" for seed in seeds]
+    return [{log.name: foreign.sub("", log.read_text()).splitlines() for log in each.glob("*.log")} for each in directories]
 
 
 @pytest.mark.long
@@ -166,9 +176,9 @@ def test_small_writes_do_not_wait_for_a_delayed_acknowledgement() -> None:
 
 
 def test_agents_use_tls_between_each_other(tmp_path: Path) -> None:
-    authority = Authority(tmp_path)
-    certificate, key = authority.issue("rpc", "server.dc1.consul")
-    files = f'ca_file = "{authority.file}" cert_file = "{certificate}" key_file = "{key}"'
+    ca = Ca(tmp_path)
+    certificate, key = ca.issue("rpc", "server.dc1.consul")
+    files = f'ca_file = "{ca.file}" cert_file = "{certificate}" key_file = "{key}"'
     checks = "verify_incoming = true verify_outgoing = true verify_server_hostname = true"
     flags = [f"-hcl=tls {{ internal_rpc {{ {files} {checks} }} }}"]
     with run_virtual_agents(0), running(Cluster(tmp_path, 3, clients=1, flags=flags)) as cluster:
@@ -178,10 +188,10 @@ def test_agents_use_tls_between_each_other(tmp_path: Path) -> None:
 
 
 def test_https_works_with_a_client_certificate(tmp_path: Path) -> None:
-    authority = Authority(tmp_path)
-    certificate, key = authority.issue("https", "server.dc1.consul")
-    files = f'ca_file = "{authority.file}" cert_file = "{certificate}" key_file = "{key}" verify_incoming = true'
-    context = ssl.create_default_context(cafile=authority.file)
+    ca = Ca(tmp_path)
+    certificate, key = ca.issue("https", "server.dc1.consul")
+    files = f'ca_file = "{ca.file}" cert_file = "{certificate}" key_file = "{key}" verify_incoming = true'
+    context = ssl.create_default_context(cafile=ca.file)
     context.check_hostname = False
     with (
         run_virtual_agents(0),

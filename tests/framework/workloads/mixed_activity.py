@@ -22,7 +22,7 @@ import grpc
 import msgspec
 
 from tests.framework.agents import DNS_PORT, HTTP_PORT, SERVER_PORT, Agent, Cluster
-from tests.framework.certificates import Authority
+from tests.framework.certificates import Ca
 from tests.framework.features.etcd.helpers import Client
 from tests.framework.instrumented.garbage_agent import HeapReport
 from tests.framework.waiting import TIMEOUT_SECONDS, until
@@ -41,10 +41,10 @@ _RULES: Final = 'key_prefix "" { policy = "write" } service_prefix "" { policy =
 class ProtectedCluster(Cluster):
     """Cluster with mTLS, gossip encryption, ACLs and etcd's API, whose agents report their heap."""
 
-    def __init__(self, folder: Path, size: int, *, clients: int, settings: str = "", keeps_garbage: bool = False) -> None:
-        super().__init__(folder, size, clients=clients, flags=["-log-level=info", f"-hcl={settings}"])
+    def __init__(self, directory: Path, size: int, *, clients: int, settings: str = "", keeps_garbage: bool = False) -> None:
+        super().__init__(directory, size, clients=clients, flags=["-log-level=info", f"-hcl={settings}"])
         self.token = str(uuid.uuid4())
-        authority = Authority(folder)
+        ca = Ca(directory)
         common = f"""
             encrypt = "{base64.b64encode(uuid.uuid4().bytes).decode()}"
             enable_script_checks = true
@@ -56,16 +56,16 @@ class ProtectedCluster(Cluster):
         for agent in self.agents:
             is_server = agent in self.servers
             name = "server.dc1.consul" if is_server else "client.dc1.consul"
-            pair = 'cert_file = "{}" key_file = "{}"'.format(*authority.issue(agent.name, name, address=agent.address, days=365))
+            pair = 'cert_file = "{}" key_file = "{}"'.format(*ca.issue(agent.name, name, address=agent.address, days=365))
             verify = "verify_incoming = true verify_outgoing = true verify_server_hostname = true"
-            tls = f'tls {{ defaults {{ ca_file = "{authority.file}" {pair} }} internal_rpc {{ {verify} }} }}'
+            tls = f'tls {{ defaults {{ ca_file = "{ca.file}" {pair} }} internal_rpc {{ {verify} }} }}'
             etcd = f"etcd {{ enabled = true {pair} }}" if is_server else ""
             agent.flags = (*agent.flags, f"-hcl={common} {tls} {etcd}")
             agent.program = [sys.executable, "-m", "tests.framework.instrumented.garbage_agent"]
             agent.prefix = ["env", f"HEAP_REPORT={agent.data_dir}.heap", f"KEEP_GARBAGE={'1' * keeps_garbage}"]
-        self.tls = ssl.create_default_context(cafile=authority.file)
+        self.tls = ssl.create_default_context(cafile=ca.file)
         self.tls.verify_flags &= ~ssl.VERIFY_X509_STRICT
-        self.etcd_credentials = grpc.ssl_channel_credentials(Path(authority.file).read_bytes())
+        self.etcd_credentials = grpc.ssl_channel_credentials(Path(ca.file).read_bytes())
 
     def collect_garbage(self, agent: Agent) -> HeapReport:
         """Run a full collection in an agent."""

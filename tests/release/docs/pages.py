@@ -58,9 +58,9 @@ def add_programs_to_path(commands: str) -> str:
     return commands
 
 
-def run_commands(commands: str, folder: Path, timeout_seconds: float = 240) -> None:
-    """Run commands in one bash in `folder/work`, and fail with the output and the logs if one of them fails."""
-    script, transcript, work = folder / "commands.sh", folder / "transcript.txt", folder / "work"
+def run_commands(commands: str, directory: Path, timeout_seconds: float = 240) -> None:
+    """Run commands in one bash in `directory/work`, and fail with the output and the logs if one of them fails."""
+    script, transcript, work = directory / "commands.sh", directory / "transcript.txt", directory / "work"
     script.write_text(PROLOGUE + commands)
     work.mkdir(exist_ok=True)
     programs = [str(Path(sys.executable).parent), os.environ["PATH"]]

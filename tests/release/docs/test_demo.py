@@ -12,8 +12,8 @@ from tests.framework.paths import ROOT
 
 @pytest.mark.parametrize("fails", [False, True])
 def test_demo_keeps_its_logs_only_after_a_failure(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fails: bool) -> None:
-    def steps(folder: Path, _stack: ExitStack) -> None:
-        (folder / "agent.log").touch()
+    def steps(directory: Path, _stack: ExitStack) -> None:
+        (directory / "agent.log").touch()
         if fails:
             sys.exit("timed out")
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from tests.framework.paths import ROOT
 
-MISTAKES = [
+PROBLEMS = [
     ("descriptions/configuration.yml", "  pid_file:", "  pid_path:", ["add a description of pid_file", "remove pid_path"]),
     ("descriptions/metrics.yml", "Writes proposed to Raft.", "As in Consul.", ["raft.apply needs a description"]),
     ("descriptions/alerts.yml", "    action:", "    other:", ["The action of RaftNoLeader needs a description"]),
@@ -23,13 +23,13 @@ MISTAKES = [
 """File in `docs/reference/`, a text in it, its replacement, and the expected messages."""
 
 
-def test_check_reports_each_kind_of_mistake(tmp_path: Path) -> None:
+def test_check_reports_each_kind_of_error(tmp_path: Path) -> None:
     for directory in ("docs/reference", "monitoring", "scripts/support/references"):
         shutil.copytree(ROOT / directory, tmp_path / directory)
-    for name, text, replacement, _ in MISTAKES:
+    for name, text, replacement, _ in PROBLEMS:
         file = tmp_path / "docs/reference" / name
         file.write_text(file.read_text().replace(text, replacement))
     command = [sys.executable, "-m", "scripts.support.references", "--check"]
     check = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
     assert check.returncode == 1
-    assert [message for *_, messages in MISTAKES for message in messages if message not in check.stderr] == []
+    assert [message for *_, messages in PROBLEMS for message in messages if message not in check.stderr] == []

@@ -1,6 +1,6 @@
 """The recipes of docs/guides/dns.md, in front of a server with the files of `init`, whose ACLs deny by default.
 
-Each recipe runs on a machine with its own system folders, where the resolver starts as Debian's service starts it.
+Each recipe runs on a machine with its own system directories, where the resolver starts as Debian's service starts it.
 """
 
 import re

@@ -24,11 +24,11 @@ SEARCHES = dict(re.findall(r"(?m)^([^#\n].*) -> (.+)$", Path(__file__).with_name
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    folder = tmp_path_factory.mktemp("site")
-    command = [sys.executable, "-m", "mkdocs", "build", "--strict", f"--site-dir={folder}"]
+    directory = tmp_path_factory.mktemp("site")
+    command = [sys.executable, "-m", "mkdocs", "build", "--strict", f"--site-dir={directory}"]
     build = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     assert build.returncode == 0, build.stderr
-    return folder
+    return directory
 
 
 def read_rows(page: Path) -> dict[str, list[str]]:

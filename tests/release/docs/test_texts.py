@@ -11,11 +11,11 @@ from tests.framework.paths import ROOT
 
 from .pages import CREDENTIALS_PAGE, DOCS, RECOVERY_PAGE, read_commands
 
-_FOLDERS = ("src", "tests", "scripts", "benchmarks", "docs", "examples", "packaging", "config", "monitoring")
+_DIRECTORIES = ("src", "tests", "scripts", "benchmarks", "docs", "examples", "packaging", "config", "monitoring")
 _FILES = [
     path
-    for folder in _FOLDERS
-    for path in sorted((ROOT / folder).rglob("*"))
+    for directory in _DIRECTORIES
+    for path in sorted((ROOT / directory).rglob("*"))
     if not {"__pycache__", "node_modules"} & set(path.relative_to(ROOT).parts)
 ]
 _PAGES = [*ROOT.glob("*.md"), *(path for path in _FILES if path.suffix == ".md")]
@@ -29,7 +29,7 @@ _OTHER_TEXTS = [
 _PACKAGES = "|".join(path.name for path in (ROOT / "src/discovery").iterdir() if (path / "__init__.py").exists())
 
 _MODULE_PATH = re.compile(r"`((?:[\w-]+/)*\w+\.py)`")
-_FOLDER_PATH = re.compile(rf"`((?:{_PACKAGES}|src|tests|scripts|benchmarks)/(?:[a-z0-9_]+/)*)`")
+_DIRECTORY_PATH = re.compile(rf"`((?:{_PACKAGES}|src|tests|scripts|benchmarks)/(?:[a-z0-9_]+/)*)`")
 _SCRIPT_PATH = re.compile(r"`(scripts/[\w/-]+)[` ]")
 _DOTTED_NAME = re.compile(rf"`((?:{_PACKAGES})(?:\.[a-z_]+)+)(?:\.[A-Z]\w*)*`")
 _PAGE_PATH = re.compile(r"(?<![\w./-])docs/([\w/-]+\.md)(?:#([\w-]+))?")
@@ -44,7 +44,7 @@ _EXAMPLES = {"app.py", "commands/auth_method.py"}
 def list_path_endings() -> set[str]:
     """Return each path with all its shorter endings, such as `raft/core.py` and `core.py`. Texts may use any of them."""
     paths = (path.relative_to(ROOT).parts for path in _FILES)
-    return {*_FOLDERS, *_EXAMPLES, *("/".join(parts[start:]) for parts in paths for start in range(len(parts)))}
+    return {*_DIRECTORIES, *_EXAMPLES, *("/".join(parts[start:]) for parts in paths for start in range(len(parts)))}
 
 
 @cache
@@ -69,8 +69,8 @@ def is_module_or_member(name: str) -> bool:
 
 
 def list_missing_code(text: str) -> Iterator[str]:
-    """Yield the modules, folders and scripts that `text` names, and that do not exist."""
-    for pattern in (_MODULE_PATH, _FOLDER_PATH, _SCRIPT_PATH):
+    """Yield the modules, directories and scripts that `text` names, and that do not exist."""
+    for pattern in (_MODULE_PATH, _DIRECTORY_PATH, _SCRIPT_PATH):
         yield from (path for path in pattern.findall(text) if path.rstrip("/") not in list_path_endings())
     for name in _DOTTED_NAME.findall(text):
         # A name with one dot, such as `acl.enabled`, is usually a key of the configuration. Metrics and files begin with "raft".

@@ -242,12 +242,12 @@ repeat has_new_leaf
 def read_procedures() -> str:
     """Return shell functions with the commands that the pages give for each renewal."""
     sections = read_sections(CREDENTIALS_PAGE)
-    new_authority, renew, rest = sections["Recover from expired certificates"].partition("discovery tls cert renew")
+    new_ca, renew, rest = sections["Recover from expired certificates"].partition("discovery tls cert renew")
     functions = {
         "renew_certificates": sections["Renew certificates"],
         "renew_authority": sections["Rotate the CA"],
         "renew_root": read_root_rotation(),
-        "recover_authority": new_authority,
+        "recover_authority": new_ca,
         "recover_certificates": renew + rest,
     }
     return sections["Before you start"] + "".join(f"{name}() {{\n{body}}}\n" for name, body in functions.items())

@@ -44,13 +44,13 @@ def require_debian() -> tuple[str, str]:
     return suite, find_mirror(suite) or pytest.skip("apt has no Debian mirror")
 
 
-def build_release(folder: Path) -> None:
+def build_release(directory: Path) -> None:
     """Put the release into `dist`, next to the results of `prepare_targets`."""
     require("helm", "rpmbuild")
     suite, mirror = require_debian()
     with package_registries(), ThreadPoolExecutor() as threads:
-        targets = threads.submit(prepare_targets, folder, suite, mirror)
-        run("env", f"IMAGE_REPOSITORY={IMAGE_REPOSITORY}", ROOT / "scripts/release", folder / "dist")
+        targets = threads.submit(prepare_targets, directory, suite, mirror)
+        run("env", f"IMAGE_REPOSITORY={IMAGE_REPOSITORY}", ROOT / "scripts/release", directory / "dist")
         targets.result()
 
 

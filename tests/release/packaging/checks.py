@@ -14,11 +14,11 @@ from .kubelets import wait_for
 
 
 class ClientAgent:
-    """`folder` has the results of `discovery init`."""
+    """`directory` has the results of `discovery init`."""
 
-    def __init__(self, enclosure: Enclosure, address: str, folder: Path) -> None:
+    def __init__(self, enclosure: Enclosure, address: str, directory: Path) -> None:
         self.enclosure, self.address = enclosure, address
-        self.token = (folder / "operator/management.token").read_text().strip()
+        self.token = (directory / "operator/management.token").read_text().strip()
 
     def request(self, method: str, path: str, body: object = None, token: str | None = None) -> bytes:
         """Send a request, by default with the management token. Raises `OSError`."""

@@ -25,10 +25,10 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 @pytest.fixture(scope="package")
 def build(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     """Yield a directory with the results of `build_release`."""
-    folder = tmp_path_factory.mktemp("release")
-    build_release(folder)
-    yield folder
-    shutil.rmtree(folder)
+    directory = tmp_path_factory.mktemp("release")
+    build_release(directory)
+    yield directory
+    shutil.rmtree(directory)
 
 
 @pytest.fixture(scope="package")

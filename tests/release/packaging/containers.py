@@ -15,7 +15,7 @@ _SOCKET = "unix:///run/podman.sock"
 _STORAGE = """
 [storage]
 driver = "overlay"
-graphroot = "{folder}/storage"
+graphroot = "{directory}/storage"
 runroot = "/run/containers/storage"
 """
 _SETTINGS = """
@@ -50,23 +50,23 @@ class Podman:
 
 
 @contextmanager
-def run_podman(folder: Path, image: Path) -> Iterator[Podman]:
+def run_podman(directory: Path, image: Path) -> Iterator[Podman]:
     """Yield a Podman with Docker's API, which has the image of this archive as `discovery`."""
-    (folder / "storage.conf").write_text(_STORAGE.format(folder=folder))
-    (folder / "containers.conf").write_text(_SETTINGS)
-    with run_enclosure(folder) as enclosure:
+    (directory / "storage.conf").write_text(_STORAGE.format(directory=directory))
+    (directory / "containers.conf").write_text(_SETTINGS)
+    with run_enclosure(directory) as enclosure:
         enclosure.environment |= {
-            "CONTAINERS_STORAGE_CONF": f"{folder}/storage.conf",
-            "CONTAINERS_CONF": f"{folder}/containers.conf",
+            "CONTAINERS_STORAGE_CONF": f"{directory}/storage.conf",
+            "CONTAINERS_CONF": f"{directory}/containers.conf",
             "DOCKER_HOST": _SOCKET,
         }
         podman = Podman(enclosure)
         podman.run("load", "--input", image)
         podman.run("tag", f"{REPOSITORY}:{TAG}", "docker.io/library/discovery")
-        with enclosure.running("podman", "system", "service", "--time=0", _SOCKET, log=folder / "service.log"):
+        with enclosure.running("podman", "system", "service", "--time=0", _SOCKET, log=directory / "service.log"):
             wait_for(lambda: "Server:" in podman.run(f"--url={_SOCKET}", "version", check=False), "the API of Podman")
             yield podman
-    shutil.rmtree(folder / "storage")
+    shutil.rmtree(directory / "storage")
 
 
 class Result(NamedTuple):
@@ -79,14 +79,14 @@ class Container:
 
     NAME = "tested"
 
-    def __init__(self, podman: Podman, folder: Path) -> None:
-        self.podman, self._folder = podman, folder
+    def __init__(self, podman: Podman, directory: Path) -> None:
+        self.podman, self._directory = podman, directory
         self.environment: dict[str, str] = {}
         self.options: list[str] = []
 
     def mount(self, target: str, mode: str = "rw") -> Path:
         """Return a new directory of root that appears at `target`, as Docker creates it for a bind mount."""
-        source = self._folder / target.replace("/", "_")
+        source = self._directory / target.replace("/", "_")
         source.mkdir(mode=0o755)
         self.options.append(f"--volume={source}:{target}:{mode}")
         return source

@@ -4,9 +4,9 @@ import subprocess
 from pathlib import Path
 
 
-def run(*command: str | Path, folder: Path | None = None) -> str:
+def run(*command: str | Path, directory: Path | None = None) -> str:
     """Run a command that must succeed, and return its output."""
-    done = subprocess.run(command, cwd=folder, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
+    done = subprocess.run(command, cwd=directory, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
     assert done.returncode == 0, f"{command} ended with {done.returncode}:\n{done.stdout[-3000:]}\n{done.stderr[-3000:]}"
     return done.stdout
 

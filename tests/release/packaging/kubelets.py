@@ -49,7 +49,7 @@ def wait_for(probe: Callable[[], T], what: str, timeout: float = WAIT_SECONDS) -
 class Kubernetes:
     def __init__(self, enclosure: Enclosure, tag: str = TAG) -> None:
         self.enclosure, self.tag = enclosure, tag
-        enclosure.environment["KUBECONFIG"] = str(enclosure.folder / "kubeconfig")
+        enclosure.environment["KUBECONFIG"] = str(enclosure.directory / "kubeconfig")
 
     def kubectl(self, *words: str | Path, text: str = "", check: bool = True) -> str:
         return self.enclosure.run("kubectl", *words, text=text, check=check)
@@ -57,13 +57,13 @@ class Kubernetes:
     def list_objects(self, *words: str) -> list[Any]:
         return list(json.loads(self.kubectl("get", *words, "--output=json"))["items"])
 
-    def node_folder(self, node: str) -> Path:
+    def node_directory(self, node: str) -> Path:
         """Return the directory that the node has as /var/lib."""
-        return self.enclosure.folder / node / "lib"
+        return self.enclosure.directory / node / "lib"
 
     def ctr(self, node: str, *words: str | Path) -> str:
         """Run containerd's client for a node."""
-        process_id = (self.enclosure.folder / node / "pid").read_text().strip()
+        process_id = (self.enclosure.directory / node / "pid").read_text().strip()
         return self.enclosure.run("nsenter", f"--target={process_id}", "--mount", "ctr", "--namespace=k8s.io", *words)
 
     def add_tag(self, tag: str) -> None:
@@ -80,7 +80,7 @@ class Kubernetes:
 
     def _prepare_volume(self, node: str) -> dict[str, Any]:
         name = f"{node}-{uuid.uuid4().hex[:8]}"
-        (self.node_folder(node) / "volumes" / name).mkdir(parents=True)
+        (self.node_directory(node) / "volumes" / name).mkdir(parents=True)
         on_node = {"matchExpressions": [{"key": "kubernetes.io/hostname", "operator": "In", "values": [node]}]}
         spec = {
             "storageClassName": "local",
@@ -160,11 +160,11 @@ def is_ready(item: Any) -> bool:
 
 
 @contextmanager
-def run_kubernetes(folder: Path, images: list[Path], node_count: int = len(NODES)) -> Iterator[Kubernetes]:
-    """Start a cluster whose nodes have the images in these archives. The logs of its programs stay in `folder`."""
-    (folder / "images").mkdir()
+def run_kubernetes(directory: Path, images: list[Path], node_count: int = len(NODES)) -> Iterator[Kubernetes]:
+    """Start a cluster whose nodes have the images in these archives. The logs of its programs stay in `directory`."""
+    (directory / "images").mkdir()
     for archive in images:
-        (folder / "images" / archive.name).symlink_to(archive)
+        (directory / "images" / archive.name).symlink_to(archive)
     storage = {
         "apiVersion": "storage.k8s.io/v1",
         "kind": "StorageClass",
@@ -173,7 +173,7 @@ def run_kubernetes(folder: Path, images: list[Path], node_count: int = len(NODES
         "volumeBindingMode": "WaitForFirstConsumer",
     }
     try:
-        with run_enclosure(folder) as enclosure:
+        with run_enclosure(directory) as enclosure:
             kubernetes = Kubernetes(enclosure)
             try:
                 start = f"sh {SCRIPTS}/control_plane.sh {node_count}"
@@ -181,10 +181,10 @@ def run_kubernetes(folder: Path, images: list[Path], node_count: int = len(NODES
                 kubernetes.kubectl("create", "--filename=-", text=json.dumps(storage))
                 wait_for(lambda: sum(map(is_ready, kubernetes.list_objects("nodes"))) == node_count, "the nodes to be ready")
             except AssertionError as error:
-                for log in sorted([*folder.glob("*.log"), *folder.glob("node?/*.log")]):
+                for log in sorted([*directory.glob("*.log"), *directory.glob("node?/*.log")]):
                     error.add_note(f"{log}:\n{log.read_text(errors='replace')[-2000:]}")
                 raise
             yield kubernetes
     finally:
         for node in NODES:
-            shutil.rmtree(folder / node / "lib", ignore_errors=True)
+            shutil.rmtree(directory / node / "lib", ignore_errors=True)

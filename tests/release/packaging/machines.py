@@ -50,31 +50,31 @@ _FILES: Final = {
 _UNUSED_UNITS: Final = ("getty.target", "timers.target", "e2scrub_reap.service", "systemd-logind.service")
 
 
-def prepare_system(folder: Path) -> None:
+def prepare_system(directory: Path) -> None:
     """Create a Debian system in `root`, and packages of this tree and the previous release in `current` and `previous`."""
     require(_QEMU, "git", "mkfs.ext4", "objdump")
     if platform.machine() != "x86_64":
         pytest.skip("the emulated machine is x86-64, and packages can be built only for the host's architecture")
     suite, mirror = require_debian()
-    source = folder / "previous-source"
+    source = directory / "previous-source"
     source.mkdir()
     export_commit(PREVIOUS_COMMIT, source)
     with package_registries(), ThreadPoolExecutor() as threads:
-        system = threads.submit(bootstrap, folder / "root", suite, mirror, *_PACKAGES, *_TOOLS)
+        system = threads.submit(bootstrap, directory / "root", suite, mirror, *_PACKAGES, *_TOOLS)
         for name, project in (("current", ROOT), ("previous", source)):
             # The build of 0.6.0 rejects conda's Python, which `.ci/run` may choose for the tests.
-            run("env", "--unset=PYTHON", project / "scripts/release", "--deb", folder / name)
+            run("env", "--unset=PYTHON", project / "scripts/release", "--deb", directory / name)
         system.result()
 
 
-def create_disk(folder: Path, disk: Path) -> None:
-    """Write a disk with the results of `prepare_system` in `folder`. The two directories with packages are in `/root`."""
-    root = folder / "root"
+def create_disk(directory: Path, disk: Path) -> None:
+    """Write a disk with the results of `prepare_system` in `directory`. The two directories with packages are in `/root`."""
+    root = directory / "root"
     for name, text in _FILES.items():
         (root / name).write_text(f"{text}\n")
     run("systemctl", f"--root={root}", "enable", "systemd-networkd", "shell.socket", "booted")
     run("systemctl", f"--root={root}", "mask", *_UNUSED_UNITS)
-    run("cp", "--recursive", folder / "current", folder / "previous", root / "root")
+    run("cp", "--recursive", directory / "current", directory / "previous", root / "root")
     run("mkfs.ext4", "-q", "-d", root, disk, "3G")
 
 

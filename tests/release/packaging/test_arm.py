@@ -13,7 +13,7 @@ from discovery.base import extras
 from tests.compatibility.upgrade import complete_data, sample_data
 from tests.compatibility.upgrade.releases import FREQUENT_SNAPSHOTS, stop, wait_for_snapshot
 from tests.framework.agents import HTTP_PORT, Agent
-from tests.framework.certificates import Authority
+from tests.framework.certificates import Ca
 from tests.framework.faults.nemesis import KEEP_FAILED_SERVERS
 from tests.framework.features.ranges import SETTLE_SECONDS, RangeCluster
 from tests.framework.operations.leadership import make_leader
@@ -40,9 +40,9 @@ LONG_TIMEOUTS: Final = "-hcl=performance { raft_multiplier = 10 }"
 
 @pytest.fixture(scope="module")
 def bundle(build: Path, build_python: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
-    folder = tmp_path_factory.mktemp("arm64")
-    yield build_emulated_bundle(build_python, next(build.glob("dist/discovery_agent-*.whl")), folder)
-    shutil.rmtree(folder)
+    directory = tmp_path_factory.mktemp("arm64")
+    yield build_emulated_bundle(build_python, next(build.glob("dist/discovery_agent-*.whl")), directory)
+    shutil.rmtree(directory)
 
 
 @pytest.fixture
@@ -74,9 +74,9 @@ def cluster(tmp_path: Path) -> Iterator[RangeCluster]:
     if platform.machine() != "x86_64":
         pytest.skip("the other servers must run on x86-64")
     # `complete_data` writes a CA with the default name into this directory.
-    authority = Authority(tmp_path, "servers-ca")
+    ca = Ca(tmp_path, "servers-ca")
     checks = "verify_incoming = true verify_outgoing = true verify_server_hostname = true"
-    tls = f"-hcl=tls {{ internal_rpc {{ {files(authority, authority.issue('server', SERVER_NAME))} {checks} }} }}"
+    tls = f"-hcl=tls {{ internal_rpc {{ {files(ca, ca.issue('server', SERVER_NAME))} {checks} }} }}"
     flags = [*complete_data.FLAGS, tls, FREQUENT_SNAPSHOTS, KEEP_FAILED_SERVERS, LONG_TIMEOUTS, "-log-level=info"]
     cluster = RangeCluster(tmp_path, flags=flags)
     try:

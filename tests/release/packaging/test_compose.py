@@ -27,16 +27,16 @@ USER = 1234
 def test_compose_publishes_ports_only_on_loopback(tmp_path: Path) -> None:
     (tmp_path / ".env").write_text("DISCOVERY_UID=0\nDISCOVERY_GID=0\n")
     shutil.copy(PACKAGING / "compose.yaml", tmp_path)
-    services = json.loads(run(str(find("docker-compose")), "config", "--format=json", folder=tmp_path))["services"]
+    services = json.loads(run(str(find("docker-compose")), "config", "--format=json", directory=tmp_path))["services"]
     assert {port["host_ip"] for service in services.values() for port in service.get("ports", ())} == {"127.0.0.1"}
 
 
 class Project:
-    def __init__(self, podman: Podman, folder: Path) -> None:
-        self.podman, self.folder = podman, folder
+    def __init__(self, podman: Podman, directory: Path) -> None:
+        self.podman, self.directory = podman, directory
 
     def compose(self, *words: str) -> str:
-        return self.podman.enclosure.run("docker-compose", *words, folder=self.folder)
+        return self.podman.enclosure.run("docker-compose", *words, directory=self.directory)
 
     def up(self) -> dict[str, str]:
         """Start the containers, wait until they are healthy, and return their addresses by their host names."""
@@ -59,15 +59,15 @@ class Project:
 
 @pytest.fixture
 def project(podman: Podman) -> Iterator[Project]:
-    project = Project(podman, podman.enclosure.folder / "project")
-    project.folder.mkdir()
-    shutil.copy(PACKAGING / "compose.yaml", project.folder)
+    project = Project(podman, podman.enclosure.directory / "project")
+    project.directory.mkdir()
+    shutil.copy(PACKAGING / "compose.yaml", project.directory)
     (commands,) = re.findall(
         r"(?s)### Docker Compose.*?```bash\n(.*?)docker compose up --wait\n```", (DOCS / "start/install.md").read_text()
     )
     # The operator is not root.
     script = f"id() {{ echo {USER}; }}\n{commands}chown -R {USER}:{USER} ."
-    podman.enclosure.run("sh", "-ec", script, folder=project.folder)
+    podman.enclosure.run("sh", "-ec", script, directory=project.directory)
     yield project
     print(project.compose("logs", "--tail=40"))
     project.compose("down", "--volumes", "--timeout=0")
@@ -76,7 +76,7 @@ def project(podman: Podman) -> Iterator[Project]:
 @pytest.mark.long
 @needs("dig")
 def test_compose_cluster_keeps_its_data_at_new_addresses(podman: Podman, project: Project) -> None:
-    client = ClientAgent(podman.enclosure, "127.0.0.1", project.folder)
+    client = ClientAgent(podman.enclosure, "127.0.0.1", project.directory)
     used: set[str] = set()
 
     def start() -> None:

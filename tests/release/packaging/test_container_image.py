@@ -23,7 +23,7 @@ def container(podman: Podman, tmp_path: Path) -> Iterator[Container]:
     container.remove()
 
 
-def test_container_has_the_folders_and_variables_of_consuls_image(container: Container) -> None:
+def test_container_has_the_directories_and_variables_of_consuls_image(container: Container) -> None:
     data, config = container.mount("/consul/data"), container.mount("/consul/config", "ro")
     (config / "web.hcl").write_text('service { name = "web" port = 80 }')
     settings = {"datacenter": "east", "ports": {"dns": 53}, "acl": {"enabled": True}, "performance": {"raft_multiplier": 1}}
@@ -62,7 +62,7 @@ def test_container_is_healthy_without_a_listener_on_the_loopback_address(contain
     container.wait_until_healthy()
 
 
-def test_container_runs_with_the_user_and_folders_of_the_kubernetes_manifests(container: Container) -> None:
+def test_container_runs_with_the_user_and_directories_of_the_kubernetes_manifests(container: Container) -> None:
     settings = 'server = true bootstrap = true acl { enabled = true default_policy = "deny" } performance { raft_multiplier = 1 }'
     (container.mount("/etc/discovery", "ro") / "agent.hcl").write_text(settings)
     data = container.mount("/var/lib/discovery")

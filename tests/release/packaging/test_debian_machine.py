@@ -61,11 +61,11 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(3600)]
 @pytest.fixture(scope="module")
 def system(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     """Yield a directory with the results of `prepare_system`, and the disk `blank.img`, on which no package is installed yet."""
-    folder = tmp_path_factory.mktemp("system")
-    prepare_system(folder)
-    create_disk(folder, folder / "blank.img")
-    yield folder
-    shutil.rmtree(folder)
+    directory = tmp_path_factory.mktemp("system")
+    prepare_system(directory)
+    create_disk(directory, directory / "blank.img")
+    yield directory
+    shutil.rmtree(directory)
 
 
 @pytest.fixture(scope="module")
@@ -89,12 +89,12 @@ def read_block(page: str, heading: str) -> str:
     return page.partition(f"# {heading}\n")[2].split("```")[1].partition("\n")[2]
 
 
-def install_package(machine: Machine, folder: str) -> None:
-    machine.run(f"cd {folder}\n{read_block(INSTALL_PAGE, 'Debian package')}")
+def install_package(machine: Machine, directory: str) -> None:
+    machine.run(f"cd {directory}\n{read_block(INSTALL_PAGE, 'Debian package')}")
 
 
-def install_server(machine: Machine, folder: str) -> None:
-    install_package(machine, folder)
+def install_server(machine: Machine, directory: str) -> None:
+    install_package(machine, directory)
     assert read_unit(machine, "ActiveState") == "inactive"
     machine.run(f"discovery init {ADDRESS}")
     configure(machine, "test", SETTINGS)

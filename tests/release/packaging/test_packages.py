@@ -27,7 +27,7 @@ from discovery import __version__
 from discovery.features.mesh.xds.messages import LISTENERS
 from tests.features.cloud_join.fake_aws import REGION, SECRET, FakeAws, Instance
 from tests.framework.agents import Agent, Cluster
-from tests.framework.certificates import Authority
+from tests.framework.certificates import Ca
 from tests.framework.features.kubernetes.kubeconfig import write_kubeconfig
 from tests.framework.features.mesh.envoy import subscribe
 from tests.framework.features.ranges import RangeCluster, run_ranges
@@ -100,7 +100,7 @@ def test_release_has_all_files_with_checksums(dist: Path) -> None:
         "Containerfile",
         "docker-entrypoint.sh",
     }
-    assert set(run("sha256sum", "--check", "SHA256SUMS", folder=dist).splitlines()) == {f"{name}: OK" for name in names}
+    assert set(run("sha256sum", "--check", "SHA256SUMS", directory=dist).splitlines()) == {f"{name}: OK" for name in names}
     assert {path.name for path in dist.iterdir()} == {*names, "SHA256SUMS"}
 
 
@@ -144,7 +144,7 @@ def test_build_rejects_a_download_with_a_different_hash(dist: Path, build_python
     assert "has the SHA-256" in fail_to_build(build_python, dist / WHEEL, tmp_path / "bundle", CONDA_CHANNEL=tmp_path.as_uri())
 
 
-def test_release_refuses_a_folder_with_files(dist: Path) -> None:
+def test_release_refuses_a_directory_with_files(dist: Path) -> None:
     done = subprocess.run([ROOT / "scripts/release", dist], capture_output=True, text=True, check=False)
     assert done.returncode == 1
     assert "is not empty" in done.stderr
@@ -162,7 +162,7 @@ def test_archives_contain_all_modules_and_data_files(dist: Path) -> None:
 
 def test_library_builds_from_its_source_archive(dist: Path, tmp_path: Path) -> None:
     run("tar", "-C", tmp_path, "--strip-components=1", "-xzf", dist / LIBRARY_SOURCE)
-    run(sys.executable, "-c", "import setuptools.build_meta as backend; backend.build_wheel('dist')", folder=tmp_path)
+    run(sys.executable, "-c", "import setuptools.build_meta as backend; backend.build_wheel('dist')", directory=tmp_path)
     modules = {f"discovery_client/{path.name}" for path in (ROOT / "src/discovery_client").glob("*.py")}
     with zipfile.ZipFile(tmp_path / "dist" / LIBRARY) as built, zipfile.ZipFile(dist / LIBRARY) as released:
         assert modules < set(built.namelist()) == set(released.namelist())
@@ -235,8 +235,8 @@ def test_bill_lists_the_libraries_of_the_web_interface(dist: Path, contents: Pat
 # Linux archive
 
 
-def run_main_job_in(root: DebianRoot, program: str, folder: Path, user: str = "root") -> None:
-    cluster = Cluster(folder, 3, clients=1)
+def run_main_job_in(root: DebianRoot, program: str, directory: Path, user: str = "root") -> None:
+    cluster = Cluster(directory, 3, clients=1)
     for agent in cluster.agents:
         agent.program, agent.data_dir = [*root.prefix(user), program], Path("/var/lib/discovery", agent.name)
     run_main_job(cluster)
@@ -267,8 +267,8 @@ def run_check(agent: Agent, name: str, **definition: object) -> str:
 def use_all_features(root: DebianRoot, tmp_path: Path, ca_directory: str, trust: str) -> None:
     """Run `/usr/bin/consul`. The command `trust` makes the system trust the CA `ca_directory/company.pem`."""
     assert not list(root.path.glob("usr/bin/python*"))
-    (folder := root.path / ca_directory).mkdir(parents=True)
-    Authority(folder, "company").issue("agent", "web.example")
+    (directory := root.path / ca_directory).mkdir(parents=True)
+    Ca(directory, "company").issue("agent", "web.example")
     root.run(f"cd /{ca_directory}; {trust}")
     files = f'cert_file = "/{ca_directory}/agent.pem" key_file = "/{ca_directory}/agent.key"'
     settings = f'ports {{ https = 8501 }} tls {{ https {{ {files} }} }} telemetry {{ prometheus_retention_time = "1m" }}'
@@ -291,7 +291,7 @@ def use_all_features(root: DebianRoot, tmp_path: Path, ca_directory: str, trust:
         with subscribe(agent, "web-sidecar-proxy", LISTENERS) as (_, responses):
             assert next(responses).resources
         envoy = root.run(f"consul connect envoy {address} -grpc-addr=https://{agent.address}:8502 -sidecar-for=web -bootstrap")
-        assert (folder / "company.pem").read_text().splitlines()[-2] in envoy
+        assert (directory / "company.pem").read_text().splitlines()[-2] in envoy
         assert "Traceback" not in agent.log()
 
 
@@ -305,7 +305,7 @@ def test_archive_runs_all_features_on_the_oldest_glibc(dist: Path, tmp_path: Pat
         rm -rf bin usr/bin; ln -s opt/bin bin; ln -s ../opt/bin usr/bin
         ln -sf bash opt/bin/sh; ln -s /opt/discovery/discovery opt/bin/consul
     """
-    run("sh", "-ec", script, folder=root.path)
+    run("sh", "-ec", script, directory=root.path)
     run("tar", "-C", root.path / "opt", "-xzf", dist / ARCHIVE)
     assert f"version {OLDEST_GLIBC}." in root.run("/lib64/libc.so.6")
     assert root.run("/opt/discovery/etcd --version").startswith("etcd Version: 3.")
@@ -358,7 +358,7 @@ def test_bundle_trusts_the_ca_file_of_the_system_unless_overridden(
 ) -> None:
     root = DebianRoot(build / "root", tmp_path / "root")
     run("cp", "--archive", "--link", contents, root.path / "opt")
-    run("install", "-D", Authority(tmp_path).file, root.path / file)
+    run("install", "-D", Ca(tmp_path).file, root.path / file)
     code = "import ssl; print(len(ssl.create_default_context().get_ca_certs()))"
     assert int(run(*root.prefix(), *variables, "/opt/discovery/discovery", "-P", "-c", code)) == is_trusted
 
@@ -397,9 +397,9 @@ async def list_one_pod(_request: web.Request) -> web.Response:
 # Debian package and rpm
 
 
-def build_small_package(kind: str, version: str, folder: Path) -> Path:
+def build_small_package(kind: str, version: str, directory: Path) -> Path:
     """Return a package of this kind, `debian` or `rpm`, whose program does nothing. It has an additional file `obsolete`."""
-    (program := folder / version / "program").mkdir(parents=True)
+    (program := directory / version / "program").mkdir(parents=True)
     for name in ("discovery", "discovery.service", "LICENSE", "obsolete"):
         (program / name).write_text("#!/bin/sh\n")
     (program / "discovery").chmod(0o755)
@@ -407,14 +407,14 @@ def build_small_package(kind: str, version: str, folder: Path) -> Path:
     return next(program.parent.glob("discovery*"))
 
 
-def provide_fedora_packages(root: DebianRoot, folder: Path) -> None:
+def provide_fedora_packages(root: DebianRoot, directory: Path) -> None:
     """Tell rpm that the system has Fedora's basic packages, so that it can check requirements."""
     provided = f"/bin/sh, coreutils, glibc = {OLDEST_GLIBC}, shadow-utils"
-    (spec := folder / "base.spec").write_text(
+    (spec := directory / "base.spec").write_text(
         f"Name: base\nVersion: 1\nRelease: 1\nSummary: -\nLicense: -\nProvides: {provided}\n%description\n%files\n"
     )
-    run("rpmbuild", "-bb", f"--define=_topdir {folder}", f"--define=_dbpath {folder}/database", spec)
-    shutil.copy(next(folder.glob("RPMS/*/*.rpm")), root.path / "base.rpm")
+    run("rpmbuild", "-bb", f"--define=_topdir {directory}", f"--define=_dbpath {directory}/database", spec)
+    shutil.copy(next(directory.glob("RPMS/*/*.rpm")), root.path / "base.rpm")
     root.run("rpm --install /base.rpm")
 
 
@@ -459,10 +459,10 @@ def test_rpm_neither_provides_nor_requires_its_libraries(dist: Path) -> None:
 def test_packages_sort_earlier_versions_first(tmp_path: Path) -> None:
     require("dpkg-deb", "rpmbuild")
     for versions in pairwise(("0.2.9", "0.3.0.dev2", "0.3.0.dev10", "0.3.0rc1", "0.3.0", "0.3.1.dev0")):
-        folder = tmp_path / versions[0]
-        debs = [run("dpkg-deb", "--field", build_small_package("debian", one, folder / "deb"), "Version") for one in versions]
+        directory = tmp_path / versions[0]
+        debs = [run("dpkg-deb", "--field", build_small_package("debian", one, directory / "deb"), "Version") for one in versions]
         run("dpkg", "--compare-versions", debs[0].strip(), "lt", debs[1].strip())
-        rpms = [query_rpm(build_small_package("rpm", one, folder / "rpm"), "--queryformat=%{VERSION}")[0] for one in versions]
+        rpms = [query_rpm(build_small_package("rpm", one, directory / "rpm"), "--queryformat=%{VERSION}")[0] for one in versions]
         assert run("rpm", "--eval", f"%{{lua: print(rpm.vercmp('{rpms[0]}', '{rpms[1]}'))}}") == "-1\n"
 
 
@@ -480,14 +480,14 @@ def test_package_installs_upgrades_and_removes(
         log = root.run(f": >/systemctl.log; {command} >&2; cat /systemctl.log")
         return [" ".join(word for word in line.split() if not word.startswith("-")) for line in log.splitlines()]
 
-    def read_folders() -> list[str]:
+    def read_directories() -> list[str]:
         return root.run("stat -c '%a %U:%G' /etc/discovery /var/lib/discovery").splitlines()
 
     provide_fedora_packages(root, tmp_path)
     shutil.copy(build_small_package(kind, "0.0.1", tmp_path), root.path / f"earlier.{suffix}")
     shutil.copy(next(dist.glob(f"*.{suffix}")), root.path / f"current.{suffix}")
     root.run(f"{install} /earlier.{suffix}")
-    assert read_folders() == ["750 root:discovery", "750 discovery:discovery"]
+    assert read_directories() == ["750 root:discovery", "750 discovery:discovery"]
     assert root.run("getent passwd discovery").endswith(":/var/lib/discovery:/usr/sbin/nologin\n")
 
     (root.path / "usr/bin/systemctl").write_text(SYSTEMCTL)
@@ -500,7 +500,7 @@ def test_package_installs_upgrades_and_removes(
     changes = list_changes(f"{install} /current.{suffix}")
     assert changes[-2:] == ["daemon-reload", "restart discovery.service"]
     assert all(change.startswith("daemon-reload") for change in changes[:-1])
-    assert read_folders() == ["700 root:discovery", "750 discovery:discovery"]
+    assert read_directories() == ["700 root:discovery", "750 discovery:discovery"]
     assert __version__ in root.run(f"test -e {link}; grep -q changed /etc/discovery/00-defaults.hcl; discovery version")
 
     assert list_changes(f"{remove} discovery")[:2] == ["stop discovery.service", "daemon-reload"]

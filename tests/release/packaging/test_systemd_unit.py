@@ -10,7 +10,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from tests.framework.certificates import Authority
+from tests.framework.certificates import Ca
 from tests.framework.features.ranges import RangeCluster
 from tests.framework.features.sql.agents import SQL_PORT, SqlAgent
 from tests.framework.installed_programs import needs
@@ -70,26 +70,26 @@ def expand_system_calls(names: list[str]) -> Iterator[str]:
             yield name
 
 
-def trace_server(folder: Path) -> str:
+def trace_server(directory: Path) -> str:
     """Return the output of strace for a server that starts each kind of child process, saves a backup, reloads and stops."""
-    authority = Authority(folder)
-    certificate = authority.issue("agent", "server.dc1.consul")
+    ca = Ca(directory)
+    certificate = ca.issue("agent", "server.dc1.consul")
     settings = f"""
-        tls {{ https {{ ca_file = "{authority.file}" cert_file = "{certificate[0]}" key_file = "{certificate[1]}" }} }}
+        tls {{ https {{ ca_file = "{ca.file}" cert_file = "{certificate[0]}" key_file = "{certificate[1]}" }} }}
         ports {{ https = 8501 grpc = 8502 }}
         advertise_addr_wan = {json.dumps(LOOPBACK_TEMPLATE)}
         enable_script_checks = true
         history {{ retention = "1d" }}
-        backup {{ directory = "{folder}/backups" args = ["touch", "{folder}/copied"] }}
-        watches = [{{ type = "key" key = "a" args = ["touch", "{folder}/watched"] }}]
+        backup {{ directory = "{directory}/backups" args = ["touch", "{directory}/copied"] }}
+        watches = [{{ type = "key" key = "a" args = ["touch", "{directory}/watched"] }}]
         check {{ name = "script" args = ["df", "/"] interval = "1s" }}
     """
-    cluster = RangeCluster(folder)
+    cluster = RangeCluster(directory)
     first = cluster.servers[0]
     first.flags += (f"-sql-port={SQL_PORT}", f"-hcl={settings}")
-    agent = SqlAgent(folder, first.name)
+    agent = SqlAgent(directory, first.name)
     agent.address = first.address
-    first.program = ["strace", "-f", "-qq", "-o", str(folder / "trace"), *PROGRAM]
+    first.program = ["strace", "-f", "-qq", "-o", str(directory / "trace"), *PROGRAM]
     for server in cluster.servers:
         server.start()
     assert first.process is not None
@@ -99,7 +99,7 @@ def trace_server(folder: Path) -> str:
         cluster.create("ranged/")
         assert agent.put("ranged/key", b"1")
         until(lambda: agent.query("SELECT 1 FROM check_history WHERE status = 'passing'"), "the check in the history")
-        until(lambda: (folder / "copied").exists() and (folder / "watched").exists(), "the backup and the watch")
+        until(lambda: (directory / "copied").exists() and (directory / "watched").exists(), "the backup and the watch")
         assert agent.http("GET", "/v1/agent/connect/ca/leaf/web")
         assert agent.http("GET", "/v1/agent/host")
         agent.http("PUT", "/v1/agent/reload")
@@ -112,7 +112,7 @@ def trace_server(folder: Path) -> str:
                 child.kill()
         for server in cluster.servers:
             server.kill()
-    return (folder / "trace").read_text(errors="replace")
+    return (directory / "trace").read_text(errors="replace")
 
 
 @pytest.mark.long

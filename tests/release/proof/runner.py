@@ -21,7 +21,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Final
 
-FOLDER: Final = Path("build/prove")
+DIRECTORY: Final = Path("build/prove")
 _SUMMARY: Final = re.compile(
     r"^(?:\d+ [a-z]+(?:, \d+ [a-z]+)*(?= in [\d.]+s)|\d+ seeds.* failed .*|\w+: \d+ inputs|PASSED: .*|FAILED: .*)", re.M
 )
@@ -60,7 +60,7 @@ class Result:
     minutes: float
     summary: str
     log: str
-    """Name of a file in `FOLDER`."""
+    """Name of a file in `DIRECTORY`."""
 
 
 class ProofError(Exception):
@@ -72,7 +72,7 @@ class Proof:
 
     def __init__(self, steps: Sequence[Step]) -> None:
         self._steps = steps
-        self._file = FOLDER / "state.json"
+        self._file = DIRECTORY / "state.json"
         state = json.loads(self._file.read_text()) if self._file.exists() else {"results": [], "repeat": []}
         self._results = [Result(**fields) for fields in state["results"]]
         self._repeat: set[str] = set(state["repeat"])
@@ -126,7 +126,7 @@ class Proof:
 
     def _save(self) -> None:
         _write_json(self._file, {"results": [asdict(result) for result in self._results], "repeat": sorted(self._repeat)})
-        (FOLDER / "results.md").write_text(self.format_table())
+        (DIRECTORY / "results.md").write_text(self.format_table())
 
 
 def main(list_steps: Callable[[], Iterable[Step]], list_exhaustive: Callable[[str], Iterable[Step]], setup: str) -> int:
@@ -155,14 +155,14 @@ def main(list_steps: Callable[[], Iterable[Step]], list_exhaustive: Callable[[st
     deadline = time.monotonic() + 60 * arguments.minutes
     try:
         _read_clean_commit()
-        lock = _lock_folder()
+        lock = _lock_directory()
         proof = Proof(steps)
         proof.repeat(named)
         _run_steps(proof, named or steps, deadline, setup, lock)
     except ProofError as error:
         print(error, file=sys.stderr)
         return 2
-    print(f"{proof.format_list()}\nThe table is in {FOLDER}/results.md.")
+    print(f"{proof.format_list()}\nThe table is in {DIRECTORY}/results.md.")
     return 0 if all(proof.describe_state(step) == "passed" for step in named or steps) else 1
 
 
@@ -187,7 +187,7 @@ def _run_steps(proof: Proof, steps: Sequence[Step], deadline: float, setup: str,
 
 def _run_step(step: Step, variables: Mapping[str, str], lock: int) -> Result:
     commit, started = _read_clean_commit(), time.monotonic()
-    log = FOLDER / f"{step.name}.{len(_list_logs(step)) + 1:03}.log"
+    log = DIRECTORY / f"{step.name}.{len(_list_logs(step)) + 1:03}.log"
     print(f"{time.strftime('%H:%M')} {step.name} begins, for about {step.minutes:.0f} minutes: {log}", flush=True)
     log.write_text(f"# commit {commit}\n# {step.command}\n")
     has_passed = _run(["bash", "-euo", "pipefail", "-c", step.command], variables, log, lock)
@@ -205,7 +205,7 @@ def _set_up(setup: str, lock: int) -> dict[str, str]:
 
     Repeat it only if it or its input has changed, or if its directories are gone.
     """
-    file, log = FOLDER / "setup.json", FOLDER / "setup.log"
+    file, log = DIRECTORY / "setup.json", DIRECTORY / "setup.log"
     inputs = [Path(setup).read_text(), *map(os.environ.get, ("PATH", "PEERS", "DEBIAN_MIRROR", "DEBIAN_11_MIRROR"))]
     saved = json.loads(file.read_text()) if file.exists() else None
     if saved is None or saved["inputs"] != inputs or not all(map(os.path.exists, saved["paths"])):
@@ -240,14 +240,16 @@ def _run(command: Sequence[str], variables: Mapping[str, str], log: Path, *descr
     return ended.returncode == 0
 
 
-def _lock_folder() -> int:
+def _lock_directory() -> int:
     """Return the descriptor of the lock. Each step inherits it, so that none runs beside one that has outlived a killed run."""
-    FOLDER.mkdir(parents=True, exist_ok=True)
-    lock = os.open(FOLDER / "lock", os.O_CREAT | os.O_RDWR, 0o644)
+    DIRECTORY.mkdir(parents=True, exist_ok=True)
+    lock = os.open(DIRECTORY / "lock", os.O_CREAT | os.O_RDWR, 0o644)
     try:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
-        raise ProofError(f"Another run or its step is still active. Wait for it, or end it: it has {FOLDER}/lock open.") from None
+        raise ProofError(
+            f"Another run or its step is still active. Wait for it, or end it: it has {DIRECTORY}/lock open."
+        ) from None
     return lock
 
 
@@ -258,7 +260,7 @@ def _read_clean_commit() -> str:
 
 
 def _list_logs(step: Step) -> list[Path]:
-    return sorted(FOLDER.glob(f"{step.name}.*.log"))
+    return sorted(DIRECTORY.glob(f"{step.name}.*.log"))
 
 
 def _write_json(file: Path, content: object) -> None:

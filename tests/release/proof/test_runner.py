@@ -20,23 +20,23 @@ echo setup >>build/ran
 class Project:
     """Repository whose steps `first`, `second` and `third` note their names, and then run their file in build/ if it exists."""
 
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
-        (folder / "build").mkdir()
-        (folder / ".gitignore").write_text("build/\n")
-        (folder / "setup").write_text(_SETUP)
-        (folder / "setup").chmod(0o755)
-        subprocess.run(["git", "init", "-q"], cwd=folder, check=True)
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        (directory / "build").mkdir()
+        (directory / ".gitignore").write_text("build/\n")
+        (directory / "setup").write_text(_SETUP)
+        (directory / "setup").chmod(0o755)
+        subprocess.run(["git", "init", "-q"], cwd=directory, check=True)
         self.git = ["git", "-c", "user.name=Test", "-c", "user.email=test@example.com", "-c", "commit.gpgsign=false"]
         self.commit()
 
     def commit(self) -> str:
         for words in (["add", "."], ["commit", "-q", "--allow-empty", "-m", "Change"]):
-            subprocess.run([*self.git, *words], cwd=self.folder, check=True)
-        return subprocess.check_output(["git", "rev-parse", "HEAD"], cwd=self.folder, text=True)[:8]
+            subprocess.run([*self.git, *words], cwd=self.directory, check=True)
+        return subprocess.check_output(["git", "rev-parse", "HEAD"], cwd=self.directory, text=True)[:8]
 
     def set_action(self, step: str, action: str) -> None:
-        (self.folder / "build" / step).write_text(action)
+        (self.directory / "build" / step).write_text(action)
 
     def prove(self, *arguments: str, suffix: str = "", background: str = "") -> subprocess.CompletedProcess[str]:
         command = 'echo {0} >>build/ran; test -d "$PROGRAMS"; [ ! -e build/{0} ] || . build/{0}' + suffix
@@ -46,17 +46,17 @@ class Project:
         code = f"from tests.release.proof.runner import Step, main; raise SystemExit(main({steps}, {exhaustive}, './setup'))"
         environment = os.environ | {"PYTHONPATH": str(ROOT), "SECRET": "hidden-value"}
         program = [sys.executable, "-S", "-c", code, *arguments]
-        return subprocess.run(program, cwd=self.folder, env=environment, capture_output=True, text=True, timeout=60)
+        return subprocess.run(program, cwd=self.directory, env=environment, capture_output=True, text=True, timeout=60)
 
     def take_runs(self) -> str:
         """Return the names of what has run since the last call."""
-        file = self.folder / "build/ran"
+        file = self.directory / "build/ran"
         names = file.read_text().split() if file.exists() else []
         file.write_text("")
         return " ".join(names)
 
     def read(self, name: str) -> str:
-        return (self.folder / "build/prove" / name).read_text()
+        return (self.directory / "build/prove" / name).read_text()
 
 
 @pytest.fixture
@@ -89,7 +89,7 @@ def test_killed_run_continues_with_its_unfinished_steps(project: Project, names:
         assert project.prove().returncode == 0
     project.set_action("second", "kill -9 $PPID")
     assert project.prove(*names).returncode == -signal.SIGKILL
-    with (project.folder / "build/prove/lock").open() as lock:
+    with (project.directory / "build/prove/lock").open() as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)  # Waits for the end of the step.
     project.take_runs()
     *rows, total = project.prove("--list").stdout.splitlines()[1:]
@@ -100,7 +100,7 @@ def test_killed_run_continues_with_its_unfinished_steps(project: Project, names:
 
 
 def test_step_that_outlives_a_killed_run_blocks_the_next_one(project: Project) -> None:
-    os.mkfifo(pipe := project.folder / "build/pipe")
+    os.mkfifo(pipe := project.directory / "build/pipe")
     project.set_action("first", "kill -9 $PPID; read -r <build/pipe")
     project.prove()
     with pipe.open("w"):
@@ -109,7 +109,7 @@ def test_step_that_outlives_a_killed_run_blocks_the_next_one(project: Project) -
 
 
 def test_background_step_runs_alongside_the_following_ones(project: Project) -> None:
-    os.mkfifo(project.folder / "build/pipe")
+    os.mkfifo(project.directory / "build/pipe")
     assert project.prove("--list", background="second").stdout.endswith("Expected minutes: 21.\n")
     project.set_action("second", "read -r status <build/pipe; exit $status")
     project.set_action("third", "echo 1 >build/pipe")
@@ -129,7 +129,7 @@ def test_exhaustive_run_has_its_own_steps(project: Project) -> None:
 
 
 def test_dirty_tree_is_refused(project: Project) -> None:
-    (project.folder / "new.py").touch()
+    (project.directory / "new.py").touch()
     refused = project.prove()
     assert (refused.returncode, project.take_runs()) == (2, "")
     assert "new.py" in refused.stderr
@@ -143,14 +143,14 @@ def test_change_during_a_step_discards_its_result(project: Project, commits: boo
 
 
 def test_setup_is_repeated_only_if_it_failed_changed_or_is_gone(project: Project) -> None:
-    (project.folder / "build/offline").touch()
+    (project.directory / "build/offline").touch()
     assert (project.prove().returncode, project.take_runs()) == (2, "setup")
-    (project.folder / "build/offline").unlink()
+    (project.directory / "build/offline").unlink()
     assert (project.prove("first").returncode, project.take_runs()) == (0, "setup first")
     assert "hidden-value" not in project.read("setup.json")
-    (project.folder / "build/programs").rmdir()
+    (project.directory / "build/programs").rmdir()
     assert (project.prove("first").returncode, project.take_runs()) == (0, "setup first")
-    (project.folder / "setup").write_text(_SETUP + "\n")
+    (project.directory / "setup").write_text(_SETUP + "\n")
     project.commit()
     assert (project.prove().returncode, project.take_runs()) == (0, "setup second third")
 

@@ -10,14 +10,14 @@ from pathlib import Path
 from tests.robustness.fuzz.target import TARGETS
 
 
-def run(folder: Path, seconds: int, *names: str, seed: int = 0) -> list[Path]:
+def run(directory: Path, seconds: int, *names: str, seed: int = 0) -> list[Path]:
     """Fuzz the targets, by default all, for the given time in total. Return the findings, which are files with the input.
 
     Without a seed, every run generates new inputs.
     """
-    command = [sys.executable, "-m", "tests.robustness.fuzz.worker", str(folder), str(seconds), str(seed), *names]
+    command = [sys.executable, "-m", "tests.robustness.fuzz.worker", str(directory), str(seconds), str(seed), *names]
     subprocess.run(command, check=True, env={**os.environ, "PYTHONHASHSEED": str(seed)} if seed else None)
-    found = [path for name in names or TARGETS for path in sorted((folder / name / "findings").glob("*"))]
+    found = [path for name in names or TARGETS for path in sorted((directory / name / "findings").glob("*"))]
     return [path for path in found if path.suffix != ".txt"]
 
 
@@ -30,9 +30,9 @@ def describe(finding: Path) -> str:
     return f"{finding}: {finding.read_bytes()[:200]!r}\n{reason}"
 
 
-def count_runs(folder: Path) -> str:
+def count_runs(directory: Path) -> str:
     """Return the number of tested inputs of a target, from the fuzzer's log."""
-    found = re.findall(r"^(?:Done |#)(\d+)", (folder / "log").read_text(errors="replace"), re.MULTILINE)
+    found = re.findall(r"^(?:Done |#)(\d+)", (directory / "log").read_text(errors="replace"), re.MULTILINE)
     return found[-1] if found else "0"
 
 
@@ -40,12 +40,12 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="scripts/dev/fuzz", description=__doc__)
     parser.add_argument("target", nargs="?", choices=TARGETS, help="default: all, one after the other")
     parser.add_argument("seconds", nargs="?", type=int, default=600, help="time for each target")
-    parser.add_argument("--folder", type=Path, default=Path("build/fuzz"), help="generated inputs, used again by the next run")
+    parser.add_argument("--directory", type=Path, default=Path("build/fuzz"), help="generated inputs, used again by the next run")
     arguments = parser.parse_args()
     findings: list[Path] = []
     for name in [arguments.target] if arguments.target else TARGETS:
-        findings += run(arguments.folder, arguments.seconds, name)
-        print(f"{name}: {count_runs(arguments.folder / name)} inputs", flush=True)
+        findings += run(arguments.directory, arguments.seconds, name)
+        print(f"{name}: {count_runs(arguments.directory / name)} inputs", flush=True)
     for finding in findings:
         print(f"\n{describe(finding)}")
     return 1 if findings else 0

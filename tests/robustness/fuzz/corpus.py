@@ -5,7 +5,7 @@ from typing import Final
 
 from tests.robustness.fuzz.target import Target
 
-FOLDER: Final = Path(__file__).parent / "corpus"
+DIRECTORY: Final = Path(__file__).parent / "corpus"
 
 
 OPEN_FAULTS: Final[dict[str, str]] = {}
@@ -14,4 +14,4 @@ OPEN_FAULTS: Final[dict[str, str]] = {}
 
 def read_cases(name: str, target: Target) -> dict[str, bytes]:
     """Return the examples and regression cases of a target."""
-    return {**target.examples, **{path.name: path.read_bytes() for path in sorted((FOLDER / name).glob("*"))}}
+    return {**target.examples, **{path.name: path.read_bytes() for path in sorted((DIRECTORY / name).glob("*"))}}

@@ -5,7 +5,7 @@ from typing import Any, Final
 
 import pytest
 
-from tests.robustness.fuzz.corpus import FOLDER, OPEN_FAULTS, read_cases
+from tests.robustness.fuzz.corpus import DIRECTORY, OPEN_FAULTS, read_cases
 from tests.robustness.fuzz.target import TARGETS, Target, load
 
 _MAX_MEMORY_BYTES: Final = 16 << 20
@@ -35,5 +35,5 @@ def test_input_has_expected_properties_and_needs_little_memory(target: Target, d
 
 
 def test_corpus_contains_only_known_targets_and_open_faults() -> None:
-    assert {path.name for path in FOLDER.iterdir()} <= set(TARGETS)
+    assert {path.name for path in DIRECTORY.iterdir()} <= set(TARGETS)
     assert OPEN_FAULTS.keys() <= {f"{name}/{case}" for name, target in _LOADED.items() for case in read_cases(name, target)}

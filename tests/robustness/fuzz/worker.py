@@ -1,7 +1,7 @@
-"""Process that fuzzes targets with Atheris: `python -m tests.robustness.fuzz.worker FOLDER SECONDS SEED TARGET...`.
+"""Process that fuzzes targets with Atheris: `python -m tests.robustness.fuzz.worker DIRECTORY SECONDS SEED TARGET...`.
 
 The targets run one after the other and share the time, which includes the start of this process. Every target has a directory in
-FOLDER, with its generated inputs (`inputs`), its findings (`findings`) and the output of the fuzzer (`log`). The same seed
+DIRECTORY, with its generated inputs (`inputs`), its findings (`findings`) and the output of the fuzzer (`log`). The same seed
 generates the same inputs, 0 stands for a random one.
 """
 
@@ -47,8 +47,8 @@ class Findings:
     The fuzzer continues after a finding. A shorter input for the same place replaces the earlier one.
     """
 
-    def __init__(self, folder: Path) -> None:
-        self._folder = folder
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
         self._sizes: dict[str, int] = {}
 
     def ignore(self, error: Exception) -> None:
@@ -60,8 +60,8 @@ class Findings:
             return
         self._sizes[place] = len(data)
         name = hashlib.sha256(place.encode()).hexdigest()[:16]
-        (self._folder / name).write_bytes(data)
-        (self._folder / f"{name}.txt").write_text("".join(traceback.format_exception(error)), errors="replace")
+        (self._directory / name).write_bytes(data)
+        (self._directory / f"{name}.txt").write_text("".join(traceback.format_exception(error)), errors="replace")
 
 
 def _describe_place(error: Exception) -> str:
@@ -69,9 +69,9 @@ def _describe_place(error: Exception) -> str:
     return f"{type(error).__name__} {frame.filename}:{frame.lineno}"
 
 
-def fuzz(name: str, target: Target, folder: Path, seconds: int, seed: int) -> None:
+def fuzz(name: str, target: Target, directory: Path, seconds: int, seed: int) -> None:
     """Fuzz one target. Does not return: the fuzzer ends the process."""
-    inputs, examples, found = folder / "inputs", folder / "examples", folder / "findings"
+    inputs, examples, found = directory / "inputs", directory / "examples", directory / "findings"
     for path in (inputs, examples, found):
         path.mkdir(parents=True, exist_ok=True)
     findings = Findings(found)
@@ -85,7 +85,7 @@ def fuzz(name: str, target: Target, folder: Path, seconds: int, seed: int) -> No
             except Exception as error:
                 findings.ignore(error)
     # The first word is for targets without any, because the fuzzer does not accept an empty file.
-    words = folder / "words"
+    words = directory / "words"
     words.write_text("".join('"' + "".join(f"\\x{byte:02x}" for byte in word) + '"\n' for word in (b"\0\0\0\0", *target.words)))
 
     def check(data: bytes) -> None:
@@ -94,7 +94,7 @@ def fuzz(name: str, target: Target, folder: Path, seconds: int, seed: int) -> No
         except Exception as error:
             findings.add(error, data)
 
-    with (folder / "log").open("wb") as log:
+    with (directory / "log").open("wb") as log:
         os.dup2(log.fileno(), _STDOUT)
         os.dup2(log.fileno(), _STDERR)
     options = {
@@ -111,7 +111,7 @@ def fuzz(name: str, target: Target, folder: Path, seconds: int, seed: int) -> No
 
 
 def main() -> None:
-    folder, deadline, seed, names = Path(sys.argv[1]), time.monotonic() + int(sys.argv[2]), int(sys.argv[3]), sys.argv[4:]
+    directory, deadline, seed, names = Path(sys.argv[1]), time.monotonic() + int(sys.argv[2]), int(sys.argv[3]), sys.argv[4:]
     logging.disable(logging.CRITICAL)
     # Atheris lists the instrumented modules on stderr.
     with contextlib.redirect_stderr(io.StringIO()), atheris.instrument_imports(include=INSTRUMENTED):
@@ -120,11 +120,13 @@ def main() -> None:
         seconds = (deadline - time.monotonic()) / (len(targets) - position)
         child = os.fork()
         if not child:
-            fuzz(name, target, folder / name, max(1, round(seconds)), seed)
+            fuzz(name, target, directory / name, max(1, round(seconds)), seed)
         _, status = os.waitpid(child, 0)
-        if status and not any((folder / name / "findings").iterdir()):
+        if status and not any((directory / name / "findings").iterdir()):
             # The fuzzer stores the input that ended it. Without one, something else did, and the target is not tested.
-            sys.exit(f"the fuzzer of {name} ended with status {os.waitstatus_to_exitcode(status)}, see {folder / name / 'log'}")
+            sys.exit(
+                f"the fuzzer of {name} ended with status {os.waitstatus_to_exitcode(status)}, see {directory / name / 'log'}"
+            )
 
 
 if __name__ == "__main__":

@@ -97,11 +97,11 @@ SLOW_TESTS = [
 ]
 
 
-def expand(folder: Path, patterns: list[str]) -> list[Path]:
+def expand(directory: Path, patterns: list[str]) -> list[Path]:
     """Return the files that match the patterns. Raise `FileNotFoundError` for a pattern without any."""
     paths = []
     for pattern in patterns:
-        if not (found := sorted(folder.glob(pattern))):
-            raise FileNotFoundError(f"No file matches {folder / pattern}. Correct the pattern in {__file__}.")
+        if not (found := sorted(directory.glob(pattern))):
+            raise FileNotFoundError(f"No file matches {directory / pattern}. Correct the pattern in {__file__}.")
         paths += found
     return paths

@@ -160,8 +160,8 @@ class Soak:
                 yield f"{step} failed {failures} of {self._runs[step]} times"
 
 
-def _list_file_sizes(folder: Path) -> Iterator[int]:
-    for parent, _, names in os.walk(folder):
+def _list_file_sizes(directory: Path) -> Iterator[int]:
+    for parent, _, names in os.walk(directory):
         for name in names:
             # The agent may have deleted the file meanwhile.
             with contextlib.suppress(FileNotFoundError):
@@ -171,13 +171,13 @@ def _list_file_sizes(folder: Path) -> Iterator[int]:
 def main() -> int:
     parser = argparse.ArgumentParser(prog="scripts/dev/soak", description=__doc__)
     parser.add_argument("minutes", type=float, nargs="?", default=60, help="Duration of the activity (default: 60).")
-    parser.add_argument("--output", type=Path, default=Path("build/soak"), help="Folder for report, picture and logs.")
+    parser.add_argument("--output", type=Path, default=Path("build/soak"), help="Directory for report, picture and logs.")
     options = parser.parse_args()
     options.output.mkdir(parents=True, exist_ok=True)
     # Like an interrupt, this signal must stop the agents too.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    with tempfile.TemporaryDirectory(prefix="discovery-soak-") as folder:
-        cluster = ProtectedCluster(Path(folder), 3, clients=2, settings=SETTINGS)
+    with tempfile.TemporaryDirectory(prefix="discovery-soak-") as directory:
+        cluster = ProtectedCluster(Path(directory), 3, clients=2, settings=SETTINGS)
         for server in cluster.servers:
             server.flags += (SHORT_TIMEOUTS,)
         for agent in cluster.agents:

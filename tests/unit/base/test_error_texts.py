@@ -31,7 +31,7 @@ def test_quoted_text_does_not_decide(form: str) -> None:
 
 
 @pytest.mark.parametrize("text", ["No cluster leader", "Bad name: Permission denied", "Query not found"])
-def test_mistake_of_client_is_neither_refusal_nor_outage(text: str) -> None:
+def test_error_of_client_is_neither_refusal_nor_outage(text: str) -> None:
     assert find_kind(text, 400) is ErrorKind.OTHER
 
 

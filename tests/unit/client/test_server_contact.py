@@ -145,7 +145,7 @@ def test_first_server_that_returns_to_a_large_pool_is_rarely_asked_for_its_peers
     ("hooks", "called", "trusted"),
     [
         (ContactHooks(is_suspect=lambda name: name == "c"), "c", "ab"),
-        (ContactHooks(lacks_udp=lambda name: name == "c"), "c", "abc"),
+        (ContactHooks(is_missing_udp=lambda name: name == "c"), "c", "abc"),
         (ContactHooks(has_gossip=lambda: False), "abc", ""),
     ],
 )

@@ -34,7 +34,7 @@ def test_settings_that_cannot_take_effect_stop_the_start(text: str, message: str
     assert load_options(f"connect {{ enabled = false {text} }}")
 
 
-def test_private_key_of_the_authority_is_a_secret() -> None:
+def test_private_key_of_the_ca_is_a_secret() -> None:
     key = "-----BEGIN EC PRIVATE KEY-----"
     loaded = load_fragments(f'data_dir = "/d" bind_addr = "127.0.0.1" connect {{ ca_config {{ private_key = "{key}" }} }}')
     assert key in loaded.secrets

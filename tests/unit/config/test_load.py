@@ -172,7 +172,7 @@ def test_any_bytes_are_loaded_or_refused(tmp_path_factory: pytest.TempPathFactor
 
 
 @pytest.mark.parametrize("seed", range(200))
-def test_damaged_file_is_loaded_or_refused(tmp_path: Path, seed: int) -> None:
+def test_corrupt_file_is_loaded_or_refused(tmp_path: Path, seed: int) -> None:
     """Load a production file in which parts were removed, repeated or replaced. The parameter is the seed."""
     rng = random.Random(seed)
     text = PRODUCTION_FILE.read_text()

@@ -12,7 +12,7 @@ from .helpers import BASE, MACHINE, by_key, load_fragments
 
 
 @pytest.fixture
-def folder(tmp_path: Path) -> Path:
+def directory(tmp_path: Path) -> Path:
     (tmp_path / "a.hcl").write_text(
         """
         data_dir   = "/a"
@@ -33,8 +33,8 @@ def folder(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def test_later_files_override_scalars_and_extend_lists(folder: Path) -> None:
-    options = load_fragments(paths=[folder]).options
+def test_later_files_override_scalars_and_extend_lists(directory: Path) -> None:
+    options = load_fragments(paths=[directory]).options
     assert (options.datacenter, options.log_level, options.data_dir) == ("b", "warn", "/a")
     assert options.retry_join == ("a", "b")
     assert options.node_meta == {"x": "a", "y": "b"}
@@ -43,23 +43,23 @@ def test_later_files_override_scalars_and_extend_lists(folder: Path) -> None:
     assert options.services == ({"Name": "a"}, {"Name": "b"})
 
 
-def test_files_are_merged_in_the_order_of_paths(folder: Path) -> None:
-    options = load_fragments(paths=[folder / "b.json", folder / "a.hcl"]).options
+def test_files_are_merged_in_the_order_of_paths(directory: Path) -> None:
+    options = load_fragments(paths=[directory / "b.json", directory / "a.hcl"]).options
     assert (options.datacenter, options.retry_join) == ("a", ("b", "a"))
 
 
-def test_flags_override_files_and_precede_their_lists(folder: Path) -> None:
+def test_flags_override_files_and_precede_their_lists(directory: Path) -> None:
     flags = {"datacenter": ("flag",), "retry_join": ("f1", "f2"), "node_meta": ("y:flag", "z:1:2"), "ports.http": ("1",)}
-    options = load_fragments(paths=[folder], flags=flags).options
+    options = load_fragments(paths=[directory], flags=flags).options
     assert (options.datacenter, options.ports.http) == ("flag", 1)
     assert options.retry_join == ("f1", "f2", "a", "b")
     assert options.node_meta == {"x": "a", "y": "flag", "z": "1:2"}
 
 
-def test_fragments_override_flags_and_follow_their_lists(folder: Path) -> None:
+def test_fragments_override_flags_and_follow_their_lists(directory: Path) -> None:
     flags = {"datacenter": ("flag",), "retry_join": ("flag",), "node_meta": ("x:flag",)}
     fragments = ('datacenter = "h1" retry_join = ["h1"]', 'datacenter = "h2" node_meta { x = "h2" }')
-    options = load_fragments(*fragments, paths=[folder], flags=flags).options
+    options = load_fragments(*fragments, paths=[directory], flags=flags).options
     assert options.datacenter == "h2"
     assert options.retry_join == ("flag", "a", "b", "h1")
     assert options.node_meta == {"x": "h2", "y": "b"}
@@ -69,8 +69,8 @@ def test_last_value_of_a_repeated_flag_is_used() -> None:
     assert load_fragments(BASE, flags={"datacenter": ("a", "b")}).options.datacenter == "b"
 
 
-def test_files_override_dev_settings(folder: Path) -> None:
-    options = load_fragments(paths=[folder], dev=True).options
+def test_files_override_dev_settings(directory: Path) -> None:
+    options = load_fragments(paths=[directory], dev=True).options
     assert (options.log_level, options.bind_addr, options.datacenter) == ("warn", "127.0.0.1", "b")
 
 
@@ -128,12 +128,12 @@ def test_invalid_flag_text_is_refused(key: str, text: str, message: str) -> None
     assert str(caught.value) == message
 
 
-def test_errors_refer_to_the_effective_source(folder: Path) -> None:
-    (folder / "c.hcl").write_text('\nlog_level = "loud"')
-    with pytest.raises(ConfigError, match=rf"Invalid log level: loud\..*\({folder}/c\.hcl:2:1\)$"):
-        load_fragments(paths=[folder])
+def test_errors_refer_to_the_effective_source(directory: Path) -> None:
+    (directory / "c.hcl").write_text('\nlog_level = "loud"')
+    with pytest.raises(ConfigError, match=rf"Invalid log level: loud\..*\({directory}/c\.hcl:2:1\)$"):
+        load_fragments(paths=[directory])
     with pytest.raises(ConfigError, match=r"Invalid log level: loudest\..*\(command line\)$"):
-        load_fragments(paths=[folder], flags={"log_level": ("loudest",)})
+        load_fragments(paths=[directory], flags={"log_level": ("loudest",)})
 
 
 def test_successor_overrides_a_deprecated_key() -> None:
@@ -145,8 +145,8 @@ def test_successor_overrides_a_deprecated_key() -> None:
     assert load_fragments(BASE, 'acl_token = "old"').options.acl.tokens.default == "old"
 
 
-def test_repeated_loading_returns_the_same_result(folder: Path) -> None:
-    sources = Sources(paths=(folder,), fragments=('node_meta { h = "1" }',), flags={"retry_join": ("flag",)})
+def test_repeated_loading_returns_the_same_result(directory: Path) -> None:
+    sources = Sources(paths=(directory,), fragments=('node_meta { h = "1" }',), flags={"retry_join": ("flag",)})
     first, second = (load(FEATURES, sources, lambda: MACHINE) for _ in range(2))
     assert isinstance(first, LoadedConfig)
     assert first == second

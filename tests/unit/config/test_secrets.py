@@ -41,7 +41,7 @@ def test_every_option_that_is_named_like_a_secret_is_one() -> None:
         f'acl {{ tokens {{ default = "{MARK}" }} }} datacenter = "{MARK} {MARK}"',
     ],
 )
-def test_messages_about_mistakes_quote_no_secret(text: str) -> None:
+def test_messages_about_errors_quote_no_secret(text: str) -> None:
     base = () if text.startswith("{") else (BASE,)
     with pytest.raises(ConfigError) as caught:
         load(FEATURES, Sources(fragments=(*base, text)), lambda: MACHINE)

@@ -27,7 +27,7 @@ def test_an_interface_overrides_defaults_setting_by_setting() -> None:
     assert (https.cert_file, https.key_file) == ("/other", "/key")
 
 
-def test_an_interface_with_own_authorities_does_not_trust_the_default_ones() -> None:
+def test_an_interface_with_own_cas_does_not_trust_the_default_ones() -> None:
     rpc, https = interfaces('ca_file = "/ca" tls { https { ca_path = "/authorities" } }')
     assert (rpc.ca_file, rpc.ca_path) == ("/ca", "")
     assert (https.ca_file, https.ca_path) == ("", "/authorities")

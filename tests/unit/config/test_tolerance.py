@@ -55,7 +55,7 @@ def test_invalid_setting_that_matters_is_refused(text: str) -> None:
     assert "retry_max" not in read_error(f"retry_max = -1 {text}")
 
 
-def test_client_accepts_the_authority_of_the_servers_and_hides_its_token() -> None:
+def test_client_accepts_the_ca_of_the_servers_and_hides_its_token() -> None:
     loaded = load_fragments(BASE, 'connect { enabled = true ca_provider = "vault" ca_config { token = "s.marker" } }')
     assert any("connect.ca_" in warning and "no effect" in warning for warning in loaded.warnings)
     assert "s.marker" not in "".join(loaded.warnings)
@@ -155,8 +155,8 @@ def test_repeated_json_key_must_not_remove_a_protection(tmp_path: Path, text: st
         load_fragments(BASE, paths=[file])
 
 
-@pytest.mark.parametrize(("folder", "is_shared"), [("link", True), ("data", False)])
-def test_data_dir_that_is_read_as_configuration_causes_a_warning(tmp_path: Path, folder: str, is_shared: bool) -> None:
+@pytest.mark.parametrize(("directory", "is_shared"), [("link", True), ("data", False)])
+def test_data_dir_that_is_read_as_configuration_causes_a_warning(tmp_path: Path, directory: str, is_shared: bool) -> None:
     (tmp_path / "link").symlink_to(tmp_path)
-    text = f'data_dir = "{tmp_path / folder}" acl {{ enabled = true enable_token_persistence = true }}'
+    text = f'data_dir = "{tmp_path / directory}" acl {{ enabled = true enable_token_persistence = true }}'
     assert ("acl-tokens.json" in "".join(load_fragments(BASE, text, paths=[tmp_path]).warnings)) is is_shared

@@ -45,7 +45,7 @@ def test_unknown_slot_is_refused() -> None:
         AgentTokens(TokenSlots(), None).set("bogus", "x")
 
 
-def test_damaged_file_stops_the_start(tmp_path: Path) -> None:
+def test_corrupt_file_stops_the_start(tmp_path: Path) -> None:
     (tmp_path / FILE_NAME).write_text("{")
     with pytest.raises(ValueError, match="is corrupt"):
         AgentTokens(TokenSlots(), tmp_path)

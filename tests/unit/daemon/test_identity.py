@@ -42,7 +42,7 @@ def test_invalid_node_ids_are_refused(directory: DataDirectory, bad: str) -> Non
         create_volatile_node_id(bad)
 
 
-def test_damaged_node_id_file_is_named_in_error(directory: DataDirectory) -> None:
+def test_corrupt_node_id_file_is_named_in_error(directory: DataDirectory) -> None:
     (directory.path / "node-id").write_text("nonsense")
     with pytest.raises(IdentityError, match="node-id is corrupt"):
         directory.load_node_id("")

@@ -29,19 +29,19 @@ from tests.unit.local.helpers import simulate, start_local_state
 ID = "5ce9b7a2-5d9c-4b0a-9c3f-0b1c2d3e4f50"
 KEY = b"k" * 32
 TTL = Duration.from_seconds(600)
-DAMAGES: dict[str, Callable[[bytes], bytes]] = {
+CORRUPTIONS: dict[str, Callable[[bytes], bytes]] = {
     "empty": lambda data: b"",
     "truncated": lambda data: data[: len(data) // 3],
     "zeros": lambda data: bytes(len(data)),
     "zeros at the end": lambda data: data[: len(data) // 3].ljust(len(data), b"\0"),
 }
 
-Damage = Callable[[Path], object]
+Corruption = Callable[[Path], object]
 
 
-@pytest.fixture(params=DAMAGES)
-def damage(request: pytest.FixtureRequest) -> Damage:
-    return lambda file: file.write_bytes(DAMAGES[request.param](file.read_bytes()))
+@pytest.fixture(params=CORRUPTIONS)
+def corruption(request: pytest.FixtureRequest) -> Corruption:
+    return lambda file: file.write_bytes(CORRUPTIONS[request.param](file.read_bytes()))
 
 
 @pytest.fixture
@@ -86,9 +86,9 @@ def test_no_file_is_written_in_place() -> None:
     assert writers <= {"daemon/run.py", "daemon/children/child.py", "testing/launch.py"}, "use atomic_write"
 
 
-def test_client_replaces_its_node_id(directory: DataDirectory, damage: Damage, caplog: pytest.LogCaptureFixture) -> None:
+def test_client_replaces_its_node_id(directory: DataDirectory, corruption: Corruption, caplog: pytest.LogCaptureFixture) -> None:
     directory.load_node_id("")
-    damage(directory.path / "node-id")
+    corruption(directory.path / "node-id")
     assert directory.load_node_id("") == directory.load_node_id("")
     assert caplog.messages == ["incomplete node ID file was replaced"]
 
@@ -99,8 +99,8 @@ def create_server(directory: DataDirectory) -> Path:
     return directory.path / "node-id"
 
 
-def test_server_takes_its_node_id_from_its_log(directory: DataDirectory, damage: Damage) -> None:
-    damage(file := create_server(directory))
+def test_server_takes_its_node_id_from_its_log(directory: DataDirectory, corruption: Corruption) -> None:
+    corruption(file := create_server(directory))
     with pytest.raises(IdentityError, match=f"belongs to node {ID}"):
         directory.load_node_id(ID.replace("5", "6"), is_server=True)
     assert directory.load_node_id("", is_server=True) == file.read_text() == ID
@@ -114,16 +114,16 @@ def test_server_without_node_id_file_gets_no_new_id(directory: DataDirectory) ->
     assert directory.load_node_id(ID, is_server=True) == ID
 
 
-def test_format_version_is_replaced(directory: DataDirectory, damage: Damage) -> None:
+def test_format_version_is_replaced(directory: DataDirectory, corruption: Corruption) -> None:
     directory.release()
-    damage(file := directory.path / "format-version")
+    corruption(file := directory.path / "format-version")
     directory.acquire()
     assert file.read_text() == "1\n"
 
 
-def test_keyring_is_recovered_only_from_encrypt(tmp_path: Path, damage: Damage, caplog: pytest.LogCaptureFixture) -> None:
+def test_keyring_is_recovered_only_from_encrypt(tmp_path: Path, corruption: Corruption, caplog: pytest.LogCaptureFixture) -> None:
     keyring.save(file := tmp_path / "local.keyring", [KEY])
-    damage(file)
+    corruption(file)
     for _ in range(2):
         with pytest.raises(keyring.KeyringError, match="copy it from another agent, or set encrypt"):
             keyring.load(file, "")
@@ -143,11 +143,11 @@ def test_missing_keyring_of_one_pool_does_not_turn_its_encryption_off(tmp_path: 
         keyring.load(tmp_path / "local.keyring", "")
 
 
-async def test_damaged_tokens_are_reported_with_advice(tmp_path: Path, damage: Damage) -> None:
+async def test_corrupt_tokens_are_reported_with_advice(tmp_path: Path, corruption: Corruption) -> None:
     tokens = AgentTokens(TokenSlots(), tmp_path)
     tokens.set("agent", "secret")
     await tokens.wait_until_stored()
-    damage(tmp_path / FILE_NAME)
+    corruption(tmp_path / FILE_NAME)
     with pytest.raises(ValueError, match="Delete it, start the agent, and set its tokens again"):
         AgentTokens(TokenSlots(), tmp_path)
 
@@ -166,7 +166,9 @@ async def test_gossip_snapshot_continues_after_its_last_whole_line(tmp_path: Pat
 @pytest.mark.parametrize(
     ("check_id", "owner"), [("own", "web"), ("later", "web"), ("_service_maintenance:web", "web"), ("disk", "")]
 )
-def test_lost_check_is_critical_until_it_is_registered_again(tmp_path: Path, damage: Damage, check_id: str, owner: str) -> None:
+def test_lost_check_is_critical_until_it_is_registered_again(
+    tmp_path: Path, corruption: Corruption, check_id: str, owner: str
+) -> None:
     async def scenario() -> None:
         local = start_local_state(tmp_path)
         local.add_service(ServiceSpec(name="other"))
@@ -176,7 +178,7 @@ def test_lost_check_is_critical_until_it_is_registered_again(tmp_path: Path, dam
         local.set_service_maintenance("web", True, "")
         check_ids = set(local.checks())
         await local.wait_until_stored()
-        damage(tmp_path / "checks" / file_name(check_id))
+        corruption(tmp_path / "checks" / file_name(check_id))
         for _ in range(2):
             await local.close()
             local = start_local_state(tmp_path)

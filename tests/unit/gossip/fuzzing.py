@@ -113,10 +113,10 @@ class Attacker:
         return (original + self._rng.randbytes(100) * 700)[:65_507] if self._rng.random() < 0.02 else original[:3] * 500
 
     def _with_flipped_bits(self, original: bytes) -> bytes:
-        damaged = bytearray(original)
+        corrupt = bytearray(original)
         for _ in range(self._rng.randrange(1, 4)):
-            damaged[self._rng.randrange(len(damaged))] ^= 1 << self._rng.randrange(8)
-        return bytes(damaged)
+            corrupt[self._rng.randrange(len(corrupt))] ^= 1 << self._rng.randrange(8)
+        return bytes(corrupt)
 
     def _with_inserted_bytes(self, original: bytes) -> bytes:
         position = self._rng.randrange(len(original))

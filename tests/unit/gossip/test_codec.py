@@ -230,9 +230,9 @@ def test_truncated_compound_returns_complete_parts() -> None:
 
 @pytest.mark.parametrize("bit", range(0, len(vectors.DEAD) * 8, 5))
 def test_checksum_detects_flipped_bit(bit: int) -> None:
-    damaged = bytearray(vectors.DEAD)
-    damaged[bit // 8] ^= 1 << bit % 8
-    result = PacketCodec(Protection(RNG, keyring=None)).decode(bytes(damaged))
+    corrupt = bytearray(vectors.DEAD)
+    corrupt[bit // 8] ^= 1 << bit % 8
+    result = PacketCodec(Protection(RNG, keyring=None)).decode(bytes(corrupt))
     assert bit < 8 or (result.messages == [] and len(result.errors) == 1)
 
 

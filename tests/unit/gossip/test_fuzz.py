@@ -81,15 +81,15 @@ def test_messages_with_random_fields_do_not_break_core(sent: list[bytes], wrappi
 
 @settings(max_examples=100, deadline=None)
 @given(st.sampled_from(PACKETS), st.integers(0, 10_000), st.binary(max_size=6), st.integers(0, 6), st.booleans())
-def test_damaged_captured_packets_do_not_break_core(
+def test_corrupt_captured_packets_do_not_break_core(
     packet: bytes, position: int, replacement: bytes, removed: int, encrypted: bool
 ) -> None:
     position %= len(packet)
-    damaged = packet[:position] + replacement + packet[position + removed :]
+    corrupt = packet[:position] + replacement + packet[position + removed :]
     rig = Rig()
     if encrypted:
         rig.protection.keyring = Keyring([vectors.KEY])
-    rig.core.receive_packet(damaged, address_of("n2"), rig.now)
+    rig.core.receive_packet(corrupt, address_of("n2"), rig.now)
     rig.core.receive_packet(packet[:position], address_of("n2"), rig.now)
     rig.protection.keyring = None
     assert_core_works(rig)

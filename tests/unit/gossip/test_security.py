@@ -97,10 +97,10 @@ def test_decryption_detects_every_flipped_bit() -> None:
     keyring = Keyring(KEYS[:1])
     payload = keyring.encrypt(b"payload", RNG)
     for bit in range(8, len(payload) * 8):
-        damaged = bytearray(payload)
-        damaged[bit // 8] ^= 1 << bit % 8
+        corrupt = bytearray(payload)
+        corrupt[bit // 8] ^= 1 << bit % 8
         with pytest.raises(CannotDecrypt):
-            keyring.decrypt(bytes(damaged))
+            keyring.decrypt(bytes(corrupt))
 
 
 def test_invalid_padding_is_rejected() -> None:

@@ -276,14 +276,14 @@ class Agent:
         await self.local.close()
 
 
-def read_files(folder: Path) -> dict[str, str]:
+def read_files(directory: Path) -> dict[str, str]:
     """Return the content of all registration files, by path."""
-    found = {str(path.relative_to(folder)): path.read_text() for path in folder.rglob("*") if path.is_file()}
+    found = {str(path.relative_to(directory)): path.read_text() for path in directory.rglob("*") if path.is_file()}
     return {path: text for path, text in found.items() if not path.startswith("checks/alive/")}
 
 
-def start_local_state(folder: Path | None, wall_clock: WallClock | None = None, **options: Any) -> OpenLocalState:
-    local = create_local_state(data_dir=folder, wall_clock=wall_clock, **options)
+def start_local_state(directory: Path | None, wall_clock: WallClock | None = None, **options: Any) -> OpenLocalState:
+    local = create_local_state(data_dir=directory, wall_clock=wall_clock, **options)
     local.start([], [])
     return local
 

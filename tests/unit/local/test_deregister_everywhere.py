@@ -48,8 +48,8 @@ class Owner:
 
 
 @asynccontextmanager
-async def running_owner(catalog: Catalog, wall_clock: WallClock, folder: Path | None = None) -> AsyncIterator[Owner]:
-    local = create_local_state(catalog, data_dir=folder, wall_clock=wall_clock)
+async def running_owner(catalog: Catalog, wall_clock: WallClock, directory: Path | None = None) -> AsyncIterator[Owner]:
+    local = create_local_state(catalog, data_dir=directory, wall_clock=wall_clock)
     syncer = create_syncer(local, catalog, wall_clock=wall_clock)
     local.start([], [])
     syncer.start()

@@ -230,7 +230,7 @@ def test_no_update_makes_an_instance_too_healthy_and_syncs_converge() -> None:
 
 
 _RECORD = SyncOrder.record
-MISTAKES: dict[str, tuple[str, Callable[..., object]]] = {
+PROBLEMS: dict[str, tuple[str, Callable[..., object]]] = {
     "node recovers before the instances": ("_split_node_checks", lambda order, plan, changed: (changed, [])),
     "node recovers after an unknown outcome": ("_must_delay_recovery", lambda order: False),
     "moved check is not released": ("_has_moved", lambda order, check_id: False),
@@ -242,8 +242,8 @@ MISTAKES: dict[str, tuple[str, Callable[..., object]]] = {
 }
 
 
-@pytest.mark.parametrize("mistake", MISTAKES)
-def test_planted_mistake_is_noticed(mistake: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(SyncOrder, *MISTAKES[mistake])
+@pytest.mark.parametrize("problem", PROBLEMS)
+def test_planted_bug_is_noticed(problem: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(SyncOrder, *PROBLEMS[problem])
     with pytest.raises(AssertionError, match="too healthy"):
         list(map(run_trial, SEEDS))

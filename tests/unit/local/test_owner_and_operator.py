@@ -28,11 +28,11 @@ SIDECAR = "web-sidecar-proxy"
 class Agent:
     """Agent that can restart. Its services come from files, or from the API."""
 
-    def __init__(self, folder: Path, catalog: Catalog, *, uses_files: bool) -> None:
-        self.folder, self.catalog, self.uses_files = folder, catalog, uses_files
+    def __init__(self, directory: Path, catalog: Catalog, *, uses_files: bool) -> None:
+        self.directory, self.catalog, self.uses_files = directory, catalog, uses_files
 
     def start(self, *services: ServiceSpec) -> None:
-        self.local = create_local_state(self.catalog, data_dir=self.folder)
+        self.local = create_local_state(self.catalog, data_dir=self.directory)
         self.local.start(services if self.uses_files else [], [])
         self.syncer = create_syncer(self.local, self.catalog)
         self.syncer.start()
@@ -89,8 +89,8 @@ def test_latest_change_of_tags_counts(uses_files: bool, steps: list[str]) -> Non
         await agent.stop()
         assert catalog.services["web"].tags == agent.local.services()["web"].tags == expected
 
-    with tempfile.TemporaryDirectory() as folder:
-        simulate(scenario(Agent(Path(folder), Catalog(), uses_files=uses_files)))
+    with tempfile.TemporaryDirectory() as directory:
+        simulate(scenario(Agent(Path(directory), Catalog(), uses_files=uses_files)))
 
 
 @pytest.mark.parametrize("uses_files", [True, False])
@@ -181,8 +181,8 @@ def test_no_definition_ends_maintenance(steps: list[tuple[str, ServiceSpec]]) ->
             assert {"_service_maintenance:web", "_node_maintenance"} <= agent.catalog.checks.keys() & agent.local.checks().keys()
         await agent.stop()
 
-    with tempfile.TemporaryDirectory() as folder:
-        simulate(scenario(Agent(Path(folder), Catalog(), uses_files=True)))
+    with tempfile.TemporaryDirectory() as directory:
+        simulate(scenario(Agent(Path(directory), Catalog(), uses_files=True)))
 
 
 def test_sidecar_that_outlives_its_parent_stays_in_maintenance(tmp_path: Path) -> None:

@@ -138,7 +138,7 @@ def test_file_definitions_override_persisted_ones(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("content", [b"", b"{", b'{"Service": 5}', b"\xff\xfe", b'{"Token":"","Service":{"ID":'])
-def test_damaged_file_is_logged_and_renamed(tmp_path: Path, content: bytes, caplog: pytest.LogCaptureFixture) -> None:
+def test_corrupt_file_is_logged_and_renamed(tmp_path: Path, content: bytes, caplog: pytest.LogCaptureFixture) -> None:
     async def before() -> None:
         local = start_local_state(tmp_path)
         local.add_service(ServiceSpec(name="damaged"))
@@ -151,12 +151,12 @@ def test_damaged_file_is_logged_and_renamed(tmp_path: Path, content: bytes, capl
         await local.close()
 
     simulate(before())
-    damaged = tmp_path / "services" / file_name("damaged")
-    damaged.write_bytes(content)
+    corrupt = tmp_path / "services" / file_name("damaged")
+    corrupt.write_bytes(content)
     with caplog.at_level(logging.ERROR):
         simulate(after())
-    assert [record.__dict__["fields"]["file"] for record in caplog.records] == [damaged]
-    assert damaged.with_suffix(".corrupt").read_bytes() == content
+    assert [record.__dict__["fields"]["file"] for record in caplog.records] == [corrupt]
+    assert corrupt.with_suffix(".corrupt").read_bytes() == content
     caplog.clear()
     simulate(after())
     assert caplog.records == []
@@ -229,13 +229,13 @@ CONSUL_MAINTENANCE = (
 
 
 def test_consul_data_directory_is_restored(tmp_path: Path) -> None:
-    for folder, key, content in (
+    for directory, key, content in (
         ("services", "web", CONSUL_SERVICE),
         ("checks", "h", CONSUL_CHECK),
         ("checks", "_node_maintenance", CONSUL_MAINTENANCE),
     ):
-        (tmp_path / folder).mkdir(exist_ok=True)
-        (tmp_path / folder / file_name(key)).write_text(content)
+        (tmp_path / directory).mkdir(exist_ok=True)
+        (tmp_path / directory / file_name(key)).write_text(content)
 
     async def scenario() -> None:
         local = start_local_state(tmp_path)
@@ -250,24 +250,24 @@ def test_consul_data_directory_is_restored(tmp_path: Path) -> None:
     simulate(scenario())
 
 
-def write_newer_consul_file(folder: Path, key: str, content: object) -> Path:
-    folder.mkdir(parents=True, exist_ok=True)
-    path = folder / hashlib.sha256(key.encode()).hexdigest()
+def write_newer_consul_file(directory: Path, key: str, content: object) -> Path:
+    directory.mkdir(parents=True, exist_ok=True)
+    path = directory / hashlib.sha256(key.encode()).hexdigest()
     path.write_text(json.dumps(content))
     return path
 
 
-def write_newer_consul_files(folder: Path) -> None:
+def write_newer_consul_files(directory: Path) -> None:
     """Write a service with a passing TTL check, with the names and the additional fields of Consul 1.16."""
     service, check = json.loads(CONSUL_SERVICE), json.loads(CONSUL_CHECK)
     service["Service"] |= {"Tags": None, "PeerName": "", "Locality": None, "Proxy": {"Mode": "", "MeshGateway": {}, "Expose": {}}}
     check["Check"] |= {"Type": "ttl", "Interval": "", "Timeout": "", "ExposedPort": 0, "PeerName": ""}
     check["ChkType"] |= {"HTTP": "", "Interval": 0, "TTL": int(TTL), "H2PING": "", "H2PingUseTLS": False, "OSService": ""}
     state = {"CheckID": "h", "Output": "fine", "Status": "passing", "Expires": 1_800_000_600}
-    write_newer_consul_file(folder / "services", "web", service)
-    write_newer_consul_file(folder / "services/configs", "web", {"ServiceID": "web", "Defaults": {"ProxyConfig": None}})
-    write_newer_consul_file(folder / "checks", "h", check)
-    write_newer_consul_file(folder / "checks/state", "h", state)
+    write_newer_consul_file(directory / "services", "web", service)
+    write_newer_consul_file(directory / "services/configs", "web", {"ServiceID": "web", "Defaults": {"ProxyConfig": None}})
+    write_newer_consul_file(directory / "checks", "h", check)
+    write_newer_consul_file(directory / "checks/state", "h", state)
 
 
 def test_newer_consul_directory_keeps_ttl_result_and_deregistration(tmp_path: Path) -> None:
@@ -301,7 +301,7 @@ def test_newer_of_two_files_for_one_id_is_used(tmp_path: Path, modified_at: int,
 
 
 @pytest.mark.parametrize("check_id", ["service:web", "unknown"])
-def test_damaged_check_of_newer_consul_is_critical_until_registered(tmp_path: Path, check_id: str) -> None:
+def test_corrupt_check_of_newer_consul_is_critical_until_registered(tmp_path: Path, check_id: str) -> None:
     write_newer_consul_files(tmp_path)
     write_newer_consul_file(tmp_path / "checks", check_id, "damaged")
 
@@ -320,15 +320,17 @@ SIDECAR = "api-sidecar-proxy"
 DEFAULT_CHECKS = {f"service:{SIDECAR}:1", f"service:{SIDECAR}:2"}
 
 
-def write_sidecar(folder: Path, fields: dict[str, Any], *, has_own_check: bool) -> None:
+def write_sidecar(directory: Path, fields: dict[str, Any], *, has_own_check: bool) -> None:
     """Write the service `api` with a TTL check, and its sidecar without the files of its default checks."""
     proxy = {"DestinationServiceName": "api", "DestinationServiceID": "api", "LocalServiceAddress": "10.0.0.2"}
     sidecar = {"Kind": "connect-proxy", "ID": SIDECAR, "Service": SIDECAR, "Port": 21000, "Proxy": proxy, **fields}
-    write_newer_consul_file(folder / "services", "api", {"Service": {"ID": "api", "Service": "api"}})
-    write_newer_consul_file(folder / "services", SIDECAR, {"Service": sidecar, "Token": "t", "LocallyRegisteredAsSidecar": True})
+    write_newer_consul_file(directory / "services", "api", {"Service": {"ID": "api", "Service": "api"}})
+    write_newer_consul_file(
+        directory / "services", SIDECAR, {"Service": sidecar, "Token": "t", "LocallyRegisteredAsSidecar": True}
+    )
     for service in ("api", SIDECAR)[: 1 + has_own_check]:
         check = {"CheckID": f"own-{service}", "Name": "own", "ServiceID": service}
-        write_newer_consul_file(folder / "checks", f"own-{service}", {"Check": check, "ChkType": {"TTL": int(TTL)}})
+        write_newer_consul_file(directory / "checks", f"own-{service}", {"Check": check, "ChkType": {"TTL": int(TTL)}})
 
 
 @pytest.mark.parametrize(
@@ -369,8 +371,8 @@ def test_sidecar_of_an_older_agent_keeps_only_its_own_check(tmp_path: Path) -> N
     simulate(scenario())
 
 
-@pytest.mark.parametrize("folder", ["checks/state", "checks/alive"])
-def test_damaged_status_is_deleted_without_an_alarm(tmp_path: Path, folder: str, caplog: pytest.LogCaptureFixture) -> None:
+@pytest.mark.parametrize("directory", ["checks/state", "checks/alive"])
+def test_corrupt_status_is_deleted_without_an_alarm(tmp_path: Path, directory: str, caplog: pytest.LogCaptureFixture) -> None:
     async def before() -> None:
         local = start_local_state(tmp_path)
         local.add_service(ServiceSpec(name="web", check=CheckSpec(ttl=TTL)))
@@ -384,8 +386,8 @@ def test_damaged_status_is_deleted_without_an_alarm(tmp_path: Path, folder: str,
         await local.close()
 
     simulate(before())
-    [damaged] = (tmp_path / folder).iterdir()
-    damaged.write_bytes(b"")
+    [corrupt] = (tmp_path / directory).iterdir()
+    corrupt.write_bytes(b"")
     with caplog.at_level(logging.WARNING):
         simulate(after())
     assert caplog.records == []

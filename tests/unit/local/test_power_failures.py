@@ -176,11 +176,11 @@ def test_shutdown_names_a_hanging_disk_and_continues(tmp_path: Path, caplog: pyt
 
 @pytest.mark.parametrize("is_removed", [False, True])
 @pytest.mark.parametrize(
-    ("folder", "key"),
+    ("directory", "key"),
     [("services", "db"), ("checks", "service:db"), ("services/draining", "db"), ("checks/state", "service:db")],
 )
-def test_file_that_cannot_be_changed_affects_only_its_service(tmp_path: Path, folder: str, key: str, is_removed: bool) -> None:
-    stuck = tmp_path / folder / file_name(key)
+def test_file_that_cannot_be_changed_affects_only_its_service(tmp_path: Path, directory: str, key: str, is_removed: bool) -> None:
+    stuck = tmp_path / directory / file_name(key)
 
     async def scenario() -> None:
         local = start_local_state(tmp_path)
@@ -200,7 +200,7 @@ def test_file_that_cannot_be_changed_affects_only_its_service(tmp_path: Path, fo
         local.remove_service("cache")
         local.set_node_maintenance(True, "")
         for _ in range(2):
-            with nullcontext() if folder == "checks/state" else pytest.raises(RequestFailed, match="a restart would undo it"):
+            with nullcontext() if directory == "checks/state" else pytest.raises(RequestFailed, match="a restart would undo it"):
                 await local.wait_until_stored(service_id="DB")
             await local.wait_until_stored(service_id="web")
             await local.wait_until_stored(service_id="cache")

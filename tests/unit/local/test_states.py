@@ -16,8 +16,8 @@ SECOND = Duration.from_seconds(1)
 TIMEOUT_SECONDS = 10.0
 
 
-def start_local_state(folder: Path, wall_clock: WallClock, files: list[CheckSpec] | None = None) -> OpenLocalState:
-    local = create_local_state(data_dir=folder, wall_clock=wall_clock, enable_script_checks=True)
+def start_local_state(directory: Path, wall_clock: WallClock, files: list[CheckSpec] | None = None) -> OpenLocalState:
+    local = create_local_state(data_dir=directory, wall_clock=wall_clock, enable_script_checks=True)
     local.start([], files or [])
     return local
 

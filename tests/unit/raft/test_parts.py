@@ -195,13 +195,13 @@ def test_random_bytes_are_refused_or_decoded_consistently(frame: bytes) -> None:
     assert m.decode(m.encode(decoded)) == decoded
 
 
-def test_damaged_frame_raises_only_decode_errors() -> None:
+def test_corrupt_frame_raises_only_decode_errors() -> None:
     frame, rng = m.encode(EXAMPLES), random.Random(1)
     for _ in range(3000):
-        damaged = bytearray(frame)
-        damaged[rng.randrange(len(damaged))] ^= 1 << rng.randrange(8)
+        corrupt = bytearray(frame)
+        corrupt[rng.randrange(len(corrupt))] ^= 1 << rng.randrange(8)
         try:
-            m.decode(damaged)
+            m.decode(corrupt)
         except (msgspec.DecodeError, UnicodeDecodeError):
             continue
 

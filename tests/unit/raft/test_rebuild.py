@@ -34,7 +34,7 @@ def lose_disk(cluster: Cluster, *names: str) -> None:
     cluster.restart(*names)
 
 
-def test_server_without_log_does_not_elect_a_leader_that_lacks_writes() -> None:
+def test_server_without_log_does_not_elect_a_leader_that_is_missing_writes() -> None:
     cluster = start()
     cluster.crash(S1)
     cluster.elect(S2)

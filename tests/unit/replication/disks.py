@@ -27,13 +27,13 @@ def fill_disk(directory: Path) -> Path:
 
 
 @asynccontextmanager
-async def start_on_small_disks(folder: Path, size: int, disk_size: str = "3m") -> AsyncIterator[Cluster]:
+async def start_on_small_disks(directory: Path, size: int, disk_size: str = "3m") -> AsyncIterator[Cluster]:
     """Start a cluster in which each server has its own small disk."""
     with contextlib.ExitStack() as disks:
-        async with start_cluster(folder) as cluster:
+        async with start_cluster(directory) as cluster:
             nodes = [cluster.add_node(expect=size) for _ in range(size)]
             for node in nodes:
-                node.directory = disks.enter_context(small_disk(folder / f"disk-{node.name}", disk_size)) / "raft"
+                node.directory = disks.enter_context(small_disk(directory / f"disk-{node.name}", disk_size)) / "raft"
             await asyncio.gather(*(node.start() for node in nodes))
             await cluster.wait_for_reconciliation()
             yield cluster

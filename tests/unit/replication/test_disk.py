@@ -235,7 +235,7 @@ async def test_data_directory_in_use_is_refused(tmp_path: Path) -> None:
         await only.put("a")
 
 
-async def test_server_with_damaged_log_is_rebuilt(tmp_path: Path) -> None:
+async def test_server_with_corrupt_log_is_rebuilt(tmp_path: Path) -> None:
     async with start_cluster(tmp_path, 3) as cluster:
         victim = (await cluster.followers())[0]
         for number in range(50):
@@ -244,11 +244,11 @@ async def test_server_with_damaged_log_is_rebuilt(tmp_path: Path) -> None:
         await victim.stop(FAILED)
         database = victim.directory / "raft.db"
         flip_bit(database, database.read_bytes().rindex(b"x" * 400))
-        damaged = database.read_bytes()
+        corrupt = database.read_bytes()
         await victim.start()
         await cluster.wait_for_replication()
         assert await victim.get("k49", allow_stale=True) == b"x" * 500
-        assert (victim.directory / "damaged-1/raft.db").read_bytes() == damaged
+        assert (victim.directory / "damaged-1/raft.db").read_bytes() == corrupt
 
 
 async def test_server_starts_after_failed_start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -95,7 +95,7 @@ async def test_copy_that_leaves_removes_no_stopped_server(tmp_path: Path) -> Non
         leader, victim = await cluster.wait_for_reconciliation(), (await cluster.followers())[0]
         await victim.stop(FAILED)
         await wait_until(lambda: not leader.server.raft_node.has_contact(victim.id), "the loss of contact")
-        await leader.server.duties._reconciler.reconcile_members([replace(victim.member(), name="other", status=LEFT)])
+        await leader.server.leader_tasks._reconciler.reconcile_members([replace(victim.member(), name="other", status=LEFT)])
         assert victim.id in leader.voters()
 
 

@@ -90,14 +90,14 @@ async def test_follower_catches_up_from_the_disk_of_the_leader(tmp_path: Path) -
         assert not snapshot_files(behind)
 
 
-async def test_server_stops_if_an_old_entry_is_damaged(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    def read_damaged(self: LogStore, low: int, *_limits: int) -> None:
+async def test_server_stops_if_an_old_entry_is_corrupt(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def read_corrupt(self: LogStore, low: int, *_limits: int) -> None:
         raise CorruptLog(self.path, low, "checksum mismatch")
 
     async with start_cluster(tmp_path, 1) as cluster:
         (only,) = cluster.nodes
         await overwrite(only, RECENT_BYTES + MIB)
-        monkeypatch.setattr(LogStore, "read", read_damaged)
+        monkeypatch.setattr(LogStore, "read", read_corrupt)
         await only.restart()
         await wait_until(lambda: only.failures, "the failure")
         assert isinstance(only.failures.pop(), CorruptLog)

@@ -193,11 +193,11 @@ def list_large_rows(store: StateStore, section: str) -> list[Any]:
     return [row for row in list_rows(store, section) if measure(row) > MAX_TEXT]
 
 
-async def pass_through_servers(folder: Path, source: StateStore, section: str) -> None:
+async def pass_through_servers(directory: Path, source: StateStore, section: str) -> None:
     """Restore `source` into a server, and save, restore, restart and add a follower. Expect the large rows on both servers."""
     large = list_large_rows(source, section)
     assert large
-    async with start_cluster(folder, 1, snapshots=NO_TRAILING) as cluster:
+    async with start_cluster(directory, 1, snapshots=NO_TRAILING) as cluster:
         first = await cluster.leader()
         await restore(first, pack(META, encode_snapshot(source)))
         await first.server.save_snapshot(sink := MemorySink(), datacenter="", token="", stale=False)

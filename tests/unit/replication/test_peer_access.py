@@ -89,7 +89,7 @@ def test_only_servers_of_the_cluster_are_accepted(changes: dict[str, Any], host:
 
 
 @pytest.mark.parametrize(("receiver", "sender", "is_greeted"), [("s1", "s2", True), ("s3", "s2", False), ("s1", "s4", False)])
-def test_leader_presents_the_cluster_id_to_a_peer_that_lacks_it(receiver: str, sender: str, is_greeted: bool) -> None:
+def test_leader_presents_the_cluster_id_to_a_peer_that_is_missing_it(receiver: str, sender: str, is_greeted: bool) -> None:
     cluster = started_cluster()
     create_id(cluster)
     server = Server(cluster[receiver], members=HOSTS)
@@ -228,7 +228,7 @@ def test_proof_of_an_address_is_valid_once() -> None:
         client_member("s2", node_id="new"),
     ],
 )
-def test_host_of_a_removed_server_loses_the_rights_of_a_server(report: FakeMember) -> None:
+def test_host_of_a_removed_server_loses_the_permissions_of_a_server(report: FakeMember) -> None:
     first, second = (RaftServer(ServerId(name), Address(f"{HOSTS[name]}:8300")) for name in ("s1", "s2"))
     addresses = ServerAddresses(first.id, first.address, "dc1", has_contact=lambda server_id: False, is_trusted=lambda _: True)
     addresses.update_from_configuration(Configuration((first, second)))

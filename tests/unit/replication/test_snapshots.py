@@ -204,7 +204,7 @@ async def test_refusal_after_the_transfer_is_no_internal_error(tmp_path: Path, c
         assert "internal error" not in caplog.text
 
 
-async def test_damaged_snapshot_is_replaced_before_sending(tmp_path: Path) -> None:
+async def test_corrupt_snapshot_is_replaced_before_sending(tmp_path: Path) -> None:
     async with start_cluster(tmp_path, 3, snapshots=OFTEN) as cluster:
         await fill(cluster.nodes[0], 20)
         behind = (await cluster.followers())[0]
@@ -319,7 +319,7 @@ async def test_restore_leaves_disk_space_for_the_log(tmp_path: Path, monkeypatch
         await check(only, 5)
 
 
-def damaged(archive: bytes) -> Iterator[bytes]:
+def corrupt(archive: bytes) -> Iterator[bytes]:
     yield b""
     yield b"not an archive"
     yield archive[: len(archive) // 2]
@@ -327,13 +327,13 @@ def damaged(archive: bytes) -> Iterator[bytes]:
         yield archive[:position] + bytes((archive[position] ^ 0x40,)) + archive[position + 1 :]
 
 
-async def test_damaged_archive_is_refused_without_changes(tmp_path: Path) -> None:
+async def test_corrupt_archive_is_refused_without_changes(tmp_path: Path) -> None:
     async with start_cluster(tmp_path, 1) as cluster:
         (only,) = cluster.nodes
         await fill(only, 20)
         archive = await save(only)
         await only.put("unchanged", b"1")
-        for bad in damaged(archive):
+        for bad in corrupt(archive):
             before = only.server.replica.last_index
             with pytest.raises(DiscoveryError):
                 await restore(only, bad)

@@ -43,4 +43,4 @@ def exists(node: Node, session: str) -> bool:
 
 
 def count_timers(node: Node) -> int:
-    return node.server.duties.sessions.active
+    return node.server.leader_tasks.sessions.active

@@ -32,7 +32,7 @@ from tests.unit.state.store_helpers import (
 
 TIME = "2026-01-02T03:04:05Z"
 POLICY = a.AclPolicy(id=uuid(31), name="policy", rules='operator = "read"')
-AUTHORITY = mesh.CaAuthority(cluster_id=uuid(41), provider="consul", config={"LeafCertTTL": "72h"}, private_key="key")
+CA = mesh.StoredCa(cluster_id=uuid(41), provider="consul", config={"LeafCertTTL": "72h"}, private_key="key")
 STORED = agent_commands.StoredCommand(id="1", node="n1", command=agent_commands.AgentCommand(action="drain", service_id="web"))
 LOG: list[list[c.Command]] = [
     [c.KV("set", key, key.encode(), flags=7) for key in ("a", "b", "d/x", "d/y", "é")],
@@ -52,10 +52,10 @@ LOG: list[list[c.Command]] = [
     ],
     [config_entry("service-defaults", "web", Protocol="http"), intention(61, "a", "db"), mesh.ReplicationStart("dc2")],
     [config_entry("service-intentions", "web", Sources=[{"Name": "a", "Action": "deny"}])],
-    [mesh.CaChange(AUTHORITY, [mesh.CaRoot(id="root", active=True)], 0), mesh.CaSerial()],
+    [mesh.CaChange(CA, [mesh.CaRoot(id="root", active=True)], 0), mesh.CaSerial()],
     [Etcd(o.encode(o.Request(operation))) for operation in (o.LeaseGrant(5, 60), o.Put(b"k", b"1"), o.Put(b"k", b"2"))],
     [agent_commands.AgentCommandChange([], STORED)],
-    [mesh.VaultCaChange(replace(AUTHORITY, provider="vault"), [mesh.CaRoot(id="root", active=True)], 10031)],
+    [mesh.VaultCaChange(replace(CA, provider="vault"), [mesh.CaRoot(id="root", active=True)], 10031)],
 ]
 ORIGIN_LOG = FixedLog(
     "origin",

@@ -140,8 +140,8 @@ def test_each_lost_row_changes_the_digest_of_its_section() -> None:
             for name in whole.keys() - {"index"}:
                 rows = list(snapshot.rows(name))
                 for kept in (rows[:position] + rows[position + 1 :] for position in range(len(rows))):
-                    damaged = Snapshot(SCHEMA, store.index, {name: kept.copy})
-                    assert finish(compute_digests(SCHEMA, damaged, b"")).get(name) != whole[name]
+                    corrupt = Snapshot(SCHEMA, store.index, {name: kept.copy})
+                    assert finish(compute_digests(SCHEMA, corrupt, b"")).get(name) != whole[name]
                 compared.add(name)
     assert {name for name, _ in SCHEMA.sections.values()} - compared == {
         *("topics", "topic_tombstones", "key_tombstones", "tree_tombstones"),

@@ -15,7 +15,7 @@ from discovery.model.deregister_everywhere import build_marker
 from discovery.model.retired_nodes import name_retirement_policy
 from discovery.model.rpc import requests as r
 from discovery.model.semaphores import SEMAPHORE_FLAGS
-from discovery.state.growth import Mark, estimate_undo_bytes, find_mark, shorten_outputs
+from discovery.state.growth import Watermark, estimate_undo_bytes, find_watermark, shorten_outputs
 from discovery.state.store import StateStore, verify_snapshot
 from discovery.validation.sizes import measure_bytes
 
@@ -57,8 +57,8 @@ def create_harness() -> StoreHarness:
     return harness
 
 
-MARKS: dict[Mark, dict[str, c.Command]] = {
-    Mark.DATA: {
+WATERMARKS: dict[Watermark, dict[str, c.Command]] = {
+    Watermark.DATA: {
         "new key": c.KV("set", "new"),
         "larger value": c.KV("cas", "key", b"123"),
         "new node": registration("n2"),
@@ -75,7 +75,7 @@ MARKS: dict[Mark, dict[str, c.Command]] = {
         "prepared query": query(1, "q"),
         "config entry": config_entry("service-defaults", "web"),
     },
-    Mark.LAST: {
+    Watermark.LAST: {
         "value of the same size": c.KV("set", "key", b"34"),
         "lock": c.KV("lock", "new", b"holder"),
         "semaphore": c.KV("cas", "new/.lock", b"{}", SEMAPHORE_FLAGS),
@@ -91,11 +91,11 @@ MARKS: dict[Mark, dict[str, c.Command]] = {
         "marker of a missing instance": c.KV("set", (gone := build_marker("n1", "gone", 0)).key, gone.value),
         "marker with another value": c.KV("set", (marker := build_marker("n1", "web", 0)).key, LONG.encode()),
     },
-    Mark.RESERVE: {
+    Watermark.RESERVE: {
         "new denial": intention(1, "a", "b", action="deny"),
         "new denial in an entry": config_entry("service-intentions", "web", Sources=[{"Name": "a", "Action": "deny"}]),
     },
-    Mark.NEVER: {
+    Watermark.NEVER: {
         "marker": c.KV("set", marker.key, marker.value),
         "deletion": c.KV("delete-tree", ""),
         "release": c.KV("unlock", "key", b"12"),
@@ -113,9 +113,9 @@ MARKS: dict[Mark, dict[str, c.Command]] = {
 }
 
 
-@pytest.mark.parametrize(("mark", "name"), [(mark, name) for mark, cases in MARKS.items() for name in cases])
-def test_command_stops_at_its_mark(mark: Mark, name: str) -> None:
-    assert find_mark(create_harness().store, MARKS[mark][name]) is mark
+@pytest.mark.parametrize(("watermark", "name"), [(watermark, name) for watermark, cases in WATERMARKS.items() for name in cases])
+def test_command_stops_at_its_watermark(watermark: Watermark, name: str) -> None:
+    assert find_watermark(create_harness().store, WATERMARKS[watermark][name]) is watermark
 
 
 def count_rows(store: StateStore) -> dict[str, int]:
@@ -127,13 +127,13 @@ def count_rows(store: StateStore) -> dict[str, int]:
 
 
 @given(st.lists(commands, max_size=40))
-def test_commands_without_a_mark_add_no_rows(log: list[c.Command]) -> None:
+def test_commands_without_a_watermark_add_no_rows(log: list[c.Command]) -> None:
     harness = StoreHarness()
     for command in log:
         before = count_rows(harness.store)
-        mark = find_mark(harness.store, command)
+        watermark = find_watermark(harness.store, command)
         harness.apply(command)
-        if mark is Mark.NEVER and not isinstance(command, c.AclBootstrap):
+        if watermark is Watermark.NEVER and not isinstance(command, c.AclBootstrap):
             assert all(count <= before[name] for name, count in count_rows(harness.store).items()), command
 
 
@@ -143,12 +143,12 @@ TEXT_FIELDS = [name for name in m.HealthCheck.__struct_fields__ if isinstance(ge
 @pytest.mark.parametrize("in_transaction", [False, True])
 @pytest.mark.parametrize("stored", [check("disk"), check(service_id="web")])
 @pytest.mark.parametrize("field", [*TEXT_FIELDS, "service_tags"])
-def test_health_update_above_the_last_mark_adds_no_data(field: str, stored: m.HealthCheck, in_transaction: bool) -> None:
+def test_health_update_above_the_last_watermark_adds_no_data(field: str, stored: m.HealthCheck, in_transaction: bool) -> None:
     harness = create_harness()
     before = measure_bytes(list(harness.store.catalog.checks.rows.values()))
     update = replace(replace(stored, node="n1", status=m.CRITICAL), **{field: [LONG] if field == "service_tags" else LONG})
     command = txn(r.TxnOp(check=r.TxnCheckOp("set", update))) if in_transaction else registration(checks=[update])
-    is_accepted = find_mark(harness.store, command) is Mark.NEVER
+    is_accepted = find_watermark(harness.store, command) is Watermark.NEVER
     if is_accepted:
         harness.apply(shorten_outputs(harness.store, command))
     assert measure_bytes(list(harness.store.catalog.checks.rows.values())) < before + 100

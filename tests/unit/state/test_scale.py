@@ -84,9 +84,9 @@ def test_capture_does_not_copy_keys() -> None:
     assert measure_memory(store.capture) < KEYS
 
 
-def test_listing_folders_does_not_read_their_keys(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_listing_directories_does_not_read_their_keys(monkeypatch: pytest.MonkeyPatch) -> None:
     store = StateStore(SCHEMA)
-    store.apply([c.KV("set", f"d/{folder}/{number}", b"v") for folder in range(10) for number in range(500)])
+    store.apply([c.KV("set", f"d/{directory}/{number}", b"v") for directory in range(10) for number in range(500)])
     store.kv.keys("d/", "/")
     lookup_count = 0
 
@@ -97,11 +97,11 @@ def test_listing_folders_does_not_read_their_keys(monkeypatch: pytest.MonkeyPatc
 
     monkeypatch.setattr(OrderedMap, "some_keys_from", counting)
     monkeypatch.setattr(kv.KVStore, "entries", lambda *_: pytest.fail("the index was computed from all entries"))
-    assert store.kv.keys("d/", "/").value == [f"d/{folder}/" for folder in range(10)]
+    assert store.kv.keys("d/", "/").value == [f"d/{directory}/" for directory in range(10)]
     # One search for each directory, and one that finds the end.
     assert lookup_count == 11
 
-    store.apply([c.KV("set", f"e/{folder}/only", b"v") for folder in range(100)])
+    store.apply([c.KV("set", f"e/{directory}/only", b"v") for directory in range(100)])
     list(store.kv.compute_index("e/"))
     lookup_count = 0
     assert len(store.kv.keys("e/", "/").value) == 100

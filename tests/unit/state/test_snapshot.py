@@ -301,7 +301,7 @@ def test_minimal_valid_snapshot_is_accepted() -> None:
 
 
 @given(st.data())
-def test_damaged_snapshot_never_crashes_the_store(data: st.DataObject) -> None:
+def test_corrupt_snapshot_never_crashes_the_store(data: st.DataObject) -> None:
     whole = bytearray(encode_snapshot(create_full_store().store))
     for _ in range(data.draw(st.integers(1, 3))):
         at = data.draw(st.integers(0, len(whole) - 1))

@@ -111,7 +111,7 @@ def list_raft_files(directory: Path) -> list[Path]:
     return [path for path in files if path.exists() and path.stat().st_size]
 
 
-def damage_file(path: Path, kind: str, place: float) -> None:
+def corrupt_file(path: Path, kind: str, place: float) -> None:
     """Flip a bit, or cut the file off. `place` is a fraction of its size, below 1."""
     position, bit = divmod(int(place * 8 * path.stat().st_size), 8)
     if kind == "flip":

@@ -34,7 +34,7 @@ def check_intact_or_reported(directory: Path) -> str:
     return "intact"
 
 
-def test_crash_alone_causes_no_damage(tmp_path: Path) -> None:
+def test_crash_alone_causes_no_corruption(tmp_path: Path) -> None:
     assert check_intact_or_reported(write_log(tmp_path / "log", WRITES)) == "intact"
 
 
@@ -136,7 +136,7 @@ def test_zeroed_pages_never_return_wrong_entries(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    "damage",
+    "corruption",
     [
         "DELETE FROM entries WHERE idx = 40",
         "DELETE FROM entries WHERE idx = 39",
@@ -155,12 +155,12 @@ def test_zeroed_pages_never_return_wrong_entries(tmp_path: Path) -> None:
         "DELETE FROM state",
     ],
 )
-def test_deleted_and_changed_rows_are_detected(tmp_path: Path, damage: str) -> None:
+def test_deleted_and_changed_rows_are_detected(tmp_path: Path, corruption: str) -> None:
     """The first write set term and vote, the others only appended entries."""
     image = write_log(tmp_path / "log", WRITES, close=True)
     with closing(sqlite3.connect(image / "raft.db")) as database, database:
         assert database.execute("SELECT last_index FROM state").fetchone() == (1,)
-        database.execute(damage)
+        database.execute(corruption)
     assert check_intact_or_reported(image) == "reported"
 
 
@@ -199,7 +199,7 @@ def test_unacknowledged_torn_write_is_dropped(tmp_path: Path) -> None:
         assert read_log(copy).entries[:5] == entries(1, 5)
 
 
-def test_damage_before_later_writes_needs_no_write_count(tmp_path: Path) -> None:
+def test_corruption_before_later_writes_needs_no_write_count(tmp_path: Path) -> None:
     """After a power failure the count may be outdated. But valid transactions after an invalid one also prove the damage."""
     image = write_log(tmp_path / "log", WRITES)
     (image / "raft.db.mark").unlink()

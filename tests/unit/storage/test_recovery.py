@@ -70,7 +70,7 @@ def test_gap_between_snapshot_and_log_is_refused(log: LogStore, snapshots: Snaps
         recover(log, snapshots)
 
 
-def test_recovery_skips_a_damaged_snapshot(log: LogStore, snapshots: SnapshotStore, tmp_path: Path) -> None:
+def test_recovery_skips_a_corrupt_snapshot(log: LogStore, snapshots: SnapshotStore, tmp_path: Path) -> None:
     log.append(entries(1, 20), HardState(1, ""))
     older = snapshots.save(meta(10), [b"older"])
     snapshots.save(meta(15), [b"newer"])

@@ -50,21 +50,21 @@ def test_crash_at_any_step_leaves_the_old_files_or_sets_all_aside(tmp_path: Path
     for image in (directory, *tmp_path.glob("crash*")):
         finish_replacement(image)
         assert not list(image.glob("replacement*"))
-        folders = list_set_aside(image)
-        outcomes.add(len(folders))
-        assert read_files(folders[0] if folders else image) == before
-        if folders:
+        directories = list_set_aside(image)
+        outcomes.add(len(directories))
+        assert read_files(directories[0] if directories else image) == before
+        if directories:
             assert read_log(image) == EMPTY
             assert not list(image.glob("snapshots/*"))
     assert outcomes == {0, 1}
 
 
-def test_only_the_newest_folder_and_the_one_with_most_data_remain(tmp_path: Path) -> None:
+def test_only_the_newest_directory_and_the_one_with_most_data_remain(tmp_path: Path) -> None:
     def fill_and_set_aside(last: int) -> list[str]:
         with closing(open_log(tmp_path)) as log:
             log.append(entries(1, last), HardState(2, ""))
         set_aside(tmp_path, OWNER)
-        return [folder.name for folder in list_set_aside(tmp_path)]
+        return [directory.name for directory in list_set_aside(tmp_path)]
 
     (tmp_path / "copy-1").mkdir()
     (tmp_path / "copy-2").mkdir()

@@ -21,7 +21,7 @@ from discovery.storage.replacement import repair_alone
 from discovery.storage.salvage import Remains, SalvagedLog, salvage
 from discovery.storage.snapshots import SnapshotStore
 from tests.framework.plugins.tiers import split_cases, split_examples
-from tests.unit.storage.rig import SERVER, cut, damage_file, entry, flip_bit, flip_in, list_raft_files, meta, open_log
+from tests.unit.storage.rig import SERVER, corrupt_file, cut, entry, flip_bit, flip_in, list_raft_files, meta, open_log
 
 OWNER = ServerId(SERVER)
 VOTE = HardState(4, "last")
@@ -65,8 +65,8 @@ def images(tmp_path_factory: pytest.TempPathFactory) -> Images:
 
 @contextmanager
 def copy_of(image: Path) -> Iterator[Path]:
-    with tempfile.TemporaryDirectory(dir=image.parent) as folder:
-        yield shutil.copytree(image, Path(folder) / "raft")
+    with tempfile.TemporaryDirectory(dir=image.parent) as directory:
+        yield shutil.copytree(image, Path(directory) / "raft")
 
 
 def read(directory: Path) -> RecoveredState:
@@ -102,7 +102,7 @@ def list_structure(path: Path) -> list[int]:
 
 
 @st.composite
-def damages(draw: st.DrawFn, directory: Path) -> tuple[Path, str, float]:
+def corruptions(draw: st.DrawFn, directory: Path) -> tuple[Path, str, float]:
     path = draw(st.sampled_from([*list_raft_files(directory), *directory.glob("raft.db"), *directory.glob("*-wal")]))
     bits = 8 * path.stat().st_size
     # Hypothesis prefers small numbers, which are all in the header.
@@ -113,9 +113,9 @@ def damages(draw: st.DrawFn, directory: Path) -> tuple[Path, str, float]:
 
 @split_examples(short=100, long=300)
 @given(st.data())
-def test_damaged_server_has_all_its_data_or_knows_of_the_loss(images: Images, data: st.DataObject) -> None:
+def test_corrupt_server_has_all_its_data_or_knows_of_the_loss(images: Images, data: st.DataObject) -> None:
     with copy_of(images[data.draw(st.integers(0, 1))]) as directory:
-        damage_file(*data.draw(damages(directory)))
+        corrupt_file(*data.draw(corruptions(directory)))
         if start(directory) == "lost":
             remains = Remains(directory)
             log = salvage([remains])
@@ -148,7 +148,7 @@ def test_no_erased_sector_hides_a_loss(images: Images, name: str, size: int) -> 
             start(directory)
 
 
-def test_database_that_ends_within_a_page_is_damage_and_no_failure_of_the_disk(images: Images) -> None:
+def test_database_that_ends_within_a_page_is_corruption_and_no_failure_of_the_disk(images: Images) -> None:
     """Since release 3.45, SQLite reports an I/O error if the file ends within a page of a large entry."""
     outcomes = set()
     for size in range(PAGE // 2, (images.stopped / "raft.db").stat().st_size, PAGE):
@@ -185,9 +185,9 @@ def test_write_that_the_disk_has_dropped_brings_back_no_earlier_vote(images: Ima
 
 @settings(max_examples=60, deadline=None)
 @given(st.data())
-def test_damaged_copy_adds_nothing_wrong_to_another(images: Images, data: st.DataObject) -> None:
+def test_corrupt_copy_adds_nothing_wrong_to_another(images: Images, data: st.DataObject) -> None:
     with copy_of(images[data.draw(st.integers(0, 1))]) as first, copy_of(images.stopped) as second:
-        damage_file(*data.draw(damages(first)))
+        corrupt_file(*data.draw(corruptions(first)))
         flip_in(second, b"<25@1>")
         remains = Remains(first)
         log = salvage([remains, Remains(second)])
@@ -221,7 +221,7 @@ def test_entries_of_a_deposed_leader_fill_no_gap(images: Images, tmp_path: Path)
         assert list_entries(salvage([Remains(tmp_path), Remains(directory)])) == ENTRIES[SNAPSHOT:34]
 
 
-def test_damaged_log_of_another_server_is_refused(images: Images) -> None:
+def test_corrupt_log_of_another_server_is_refused(images: Images) -> None:
     with copy_of(images.stopped) as directory:
         flip_bit(directory / "raft.db", 0)
         with pytest.raises(DataDirectoryOwnerMismatch):

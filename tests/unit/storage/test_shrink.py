@@ -110,8 +110,8 @@ def test_shrink_does_not_wait_for_a_reader_of_another_program(tmp_path: Path) ->
 def test_any_order_of_writes_and_shrinking_keeps_the_entries(
     tmp_path_factory: pytest.TempPathFactory, steps: list[tuple[str, int]]
 ) -> None:
-    folder = tmp_path_factory.mktemp("shrink")
-    with closing(write_large(folder / "log")) as store:
+    directory = tmp_path_factory.mktemp("shrink")
+    with closing(write_large(directory / "log")) as store:
         model, covered = store.load().entries, 0
         for term, (step, number) in enumerate(steps, 2):
             if step == "shrink":
@@ -124,7 +124,7 @@ def test_any_order_of_writes_and_shrinking_keeps_the_entries(
                 model.append(entry(len(model) + 1, term, bytes([term]) * 90**number))
                 store.append(model[-1:], None)
         store._checkpointer.wait()
-        found = read_log(crash_image(folder / "log", folder / "image"))
+        found = read_log(crash_image(directory / "log", directory / "image"))
     assert found.base_index <= covered
     assert found.entries == model[found.base_index :]
-    shutil.rmtree(folder)
+    shutil.rmtree(directory)

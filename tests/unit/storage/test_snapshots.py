@@ -106,7 +106,7 @@ def test_truncated_and_extended_snapshots_are_ignored(tmp_path: Path) -> None:
     assert store.newest() is None
 
 
-def test_damaged_snapshot_raises_an_error_after_the_last_chunk(tmp_path: Path) -> None:
+def test_corrupt_snapshot_raises_an_error_after_the_last_chunk(tmp_path: Path) -> None:
     store = SnapshotStore(tmp_path)
     saved = store.save(meta(2), chunks())
     flip_bit(only_file(tmp_path), 5)
@@ -139,7 +139,7 @@ def test_receiver_refuses_unexpected_chunks(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("data", [b"012345678", b"0123456780"])
-def test_receiver_deletes_a_damaged_snapshot(tmp_path: Path, data: bytes) -> None:
+def test_receiver_deletes_a_corrupt_snapshot(tmp_path: Path, data: bytes) -> None:
     announced = SnapshotStore(tmp_path / "there").save(meta(8, 2), [b"0123456789"])
     store = SnapshotStore(tmp_path / "here")
     receiver = store.receive(announced)

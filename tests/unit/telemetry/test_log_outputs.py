@@ -29,9 +29,9 @@ def write_lines(options: LogOptions, count: int = 3) -> str:
 
 @pytest.fixture
 def syslog(monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
-    with tempfile.TemporaryDirectory() as folder:
-        monkeypatch.setattr("discovery.telemetry.log_outputs._SYSLOG_ADDRESS", f"{folder}/log")
-        yield f"{folder}/log"
+    with tempfile.TemporaryDirectory() as directory:
+        monkeypatch.setattr("discovery.telemetry.log_outputs._SYSLOG_ADDRESS", f"{directory}/log")
+        yield f"{directory}/log"
 
 
 @pytest.mark.parametrize("name", ["a.log", "a[1].log", ""])
@@ -54,7 +54,7 @@ def test_device_is_never_rotated(tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == [link]
 
 
-def test_folder_without_slash_gives_a_log_file_beside_it(tmp_path: Path) -> None:
+def test_directory_without_slash_gives_a_log_file_beside_it(tmp_path: Path) -> None:
     (tmp_path / "logs").mkdir()
     write_lines(LogOptions(file=f"{tmp_path}/logs"))
     assert "line 2" in (tmp_path / "logs.log").read_text()
@@ -71,18 +71,18 @@ def test_only_older_files_of_the_same_log_are_deleted(tmp_path: Path) -> None:
 
 
 def test_log_file_continues_while_it_cannot_be_rotated(tmp_path: Path) -> None:
-    folder, moved, stream = tmp_path / "logs", tmp_path / "moved", io.StringIO()
-    folder.mkdir()
-    with closing(Logs(LogOptions(file=f"{folder}/a.log", rotate_bytes=1), stream)) as logs:
-        folder.rename(moved)
+    directory, moved, stream = tmp_path / "logs", tmp_path / "moved", io.StringIO()
+    directory.mkdir()
+    with closing(Logs(LogOptions(file=f"{directory}/a.log", rotate_bytes=1), stream)) as logs:
+        directory.rename(moved)
         for _ in range(3):
             log.info("before")
         logs.flush()
-        folder.mkdir()
+        directory.mkdir()
         log.info("after")
     assert stream.getvalue().count("[WARN]") == 1
     assert next(moved.iterdir()).read_text().count("before") == 3
-    assert "after" in next(folder.iterdir()).read_text()
+    assert "after" in next(directory.iterdir()).read_text()
 
 
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="needs a device without space")

@@ -276,7 +276,7 @@ def without_time(text: str) -> list[str]:
     ("module", "subsystem"),
     [("features.etcd.api.calls", "etcd"), ("transport.grpc.server", "grpc"), ("transport.listener", "transport")],
 )
-def test_subsystem_leaves_out_folders(logs: Logs, stream: io.StringIO, module: str, subsystem: str) -> None:
+def test_subsystem_leaves_out_directories(logs: Logs, stream: io.StringIO, module: str, subsystem: str) -> None:
     logs.set_sublevels({f"discovery.{subsystem}": "debug"})
     logging.getLogger(f"discovery.{module}").debug("line")
     logs.flush()
@@ -490,7 +490,7 @@ def test_log_file_is_rotated_by_age(tmp_path: Path) -> None:
     assert len(list(tmp_path.iterdir())) == 4
 
 
-def test_missing_log_folder_is_an_error(tmp_path: Path) -> None:
+def test_missing_log_directory_is_an_error(tmp_path: Path) -> None:
     with pytest.raises(FileNotFoundError):
         Logs(LogOptions(file=f"{tmp_path}/none/a.log"), io.StringIO())
 

@@ -239,7 +239,7 @@ def test_no_back_off_after_a_quick_failure_or_between_servers(run: Run, tls: Tls
 def test_rejected_certificate_costs_one_handshake_in_several_seconds(
     run: Run, certificates: Certificates, tls: Tls, monkeypatch: pytest.MonkeyPatch, rejected: str
 ) -> None:
-    foreign = certificates.tls(certificates.server_of_other_authority, verify_incoming=True, verify_outgoing=True)
+    foreign = certificates.tls(certificates.server_of_other_ca, verify_incoming=True, verify_outgoing=True)
     dialer = Dialer(foreign if rejected == "client" else tls, back_off=random.Random(1))
     monkeypatch.setattr(dialer, "_connect", connect := Mock(wraps=dialer._connect))
 

@@ -28,7 +28,7 @@ from discovery.transport.rpc.client import NoReply
 from discovery.transport.rpc.snapshots import SnapshotServer, restore_snapshot, save_snapshot
 from discovery.transport.tls import InvalidTls, Tls, TlsOptions, read_contexts
 from discovery.wire import msgpack_rpc
-from tests.framework.certificates import Authority
+from tests.framework.certificates import Ca
 from tests.framework.samples.archives import MemorySink, iterate
 from tests.framework.waiting import until
 from tests.unit.transport.rpc import helpers
@@ -77,8 +77,8 @@ async def test_client_refuses_certificate_without_server_name(certificates: Cert
         assert not caught.value.sent
 
 
-async def test_client_refuses_server_certificate_of_other_authority(certificates: Certificates) -> None:
-    async with start_tls_server(certificates.tls(certificates.server_of_other_authority)) as address:
+async def test_client_refuses_server_certificate_of_other_ca(certificates: Certificates) -> None:
+    async with start_tls_server(certificates.tls(certificates.server_of_other_ca)) as address:
         with pytest.raises(NoReply, match=r"certificate is from an unknown authority \(setting: ca_file"):
             await call_server(address, certificates.tls(None, verify_outgoing=True))
 
@@ -88,7 +88,7 @@ async def test_client_refuses_server_certificate_of_other_authority(certificates
     [
         (None, "the peer has no certificate", "the peer requires a certificate, and this agent has none"),
         (
-            "server_of_other_authority",
+            "server_of_other_ca",
             "the peer's certificate is from an unknown authority",
             "the peer rejects this agent's certificate, whose CA it does not know",
         ),
@@ -119,7 +119,7 @@ async def test_both_sides_log_why_a_client_certificate_is_refused(
     assert logged["TLS connection failed"]["peer"] == address
 
 
-@pytest.mark.parametrize("certificate_name", ["server_of_other_authority", "expired", "client"])
+@pytest.mark.parametrize("certificate_name", ["server_of_other_ca", "expired", "client"])
 async def test_both_sides_log_why_a_server_certificate_is_refused(
     certificates: Certificates, certificate_name: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -332,12 +332,12 @@ def test_snapshot_requests_reach_a_server_that_waits_for_their_end(
 
 
 async def test_reloaded_certificate_applies_to_new_connections(certificates: Certificates) -> None:
-    tls = certificates.tls(certificates.server_of_other_authority)
+    tls = certificates.tls(certificates.server_of_other_ca)
     async with start_tls_server(tls) as address:
         with pytest.raises(NoReply):
             await call_server(address, certificates.tls(None, verify_outgoing=True))
         cert_file, key_file = certificates.server
-        tls.replace(read_contexts(TlsOptions(ca_file=certificates.authority.file, cert_file=cert_file, key_file=key_file)))
+        tls.replace(read_contexts(TlsOptions(ca_file=certificates.ca.file, cert_file=cert_file, key_file=key_file)))
         assert await call_server(address, certificates.tls(None, verify_outgoing=True))
 
 
@@ -357,18 +357,18 @@ async def test_child_process_needs_none_of_the_files(
     if not has_memory_files:
         # Some builds of Python, such as that of conda-forge, lack it anyway.
         monkeypatch.delattr(os, "memfd_create", raising=False)
-    (folder := tmp_path / "authorities").mkdir()
-    first, second = Authority(folder, "first"), Authority(folder, "second")
+    (directory := tmp_path / "authorities").mkdir()
+    first, second = Ca(directory, "first"), Ca(directory, "second")
     cert_file, key_file = first.issue("server", SERVER)
     client_pair = (second if layout == "ca_path" else first).issue("client")
     client = Tls(TlsOptions(ca_file=first.file, cert_file=client_pair[0], key_file=client_pair[1], verify_outgoing=True))
     if layout == "key in cert_file":
         Path(cert_file).write_text(Path(cert_file).read_text() + Path(key_file).read_text())  # noqa: ASYNC240
         key_file = ""
-    authorities: dict[str, Any] = {"ca_path": str(folder)} if layout == "ca_path" else {"ca_file": first.file}
-    options = TlsOptions(**authorities, cert_file=cert_file, key_file=key_file, verify_incoming=True, has_raft_peers=True)
+    ca_certificates: dict[str, Any] = {"ca_path": str(directory)} if layout == "ca_path" else {"ca_file": first.file}
+    options = TlsOptions(**ca_certificates, cert_file=cert_file, key_file=key_file, verify_incoming=True, has_raft_peers=True)
     portable = Tls(options).portable
-    shutil.rmtree(folder)
+    shutil.rmtree(directory)
     child = Tls(portable.create_contexts())
     assert child.options == options
     async with start_tls_server(child) as address:
@@ -395,7 +395,7 @@ def test_invalid_tls_options_are_refused(options: TlsOptions, error: str) -> Non
 
 def test_minimum_version_and_cipher_suites_are_applied(certificates: Certificates) -> None:
     options = TlsOptions(
-        ca_path=str(Path(certificates.authority.file).parent),
+        ca_path=str(Path(certificates.ca.file).parent),
         verify_outgoing=True,
         min_version="tls13",
         cipher_suites="ECDHE-RSA-AES128-GCM-SHA256",

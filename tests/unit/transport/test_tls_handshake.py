@@ -13,15 +13,15 @@ import uvloop
 
 from discovery.transport.connection import Connection
 from discovery.transport.tls_handshake import connect_tls
-from tests.framework.certificates import Authority
+from tests.framework.certificates import Ca
 
 
 @pytest.mark.parametrize("iterations", range(1, 6))
 def test_cancelled_handshake_closes_its_connection_without_an_error(tmp_path: Path, iterations: int) -> None:
     """On a busy machine, the server's reply and the timeout of a dial can arrive in the same iteration of the loop."""
-    authority, errors = Authority(tmp_path), list[object]()
-    (server_context := ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)).load_cert_chain(*authority.issue("server", "server"))
-    context = ssl.create_default_context(cafile=authority.file)
+    ca, errors = Ca(tmp_path), list[object]()
+    (server_context := ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)).load_cert_chain(*ca.issue("server", "server"))
+    context = ssl.create_default_context(cafile=ca.file)
 
     def serve(sock: socket.socket) -> None:
         sock.settimeout(30)

@@ -7,7 +7,7 @@ from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 
 from discovery.transport.listeners.tls_listener import TlsListener
-from tests.framework.certificates import Authority
+from tests.framework.certificates import Ca
 from tests.framework.virtual.event_loop import VirtualTimeLoop
 
 CLIENTS = 40
@@ -44,7 +44,7 @@ async def count_handshakes_by_iteration(context: ssl.SSLContext) -> list[int]:
 
 def test_handshakes_that_arrive_together_are_spread_over_iterations(tmp_path: Path) -> None:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    context.load_cert_chain(*Authority(tmp_path).issue("server"))
+    context.load_cert_chain(*Ca(tmp_path).issue("server"))
     with closing(VirtualTimeLoop(0)) as loop:
         counts = loop.run(count_handshakes_by_iteration(context))
     assert sum(counts) == CLIENTS

@@ -17,7 +17,7 @@ from discovery.cli.terminal import Progress
 from discovery.model.feature import Schema
 from discovery.replication.quorum_recovery import (
     RAFT_DIRECTORY,
-    Damage,
+    Corruption,
     QuorumSurvives,
     RecoveryPlan,
     RecoveryRefused,
@@ -39,7 +39,7 @@ class _Salvage(NamedTuple):
 
     name: str
     best: Survivor
-    damage: Damage
+    corruption: Corruption
 
 
 def _recover(args: Arguments) -> None:
@@ -52,7 +52,9 @@ def _recover(args: Arguments) -> None:
             print(note, file=sys.stderr)
         document = _create_document(plan) if plan else {}
         if salvages:
-            document["Groups"] = [{"Name": each.name, **_create_damage_document(each.best, each.damage)} for each in salvages]
+            document["Groups"] = [
+                {"Name": each.name, **_create_corruption_document(each.best, each.corruption)} for each in salvages
+            ]
         if not is_json(args):
             print("\n\n".join([*([_format_plan(plan)] if plan else []), *map(_format_salvage, salvages)]))
         document["Done"] = not args.flag("dry-run")
@@ -61,7 +63,7 @@ def _recover(args: Arguments) -> None:
             now = datetime.now(UTC)
             with Progress("Copying the log and writing the configuration"):
                 # The main group is last, because its recovery cannot be repeated.
-                copies = [apply_salvage(each.best, each.damage, now) for each in salvages]
+                copies = [apply_salvage(each.best, each.corruption, now) for each in salvages]
                 if plan:
                     copies.append(apply_plan(plan, now))
                     document["Copy"] = str(copies[-1])
@@ -154,10 +156,10 @@ def _confirm(args: Arguments) -> None:
 
 def _format_plan(plan: RecoveryPlan) -> str:
     newest = f"{plan.best.id} has the most recent log, which will be used."
-    if plan.damage is not None:
-        damaged = ", ".join(survivor.id for survivor in plan.survivors if survivor.damaged)
+    if plan.corruption is not None:
+        corrupt = ", ".join(survivor.id for survivor in plan.survivors if survivor.corrupt)
         newest = (
-            f"These servers have corrupt files: {damaged}.\nThe intact parts of all logs will become the log of {plan.best.id}."
+            f"These servers have corrupt files: {corrupt}.\nThe intact parts of all logs will become the log of {plan.best.id}."
         )
     return "\n\n".join(
         (
@@ -182,23 +184,23 @@ def _format_losses(plan: RecoveryPlan) -> str:
     best = plan.best
     lost = "\n".join(f"  {server.id}  {server.address}" for server in plan.lost)
     text = f"These voters are lost and must never be started with their old data:\n{lost}\n" if plan.lost else ""
-    if plan.damage is None:
+    if plan.corruption is None:
         text += f"Any writes they acknowledged after index {best.last_index} (term {best.last_term}) are lost."
     else:
-        text += _format_damage(plan.damage, best, "Keys, services, locks and tokens")
+        text += _format_corruption(plan.corruption, best, "Keys, services, locks and tokens")
     for server_id, count in plan.dropped:
         text += f"\n{count} entries at the end of {server_id}'s log are missing from the newest log and will be deleted."
     return text
 
 
-def _format_damage(damage: Damage, best: Survivor, content: str) -> str:
+def _format_corruption(corruption: Corruption, best: Survivor, content: str) -> str:
     last = best.last_index
     text = f"The data is intact up to index {last} (term {best.last_term})."
-    if damage.lost_entries:
-        text += f"\nEntries {last + 1} to {last + damage.lost_entries} are LOST, because entry {last + 1} has no intact copy."
-    if not damage.is_end_known:
+    if corruption.lost_entries:
+        text += f"\nEntries {last + 1} to {last + corruption.lost_entries} are LOST, because entry {last + 1} has no intact copy."
+    if not corruption.is_end_known:
         text += "\nLater writes may be LOST: too few servers have a log that is readable to the end."
-    elif not damage.lost_entries:
+    elif not corruption.lost_entries:
         return f"{text} That is the last entry in these logs, so no writes are known to be lost."
     return (
         f"{text}\n{content} will be rolled back to index {last}, including any that were deleted since.\n"
@@ -214,7 +216,7 @@ def _build_server_rows(plan: RecoveryPlan) -> list[list[str]]:
 def _format_salvage(salvage: _Salvage) -> str:
     return (
         f"The intact parts of all logs of {salvage.name} will become the log in {salvage.best.directory}.\n"
-        f"{_format_damage(salvage.damage, salvage.best, 'The keys of the range')}"
+        f"{_format_corruption(salvage.corruption, salvage.best, 'The keys of the range')}"
     )
 
 
@@ -235,17 +237,21 @@ def _create_document(plan: RecoveryPlan) -> dict[str, Any]:
         "Kept": plan.best.id,
         "Lost": [{"ID": server.id, "Address": server.address} for server in plan.lost],
         "Dropped": [{"ID": server_id, "Entries": count} for server_id, count in plan.dropped],
-        "Damage": plan.damage
+        "Damage": plan.corruption
         and {
-            "Servers": [survivor.id for survivor in plan.survivors if survivor.damaged],
-            **_create_damage_document(plan.best, plan.damage),
+            "Servers": [survivor.id for survivor in plan.survivors if survivor.corrupt],
+            **_create_corruption_document(plan.best, plan.corruption),
         },
         "Servers": [{"ID": each.id, "Address": each.address, "Voter": each.voter} for each in plan.configuration.servers],
     }
 
 
-def _create_damage_document(best: Survivor, damage: Damage) -> dict[str, Any]:
-    return {"LastIntactIndex": best.last_index, "LostEntries": damage.lost_entries, "MayLoseLaterWrites": not damage.is_end_known}
+def _create_corruption_document(best: Survivor, corruption: Corruption) -> dict[str, Any]:
+    return {
+        "LastIntactIndex": best.last_index,
+        "LostEntries": corruption.lost_entries,
+        "MayLoseLaterWrites": not corruption.is_end_known,
+    }
 
 
 def _create_survivor_document(survivor: Survivor) -> dict[str, Any]:

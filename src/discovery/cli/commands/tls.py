@@ -12,11 +12,11 @@ from discovery.cli.certificates import (
     USAGES,
     PrivateKey,
     create_alternative_names,
-    create_authority,
+    create_ca,
     create_key,
     create_name,
     encode_certificates,
-    load_authority,
+    load_ca,
     save_pair,
     sign_certificate,
 )
@@ -48,8 +48,8 @@ def _create_ca(args: Arguments) -> None:
     uri = f"spiffe://{args.text('cluster-id')}.{domain}" if args.text("cluster-id") else ""
     if not uri.isascii():
         raise CommandError("-cluster-id and -domain must consist of ASCII characters")
-    authority = create_authority(args.text("common-name"), args.number("days"), constraints, uri)
-    _save_certificate(args, encode_certificates(authority.certificate), authority.key, f"{domain}-agent-ca")
+    ca = create_ca(args.text("common-name"), args.number("days"), constraints, uri)
+    _save_certificate(args, encode_certificates(ca.certificate), ca.key, f"{domain}-agent-ca")
 
 
 def _create_certificate(args: Arguments) -> None:
@@ -60,9 +60,9 @@ def _create_certificate(args: Arguments) -> None:
     datacenter = args.text("dc")
     ca_path = args.text("ca").replace("#DOMAIN#", domain)
     key_path = args.text("key").replace("#DOMAIN#", domain)
-    authority = load_authority(ca_path, key_path)
+    ca = load_ca(ca_path, key_path)
     # Like Consul, report an unusable key before any other output.
-    _ = authority.key
+    _ = ca.key
     if not is_json(args):
         if role == "server":
             print(_SERVER_WARNING)
@@ -72,8 +72,8 @@ def _create_certificate(args: Arguments) -> None:
     key = create_key()
     subject = create_name(common_name)
     days = args.number("days")
-    certificate = sign_certificate(authority, subject, names, USAGES[role], key.public_key(), days)
-    _save_certificate(args, authority.encode_with_chain(certificate), key, _find_free_stem(f"{datacenter}-{role}-{domain}"))
+    certificate = sign_certificate(ca, subject, names, USAGES[role], key.public_key(), days)
+    _save_certificate(args, ca.encode_with_chain(certificate), key, _find_free_stem(f"{datacenter}-{role}-{domain}"))
 
 
 def _get_role(args: Arguments) -> str:

@@ -24,7 +24,7 @@ from discovery.cli.init.cluster_files import (
     ignore_secrets,
     is_ip,
     list_hosts,
-    open_authority,
+    open_ca,
     write_new_files,
 )
 from discovery.cli.init.recommended_config import Cluster, format_tls
@@ -57,7 +57,7 @@ def _init(args: Arguments) -> None:
     clients = args.texts("client") or (SHARED_CLIENT,)
     _check_arguments(args, servers, clients)
     cluster = Cluster(tuple(servers), args.text("dc"), args.text("domain"))
-    authority, files = open_authority(cluster.domain, may_create=True)
+    ca, files = open_ca(cluster.domain, may_create=True)
     if Path(GOSSIP_KEY_FILE).exists():
         gossip_key = read_file(GOSSIP_KEY_FILE, "Error reading the gossip key").decode(errors="replace").strip()
     else:
@@ -69,7 +69,7 @@ def _init(args: Arguments) -> None:
         if os.path.lexists(key := Path(host, "tls/agent-key.pem")):
             # Its certificate may be for the other role.
             raise CommandError(f"{key} already exists.")
-        files |= create_tls_files(cluster, authority, host, roles[host], args.number("days"))
+        files |= create_tls_files(cluster, ca, host, roles[host], args.number("days"))
         # Written last, because it marks the directory as complete.
         files[Path(host, f"{roles[host]}.hcl")] = _format_configuration(args, host, roles[host], gossip_key).encode()
     ignore_secrets(has_secret_settings=True)

@@ -14,9 +14,9 @@ from cryptography import x509
 from discovery.cli.action import Action
 from discovery.cli.certificates import (
     BROWSER_FILE,
-    Authority,
+    Ca,
     encode_for_browser,
-    load_authority,
+    load_ca,
     load_key,
     replace_file,
     sign_certificate,
@@ -25,7 +25,7 @@ from discovery.cli.errors import CommandError
 from discovery.cli.flags import Arguments, Flag, FlagType, program_name
 from discovery.cli.output import FORMAT, print_result
 from discovery.cli.values import read_file
-from discovery.model.certificate_roles import is_authority
+from discovery.model.certificate_roles import is_ca
 from discovery.tasks import runtime
 
 _PEM_SUFFIXES: Final = (".pem", ".crt", ".cer", ".cert")
@@ -33,30 +33,30 @@ _BUNDLE_SUFFIXES: Final = (".p12", ".pfx")
 
 
 def _renew(args: Arguments) -> None:
-    authority = load_authority(args.text("ca"), args.text("key"))
-    paths, others = (args.positional, {}) if args.positional else _find_certificates(authority)
+    ca = load_ca(args.text("ca"), args.text("key"))
+    paths, others = (args.positional, {}) if args.positional else _find_certificates(ca)
     if not paths:
         raise CommandError("No certificate found. Pass the files, or run the command in the directory of `discovery init`.")
     certificates = {path: _read_certificate(path) for path in paths}
-    authority.trust_paths += [Path(path).with_name("ca.pem") for path in paths if Path(path).name == "agent.pem"]
+    ca.trust_paths += [Path(path).with_name("ca.pem") for path in paths if Path(path).name == "agent.pem"]
     limit = args.number("expires-within")
     latest = runtime.now() + datetime.timedelta(days=limit)
     due = {path: one for path, one in certificates.items() if not limit or _find_end([one, *_read_all(Path(path))]) <= latest}
-    if not args.positional and (foreign := [path for path, former in due.items() if not authority.has_issued(former)]):
+    if not args.positional and (foreign := [path for path, former in due.items() if not ca.has_issued(former)]):
         raise CommandError(
-            f"{foreign[0]} is from {due[foreign[0]].issuer.rfc4514_string()}, not from the CA in {authority.name}. "
+            f"{foreign[0]} is from {due[foreign[0]].issuer.rfc4514_string()}, not from the CA in {ca.name}. "
             "No files were changed. Renew it with the CA that issued it. To switch to this CA instead, name the files: "
             f"{program_name()} tls cert renew {'*/tls/agent.pem' if foreign[1:] else foreign[0]}"
         )
-    renewed = {path: _sign_again(former, authority, args.number("days")) for path, former in due.items()}
-    files = {Path(path): authority.encode_with_chain(certificate) for path, certificate in renewed.items()}
+    renewed = {path: _sign_again(former, ca, args.number("days")) for path, former in due.items()}
+    files = {Path(path): ca.encode_with_chain(certificate) for path, certificate in renewed.items()}
     for path, certificate in list(renewed.items()):
         if bundle := _find_browser_file(Path(path)):
-            files[bundle] = encode_for_browser(certificate, load_key(str(Path(path).with_name("agent-key.pem"))), authority)
+            files[bundle] = encode_for_browser(certificate, load_key(str(Path(path).with_name("agent-key.pem"))), ca)
             renewed[str(bundle)] = certificate
     for file, data in files.items():
         replace_file(file, data)
-    ends = {path: _find_end([one, *authority.intermediates]) for path, one in renewed.items()}
+    ends = {path: _find_end([one, *ca.intermediates]) for path, one in renewed.items()}
     rows = [{"Certificate": path, "ValidUntil": f"{end:%Y-%m-%d}"} for path, end in ends.items()]
     lines = [f"==> Renewed {row['Certificate']}, valid until {row['ValidUntil']}" for row in rows]
     if lines:
@@ -74,7 +74,7 @@ def _find_end(chain: Sequence[x509.Certificate]) -> datetime.datetime:
     return min(one.not_valid_after_utc for one in chain)
 
 
-def _find_certificates(authority: Authority) -> tuple[Sequence[str], dict[str, str]]:
+def _find_certificates(ca: Ca) -> tuple[Sequence[str], dict[str, str]]:
     """Return the certificate files to renew below the current directory, and the reason for each file that is skipped.
 
     The hosts' own certificates are never skipped, because the cluster fails if they expire. Any other certificate is renewed only
@@ -90,11 +90,11 @@ def _find_certificates(authority: Authority) -> tuple[Sequence[str], dict[str, s
         elif path.suffix in _BUNDLE_SUFFIXES:
             if path not in map(_find_browser_file, hosts):
                 others[str(path)] = "is a PKCS #12 file. Create it again from the renewed certificate."
-        elif all(map(is_authority, found)):
+        elif all(map(is_ca, found)):
             continue
         elif _has_other_content(path):
             others[str(path)] = "contains more than a certificate. Create it again from the renewed certificate."
-        elif authority.has_issued(found[0]):
+        elif ca.has_issued(found[0]):
             paths.append(str(path))
         else:
             others[str(path)] = "is from another CA. To replace it and give it access to the cluster, pass it as FILE."
@@ -117,7 +117,7 @@ def _read_all(path: Path) -> list[x509.Certificate]:
 
 def _has_other_content(path: Path) -> bool:
     """Return whether a file contains more than one certificate and its chain, such as a key that a renewal would delete."""
-    return path.read_bytes().count(b"-----BEGIN") > 1 + sum(map(is_authority, _read_all(path)[1:]))
+    return path.read_bytes().count(b"-----BEGIN") > 1 + sum(map(is_ca, _read_all(path)[1:]))
 
 
 def _read_certificate(path: str) -> x509.Certificate:
@@ -126,19 +126,19 @@ def _read_certificate(path: str) -> x509.Certificate:
         certificate = x509.load_pem_x509_certificate(data)
     except ValueError:
         raise CommandError(f"{path} is not a PEM certificate") from None
-    if is_authority(certificate):
+    if is_ca(certificate):
         raise CommandError(f"{path} is a CA. docs/operations/rotate-credentials.md explains how to replace it.")
     if _has_other_content(Path(path)):
         raise CommandError(f"{path} contains more than a certificate and its chain. Put the certificate in a file of its own.")
     return certificate
 
 
-def _sign_again(former: x509.Certificate, authority: Authority, days: int) -> x509.Certificate:
+def _sign_again(former: x509.Certificate, ca: Ca, days: int) -> x509.Certificate:
     extensions = {type(extension.value): extension.value for extension in former.extensions}
     names = extensions.get(x509.SubjectAlternativeName)
     usages = extensions.get(x509.ExtendedKeyUsage)
     return sign_certificate(
-        authority,
+        ca,
         former.subject,
         list(names) if isinstance(names, x509.SubjectAlternativeName) else [],
         list(usages) if isinstance(usages, x509.ExtendedKeyUsage) else [],

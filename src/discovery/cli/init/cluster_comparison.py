@@ -17,7 +17,7 @@ from discovery.cli.flags import program_name
 from discovery.cli.init.cluster_files import RECORD_FILE, is_ip
 from discovery.cli.init.cluster_tokens import HostToken
 
-_RIGHTS: Final = {
+_PERMISSIONS: Final = {
     "management": ("acl:write", "operator:write", "keyring:write"),
     "agent": ("node:write", "service:read"),
     "dns": ("node:read", "service:read"),
@@ -39,8 +39,8 @@ class Comparison:
         self.not_compared: list[str] = []
         """Reasons why the comparison is incomplete."""
 
-    def compare_authority(self, client: Client, authority_file: str) -> None:
-        """Check that a host which trusts only the CA in `authority_file` accepts the server's certificate.
+    def compare_ca(self, client: Client, ca_file: str) -> None:
+        """Check that a host which trusts only the CA in `ca_file` accepts the server's certificate.
 
         This is the first request, so it also shows whether any server responds.
         """
@@ -57,14 +57,12 @@ class Comparison:
             raise
         endpoint = client.endpoint.move_to((client.endpoint.servers or [client.endpoint.authority])[0])
         try:
-            client._replace(endpoint=endpoint._replace(tls=tls._replace(ca_file=authority_file), token="")).get(
-                "/v1/status/leader"
-            )
+            client._replace(endpoint=endpoint._replace(tls=tls._replace(ca_file=ca_file), token="")).get("/v1/status/leader")
         except RequestError as error:
             if ": tls: " not in error.problem:
                 raise
             self.differences.append(
-                f"The certificate of {endpoint.host} is not from the CA in {authority_file}, so new hosts cannot join."
+                f"The certificate of {endpoint.host} is not from the CA in {ca_file}, so new hosts cannot join."
                 " Finish the CA rotation (docs/operations/rotate-credentials.md), or restore that file and its key."
             )
 
@@ -75,13 +73,15 @@ class Comparison:
         adopt the first of its copies that has the needed permissions.
         """
         for name, secret in list(self.tokens.items()):
-            missing = _find_missing_rights(client, name, secret)
+            missing = _find_missing_permissions(client, name, secret)
             if missing is None:
                 others = (one for one in copies.get(name, ()) if one not in ("", secret))
-                self._replace_token(name, next((one for one in others if _find_missing_rights(client, name, one) == []), ""))
+                self._replace_token(name, next((one for one in others if _find_missing_permissions(client, name, one) == []), ""))
             elif missing:
                 effect = ", so Prometheus gets 403" if name == "metrics" else ""
-                self.differences.append(f"The token {name} does not have {', '.join(missing)}{effect}. {_advise_on_rights(name)}")
+                self.differences.append(
+                    f"The token {name} does not have {', '.join(missing)}{effect}. {_advise_on_permissions(name)}"
+                )
 
     def _replace_token(self, name: str, secret: str) -> None:
         problem = f"The cluster does not know the token {name} of {RECORD_FILE}."
@@ -130,20 +130,20 @@ class Comparison:
         self.differences += [f"{host} is not a server of the cluster yet. Start it." for host in hosts if host not in found]
 
 
-def _find_missing_rights(client: Client, name: str, secret: str) -> list[str] | None:
+def _find_missing_permissions(client: Client, name: str, secret: str) -> list[str] | None:
     """Return the permissions that a token does not have, or None if the cluster does not know it."""
-    rights = _RIGHTS.get(name, ())
-    query = [dict(zip(("Resource", "Access"), right.split(":"), strict=True)) for right in rights]
+    permissions = _PERMISSIONS.get(name, ())
+    query = [dict(zip(("Resource", "Access"), right.split(":"), strict=True)) for right in permissions]
     try:
         results = client.with_token(secret).post("/v1/internal/acl/authorize", query).json()
     except StatusError as error:
         if error.kind is ErrorKind.TOKEN_UNKNOWN:
             return None
         raise
-    return [right for right, result in zip(rights, results, strict=True) if not result["Allow"]]
+    return [right for right, result in zip(permissions, results, strict=True) if not result["Allow"]]
 
 
-def _advise_on_rights(name: str) -> str:
+def _advise_on_permissions(name: str) -> str:
     if name not in INITIAL_POLICIES:
         return f"Put a token with the global-management policy in {RECORD_FILE}."
     policy, _, rules = INITIAL_POLICIES[name]

@@ -14,15 +14,15 @@ from discovery.cli.certificates import (
     CERTIFICATE_MODE,
     SECRET_MODE,
     USAGES,
-    Authority,
+    Ca,
     create_alternative_names,
-    create_authority,
+    create_ca,
     create_key,
     create_name,
     encode_certificates,
     encode_for_browser,
     encode_key,
-    load_authority,
+    load_ca,
     replace_file,
     sign_certificate,
     write_new_file,
@@ -107,7 +107,7 @@ def create_gossip_key() -> str:
     return base64.b64encode(runtime.create_secret(_GOSSIP_KEY_BYTES)).decode()
 
 
-def open_authority(domain: str, *, may_create: bool) -> tuple[Authority, Files]:
+def open_ca(domain: str, *, may_create: bool) -> tuple[Ca, Files]:
     """Return the CA in the current directory, and the files that the caller must still write.
 
     If there is no CA and `may_create` is set, create one. Only a new CA has files to write. Raises `CommandError`.
@@ -115,49 +115,47 @@ def open_authority(domain: str, *, may_create: bool) -> tuple[Authority, Files]:
     certificate = Path(f"{domain}-agent-ca.pem")
     key = Path(f"{domain}-agent-ca-key.pem")
     if not may_create or certificate.exists() or key.exists():
-        return load_authority(str(certificate), str(key)), {}
-    authority = create_authority("", _CA_DAYS)
-    return authority, {key: encode_key(authority.key), certificate: encode_certificates(authority.certificate)}
+        return load_ca(str(certificate), str(key)), {}
+    ca = create_ca("", _CA_DAYS)
+    return ca, {key: encode_key(ca.key), certificate: encode_certificates(ca.certificate)}
 
 
-def create_tls_files(
-    cluster: Cluster, authority: Authority, folder: str, role: str, days: int, *, for_browser: bool = False
-) -> Files:
+def create_tls_files(cluster: Cluster, ca: Ca, directory: str, role: str, days: int, *, for_browser: bool = False) -> Files:
     """Return the TLS files to write to a host's directory. Raises `CommandError`.
 
     The files are the root CA's certificate, and a new key with its certificate, as far as the directory does not have them.
     """
-    key_path = Path(folder, "tls/agent-key.pem")
-    certificate_path = Path(folder, "tls/agent.pem")
-    trust_path = Path(folder, "tls/ca.pem")
-    files = {} if trust_path.exists() else {trust_path: encode_certificates(*authority.roots)}
-    if files and not authority.roots:
+    key_path = Path(directory, "tls/agent-key.pem")
+    certificate_path = Path(directory, "tls/agent.pem")
+    trust_path = Path(directory, "tls/ca.pem")
+    files = {} if trust_path.exists() else {trust_path: encode_certificates(*ca.roots)}
+    if files and not ca.roots:
         raise CommandError(
-            f"{authority.name} has no root CA, which the agents need to verify certificates. "
+            f"{ca.name} has no root CA, which the agents need to verify certificates. "
             "Append the chain of the intermediate CA to that file, including the self-signed root."
         )
     if key_path.exists() != certificate_path.exists():
-        raise CommandError(f"{folder}/tls has only one of agent.pem and agent-key.pem. Delete it to get a new pair.")
+        raise CommandError(f"{directory}/tls has only one of agent.pem and agent-key.pem. Delete it to get a new pair.")
     if key_path.exists():
         return files
     common_name = f"{role}.{cluster.datacenter}.{cluster.domain}"
     hosts = [common_name]
     if role != "cli":
-        hosts += ["localhost", "127.0.0.1", *([] if folder == SHARED_CLIENT + cluster.suffix else [folder])]
-    is_own_name = role == "server" and f".{folder}".endswith(f".{common_name}")
-    if role != "cli" and not is_own_name and f".{folder}".endswith(f".{cluster.domain}") and "server" in folder.split("."):
+        hosts += ["localhost", "127.0.0.1", *([] if directory == SHARED_CLIENT + cluster.suffix else [directory])]
+    is_own_name = role == "server" and f".{directory}".endswith(f".{common_name}")
+    if role != "cli" and not is_own_name and f".{directory}".endswith(f".{cluster.domain}") and "server" in directory.split("."):
         agent = "a client agent act as a server" if role == "client" else "it act as a server of another datacenter"
-        raise CommandError(f"A certificate for {folder} would let {agent}. Use its address.")
+        raise CommandError(f"A certificate for {directory} would let {agent}. Use its address.")
     names = create_alternative_names([host for host in hosts if not is_ip(host)], filter(is_ip, hosts))
     key = create_key()
     try:
-        _ = authority.key
+        _ = ca.key
     except CommandError as error:
-        raise CommandError(f"{error}\n{folder} needs a new certificate, so provide the CA key for this run.") from None
-    certificate = sign_certificate(authority, create_name(common_name), names, USAGES[role], key.public_key(), days)
-    files |= {key_path: encode_key(key), certificate_path: authority.encode_with_chain(certificate)}
+        raise CommandError(f"{error}\n{directory} needs a new certificate, so provide the CA key for this run.") from None
+    certificate = sign_certificate(ca, create_name(common_name), names, USAGES[role], key.public_key(), days)
+    files |= {key_path: encode_key(key), certificate_path: ca.encode_with_chain(certificate)}
     if for_browser:
-        files[Path(folder, BROWSER_FILE)] = encode_for_browser(certificate, key, authority)
+        files[Path(directory, BROWSER_FILE)] = encode_for_browser(certificate, key, ca)
     return files
 
 

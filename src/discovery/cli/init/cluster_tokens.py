@@ -37,9 +37,9 @@ class HostToken(NamedTuple):
         return f"Agent of node {self.node} in {self.datacenter}" if self.node else f"Replication to {self.datacenter}"
 
 
-def read_token(folder: str, datacenter: str) -> HostToken | None:
+def read_token(directory: str, datacenter: str) -> HostToken | None:
     """Return the agent or replication token that is specific to this directory, or None if it has only shared tokens."""
-    path = Path(folder, "secrets.hcl")
+    path = Path(directory, "secrets.hcl")
     node = read_setting(path, "node_name")
     secret = read_setting(path, "agent" if node else "replication")
     return HostToken(secret, datacenter, node) if secret else None

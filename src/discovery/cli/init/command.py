@@ -29,7 +29,7 @@ from discovery.cli.action import Action
 from discovery.cli.certificates import (
     BROWSER_FILE,
     BROWSER_PASSWORD,
-    Authority,
+    Ca,
     replace_file,
 )
 from discovery.cli.client import error_context
@@ -48,7 +48,7 @@ from discovery.cli.init.cluster_files import (
     ignore_secrets,
     is_ip,
     list_hosts,
-    open_authority,
+    open_ca,
     read_setting,
     write_new_files,
 )
@@ -211,8 +211,8 @@ def _write_datacenter(args: Arguments, former: _Record | None) -> None:
     _reject_old_files(cluster)
     comparison = _compare(cluster, former, datacenters) if former else Comparison("", {})
     current = former and msgspec.structs.replace(former, gossip_key=comparison.gossip_key, tokens=comparison.tokens)
-    record, authority, files = _open_cluster(cluster, current)
-    files |= _create_initial_files(cluster, clients, authority, args.number("days"))
+    record, ca, files = _open_cluster(cluster, current)
+    files |= _create_initial_files(cluster, clients, ca, args.number("days"))
     # Tokens of earlier runs are left alone, because the operator may have deleted them on purpose.
     earlier = _list_tokens(record)
     changes = _write_files(args, cluster, clients, files, record, former)
@@ -255,7 +255,7 @@ def _compare(cluster: Cluster, record: _Record, datacenters: Mapping[str, str]) 
     operator = _OPERATOR + record.get_suffix(datacenter)
     client = create_operator_client(operator, servers, "")
     try:
-        comparison.compare_authority(client, f"{record.domain}-agent-ca.pem")
+        comparison.compare_ca(client, f"{record.domain}-agent-ca.pem")
     except (RequestError, EndpointError, CommandError) as error:
         comparison.not_compared.append(f"No usable server in {datacenter}: {error}")
         return comparison
@@ -339,7 +339,7 @@ def _list_tokens(record: _Record) -> list[HostToken]:
 
     A datacenter that has become the primary one needs no replication token.
     """
-    tokens = (read_token(folder, datacenter) for folder, datacenter in _find_datacenters(record).items())
+    tokens = (read_token(directory, datacenter) for directory, datacenter in _find_datacenters(record).items())
     return list(dict.fromkeys(token for token in tokens if token and (token.node or token.datacenter != record.get_primary())))
 
 
@@ -394,7 +394,7 @@ def _replace_tokens(args: Arguments, record: _Record) -> None:
     if not servers:
         raise CommandError(f"There is no server directory for {primary}. Run `{program_name()} init` with the servers.")
     client = create_operator_client(_OPERATOR + record.get_suffix(primary), servers, record.tokens["management"])
-    own = {folder: read_token(folder, datacenter) for folder, datacenter in datacenters.items()}
+    own = {directory: read_token(directory, datacenter) for directory, datacenter in datacenters.items()}
     with error_context("Error replacing the tokens, no files were changed"):
         files, accessors = replace_tokens(client, args.texts("replace-token"), record.tokens, own)
     lines = ["==> These files have new tokens. Copy them to their machines, and reload the agents:", ""]
@@ -412,21 +412,23 @@ def _retire(args: Arguments, record: _Record) -> None:
     name = args.texts("retire")[0].rstrip("/")
     datacenters = _find_datacenters(record)
     chosen = args.text("dc") if "dc" in args.explicit else ""
-    folders = [folder for folder, datacenter in datacenters.items() if chosen in ("", datacenter)]
-    if name not in folders:
-        owners = [folder for folder in folders if read_setting(Path(folder, "secrets.hcl"), "node_name") == name.lower()]
+    directories = [directory for directory, datacenter in datacenters.items() if chosen in ("", datacenter)]
+    if name not in directories:
+        owners = [
+            directory for directory in directories if read_setting(Path(directory, "secrets.hcl"), "node_name") == name.lower()
+        ]
         if len(owners) > 1 and name:
             raise CommandError(f"Several datacenters have a node {name}. Add -dc.")
         name = owners[0] if owners and name else name
     if not name or name in {SHARED_CLIENT + record.get_suffix(each) for each in datacenters.values()}:
         raise CommandError("-retire needs the directory of one machine, or the node name of a machine that shares a directory")
-    datacenter = datacenters[name] if name in folders else chosen or record.get_primary()
+    datacenter = datacenters[name] if name in directories else chosen or record.get_primary()
     servers = [host for host in list_hosts("server") if datacenters[host] == datacenter]
     target = Datacenter(datacenter, _OPERATOR + record.get_suffix(datacenter), servers, record.tokens["management"])
-    retirement = Retirement(name, target, has_folder=name in folders)
+    retirement = Retirement(name, target, has_directory=name in directories)
     with error_context("The retirement is incomplete. Fix this error and run the command again"):
         retirement.run()
-    result = {"Removed": retirement.removed, "SavedFolder": retirement.saved_folder, "Policy": retirement.policy}
+    result = {"Removed": retirement.removed, "SavedFolder": retirement.saved_directory, "Policy": retirement.policy}
     print_result(args, retirement.describe(), result)
 
 
@@ -581,7 +583,7 @@ def _check_directory(cluster: Cluster, clients: Sequence[str]) -> None:
 # --- Files ----------------------------------------------------------------------------------------------------------
 
 
-def _open_cluster(cluster: Cluster, former: _Record | None) -> tuple[_Record, Authority, Files]:
+def _open_cluster(cluster: Cluster, former: _Record | None) -> tuple[_Record, Ca, Files]:
     """Return the cluster's secrets, its CA, and the files that must be written to store a new CA.
 
     `former` is the record of an earlier `init` in the working directory. If it is None, the secrets are new.
@@ -601,22 +603,22 @@ def _open_cluster(cluster: Cluster, former: _Record | None) -> tuple[_Record, Au
         record = msgspec.structs.replace(record, history_prefixes=prefixes)
     if not cluster.primary and cluster.datacenter != record.get_primary():
         record = msgspec.structs.replace(record, promoted=cluster.datacenter)
-    authority, files = open_authority(cluster.domain, may_create=former is None)
-    return record, authority, files
+    ca, files = open_ca(cluster.domain, may_create=former is None)
+    return record, ca, files
 
 
 def _list_roles(cluster: Cluster, clients: Mapping[str, str]) -> dict[str, str]:
     return dict.fromkeys(cluster.servers, "server") | dict.fromkeys(clients, "client")
 
 
-def _create_initial_files(cluster: Cluster, clients: Mapping[str, str], authority: Authority, days: int) -> Files:
+def _create_initial_files(cluster: Cluster, clients: Mapping[str, str], ca: Ca, days: int) -> Files:
     """Return the files that are written only if they are missing: the certificates and the operator's files."""
     files = {Path(_PROMETHEUS + cluster.suffix, "prometheus.yml"): format_prometheus(cluster).encode()}
     for host, role in _list_roles(cluster, clients).items():
-        files |= create_tls_files(cluster, authority, host, role, days)
+        files |= create_tls_files(cluster, ca, host, role, days)
         files[Path(host, SITE_FILE)] = format_site(role).encode()
     for name in (_OPERATOR, _PROMETHEUS):
-        files |= create_tls_files(cluster, authority, name + cluster.suffix, "cli", days, for_browser=name == _OPERATOR)
+        files |= create_tls_files(cluster, ca, name + cluster.suffix, "cli", days, for_browser=name == _OPERATOR)
     return files
 
 
@@ -711,7 +713,7 @@ def _write_files(
         f"{path} was missing, and was recreated without your settings. Fetch it from the machine before you copy."
         for path in lost
     ]
-    steps += _describe_lacking_settings(roles, {path: data for path, data in new.items() if path not in lost})
+    steps += _describe_missing_settings(roles, {path: data for path, data in new.items() if path not in lost})
     return _Changes(list(new), list(replaced), kept, steps)
 
 
@@ -752,7 +754,7 @@ def _find_lost_files(cluster: Cluster, roles: Mapping[str, str], new: Files, che
     return [path for path in paths if path in new]
 
 
-def _describe_lacking_settings(roles: Mapping[str, str], new: Files) -> list[str]:
+def _describe_missing_settings(roles: Mapping[str, str], new: Files) -> list[str]:
     """Return a note for each new directory if an older one of the same role has settings of the operator."""
     files = {Path(host, SITE_FILE): role for host, role in roles.items()}
     models = {files[path]: path for path, data in _read_existing(files).items() if list_settings(data)}

@@ -30,9 +30,9 @@ _SECRET: Final = re.compile(r"[0-9a-fA-F-]{36}|[\w+/]{22,}=+")
 _HCL_TOKEN: Final = re.compile(r'"(\\.|[^"\\])*"|(#|//).*|((?P<name>\w+)[\s=]*)?(?P<opening>\{)|(?P<closing>\})')
 """String, comment or brace. An edited file may be invalid, so the HCL parser cannot be used."""
 _ADVICE: Final = {
-    ".hcl": f"Put these settings in {{folder}}/{SITE_FILE}, inside the same blocks.",
-    ".sh": "Put these lines in {folder}/site.sh.",
-    ".yml": "Put your own rules in {folder}/site-alerts.yml.",
+    ".hcl": f"Put these settings in {{directory}}/{SITE_FILE}, inside the same blocks.",
+    ".sh": "Put these lines in {directory}/site.sh.",
+    ".yml": "Put your own rules in {directory}/site-alerts.yml.",
     ".json": "Save your dashboard under another name.",
     ".conf": "Make this change in your resolver's configuration.",
     ".token": "If this token is the valid one, put it in cluster.json.",
@@ -147,7 +147,7 @@ def describe_edits(edits: Mapping[Path, Sequence[str]]) -> str:
         lines += [f"  {path}", *(f"      {line}" for line in changes[:_MAX_SHOWN_LINES])]
         if len(changes) > _MAX_SHOWN_LINES:
             lines.append(f"      and {len(changes) - _MAX_SHOWN_LINES} more lines")
-        lines.append(f"    {_ADVICE[path.suffix].format(folder=path.parent)}")
+        lines.append(f"    {_ADVICE[path.suffix].format(directory=path.parent)}")
         if path.name == "secrets.hcl":
             lines.append("    A new gossip key or shared token belongs in cluster.json.")
         lines.append("")
@@ -156,7 +156,7 @@ def describe_edits(edits: Mapping[Path, Sequence[str]]) -> str:
 
 def save_copies(paths: Iterable[Path]) -> list[Path]:
     """Copy files into a new directory such as `replaced_1`, and return the copies. Raises `CommandError`."""
-    folder = next(path for number in itertools.count(1) if not os.path.lexists(path := Path(f"replaced_{number}")))
-    copies = {folder / path: read_file(str(path), "Error saving a copy") for path in paths}
+    directory = next(path for number in itertools.count(1) if not os.path.lexists(path := Path(f"replaced_{number}")))
+    copies = {directory / path: read_file(str(path), "Error saving a copy") for path in paths}
     write_new_files(copies)
     return list(copies)

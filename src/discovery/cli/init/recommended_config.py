@@ -15,7 +15,7 @@ HTTPS_PORT: Final = 8501
 SITE_FILE: Final = "site.hcl"
 """The operator's file in the directory of an agent. Its name sorts after those of the generated files, so its values win."""
 NOTICE: Final = '# Do not edit: "discovery init" replaces this file.'
-_MONITORING_FOLDER: Final = Path(__file__).with_name("monitoring")
+_MONITORING_DIRECTORY: Final = Path(__file__).with_name("monitoring")
 
 
 class Cluster(NamedTuple):
@@ -323,7 +323,9 @@ def format_resolver_files(cluster: Cluster) -> dict[str, str]:
 
 def read_monitoring_files() -> dict[str, bytes]:
     """Return the alert rules and the dashboard by their file names."""
-    return {name: (_MONITORING_FOLDER / name).read_bytes() for name in ("agent-alerts.yml", "raft-alerts.yml", "dashboard.json")}
+    return {
+        name: (_MONITORING_DIRECTORY / name).read_bytes() for name in ("agent-alerts.yml", "raft-alerts.yml", "dashboard.json")
+    }
 
 
 def format_https_address(host: str) -> str:

@@ -53,11 +53,11 @@ class Datacenter(NamedTuple):
 class Retirement:
     """Retirement of the machine `name`: the host of a directory, or the node name of a machine without a directory."""
 
-    def __init__(self, name: str, datacenter: Datacenter, *, has_folder: bool) -> None:
+    def __init__(self, name: str, datacenter: Datacenter, *, has_directory: bool) -> None:
         self._name = name
         self._datacenter = datacenter
-        self._has_folder = has_folder
-        self._own_node = read_setting(Path(name, "secrets.hcl"), "node_name") if has_folder else ""
+        self._has_directory = has_directory
+        self._own_node = read_setting(Path(name, "secrets.hcl"), "node_name") if has_directory else ""
         self._is_server = name in datacenter.servers
         self._others = [host for host in datacenter.servers if host != name]
         if not self._others:
@@ -65,7 +65,7 @@ class Retirement:
         self._client = create_operator_client(datacenter.operator, self._others, datacenter.management_token)
         self.removed: list[str] = []
         """Descriptions of what this run has removed."""
-        self.saved_folder = ""
+        self.saved_directory = ""
         self.policy = ""
         """Name of the ACL policy that keeps the node out of the catalog, if there is one."""
         self._notes: list[str] = []
@@ -77,12 +77,12 @@ class Retirement:
             is_peer = any(peer["Node"] == node for peer in self._list_peers())
             is_tagged = any(each.name == node and each.type == "server" for each in self._list_members())
             # A stolen client can announce itself as a server, so its directory has precedence over the gossip tag.
-            self._is_server = self._is_server or is_peer or (is_tagged and not self._has_folder)
-            if self._is_server and not self._has_folder:
+            self._is_server = self._is_server or is_peer or (is_tagged and not self._has_directory)
+            if self._is_server and not self._has_directory:
                 self._refuse_other_name(node, address)
             if is_peer and self._is_running(node):
                 self._check_majority(node)
-                if self._has_folder:
+                if self._has_directory:
                     self._request_leave()
             self._delete_tokens(node)
             if not self._is_server:
@@ -91,8 +91,8 @@ class Retirement:
             self._remove_member(node)
             self._deregister(node)
             self._note_remaining_tokens(node)
-        if self._has_folder:
-            self._move_folder()
+        if self._has_directory:
+            self._move_directory()
 
     def _find_node(self) -> tuple[str, str, str]:
         """Return the machine's node name, node ID and address. Each is empty if it is not known."""
@@ -101,7 +101,7 @@ class Retirement:
         catalog = {each.node: (each.id, each.address) for each in self._list_nodes()}
         registered = {fold(node): claim for node, claim in catalog.items()}
         known = {node: registered.get(fold(node), claim) for node, claim in known.items()} | catalog
-        name = self._own_node if self._has_folder else self._name
+        name = self._own_node if self._has_directory else self._name
         names = {name} if name else list_server_names(self._name)
         nodes = {node for node in known if fold(node) in map(fold, names)}
         if not name:
@@ -264,7 +264,7 @@ class Retirement:
             self._client.put("/v1/catalog/deregister", {"Node": node})
             self.removed.append(f"node {node}, with its services, checks and sessions")
 
-    def _move_folder(self) -> None:
+    def _move_directory(self) -> None:
         """Move the directory to where `init` ignores it.
 
         It is not deleted, because it may have files and edits of the operator.
@@ -272,10 +272,10 @@ class Retirement:
         parent = next(path for number in itertools.count(1) if not os.path.lexists(path := Path(f"retired_{number}")))
         try:
             parent.mkdir(mode=0o700)
-            self.saved_folder = str(Path(self._name).rename(parent / self._name))
+            self.saved_directory = str(Path(self._name).rename(parent / self._name))
         except OSError as error:
             raise CommandError(f"{self._name} cannot be moved to {parent}: {error.strerror}. Fix that, and retry.") from None
-        self.removed.append(f"directory {self._name}. It is now {self.saved_folder}: save any files you need, then delete it.")
+        self.removed.append(f"directory {self._name}. It is now {self.saved_directory}: save any files you need, then delete it.")
 
     def _is_running(self, node: str) -> bool:
         return any(each.name == node and each.status in _RUNNING for each in self._list_members())

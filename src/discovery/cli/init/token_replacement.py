@@ -43,9 +43,9 @@ def replace_tokens(
     if unknown := [name for name in names if name not in shared and name not in own]:
         raise CommandError(f"-replace-token={unknown[0]} is unknown, expected {', '.join(shared)} or an agent's directory")
     tokens: dict[str, str | HostToken] = {shared[name]: name for name in names if name in shared}
-    folders = [name for name in names if name not in shared]
-    tokens |= {found.secret: found for folder in folders if (found := own[folder])}
-    recovery = filter(None, (read_setting(Path(folder, "secrets.hcl"), "agent_recovery") for folder in folders))
+    directories = [name for name in names if name not in shared]
+    tokens |= {found.secret: found for directory in directories if (found := own[directory])}
+    recovery = filter(None, (read_setting(Path(directory, "secrets.hcl"), "agent_recovery") for directory in directories))
     secrets = {secret: runtime.create_uuid() for secret in (*tokens, *recovery)}
     accessors = []
     for secret, token in tokens.items():

@@ -11,7 +11,7 @@ import msgspec
 from discovery.config.sources.read import read_file_versions
 from discovery.config.sources.tree import ConfigError
 from discovery.daemon.certificates import Certificates
-from discovery.model.certificate_roles import is_authority
+from discovery.model.certificate_roles import is_ca
 from discovery.tasks import CONFIG_THREADS, keep_running, runtime, start_task
 from discovery.tasks.ticks import sleep_until_tick
 from discovery.telemetry import Gauge, Metrics, fields
@@ -44,7 +44,7 @@ class Expiry(msgspec.Struct, frozen=True):
     subject: str
     not_before: float
     not_after: float
-    is_authority: bool
+    is_ca: bool
 
     def days_left(self) -> float:
         """Return the days until the certificate expires. Negative if it has expired."""
@@ -60,7 +60,7 @@ class Expiry(msgspec.Struct, frozen=True):
         """Return what the operator must do when the certificate is due."""
         if self.file == _ISSUED:
             return _RENEW_ISSUED
-        return _REPLACE if self.is_authority else _RENEW
+        return _REPLACE if self.is_ca else _RENEW
 
     def find_due_action(self) -> str:
         """Return what the operator must do now, or an empty text."""
@@ -183,7 +183,7 @@ def _parse_expiry(data: bytes, file: str) -> list[Expiry]:
             subject=one.subject.rfc4514_string(),
             not_before=one.not_valid_before_utc.timestamp(),
             not_after=one.not_valid_after_utc.timestamp(),
-            is_authority=is_authority(one),
+            is_ca=is_ca(one),
         )
         for one in certificates
     ]

@@ -1,8 +1,9 @@
 """Answers to questions about callers, computed from the records of one datacenter. The module is pure.
 
 An answer must never suggest that a service has no callers where it cannot know. So each time in which an agent may have had
-lookups missing from its record becomes a `Lack`. Lookups that are not due for a report yet are not a `Lack`: the answer's period
-ends before them, with the oldest last report of a running agent. Times are whole seconds since 1970 until they enter the answer.
+lookups missing from its record becomes a `Lack`. Lookups that are not due for a report yet do not count: the answer's
+period ends before them, with the oldest last report of a running agent. Times are whole seconds since 1970 until they enter the
+answer.
 """
 
 import heapq
@@ -167,9 +168,9 @@ class _Builder:
         """Heap with the earliest last use at its top."""
         self._numbers = count()
         self._used: set[str] = set()
-        self._lacking: list[tuple[str, str, list[_Period]]] = []
+        self._missing: list[tuple[str, str, list[_Period]]] = []
         """Node, datacenter, and the periods that are missing for one reason."""
-        self._lacking_elsewhere: list[s.Lack] = []
+        self._missing_elsewhere: list[s.Lack] = []
         self._is_truncated = False
         rules = identity.authorizer
         sees_service = self._sees_service(request.service) if request.service else rules.allows_any(Access.READ, (SERVICE,))
@@ -190,15 +191,15 @@ class _Builder:
             self._first = min(self._first, record.periods[0].start)
         self._kept_since = r.find_earlier(self._kept_since, record.kept_since)
         counted_until = record.periods[-1].end if record.periods else record.first
-        self._add_lack(record.node, _find_gaps(record, is_gone=is_gone))
+        self._add_missing_source(record.node, _find_gaps(record, is_gone=is_gone))
         if reason:
-            self._add_lack(record.node, [_Period(reason, counted_until, cluster.now)])
+            self._add_missing_source(record.node, [_Period(reason, counted_until, cluster.now)])
         elif not is_gone:
             self._reported_until = min(self._reported_until, self._format_time(counted_until))
         # A folded entry may have lookups from the address of the requested node, or of a missing tag.
         folded = record.entries if self._request.missing or self._node not in ("", to_key(record.node)) else ()
         if dropped := max([record.dropped, *(entry.last for entry in folded if entry.address == ANY)]):
-            self._add_lack(record.node, [_Period(s.DROPPED, 0, dropped)])
+            self._add_missing_source(record.node, [_Period(s.DROPPED, 0, dropped)])
 
         rows: dict[object, s.Caller] = {}
         for entry in filter(self._selects, record.entries):
@@ -288,24 +289,24 @@ class _Builder:
             heapq.heappop(self._rows)
             self._is_truncated = True
 
-    def _add_lack(self, node: str, periods: Iterable[_Period], datacenter: str = "") -> None:
+    def _add_missing_source(self, node: str, periods: Iterable[_Period], datacenter: str = "") -> None:
         if recent := [period for period in periods if period.end >= self._oldest]:
             shown = node if node and self._may_read(NODE, node) else ""
-            self._lacking.append((shown, datacenter or self._cluster.datacenter, recent))
+            self._missing.append((shown, datacenter or self._cluster.datacenter, recent))
 
     def add_datacenter(self, datacenter: str, reply: s.ReadReply) -> Iterator[None]:
         """Add the lookups that the agents of another datacenter have seen."""
         answer = reply.answer
         # If that datacenter hides a service from the token, the service would look unused.
         if answer is None or (answer.hidden and self._request.unused):
-            self._add_lack("", [_Period(s.DATACENTER, 0, self._cluster.now)], datacenter)
+            self._add_missing_source("", [_Period(s.DATACENTER, 0, self._cluster.now)], datacenter)
         if answer is None:
             return
         self._is_hidden |= answer.hidden
         self._is_truncated |= answer.truncated
         self._reported_until = min(self._reported_until, reply.reported_until)
         self._used.update(reply.used)
-        self._lacking_elsewhere += answer.lacking
+        self._missing_elsewhere += answer.lacking
         if reply.is_short:
             self._others_start = max(self._others_start, Timestamp.parse(answer.start) // 10**9)
         for row in answer.callers:
@@ -329,11 +330,15 @@ class _Builder:
         visible = sorted(cluster.services.get(name, name) for name in names if self._sees_service(name))
         self._is_hidden |= len(visible) < len(names)
         if self._concerns_peers(visible):
-            self._add_lack("", [_Period(s.PEERS, 0, cluster.now)])
+            self._add_missing_source("", [_Period(s.PEERS, 0, cluster.now)])
         start = min(max(self._oldest, self._first, self._kept_since, self._others_start), cluster.now)
         start_text = format_time(start)
-        lacking = [replace(lack, start=max(lack.start, start_text)) for lack in self._lacking_elsewhere if lack.end >= start_text]
-        for node, datacenter, periods in self._lacking:
+        lacking = [
+            replace(missing, start=max(missing.start, start_text))
+            for missing in self._missing_elsewhere
+            if missing.end >= start_text
+        ]
+        for node, datacenter, periods in self._missing:
             # A gap that ends with the start of the answer's period lies before it.
             if within := [each for each in periods if each.end > start or each.reason != s.GAP]:
                 since, end = (self._format_time(min(max(time, start), cluster.now)) for time in (within[0].start, within[-1].end))

@@ -188,7 +188,7 @@ class Collector:
                 times = await store.read_times()
                 now = int(runtime.time())
                 members = [*{each.name: each for each in self.recent_runs}.values(), *self._server.members.list_all()]
-                lacking = {each.name: each for each in members if _is_lacking(each, times, store.run_tags, now)}
+                lacking = {each.name: each for each in members if _is_missing(each, times, store.run_tags, now)}
                 noted = {name: time for name, time in noted.items() if now - time < r.IDLE_SECONDS and name in lacking}
                 # An agent may join before it sets its tag, and before its first report.
                 if due := sorted((lacking.keys() & earlier) - noted.keys()):
@@ -268,7 +268,7 @@ def _decode(report: Report, now: int) -> r.Record | None:
     return r.admit(record, now) if abs(record.time - now) <= r.CLOCK_TOLERANCE_SECONDS else None
 
 
-def _is_lacking(member: Member, times: dict[str, int], run_tags: dict[str, str], now: int) -> bool:
+def _is_missing(member: Member, times: dict[str, int], run_tags: dict[str, str], now: int) -> bool:
     """Return whether a member does not count, or does not report in its current run."""
     if r.TAG not in member.tags:
         return member.status == ALIVE

@@ -14,7 +14,7 @@ from discovery.cli.errors import CommandError
 from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.cli.output import FORMAT, escape_unprintable, format_table, print_result
 
-_MAX_LISTED_LACKS: Final = 20
+_MAX_LISTED_SOURCES: Final = 20
 _CATALOG_SECONDS: Final = 2.0
 
 
@@ -38,7 +38,7 @@ def _show_callers(args: Arguments) -> None:
     name = "".join(args.positional) or args.text("node")
     if name and not answer["Callers"] and not answer["Hidden"]:
         _check_registered(client, "service" if args.positional else "node", name)
-    parts = [_format_findings(args, answer), escape_unprintable(callers.describe_coverage(answer)), _format_lacking(answer)]
+    parts = [_format_findings(args, answer), escape_unprintable(callers.describe_coverage(answer)), _format_missing(answer)]
     print_result(args, "\n\n".join(filter(None, parts)), answer)
 
 
@@ -91,21 +91,21 @@ def _describe_row(caller: Json, answer: Json) -> dict[str, str]:
     }
 
 
-def _format_lacking(answer: Json) -> str:
+def _format_missing(answer: Json) -> str:
     if callers.has_only_gaps(answer):
         return "-format=json lists the gaps."
     rows = [
         {
-            "Lacking": callers.name_lack(lack),
-            "Datacenter": lack["Datacenter"],
-            "From": lack["From"],
-            "To": lack["To"],
-            "Reason": callers.explain_lack(lack),
+            "Lacking": callers.name_missing_source(missing),
+            "Datacenter": missing["Datacenter"],
+            "From": missing["From"],
+            "To": missing["To"],
+            "Reason": callers.explain_missing_source(missing),
         }
-        for lack in answer["Lacking"]
+        for missing in answer["Lacking"]
     ]
-    if (further := len(rows) - _MAX_LISTED_LACKS) > 0:
-        return f"{_format_columns(rows[:_MAX_LISTED_LACKS])}\n-format=json lists {further} more."
+    if (further := len(rows) - _MAX_LISTED_SOURCES) > 0:
+        return f"{_format_columns(rows[:_MAX_LISTED_SOURCES])}\n-format=json lists {further} more."
     return _format_columns(rows) if rows else ""
 
 

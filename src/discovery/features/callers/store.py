@@ -130,7 +130,7 @@ class RecordStore(SqliteFile):
                 self._has_failed = True
                 raise StoreUnavailable(f"this server cannot use its file {FILE_NAME}, see its log: {error}") from None
 
-    async def _replace_file(self, path: Path, damage: Exception) -> None:
+    async def _replace_file(self, path: Path, corruption: Exception) -> None:
         await self.close()
         try:
             for suffix in ("-wal", "-shm", ""):
@@ -138,7 +138,7 @@ class RecordStore(SqliteFile):
         except OSError as error:
             raise StoreUnavailable(f"this server cannot remove its corrupt file {FILE_NAME}: {error}") from None
         self.id = runtime.create_uuid()
-        _log.warning("callers file was corrupt, refilling it from other agents", extra=fields(file=path, error=damage))
+        _log.warning("callers file was corrupt, refilling it from other agents", extra=fields(file=path, error=corruption))
 
     def _put_report(self, record: r.Record, now: int, connection: sqlite3.Connection) -> int:
         old = _find(connection, record.node, now)

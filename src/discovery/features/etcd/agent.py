@@ -26,7 +26,7 @@ from discovery.transport.listeners.options import Listener
 from .api.monitoring.raft import RaftMeasurements
 from .api.options import EtcdOptions
 from .api.server import EtcdServer
-from .files.folder import EtcdFolder, UnusableFolder
+from .files.directory import EtcdDirectory, UnusableDirectory
 from .forced_cluster import ForcedCluster
 from .rpc import install
 from .rpc.backend import ServerBackend
@@ -49,8 +49,8 @@ def check_directories(options: Options) -> None:
         )
     try:
         with opening(options.data_dir):
-            EtcdFolder(options.data_dir, options.etcd.wal_dir).check()
-    except UnusableFolder as error:
+            EtcdDirectory(options.data_dir, options.etcd.wal_dir).check()
+    except UnusableDirectory as error:
         raise StartFailed(str(error)) from None
 
 
@@ -87,7 +87,7 @@ def prepare(agent: AgentContext) -> None:
     with opening(options.data_dir):
         # A migration copies from the running etcd, and not from its files.
         if not Path(options.data_dir, INCOMPLETE_MARKER).exists():
-            EtcdFolder(options.data_dir, options.etcd.wal_dir).claim()
+            EtcdDirectory(options.data_dir, options.etcd.wal_dir).claim()
     if options.etcd.wal_dir:
         link_raft_directory(Path(options.data_dir) / "raft", Path(options.etcd.wal_dir))
 

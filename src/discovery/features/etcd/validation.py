@@ -16,11 +16,11 @@ from discovery.config.decode import Settings
 from discovery.config.error_collector import ErrorCollector
 from discovery.config.options import Derived, Etcd, FeatureTls, Options
 from discovery.features.etcd.urls import Url, parse_socket_url, parse_url, uses_tls
-from discovery.model.server_members import CLUSTER_NAME_TAG, RESTORED_FOLDER_TAG
+from discovery.model.server_members import CLUSTER_NAME_TAG, RESTORED_DIRECTORY_TAG
 from discovery.syntax.duration import Duration
 
 from .settings.peers import parse_members
-from .settings.restored_folder import read_restored_folder
+from .settings.restored_directory import read_restored_directory
 
 _CLIENT_PORT: Final = 2379
 RANGES: Final = {
@@ -45,7 +45,7 @@ def read_retention(etcd: Etcd) -> float:
 
 
 def adjust(settings: Settings) -> Settings:
-    return read_restored_folder(settings) if "etcd.enabled" in settings and settings["etcd.enabled"].value else {}
+    return read_restored_directory(settings) if "etcd.enabled" in settings and settings["etcd.enabled"].value else {}
 
 
 def complete(options: Options, errors: ErrorCollector) -> Options:
@@ -85,7 +85,7 @@ def _list_initial_members(options: Options) -> dict[str, str]:
 
 
 def _derive(etcd: Etcd, derived: Derived) -> Derived:
-    tags = {RESTORED_FOLDER_TAG: "1"} if etcd.has_restored_folder else {}
+    tags = {RESTORED_DIRECTORY_TAG: "1"} if etcd.has_restored_folder else {}
     if etcd.enabled:
         # Tells the web UI of client agents that the API is on.
         tags["etcd"] = "1"

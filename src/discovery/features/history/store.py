@@ -23,7 +23,7 @@ class HistoryUnavailable(RequestFailed):
     """Error raised when this agent currently cannot read its history."""
 
 
-class DamagedVersion(RequestFailed):
+class CorruptVersion(RequestFailed):
     """Error raised when a recorded key version does not match its checksum.
 
     Its status is 503, so that a server that forwarded the request relays the message to the client.

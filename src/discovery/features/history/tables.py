@@ -125,7 +125,7 @@ def _compute_checksum(columns: Iterable[bytes]) -> int:
     return checksum
 
 
-def find_damaged_versions(connection: sqlite3.Connection, ids: Sequence[int], key: str) -> dict[int, str]:
+def find_corrupt_versions(connection: sqlite3.Connection, ids: Sequence[int], key: str) -> dict[int, str]:
     """Verify the `kv` rows with these `ids`, and return a map from the id of each corrupt row to its key.
 
     `key` is the key that every row should have, or empty if the query was not for a single key.
@@ -134,13 +134,13 @@ def find_damaged_versions(connection: sqlite3.Connection, ids: Sequence[int], ke
     columns = ",".join(f"hex({name})" for name in ("checksum", *_CHECKED_COLUMNS))
     statement = f"SELECT json_group_array(json_array(id, {columns})) FROM {KV} WHERE id IN (SELECT value FROM json_each(?))"
     (text,) = connection.execute(statement, [str(list(ids))]).fetchone()
-    damaged = {}
+    corrupt = {}
     for row_id, *encoded in msgspec.json.decode(text):
         checksum, *content = map(bytes.fromhex, encoded)
         # Also compare the key, because a corrupt SQLite index can point to an intact row of a different key.
         if checksum not in (b"", b"%d" % _compute_checksum(content)) or (key and key.encode() != content[0]):
-            damaged[row_id] = key or content[0].decode(errors="replace")
-    return damaged
+            corrupt[row_id] = key or content[0].decode(errors="replace")
+    return corrupt
 
 
 def estimate_bytes(row: Row) -> int:

@@ -92,7 +92,7 @@ FEATURE: Final = Feature(
     sections=schema.SECTIONS,
     capabilities=(
         schema.INTERMEDIATES,
-        schema.VAULT_AUTHORITY,
+        schema.VAULT_CA,
         schema.PROXY_READS,
         schema.API_GATEWAYS,
         schema.CLOSED_PROXIES,

@@ -67,7 +67,7 @@ class CaRoot(Record, frozen=True, kw_only=True):
     modify_index: int = always(int)
 
 
-class CaAuthority(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+class StoredCa(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Settings of the CA, and the private key that signs. The key is a secret, so no reply may contain this record.
 
     - `config` has the names and values of the HTTP API, without `PrivateKey`.
@@ -89,7 +89,7 @@ class CaAuthority(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
 
     def __repr__(self) -> str:
         """Return a text without the key, for logs and errors."""
-        return f"CaAuthority(cluster_id={self.cluster_id!r}, version={self.version})"
+        return f"StoredCa(cluster_id={self.cluster_id!r}, version={self.version})"
 
 
 class CaRoots(QueryMeta, frozen=True, kw_only=True):
@@ -493,7 +493,7 @@ class CaChange(Command[None], tag=17, frozen=True):
     It applies only if the stored CA still has `expected_version`, which is 0 if there is no CA yet.
     """
 
-    authority: CaAuthority
+    ca: StoredCa
     roots: list[CaRoot]
     expected_version: int
 
@@ -550,7 +550,7 @@ It is not in the feature's list of methods, because it arrives on a separate typ
 
 
 INTERMEDIATES: Final = Capability("subca", methods=(CONNECT_CA_SIGN_INTERMEDIATE,), disposable=True)
-VAULT_AUTHORITY: Final = Capability("vault", commands=(VaultCaChange,))
+VAULT_CA: Final = Capability("vault", commands=(VaultCaChange,))
 PROXY_READS: Final = Capability(
     "proxies", methods=(CONFIG_ENTRY_RESOLVE, CATALOG_GATEWAY_SERVICES, INTERNAL_TOPOLOGY), disposable=True
 )
@@ -578,7 +578,7 @@ SECTIONS: Final[dict[int, tuple[str, Any]]] = {
     11: ("config_entries", dict[str, Any]),
     12: ("intentions", Intention),
     22: ("ca_roots", CaRoot),
-    23: ("ca_authority", CaAuthority),
+    23: ("ca_authority", StoredCa),
     131: ("replication_source", str),
     133: ("virtual_ips", VirtualIp),
     134: ("virtual_ip_cursor", VirtualIpCursor),

@@ -30,7 +30,7 @@ from .entry_body import decode_entry
 
 def validate(options: Options, errors: ErrorCollector) -> None:
     if options.connect.enabled:
-        _validate_authority(options.connect, errors)
+        _validate_ca(options.connect, errors)
         if options.server and options.connect.ca_provider == VAULT and find_spec("hvac") is None:
             errors.add(f"connect.ca_provider: {describe_missing_hvac()}", "connect.ca_provider")
     try:
@@ -45,7 +45,7 @@ def validate(options: Options, errors: ErrorCollector) -> None:
                 errors.add_for_item(f"config_entries.bootstrap[{number}]: {found.field} is not supported. {found.gap.reason}")
 
 
-def _validate_authority(connect: Connect, errors: ErrorCollector) -> None:
+def _validate_ca(connect: Connect, errors: ErrorCollector) -> None:
     if connect.ca_provider not in PROVIDERS:
         expected = " or ".join(f'"{name}"' for name in PROVIDERS)
         errors.add(f'connect.ca_provider "{connect.ca_provider}" is not supported, expected {expected}', "connect.ca_provider")

@@ -105,7 +105,7 @@ def _read_roots(store: StateStore) -> QueryResult[list[tuple[str, str]]]:
     """Return the ID of each root with the current trust domain. The active root is first."""
     tables = store.feature(MeshState).connect_ca
     found = tables.roots()
-    authority = tables.authority().value
-    domain = trust_domain(authority.cluster_id) if authority else ""
+    ca = tables.ca().value
+    domain = trust_domain(ca.cluster_id) if ca else ""
     roots = sorted(to_public(found.value), key=lambda root: not root.active)
     return QueryResult(found.index, [(root.id, domain) for root in roots], found.topics)

@@ -336,8 +336,8 @@ def _find_entry(store: StateStore) -> ConfigEntry | None:
 
 
 def find_trust_domain(store: StateStore) -> str:
-    authority = store.feature(MeshState).connect_ca.authority().value
-    return identity.trust_domain(authority.cluster_id) if authority else ""
+    ca = store.feature(MeshState).connect_ca.ca().value
+    return identity.trust_domain(ca.cluster_id) if ca else ""
 
 
 def _read_instances(store: StateStore, name: str) -> Steps[list[CheckServiceNode]]:

@@ -33,7 +33,7 @@ from discovery.server.context import ServerContext
 from discovery.state.catalog.tables import Key
 from discovery.state.catalog.writes import select_weights, service_topic
 from discovery.state.containers.tables import Steps
-from discovery.state.growth import Mark
+from discovery.state.growth import Watermark
 from discovery.state.lookup import is_uuid
 from discovery.state.store import StateStore
 from discovery.tasks import Pauses, load_module, run_in_steps, runtime
@@ -118,7 +118,7 @@ class Importer:
         replica = self._server.replica
         if replica.space.is_low:
             return "the importing leader has too little disk space"
-        return "" if replica.watermark.allows(Mark.FIRST) else "the importing servers are low on memory"
+        return "" if replica.admission.allows(Watermark.FIRST) else "the importing servers are low on memory"
 
     def _measure_free_bytes(self, store: StateStore) -> int:
         """Return the bytes by which the peer's catalog may grow now."""

@@ -129,10 +129,10 @@ class Peerings:
     async def sign_server(self, request: CaSignRequest) -> IssuedCertificate:
         identity = ServerIdentity((await self._read_roots()).trust_domain, self._server.options.datacenter)
         parsed = await read_signing_request(request.csr)
-        authority = await self._server.load_feature(mesh.install)
-        assert authority is not None, "reading the roots fails if Connect is disabled"
+        ca = await self._server.load_feature(mesh.install)
+        assert ca is not None, "reading the roots fails if Connect is disabled"
         name = format_server_name(identity.datacenter, identity.trust_domain)
-        return await authority.sign(replace(parsed, identity=identity, dns_names=(name,)))
+        return await ca.sign(replace(parsed, identity=identity, dns_names=(name,)))
 
     async def exchange_secret(self, request: s.ExchangeRequest) -> str:
         secrets = await self._server.reader.read(get_secrets, request.peer_id)

@@ -10,8 +10,8 @@ from . import comparison, gauges
 from .backups import save
 from .backups.restore import Restorer
 from .controller import endpoints
-from .controller.duty import Controller
 from .controller.reporter import Reporter
+from .controller.task import Controller
 from .current_table import CurrentTable
 from .leader import main
 from .leader.link import LeaderLink

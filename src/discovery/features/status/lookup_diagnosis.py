@@ -23,7 +23,7 @@ from discovery.acl.identity import is_lasting_refusal, is_refusal
 from discovery.acl.instances import authorize_imports, may_hide_instances
 from discovery.acl.permissions import ACL, NODE, SERVICE, Access
 from discovery.base.error_kinds import ErrorKind
-from discovery.base.errors import DiscoveryError, InvalidRequest, NotFound, lacks_path
+from discovery.base.errors import DiscoveryError, InvalidRequest, NotFound, is_no_path_error
 from discovery.base.identifiers import fold
 from discovery.daemon.control import Control
 from discovery.dns.addresses import format_address, select_named_port
@@ -234,7 +234,7 @@ class _Examination:
             else:
                 found = await self._examine_records(results)
         except DiscoveryError as error:
-            if not lacks_path(error):
+            if not is_no_path_error(error):
                 raise
             reason = f"the servers do not know the datacenter {self._datacenter}"
             found = _Findings([Obstacle(Cause.DATACENTER, reason, 'compare it with "discovery catalog datacenters"')])

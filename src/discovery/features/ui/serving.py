@@ -1,6 +1,6 @@
 """Serving of the web UI: the files in the directories `static/` of all features, or those of `ui_dir`.
 
-Addresses mirror the folders, so a relative import means the same on disk and in the browser. A feature declares its pages in
+Addresses mirror the directories, so a relative import means the same on disk and in the browser. A feature declares its pages in
 `static/manifest.json`.
 """
 
@@ -24,7 +24,7 @@ from discovery.http.response.errors import text_reply
 from discovery.http.response.reply import GZIP_ENCODING, Reply, header
 from discovery.tasks import ThreadPool
 
-FEATURES_FOLDER: Final = Path(__file__).parents[1]
+FEATURES_DIRECTORY: Final = Path(__file__).parents[1]
 _CORE: Final = "ui/static/"
 _PAGE: Final = "index.html"
 _THREADS: Final = ThreadPool("ui-files", 2)
@@ -61,12 +61,12 @@ class _Files:
     """
 
     def __init__(self) -> None:
-        paths = sorted(path for path in FEATURES_FOLDER.glob("*/static/**/*") if path.suffix in _CONTENT_TYPES)
-        contents = {path.relative_to(FEATURES_FOLDER).as_posix(): _read_asset(path) for path in paths}
+        paths = sorted(path for path in FEATURES_DIRECTORY.glob("*/static/**/*") if path.suffix in _CONTENT_TYPES)
+        contents = {path.relative_to(FEATURES_DIRECTORY).as_posix(): _read_asset(path) for path in paths}
         self.page = Template(contents.pop(_CORE + _PAGE).decode())
         self.manifests = {
             path.parents[1].name: msgspec.json.decode(path.read_bytes(), type=dict[str, object])
-            for path in FEATURES_FOLDER.glob("*/static/manifest.json")
+            for path in FEATURES_DIRECTORY.glob("*/static/manifest.json")
         }
         self.prefix = f"assets/{hashlib.sha256(msgspec.msgpack.encode(contents)).hexdigest()[:12]}/"
         self.first_modules = [f"{_CORE}main.js"]
@@ -94,7 +94,7 @@ async def serve(context: RequestContext) -> Reply:
     """Return the requested file, or the page for any other name."""
     name = context.subpath
     if context.api.options.ui_dir:
-        return await _serve_folder(context)
+        return await _serve_directory(context)
     if name not in _FILES.plain:
         return _build_reply(context, _PAGE, _render_page(context), _PAGE_HEADERS)
     reply = _build_reply(context, name, _FILES.plain[name], _ASSET_HEADERS)
@@ -144,7 +144,7 @@ def _render_data_preload(context: RequestContext) -> str:
     return f'<link rel="preload" as="fetch" crossorigin href="{html.escape(url)}">'
 
 
-async def _serve_folder(context: RequestContext) -> Reply:
+async def _serve_directory(context: RequestContext) -> Reply:
     """Serve a file of `ui_dir`. There is no content security policy, because other interfaces may need inline scripts."""
     try:
         async with asyncio.timeout(_READ_SECONDS):
@@ -156,11 +156,11 @@ async def _serve_folder(context: RequestContext) -> Reply:
     return _build_reply(context, name, data, _HEADERS)
 
 
-def _read_file(folder: Path, name: str) -> tuple[str, bytes]:
-    """Return name and content of the file, or those of the page if `folder` does not contain it."""
-    path = (folder / name).resolve()
-    if not (path.is_relative_to(folder.resolve()) and path.is_file()):
-        path = folder / _PAGE
+def _read_file(directory: Path, name: str) -> tuple[str, bytes]:
+    """Return name and content of the file, or those of the page if `directory` does not contain it."""
+    path = (directory / name).resolve()
+    if not (path.is_relative_to(directory.resolve()) and path.is_file()):
+        path = directory / _PAGE
     return path.name, path.read_bytes()
 
 

@@ -23,7 +23,7 @@ _limited_log = RateLimitedLog(logging.getLogger(__name__))
 
 _POLL_SECONDS: Final = 0.02
 _IDLE_SECONDS: Final = 0.1
-"""Time after a response from which a connection may be closed to make room. Its client may be about to send the next request."""
+"""Time after a response from which a connection may be closed for a new one. Its client may be about to send the next request."""
 PATIENCE_SECONDS = 1.0
 """Time without a free place after which any idle connection is closed. After twice that, the waiting ones get status 429."""
 _LEAKED_SECONDS: Final = 60.0
@@ -98,7 +98,7 @@ class ConnectionLimits:
             # Taking both ends in turn serves a heartbeat that arrives after a burst, and still lets no request wait forever.
             end = -1 if queue.takes_newest else 0
             connection = waiting[end]
-            if not self._make_room(connection, idle, now):
+            if not self._add_or_replace_idle(connection, idle, now):
                 break
             del waiting[end]
             queue.takes_newest = not queue.takes_newest
@@ -113,7 +113,7 @@ class ConnectionLimits:
         else:
             del self._queues[remote]
 
-    def _make_room(self, connection: CountedConnection, idle: Iterator[CountedConnection], now: float) -> bool:
+    def _add_or_replace_idle(self, connection: CountedConnection, idle: Iterator[CountedConnection], now: float) -> bool:
         """Admit `connection`, and close the next of the `idle` ones if necessary. Return whether that has worked."""
         # It takes more than one round only if a reload has lowered the limit.
         while not self._add(connection):

@@ -75,7 +75,7 @@ class TlsContexts:
         return [self.context(CheckSpec(tls_skip_verify=skip), http2=http2) for skip in (False, True) for http2 in (False, True)]
 
     @property
-    def lacks_certificate(self) -> bool:
+    def is_missing_certificate(self) -> bool:
         """Whether checks must use the agent's TLS settings, but the agent has no certificate file for them to present."""
         return self._agent is not None and not self._agent.cert_file
 

@@ -128,7 +128,7 @@ class AclService:
         """Return the identity of the caller, who needs `access` to the ACLs. Raises `TokenUnknown` and `PermissionDenied`."""
         if access is WRITE:
             # The leader has to create the built-in objects first.
-            await self.server.access_duty.wait_until_ready()
+            await self.server.access_task.wait_until_ready()
         identity = await self.resolver.resolve(request.token)
         identity.require(ACL, access)
         authors.set_token(identity.known_accessor, identity.description)
@@ -158,7 +158,7 @@ class AclService:
                 command = AclSet(binding_rules=[row])
                 keys = [("binding rule", row.id)]
         for kind, key in keys:
-            if key and self.server.access_duty.deletions[kind, key]:
+            if key and self.server.access_task.deletions[kind, key]:
                 raise DiscoveryError(f"Cannot write: another request is deleting the {kind} {key}", status=409)
         (stored,) = await self.server.propose(command)
         return with_indexes(row, stored.create_index, stored.modify_index)
@@ -172,11 +172,11 @@ class AclService:
             *(("auth method", fold(name)) for name in command.auth_methods),
             *(("binding rule", key) for key in command.binding_rules),
         ])  # fmt: skip
-        self.server.access_duty.deletions += keys
+        self.server.access_task.deletions += keys
         try:
             await self.server.propose(command)
         finally:
-            self.server.access_duty.deletions -= keys
+            self.server.access_task.deletions -= keys
 
     def find_caller(self, acl: AccessControl, request: Request) -> TokenRow:
         """Return the caller's token from this server's state. Raises `TokenUnknown`."""

@@ -64,7 +64,7 @@ async def _apply(service: AclService, request: a.LegacyApplyRequest) -> str:
         await asyncio.to_thread(translate, given.rules)
     existing = await service.read(AccessControl.find_token, given.id) if given.id else None
     if existing is not None and (request.op == "delete" or given.type == CLIENT):
-        await service.server.access_duty.revocations.record(existing, is_deleted=request.op == "delete")
+        await service.server.access_task.revocations.record(existing, is_deleted=request.op == "delete")
     if request.op == "delete":
         if existing is not None:
             await service.delete(AclDelete(tokens=[existing.accessor]))
@@ -79,7 +79,7 @@ async def _apply(service: AclService, request: a.LegacyApplyRequest) -> str:
         legacy_rules=given.rules if given.type == CLIENT else "",
     )
     await service.write(row)
-    await service.server.access_duty.revocations.allow(row)
+    await service.server.access_task.revocations.allow(row)
     return row.secret
 
 

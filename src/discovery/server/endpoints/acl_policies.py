@@ -66,7 +66,7 @@ async def _set_policy(service: AclService, request: a.PolicySetRequest) -> AclPo
     if existing is None or existing.rules != policy.rules:
         await asyncio.to_thread(parse, policy.rules)
     if existing is not None:
-        await service.server.access_duty.revocations.record_holders(existing, policy)
+        await service.server.access_task.revocations.record_holders(existing, policy)
     # It may have been deleted meanwhile.
     policy = await service.read(complete_policy, request.policy)
     return await service.write(with_hash(policy))
@@ -79,7 +79,7 @@ async def _delete_policy(service: AclService, request: a.PolicyDeleteRequest) ->
     if policy is None:
         return ""
     check_policy_deletion(policy)
-    await service.server.access_duty.revocations.record_holders(policy, None)
+    await service.server.access_task.revocations.record_holders(policy, None)
     await service.delete(AclDelete(policies=[policy.id]))
     return policy.name
 
@@ -119,7 +119,7 @@ def _resolve_roles(service: AclService, acl: AccessControl, request: a.RoleBatch
 async def _set_role(service: AclService, request: a.RoleSetRequest) -> AclRole:
     role = await service.read(complete_role, request.role)
     if (existing := await service.read(lambda acl: acl.roles.rows.get(role.id))) is not None:
-        await service.server.access_duty.revocations.record_holders(existing, role)
+        await service.server.access_task.revocations.record_holders(existing, role)
         # It may have been deleted meanwhile.
         role = await service.read(complete_role, request.role)
     stored = await service.write(with_hash(role))
@@ -133,6 +133,6 @@ async def _delete_role(service: AclService, request: a.RoleDeleteRequest) -> str
     if role is None:
         return ""
     check_role_change(role)
-    await service.server.access_duty.revocations.record_holders(role, None)
+    await service.server.access_task.revocations.record_holders(role, None)
     await service.delete(AclDelete(roles=[role.id]))
     return role.name

@@ -40,8 +40,8 @@ async def _bootstrap(service: AclService, request: a.BootstrapTokensRequest) -> 
     """Create the first management token. A reset file in the leader's data directory allows the bootstrap to be repeated."""
     if not service.is_primary:
         raise AclDisabled
-    await service.server.access_duty.wait_until_ready()
-    await service.server.access_duty.close_bootstrap_if_set_up()
+    await service.server.access_task.wait_until_ready()
+    await service.server.access_task.close_bootstrap_if_set_up()
     file = service.server.options.bootstrap_reset_file
     is_bootstrapped = await service.read(lambda acl: bool(acl.bootstrap_index))
     reset_index = await _read_reset_index(service, file) if file is not None and is_bootstrapped else 0

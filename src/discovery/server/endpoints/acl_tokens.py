@@ -176,11 +176,11 @@ async def _write(service: AclService, token: a.AclToken, *, is_new: bool) -> a.A
     row = await service.read(create_token if is_new else update_token, token, now)
     old = await service.read(lambda acl: acl.tokens.rows.get(row.accessor))
     if old is not None:
-        await service.server.access_duty.revocations.record_if_demoted(old, row)
+        await service.server.access_task.revocations.record_if_demoted(old, row)
         # The token may have been deleted meanwhile, and must not return.
         row = await service.read(update_token, token, now)
     stored = await service.write(row)
-    await service.server.access_duty.revocations.allow(row)
+    await service.server.access_task.revocations.allow(row)
     return await service.show_written(AccessControl.show_token, stored)
 
 
@@ -223,6 +223,6 @@ async def _delete(service: AclService, request: a.TokenDeleteRequest) -> str:
         return await service.forward_to_primary(methods.ACL_TOKEN_DELETE, request)
     if row is None:
         return ""
-    await service.server.access_duty.revocations.record(row)
+    await service.server.access_task.revocations.record(row)
     await service.delete(AclDelete(tokens=[row.accessor]))
     return row.accessor

@@ -51,7 +51,7 @@ from discovery.state.catalog.writes import CHECKS, NODES, SERVICES
 from discovery.state.catalog_state import CatalogState
 from discovery.state.containers.chunks import Chunks
 from discovery.state.containers.tables import Steps
-from discovery.state.growth import Mark, find_registration_mark
+from discovery.state.growth import Watermark, find_registration_watermark
 from discovery.state.lookup import validate_node_id
 from discovery.state.store import StateStore
 from discovery.tasks import Pauses
@@ -229,19 +229,19 @@ async def _register(server: ServerContext, request: r.RegisterRequest) -> r.Empt
         if sender:
             await credit_sender(server, sender, command.request)
         async with server.repeated_data.admit(server.reader, command.request):
-            mark = await server.reader.read(_find_returning_mark, command.request) if request.is_returning else None
+            watermark = await server.reader.read(_find_returning_watermark, command.request) if request.is_returning else None
             if removals:
-                server.replica.check_proposal(command, mark)
+                server.replica.check_proposal(command, watermark)
                 await server.reader.read_in_steps(_try_registration, command.request, not isinstance(removals[0], c.Deregister))
             for removal in removals:
                 await server.propose(removal)
-            await server.propose(command, server.metrics.catalog_register, mark=mark)
+            await server.propose(command, server.metrics.catalog_register, watermark=watermark)
         await wait_for_virtual_ips(server, (request.service,))
     return r.Empty()
 
 
-def _find_returning_mark(store: StateStore, request: r.RegisterRequest) -> Mark:
-    return max(Mark.LAST, find_registration_mark(store, request))
+def _find_returning_watermark(store: StateStore, request: r.RegisterRequest) -> Watermark:
+    return max(Watermark.LAST, find_registration_watermark(store, request))
 
 
 def _admit_registration(store: StateStore, request: r.RegisterRequest) -> c.Register:
@@ -385,21 +385,25 @@ async def _register_many(server: ServerContext, request: RegisterManyRequest) ->
         for each in changes:
             await pauses.pause_if_due()
             encoded.append(encode_registration(each))
-        mark = None if server.replica.watermark.allows(Mark.DATA) else await server.reader.read_in_steps(_find_bulk_mark, changes)
-        result = await server.propose(RegisterMany(encoded, current_time(), is_admitted=True), mark=mark)
+        watermark = (
+            None
+            if server.replica.admission.allows(Watermark.DATA)
+            else await server.reader.read_in_steps(_find_bulk_watermark, changes)
+        )
+        result = await server.propose(RegisterMany(encoded, current_time(), is_admitted=True), watermark=watermark)
     await wait_for_virtual_ips(server, (each.service for each in registrations))
     # The command contains only some of the registrations. Errors must refer to the positions in the request.
     errors = [msgspec.structs.replace(error, op_index=positions[error.op_index]) for error in result.errors or ()]
     return RegisterManyResponse(changed=result.changed, errors=errors or None)
 
 
-def _find_bulk_mark(store: StateStore, registrations: Sequence[RegisterRequest]) -> Steps[Mark]:
-    """Return the lowest memory mark of the registrations, but at most the last one, because their outputs are not shortened."""
-    mark = Mark.LAST
+def _find_bulk_watermark(store: StateStore, registrations: Sequence[RegisterRequest]) -> Steps[Watermark]:
+    """Return the lowest watermark of the registrations, but at most the last one, because their outputs are not shortened."""
+    watermark = Watermark.LAST
     for registration in registrations:
-        mark = min(mark, find_registration_mark(store, registration))
+        watermark = min(watermark, find_registration_watermark(store, registration))
         yield
-    return mark
+    return watermark
 
 
 def _validate_many(store: StateStore, request: RegisterManyRequest) -> Steps[tuple[list[RegisterRequest], list[TxnError]]]:

@@ -227,7 +227,7 @@ async def _write_transaction(server: GroupContext, prepare: Prepare, request: r.
     if any(op.kv is not None and op.kv.verb == "lock" for op in ops):
         await server.dispatcher.wait_until_readable()
     # Other deletions free their rows as they go. This one would kill all servers, and again when they replay the log.
-    if await server.reader.read(estimate_undo_bytes, ops) > max(0, server.replica.watermark.monitor.free_bytes):
+    if await server.reader.read(estimate_undo_bytes, ops) > max(0, server.replica.admission.monitor.free_bytes):
         raise RequestFailed(
             "not enough memory for a transaction that deletes this much data. Delete the data without a transaction, "
             'for example with "discovery kv delete -recurse"',

@@ -9,22 +9,24 @@ from discovery.base.errors import DiscoveryError, RequestFailed
 from discovery.model.commands import Command, R, encode_block
 from discovery.replication.proposals import MAX_BLOCK_BYTES
 from discovery.replication.replica import Replica
-from discovery.state.growth import Mark
+from discovery.state.growth import Watermark
 
 _MIN_COPY_WAIT_SECONDS: Final = 5.0
 _MAX_COPY_WAIT_SECONDS: Final = 60.0
 _COMPARED_PER_SECOND: Final = 2000
 
 
-async def propose(replica: Replica, command: Command[R], mark: Mark | None = None) -> R:
+async def propose(replica: Replica, command: Command[R], watermark: Watermark | None = None) -> R:
     """Execute a command, and return its result. Raises `NoLeader`, `OutcomeUnknown` and the command's error."""
-    result = await replica.propose(command, mark)
+    result = await replica.propose(command, watermark)
     if isinstance(result, DiscoveryError):
         raise result
     return result
 
 
-async def propose_groups(replica: Replica, groups: Sequence[Sequence[Command[object]]], mark: Mark | None = None) -> list[str]:
+async def propose_groups(
+    replica: Replica, groups: Sequence[Sequence[Command[object]]], watermark: Watermark | None = None
+) -> list[str]:
     """Execute groups of commands in order, and return the errors of rejected commands. Later commands run despite a rejection.
 
     Each group is in one log entry, so no reader and no later leader sees only a part of it. If all groups fit into one entry,
@@ -37,11 +39,11 @@ async def propose_groups(replica: Replica, groups: Sequence[Sequence[Command[obj
     # A command that cannot be encoded, or for which there is no space, must not hold back the other groups.
     with suppress(ValueError, OverflowError, RequestFailed):
         if commands and len(encode_block(commands)) <= MAX_BLOCK_BYTES:
-            proposed = [replica.propose_group(commands, mark)]
+            proposed = [replica.propose_group(commands, watermark)]
             groups = []
     for group in groups:
         try:
-            proposed.append(replica.propose_group(group, mark))
+            proposed.append(replica.propose_group(group, watermark))
         except RequestFailed as error:
             errors.append(error.text)
     results = await asyncio.gather(*proposed)

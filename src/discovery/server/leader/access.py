@@ -1,4 +1,4 @@
-"""Duties of the leader for ACLs: built-in objects, the configured tokens, and expired tokens."""
+"""Leader tasks for ACLs: built-in objects, the configured tokens, and expired tokens."""
 
 import asyncio
 import logging
@@ -19,7 +19,7 @@ from discovery.model.server_members import ServerMember, is_current
 from discovery.replication.replica import Replica
 from discovery.server.access.tokens import create_management_token
 from discovery.state.acl import ANONYMOUS_SECRET, AccessControl, with_hash
-from discovery.state.growth import Mark
+from discovery.state.growth import Watermark
 from discovery.state.store import StateStore
 from discovery.tasks import runtime
 from discovery.telemetry import fields
@@ -35,7 +35,7 @@ REMOVAL_INTERVAL: Final = 30.0
 _BATCH: Final = 1000
 
 
-class AccessDuty:
+class AccessTask:
     """Leader task that creates the built-in and configured ACL objects, and removes expired tokens.
 
     `servers` returns the gossip members that are accepted as servers.
@@ -138,7 +138,7 @@ class AccessDuty:
         Low memory does not stop this, because no token can be deleted until it is done.
         """
         if (command := await self._reader.read(_plan_builtin_objects)) is not None:
-            await propose(self._replica, command, Mark.NEVER)
+            await propose(self._replica, command, Watermark.NEVER)
         for key, secret in self._options.initial_tokens.items():
             await self._create_initial_token(key, secret)
         # This comes last, because clients conclude from a working management token that everything is ready.
@@ -160,9 +160,9 @@ class AccessDuty:
         policy = await self._reader.read(lambda store: store.acl.find_policy(name))
         if policy is None:
             policy = with_hash(AclPolicy(id=runtime.create_uuid(), name=name, description=description, rules=rules))
-            await propose(self._replica, c.AclSet(policies=[policy]), Mark.NEVER)
+            await propose(self._replica, c.AclSet(policies=[policy]), Watermark.NEVER)
         token = TokenRow(runtime.create_uuid(), secret, description, policies=(policy.id,), created=runtime.time_ns())
-        await propose(self._replica, c.AclSet(tokens=[token]), Mark.NEVER)
+        await propose(self._replica, c.AclSet(tokens=[token]), Watermark.NEVER)
         self._log.info("token created from the configuration", extra=fields(setting=setting, accessor=token.accessor))
 
     async def _create_management_token(self) -> None:
@@ -179,7 +179,7 @@ class AccessDuty:
         token = create_management_token(secret, INITIAL_DESCRIPTION, runtime.time_ns())
         # The first management token counts as the bootstrap, so that no client can bootstrap afterwards.
         command = c.AclSet(tokens=[token]) if await self._reader.read(_is_bootstrapped) else c.AclBootstrap(token)
-        await propose(self._replica, command, Mark.NEVER)
+        await propose(self._replica, command, Watermark.NEVER)
         self._log.info("management token created from the configuration", extra=fields(accessor=token.accessor))
 
     async def report_unreadable_policies(self) -> None:

@@ -28,7 +28,7 @@ from discovery.replication.replica import Replica
 from discovery.server.leader.primary import Primary, read_global_tokens
 from discovery.state.acl import AccessControl, Linked, content_hash
 from discovery.state.containers.tables import with_indexes
-from discovery.state.growth import Mark
+from discovery.state.growth import Watermark
 from discovery.state.store import StateStore
 from discovery.syntax.timestamp import Timestamp
 from discovery.tasks import BackgroundTasks, Pacing, in_batches
@@ -150,12 +150,12 @@ class AclReplicator:
             policies += (await self._primary.call(methods.ACL_POLICY_BATCH_READ, request)).policies or ()
         groups = await self._reader.read(_plan_policies, remote.keys(), policies)
         # Low memory must not hold back a new policy or role, because it may take permissions away from a token.
-        self._finish("policies", len(remote), await propose_groups(self._replica, groups, Mark.NEVER))
+        self._finish("policies", len(remote), await propose_groups(self._replica, groups, Watermark.NEVER))
 
     async def _store_roles(self, listed: a.RoleBatchResponse) -> None:
         remote = {role.id: _without_link_names(role) for role in listed.roles or ()}
         groups = await self._reader.read(_plan_roles, remote)
-        self._finish("roles", len(remote), await propose_groups(self._replica, groups, Mark.NEVER))
+        self._finish("roles", len(remote), await propose_groups(self._replica, groups, Watermark.NEVER))
 
     async def _store_tokens(self, listed: _TokenList) -> None:
         remote = {token.accessor_id: token for token in listed.tokens if token.accessor_id}

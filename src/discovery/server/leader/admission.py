@@ -16,7 +16,7 @@ from discovery.state.store import StateStore
 from discovery.validation.problems import Problem, refuse_added
 from discovery.validation.services import (
     find_default_port,
-    find_service_mistakes,
+    find_service_problems,
     format_errors,
     validate_address,
     validate_mesh_service,
@@ -102,7 +102,7 @@ def _find_added_error(store: StateStore, node: str, service: NodeService) -> str
 
     refuse_added(_find_protections(service), find_stored(_find_protections))
     try:
-        refuse_added(_find_mistakes(service), find_stored(_find_mistakes))
+        refuse_added(_find_problems(service), find_stored(_find_problems))
     except InvalidRequest as error:
         return error.text
     return ""
@@ -112,5 +112,5 @@ def _find_protections(service: NodeService) -> Iterator[Problem]:
     yield from list_protections(find_service_gaps(service))
 
 
-def _find_mistakes(service: NodeService) -> Iterator[Problem]:
-    return map(Problem, (*_validate_mesh(service), *find_service_mistakes(service)))
+def _find_problems(service: NodeService) -> Iterator[Problem]:
+    return map(Problem, (*_validate_mesh(service), *find_service_problems(service)))

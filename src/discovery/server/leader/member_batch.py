@@ -15,7 +15,7 @@ from discovery.model import commands as c
 from discovery.model.server_members import Member, id_of
 from discovery.replication.proposals import MAX_BLOCK_COMMANDS
 from discovery.replication.replica import Replica
-from discovery.state.growth import Mark
+from discovery.state.growth import Watermark
 from discovery.tasks import Pauses
 from discovery.telemetry import fields
 
@@ -72,9 +72,9 @@ class MemberBatch:
                 self._on_outdated(change.name)
                 continue
             # Gossip limits the number of members, and a node without `serfHealth` would never fail.
-            mark = Mark.NEVER if isinstance(change.command, c.Register) else None
+            watermark = Watermark.NEVER if isinstance(change.command, c.Register) else None
             try:
-                proposed.append((change, self._replica.propose(change.command, mark)))
+                proposed.append((change, self._replica.propose(change.command, watermark)))
             except DiscoveryError as error:
                 self.log_refusal(change.name, error)
         pauses = Pauses()

@@ -22,7 +22,7 @@ from discovery.tasks import RAFT_THREADS, load_module, runtime
 from discovery.telemetry import fields
 from discovery.wire.archive import read_start, read_state
 
-from .duties import LeaderDuties
+from .leader_tasks import MainLeaderTasks
 
 _log = logging.getLogger(__name__)
 
@@ -37,17 +37,17 @@ class Restores:
     def __init__(
         self,
         replica: Replica,
-        duties: LeaderDuties,
+        leader_tasks: MainLeaderTasks,
         find_external_data: FindExternalData,
         announce: Callable[[], None],
     ) -> None:
         self._announce = announce
         self._replica = replica
         self._reader = replica.reader
-        self._duties = duties
+        self._leader_tasks = leader_tasks
         self._find_external_data = find_external_data
         self._lock = asyncio.Lock()
-        duties.add(self._discard_unfinished)
+        leader_tasks.add(self._discard_unfinished)
 
     async def restore(self, archive: BinaryIO) -> None:
         """Replace the state by that of our own archive, or of a snapshot of another product.
@@ -106,8 +106,10 @@ class Restores:
                 reason = self._replica.space.describe() or "the leader changed"
                 raise RequestFailed(f"restore interrupted: {reason}; the state is unchanged, repeat the restore") from None
             # The leader's tasks would take the dropped state for the real one, and they must start again with the new one.
-            self._duties.stop()
-            proposed[0].add_done_callback(lambda _: self._duties.start_after_restore() if self._replica.leader_ready else None)
+            self._leader_tasks.stop()
+            proposed[0].add_done_callback(
+                lambda _: self._leader_tasks.start_after_restore() if self._replica.leader_ready else None
+            )
             await _wait_for_results(proposed, remaining=0)
 
     def _propose(self, command: c.RestoreChunk, term: int) -> asyncio.Future[RequestFailed | None]:

@@ -346,8 +346,8 @@ class Forwarder(_Sender):
                 while not (await asyncio.wait(attempts, timeout=timeout, return_when=asyncio.FIRST_COMPLETED))[0]:
                     waited_seconds = runtime.monotonic() - started
                     silent_seconds = self._pool.count_silent_seconds(address)
-                    lacks_leader = needs_leader and probe is not None and probe.done() and not probe.result()
-                    if lacks_leader or (probe is not None and min(waited_seconds, silent_seconds) > attempt_seconds * 0.9):
+                    is_missing_leader = needs_leader and probe is not None and probe.done() and not probe.result()
+                    if is_missing_leader or (probe is not None and min(waited_seconds, silent_seconds) > attempt_seconds * 0.9):
                         break
                     is_doubtful = max(silent_seconds, waited_seconds * needs_leader) > attempt_seconds * 0.4
                     probe = self._probe(address, attempt_seconds / 2) if is_doubtful else None

@@ -182,11 +182,11 @@ def test_login_writes_a_private_token_file(fake_agent: FakeAgent, tmp_path: Path
     fake_agent.set_response("POST /v1/acl/logout", b"")
     (tmp_path / "bearer").write_text("jwt\n")
     flags = ("-method=ci", "-bearer-token-file=bearer", "-token-sink-file=sink", "-meta=pod=x")
-    assert fake_agent.run("login", *flags, folder=tmp_path) == (0, "", "")
+    assert fake_agent.run("login", *flags, directory=tmp_path) == (0, "", "")
     assert sent_body(fake_agent) == {"AuthMethod": "ci", "BearerToken": "jwt", "Meta": {"pod": "x"}}
     sink = tmp_path / "sink"
     assert (sink.read_text(), sink.stat().st_mode & 0o777) == (SECRET, 0o600)
-    assert fake_agent.run("logout", "-token-file=sink", folder=tmp_path) == (0, "", "")
+    assert fake_agent.run("logout", "-token-file=sink", directory=tmp_path) == (0, "", "")
     assert fake_agent.requests[-1].headers["X-Consul-Token"] == SECRET
     assert run("login").err == "Missing required '-method' flag\n"
 

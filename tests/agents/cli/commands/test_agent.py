@@ -102,16 +102,16 @@ def test_flags_with_one_or_two_dashes_set_options(started: StartRecorder, tmp_pa
 
 
 def test_config_files_and_directories_are_read_in_order(started: StartRecorder, tmp_path: Path) -> None:
-    one, folder, two = tmp_path / "one.hcl", tmp_path / "folder", tmp_path / "two.txt"
-    folder.mkdir()
-    for path, text in ((one, 'datacenter = "a"'), (folder / "x.hcl", 'datacenter = "b"'), (two, 'log_level = "warn"')):
+    one, directory, two = tmp_path / "one.hcl", tmp_path / "folder", tmp_path / "two.txt"
+    directory.mkdir()
+    for path, text in ((one, 'datacenter = "a"'), (directory / "x.hcl", 'datacenter = "b"'), (two, 'log_level = "warn"')):
         path.write_text(text)
     sources, loaded = start(
-        started, "-dev", "-config-file", str(one), "-config-dir", str(folder), "-config-file", str(two), "-config-format=hcl"
+        started, "-dev", "-config-file", str(one), "-config-dir", str(directory), "-config-file", str(two), "-config-format=hcl"
     )
-    assert (sources.paths, sources.format) == ((one, folder, two), "hcl")
+    assert (sources.paths, sources.format) == ((one, directory, two), "hcl")
     assert (loaded.options.datacenter, loaded.options.log_level) == ("b", "warn")
-    _, loaded = start(started, "-dev", "-config-dir", str(folder), "-config-file", str(one))
+    _, loaded = start(started, "-dev", "-config-dir", str(directory), "-config-file", str(one))
     assert loaded.options.datacenter == "a"
 
 

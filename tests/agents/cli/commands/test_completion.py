@@ -40,12 +40,12 @@ def generate(consumer: str, *command: str) -> str:
     return result.out
 
 
-def type_lines(command: list[str], lines: list[str], folder: Path) -> list[str]:
+def type_lines(command: list[str], lines: list[str], directory: Path) -> list[str]:
     """Type lines into a shell on a terminal. Return what each line prints between `<<` and `>>`."""
     keyboard, terminal = pty.openpty()
-    environment = {"PATH": f"{folder}:{os.environ['PATH']}", "HOME": str(folder), "TERM": "vt100"}
+    environment = {"PATH": f"{directory}:{os.environ['PATH']}", "HOME": str(directory), "TERM": "vt100"}
     shell = subprocess.Popen(
-        ["setsid", "--ctty", *command], cwd=folder, env=environment, stdin=terminal, stdout=terminal, stderr=terminal
+        ["setsid", "--ctty", *command], cwd=directory, env=environment, stdin=terminal, stdout=terminal, stderr=terminal
     )
     os.close(terminal)
     screen = ""

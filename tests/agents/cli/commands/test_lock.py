@@ -39,12 +39,12 @@ def is_clean(agent: Agent, prefix: str) -> bool:
 
 
 @contextlib.contextmanager
-def hold_lock(agent: Agent, address: str, prefix: str, folder: Path, *flags: str) -> Iterator["subprocess.Popen[str]"]:
+def hold_lock(agent: Agent, address: str, prefix: str, directory: Path, *flags: str) -> Iterator["subprocess.Popen[str]"]:
     """Hold a lock until the file `<prefix>.go` exists."""
     script = f"touch {prefix}.in; while [ ! -e {prefix}.go ]; do sleep 0.05; done"
-    process = start("lock", *flags, prefix, script, address=address, folder=folder)
-    until((folder / f"{prefix}.in").exists, "the holder to acquire the lock")
-    go = folder / f"{prefix}.go"
+    process = start("lock", *flags, prefix, script, address=address, directory=directory)
+    until((directory / f"{prefix}.in").exists, "the holder to acquire the lock")
+    go = directory / f"{prefix}.go"
     try:
         yield process
         go.touch()

@@ -54,13 +54,13 @@ def test_inspect_refuses_invalid_snapshots(data: bytes, reason: str, tmp_path: P
 
 def test_save_writes_the_snapshot(fake_agent: FakeAgent, tmp_path: Path) -> None:
     fake_agent.set_response("GET /v1/snapshot?stale=", ARCHIVE)
-    result = fake_agent.run("snapshot", "save", "-stale", "x.snap", folder=tmp_path)
+    result = fake_agent.run("snapshot", "save", "-stale", "x.snap", directory=tmp_path)
     assert result == (0, "Saved and verified snapshot to index 354\n", "")
     assert [path.name for path in tmp_path.iterdir()] == ["x.snap"]
     assert (tmp_path / "x.snap").read_bytes() == ARCHIVE
 
 
-def test_save_keeps_the_old_file_if_the_snapshot_is_damaged(fake_agent: FakeAgent, archive: Path) -> None:
+def test_save_keeps_the_old_file_if_the_snapshot_is_corrupt(fake_agent: FakeAgent, archive: Path) -> None:
     fake_agent.set_response("GET /v1/snapshot", ARCHIVE[:-20])
     result = fake_agent.run("snapshot", "save", str(archive))
     assert (result.code, result.out) == (1, "")
@@ -97,7 +97,7 @@ def test_save_accepts_a_snapshot_of_consul(fake_agent: FakeAgent, archive: Path)
 
 def test_save_reports_a_missing_directory(fake_agent: FakeAgent, tmp_path: Path) -> None:
     fake_agent.set_response("GET /v1/snapshot", ARCHIVE)
-    result = fake_agent.run("snapshot", "save", "missing/x.snap", folder=tmp_path)
+    result = fake_agent.run("snapshot", "save", "missing/x.snap", directory=tmp_path)
     assert (result.code, result.out) == (1, "")
     assert result.err.startswith("Error writing unverified snapshot file: open missing/x.snap.unverified.tmp")
     assert result.err.endswith(": no such file or directory\n")

@@ -13,8 +13,8 @@ from cryptography.x509.verification import PolicyBuilder, Store
 from tests.framework.command_line import Result, run_in_process
 
 
-def run_tls(folder: Path, *arguments: str) -> Result:
-    return run_in_process("tls", *arguments, folder=folder)
+def run_tls(directory: Path, *arguments: str) -> Result:
+    return run_in_process("tls", *arguments, directory=directory)
 
 
 def format_saved(*names: str) -> str:
@@ -26,38 +26,38 @@ def load_certificate(path: Path) -> x509.Certificate:
 
 
 @pytest.fixture
-def folder(tmp_path: Path) -> Path:
+def directory(tmp_path: Path) -> Path:
     assert run_tls(tmp_path, "ca", "create") == (0, format_saved("consul-agent-ca.pem", "consul-agent-ca-key.pem"), "")
     return tmp_path
 
 
-def test_ca_certificate_has_the_required_extensions(folder: Path) -> None:
-    authority = load_certificate(folder / "consul-agent-ca.pem")
-    assert (authority.not_valid_after_utc - authority.not_valid_before_utc).days == 1825
-    assert authority.issuer == authority.subject
-    basic = authority.extensions.get_extension_for_class(x509.BasicConstraints)
+def test_ca_certificate_has_the_required_extensions(directory: Path) -> None:
+    ca = load_certificate(directory / "consul-agent-ca.pem")
+    assert (ca.not_valid_after_utc - ca.not_valid_before_utc).days == 1825
+    assert ca.issuer == ca.subject
+    basic = ca.extensions.get_extension_for_class(x509.BasicConstraints)
     assert (basic.critical, basic.value.ca) == (True, True)
-    usage = authority.extensions.get_extension_for_class(x509.KeyUsage)
+    usage = ca.extensions.get_extension_for_class(x509.KeyUsage)
     assert usage.critical
     assert usage.value.key_cert_sign
     assert usage.value.crl_sign
-    key = authority.public_key()
+    key = ca.public_key()
     assert isinstance(key, ec.EllipticCurvePublicKey)
     assert isinstance(key.curve, ec.SECP256R1)
 
 
-def test_ca_key_is_readable_only_by_its_owner(folder: Path) -> None:
-    key = folder / "consul-agent-ca-key.pem"
+def test_ca_key_is_readable_only_by_its_owner(directory: Path) -> None:
+    key = directory / "consul-agent-ca-key.pem"
     assert stat.S_IMODE(key.stat().st_mode) == 0o600
     assert key.read_text().startswith("-----BEGIN EC PRIVATE KEY-----\n")
 
 
-def test_ca_create_never_overwrites_files(folder: Path) -> None:
-    before = {path.name: path.read_bytes() for path in folder.iterdir()}
-    assert run_tls(folder, "ca", "create") == (1, "", "consul-agent-ca.pem already exists.\n")
-    (folder / "other-agent-ca-key.pem").write_text("precious")
-    assert run_tls(folder, "ca", "create", "-domain=other") == (1, "", "other-agent-ca-key.pem already exists.\n")
-    assert {path.name: path.read_bytes() for path in folder.iterdir()} == {**before, "other-agent-ca-key.pem": b"precious"}
+def test_ca_create_never_overwrites_files(directory: Path) -> None:
+    before = {path.name: path.read_bytes() for path in directory.iterdir()}
+    assert run_tls(directory, "ca", "create") == (1, "", "consul-agent-ca.pem already exists.\n")
+    (directory / "other-agent-ca-key.pem").write_text("precious")
+    assert run_tls(directory, "ca", "create", "-domain=other") == (1, "", "other-agent-ca-key.pem already exists.\n")
+    assert {path.name: path.read_bytes() for path in directory.iterdir()} == {**before, "other-agent-ca-key.pem": b"precious"}
 
 
 @pytest.mark.parametrize(
@@ -68,15 +68,15 @@ def test_ca_create_never_overwrites_files(folder: Path) -> None:
         ("cli", ["cli.dc1.consul", "localhost"], []),
     ],
 )
-def test_certificate_matches_its_role(role: str, names: list[str], usages: list[str], folder: Path) -> None:
-    result = run_tls(folder, "cert", "create", f"-{role}")
+def test_certificate_matches_its_role(role: str, names: list[str], usages: list[str], directory: Path) -> None:
+    result = run_tls(directory, "cert", "create", f"-{role}")
     assert (result.code, result.err) == (0, "")
     assert result.out.endswith(
         "==> Using consul-agent-ca.pem and consul-agent-ca-key.pem\n"
         + format_saved(f"dc1-{role}-consul-0.pem", f"dc1-{role}-consul-0-key.pem")
     )
     assert result.out.startswith("==> WARNING: ") == (role == "server")
-    made = load_certificate(folder / f"dc1-{role}-consul-0.pem")
+    made = load_certificate(directory / f"dc1-{role}-consul-0.pem")
     assert made.subject.get_attributes_for_oid(NameOID.COMMON_NAME)[0].value == f"{role}.dc1.consul"
     assert (made.not_valid_after_utc - made.not_valid_before_utc).days == 365
     alternatives = made.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
@@ -85,36 +85,36 @@ def test_certificate_matches_its_role(role: str, names: list[str], usages: list[
     assert [use for one in extended_usages for use in one.value] == [getattr(ExtendedKeyUsageOID, name) for name in usages]
 
 
-def test_certificate_is_verified_by_its_ca(folder: Path) -> None:
-    run_tls(folder, "cert", "create", "-server", "-node=n1")
-    made = load_certificate(folder / "dc1-server-consul-0.pem")
-    authority = load_certificate(folder / "consul-agent-ca.pem")
-    made.verify_directly_issued_by(authority)
-    builder = PolicyBuilder().store(Store([authority]))
+def test_certificate_is_verified_by_its_ca(directory: Path) -> None:
+    run_tls(directory, "cert", "create", "-server", "-node=n1")
+    made = load_certificate(directory / "dc1-server-consul-0.pem")
+    ca = load_certificate(directory / "consul-agent-ca.pem")
+    made.verify_directly_issued_by(ca)
+    builder = PolicyBuilder().store(Store([ca]))
     chain = builder.build_server_verifier(x509.DNSName("n1.server.dc1.consul")).verify(made, [])
-    assert chain[-1] == authority
+    assert chain[-1] == ca
 
 
-def test_additional_names_precede_default_names(folder: Path) -> None:
+def test_additional_names_precede_default_names(directory: Path) -> None:
     flags = ("-node=n1", "-dc=dc5", "-additional-dnsname=a.b", "-additional-ipaddress=1.2.3.4", "-additional-ipaddress=::1")
-    assert run_tls(folder, "cert", "create", "-server", *flags).code == 0
-    made = load_certificate(folder / "dc5-server-consul-0.pem")
+    assert run_tls(directory, "cert", "create", "-server", *flags).code == 0
+    made = load_certificate(directory / "dc5-server-consul-0.pem")
     alternatives = made.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     hosts = ["a.b", "n1.server.dc5.consul", "server.dc5.consul", "localhost"]
     assert [str(name.value) for name in alternatives] == [*hosts, "1.2.3.4", "::1", "127.0.0.1"]
 
 
-def test_certificate_files_are_numbered(folder: Path) -> None:
+def test_certificate_files_are_numbered(directory: Path) -> None:
     for number in range(3):
-        out = run_tls(folder, "cert", "create", "-client", "-days=2").out
+        out = run_tls(directory, "cert", "create", "-client", "-days=2").out
         assert out.endswith(format_saved(f"dc1-client-consul-{number}.pem", f"dc1-client-consul-{number}-key.pem"))
 
 
 def test_name_constraint_restricts_the_ca_to_its_domains(tmp_path: Path) -> None:
     flags = ("-domain=foo", "-name-constraint", "-additional-name-constraint=bar")
     assert run_tls(tmp_path, "ca", "create", *flags).out == format_saved("foo-agent-ca.pem", "foo-agent-ca-key.pem")
-    authority = load_certificate(tmp_path / "foo-agent-ca.pem")
-    constraints = authority.extensions.get_extension_for_class(x509.NameConstraints)
+    ca = load_certificate(tmp_path / "foo-agent-ca.pem")
+    constraints = ca.extensions.get_extension_for_class(x509.NameConstraints)
     assert constraints.critical
     assert [name.value for name in constraints.value.permitted_subtrees or []] == ["bar", "foo", "localhost"]
     assert run_tls(tmp_path, "cert", "create", "-server", "-domain=foo", "-additional-dnsname=x.bar").code == 0
@@ -139,10 +139,10 @@ def test_name_constraint_restricts_the_ca_to_its_domains(tmp_path: Path) -> None
         ("ca create -domain=x -days=99999999", "-days=99999999 is too long"),
     ],
 )
-def test_tls_refuses_invalid_arguments(arguments: str, text: str, folder: Path) -> None:
-    before = sorted(folder.iterdir())
-    assert run_tls(folder, *arguments.split(" ")) == (1, "", f"{text}\n")
-    assert sorted(folder.iterdir()) == before
+def test_tls_refuses_invalid_arguments(arguments: str, text: str, directory: Path) -> None:
+    before = sorted(directory.iterdir())
+    assert run_tls(directory, *arguments.split(" ")) == (1, "", f"{text}\n")
+    assert sorted(directory.iterdir()) == before
 
 
 @pytest.mark.parametrize(
@@ -160,18 +160,18 @@ def test_tls_refuses_invalid_arguments(arguments: str, text: str, folder: Path) 
         (("-key=other-agent-ca-key.pem",), "other-agent-ca-key.pem is not the key of consul-agent-ca.pem"),
     ],
 )
-def test_cert_create_refuses_invalid_files_and_names(flags: tuple[str, ...], text: str, folder: Path) -> None:
-    run_tls(folder, "ca", "create", "-domain=other")
-    before = sorted(folder.iterdir())
-    result = run_tls(folder, "cert", "create", "-client", *flags)
+def test_cert_create_refuses_invalid_files_and_names(flags: tuple[str, ...], text: str, directory: Path) -> None:
+    run_tls(directory, "ca", "create", "-domain=other")
+    before = sorted(directory.iterdir())
+    result = run_tls(directory, "cert", "create", "-client", *flags)
     assert (result.code, result.err) == (1, f"{text}\n")
-    assert sorted(folder.iterdir()) == before
+    assert sorted(directory.iterdir()) == before
 
 
-def test_certificate_and_key_load_in_openssl(folder: Path) -> None:
-    run_tls(folder, "cert", "create", "-server")
+def test_certificate_and_key_load_in_openssl(directory: Path) -> None:
+    run_tls(directory, "cert", "create", "-server")
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    context.load_cert_chain(folder / "dc1-server-consul-0.pem", folder / "dc1-server-consul-0-key.pem")
+    context.load_cert_chain(directory / "dc1-server-consul-0.pem", directory / "dc1-server-consul-0-key.pem")
 
 
 def test_cluster_id_becomes_the_spiffe_id_of_the_ca(tmp_path: Path) -> None:

@@ -9,7 +9,7 @@ import pytest
 
 from discovery.__main__ import load_schema
 from discovery.cli.commands import validate
-from tests.framework.certificates import Authority
+from tests.framework.certificates import Ca
 from tests.framework.paths import ROOT
 
 SERVER = 'data_dir = "d"\nbind_addr = "127.0.0.1"\nnode_name = "n"\nserver = true\nbootstrap_expect = 3\n'
@@ -81,8 +81,8 @@ def test_quiet_validate_still_prints_errors(capsys: pytest.CaptureFixture[str], 
 
 
 def test_certificates_are_read(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
-    authority = Authority(tmp_path)
-    (cert, key), (_, other_key) = authority.issue("a"), authority.issue("b")
+    ca = Ca(tmp_path)
+    (cert, key), (_, other_key) = ca.issue("a"), ca.issue("b")
     file = tmp_path / "a.hcl"
 
     def said(settings: str) -> str:
@@ -91,7 +91,7 @@ def test_certificates_are_read(capsys: pytest.CaptureFixture[str], tmp_path: Pat
         assert code == (1 if "failed" in err else 0)
         return err.removeprefix("Config validation failed: TLS configuration: ").strip()
 
-    assert said(f'ca_file = "{authority.file}" cert_file = "{cert}" key_file = "{key}"').startswith("bootstrap_expect")
+    assert said(f'ca_file = "{ca.file}" cert_file = "{cert}" key_file = "{key}"').startswith("bootstrap_expect")
     mismatch = f"cert_file {cert} and key_file {other_key} can't be used: the key does not belong to the certificate"
     assert said(f'cert_file = "{cert}" key_file = "{other_key}"') == f"{mismatch} ({file}:6:1)"
     assert said(f'tls {{ https {{ cert_file = "{cert}" key_file = "{other_key}" }} }}') == f"{mismatch} ({file}:6:15)"
@@ -114,8 +114,8 @@ def test_validate_sets_the_exit_code_of_the_process(tmp_path: Path) -> None:
     bad = subprocess.run([*command, str(tmp_path / "gone")], capture_output=True, text=True, check=False)
     assert (bad.returncode, bad.stdout) == (1, "")
     assert bad.stderr.startswith("Config validation failed: config: Open failed on ")
-    mistaken = subprocess.run([*command, "-bogus"], capture_output=True, text=True, check=False)
-    assert (mistaken.returncode, mistaken.stderr.splitlines()[0]) == (1, "flag provided but not defined: -bogus")
+    invalid = subprocess.run([*command, "-bogus"], capture_output=True, text=True, check=False)
+    assert (invalid.returncode, invalid.stderr.splitlines()[0]) == (1, "flag provided but not defined: -bogus")
 
 
 @pytest.mark.parametrize(

@@ -14,7 +14,7 @@ from cryptography.hazmat.primitives.serialization import pkcs12
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from tests.framework.agents import Agent
-from tests.framework.certificates import Authority
+from tests.framework.certificates import Ca
 from tests.framework.command_line import Result, read_working_directory, run_in_process
 from tests.framework.operations.doctor import examine
 from tests.framework.operations.tls import SERVER_NAME, VERIFY
@@ -24,12 +24,12 @@ RENEW = ("tls", "cert", "renew")
 
 
 @pytest.fixture
-def root(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Authority:
+def root(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Ca:
     """Return a root CA, and change to an empty cluster directory whose servers are unreachable."""
     (tmp_path / "cluster").mkdir()
     monkeypatch.chdir(tmp_path / "cluster")
     monkeypatch.setattr("discovery.api_client.client._connect", Mock(side_effect=OSError(errno.ENETUNREACH, "Unreachable")))
-    return Authority(tmp_path, "root")
+    return Ca(tmp_path, "root")
 
 
 def succeed(*arguments: str) -> Result:
@@ -45,7 +45,7 @@ def fail_without_changes(*arguments: str) -> str:
     return result.err
 
 
-def install(signer: Authority, *chain: Authority) -> None:
+def install(signer: Ca, *chain: Ca) -> None:
     Path("consul-agent-ca.pem").write_text("".join(Path(one.file).read_text() for one in (signer, *chain)))
     Path("consul-agent-ca-key.pem").write_text(signer.export_key())
 
@@ -54,8 +54,8 @@ def list_issuers(path: str) -> list[str]:
     return [one.issuer.rfc4514_string()[3:] for one in x509.load_pem_x509_certificates(Path(path).read_bytes())]
 
 
-def test_each_certificate_has_the_chain_and_agents_trust_only_the_root(root: Authority, tmp_path: Path) -> None:
-    install(Authority(tmp_path, "team", Authority(tmp_path, "division", root)), root)
+def test_each_certificate_has_the_chain_and_agents_trust_only_the_root(root: Ca, tmp_path: Path) -> None:
+    install(Ca(tmp_path, "team", Ca(tmp_path, "division", root)), root)
     for command in (("init", "a"), ("tls", "cert", "create", "-cli"), RENEW):
         assert "Not renewed" not in succeed(*command).err
         assert list_issuers("a/tls/agent.pem") == ["team", "division", "root"]
@@ -64,38 +64,38 @@ def test_each_certificate_has_the_chain_and_agents_trust_only_the_root(root: Aut
     assert Path("a/tls/ca.pem").read_text() == Path(root.file).read_text()
 
 
-def test_unrelated_root_in_the_bundle_is_not_trusted(root: Authority, tmp_path: Path) -> None:
-    install(Authority(tmp_path, "team", root), Authority(tmp_path, "other"), root)
+def test_unrelated_root_in_the_bundle_is_not_trusted(root: Ca, tmp_path: Path) -> None:
+    install(Ca(tmp_path, "team", root), Ca(tmp_path, "other"), root)
     succeed("init", "a")
     assert list_issuers("a/tls/ca.pem") == ["root"]
 
 
 @pytest.mark.parametrize("command", [("init", "a"), ("tls", "init", "a")])
-def test_incomplete_chain_is_rejected(command: tuple[str, ...], root: Authority, tmp_path: Path) -> None:
-    intermediate = Authority(tmp_path, "team", root)
+def test_incomplete_chain_is_rejected(command: tuple[str, ...], root: Ca, tmp_path: Path) -> None:
+    intermediate = Ca(tmp_path, "team", root)
     install(intermediate)
     assert "consul-agent-ca.pem has no root CA" in fail_without_changes(*command)
-    install(intermediate, Authority(tmp_path, "other"))
+    install(intermediate, Ca(tmp_path, "other"))
     assert "unable to get local issuer certificate" in fail_without_changes(*command)
 
 
-def test_unused_ca_signs_nothing_for_agents_that_trust_the_company(root: Authority) -> None:
+def test_unused_ca_signs_nothing_for_agents_that_trust_the_company(root: Ca) -> None:
     succeed("init", "a")
-    for folder in ("a", "client", "operator", "prometheus"):
-        for source, name in zip((root.file, *root.issue(folder, SERVER_NAME)), ("ca", "agent", "agent-key"), strict=True):
-            shutil.copy(source, f"{folder}/tls/{name}.pem")
+    for directory in ("a", "client", "operator", "prometheus"):
+        for source, name in zip((root.file, *root.issue(directory, SERVER_NAME)), ("ca", "agent", "agent-key"), strict=True):
+            shutil.copy(source, f"{directory}/tls/{name}.pem")
     assert "a/tls/agent.pem is from CN=root, not from the CA in consul-agent-ca.pem" in fail_without_changes(*RENEW)
     for command in ((*RENEW, "a/tls/agent.pem"), ("init", "-client=web", "a"), ("tls", "cert", "create", "-cli")):
         assert "Agents that trust a/tls/ca.pem would reject" in fail_without_changes(*command)
     succeed("init", "-overwrite", "a")
 
 
-def test_renewal_changes_the_issuer_only_of_named_files_once_all_agents_trust_it(root: Authority) -> None:
+def test_renewal_changes_the_issuer_only_of_named_files_once_all_agents_trust_it(root: Ca) -> None:
     succeed("init", "a")
     install(root)
-    for folder, problem in (("a", "a/tls/ca.pem"), ("client", "client/tls/ca.pem")):
+    for directory, problem in (("a", "a/tls/ca.pem"), ("client", "client/tls/ca.pem")):
         assert f"trust {problem} would reject" in fail_without_changes(*RENEW, "a/tls/agent.pem")
-        with Path(folder, "tls/ca.pem").open("a") as file:
+        with Path(directory, "tls/ca.pem").open("a") as file:
             file.write(Path(root.file).read_text())
     assert "tls cert renew */tls/agent.pem" in fail_without_changes(*RENEW)
     # Renewal does not need the host's key.
@@ -104,7 +104,7 @@ def test_renewal_changes_the_issuer_only_of_named_files_once_all_agents_trust_it
     assert list_issuers("a/tls/agent.pem") == ["root"]
 
 
-def test_renewal_from_another_directory_checks_the_agents_trust(root: Authority, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_renewal_from_another_directory_checks_the_agents_trust(root: Ca, monkeypatch: pytest.MonkeyPatch) -> None:
     succeed("init", "a")
     install(root)
     monkeypatch.chdir("a")
@@ -112,14 +112,14 @@ def test_renewal_from_another_directory_checks_the_agents_trust(root: Authority,
     assert "Agents that trust tls/ca.pem would reject" in fail_without_changes(*command)
 
 
-def test_certificate_expires_with_its_intermediate(root: Authority, tmp_path: Path) -> None:
-    install(Authority(tmp_path, "team", root), root)
+def test_certificate_expires_with_its_intermediate(root: Ca, tmp_path: Path) -> None:
+    install(Ca(tmp_path, "team", root), root)
     end = x509.load_pem_x509_certificate(Path("consul-agent-ca.pem").read_bytes()).not_valid_after_utc
     succeed("init", "-days=20000", "a")
     assert f"a/tls/agent.pem, valid until {end:%Y-%m-%d}" in succeed(*RENEW, "-days=20000", "-expires-within=19000").out
 
 
-def test_renewal_keeps_a_key_in_the_certificate_file(root: Authority) -> None:
+def test_renewal_keeps_a_key_in_the_certificate_file(root: Ca) -> None:
     install(root)
     Path("both.pem").write_text("".join(Path(path).read_text() for path in root.issue("both")))
     assert "contains more than a certificate" in fail_without_changes(*RENEW, "both.pem")
@@ -136,12 +136,12 @@ def test_ca_key_is_needed_only_to_sign() -> None:
 
 @pytest.mark.parametrize("is_server", [False, True])
 @pytest.mark.parametrize("fault", ["none", "no root", "other root", "expired", "server usage", "client usage", "other name"])
-def test_validate_warns_of_what_a_peer_rejects(fault: str, is_server: bool, root: Authority, tmp_path: Path) -> None:
-    signer = Authority(tmp_path, "team", root)
+def test_validate_warns_of_what_a_peer_rejects(fault: str, is_server: bool, root: Ca, tmp_path: Path) -> None:
+    signer = Ca(tmp_path, "team", root)
     usages = {"server usage": ExtendedKeyUsageOID.SERVER_AUTH, "client usage": ExtendedKeyUsageOID.CLIENT_AUTH}
     name = "other" if fault == "other name" else SERVER_NAME
     certificate, key = signer.issue("agent", name, days=-1 if fault == "expired" else 1, usage=usages.get(fault))
-    trusted = {"no root": signer, "other root": Authority(tmp_path, "other")}.get(fault, root)
+    trusted = {"no root": signer, "other root": Ca(tmp_path, "other")}.get(fault, root)
     Path("agent.hcl").write_text(
         f'data_dir = "{tmp_path}" bind_addr = "127.0.0.1" server = {str(is_server).lower()} verify_raft_hostname = false\n'
         f'ca_file = "{trusted.file}" cert_file = "{certificate}" key_file = "{key}" {VERIFY}'
@@ -152,8 +152,8 @@ def test_validate_warns_of_what_a_peer_rejects(fault: str, is_server: bool, root
 
 @pytest.mark.processes("real clock")  # `doctor` runs its checks in threads.
 def test_reload_and_doctor_warn_of_a_missing_intermediate(tmp_path: Path) -> None:
-    root = Authority(tmp_path, "root")
-    intermediate = Authority(tmp_path, "team", root)
+    root = Ca(tmp_path, "root")
+    intermediate = Ca(tmp_path, "team", root)
     certificate, key = intermediate.issue("agent", SERVER_NAME, days=365)
     settings = f'-hcl=ca_file = "{root.file}" cert_file = "{certificate}" key_file = "{key}" {VERIFY}'
     agent = Agent(tmp_path, "server", "-server", "-bootstrap", settings).start().ready()

@@ -40,20 +40,20 @@ def read_without_checksums() -> dict[str, bytes]:
     return {name: data for name, data in read_working_directory().items() if name != "checksums.json"}
 
 
-def find_folders_with(secret: str) -> set[str]:
+def find_directories_with(secret: str) -> set[str]:
     return {Path(name).parts[0] for name, data in read_working_directory().items() if secret.encode() in data} - {"cluster.json"}
 
 
-def test_each_folder_has_a_certificate_for_its_role() -> None:
+def test_each_directory_has_a_certificate_for_its_role() -> None:
     assert INIT(["-client=Web1", *SERVERS]) == 0
     local = {"localhost", "127.0.0.1"}
     expected = {host: {"server.dc1.consul", host, *local} for host in SERVERS}
     expected |= {"client": {"client.dc1.consul", *local}, "web1": {"client.dc1.consul", "web1", *local}}
     expected |= {"operator": {"cli.dc1.consul"}, "prometheus": {"cli.dc1.consul"}}
-    for folder, names in expected.items():
-        certificate = load_certificate(f"{folder}/tls/agent.pem")
+    for directory, names in expected.items():
+        certificate = load_certificate(f"{directory}/tls/agent.pem")
         certificate.verify_directly_issued_by(load_certificate("consul-agent-ca.pem"))
-        assert load_certificate(f"{folder}/tls/ca.pem") == load_certificate("consul-agent-ca.pem")
+        assert load_certificate(f"{directory}/tls/ca.pem") == load_certificate("consul-agent-ca.pem")
         assert {
             str(one.value) for one in certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
         } == names
@@ -71,23 +71,23 @@ def test_only_certificates_are_readable_by_other_users() -> None:
 def test_secrets_reach_only_the_machines_that_need_them(capsys: pytest.CaptureFixture[str]) -> None:
     assert INIT(["-client=web1", *SERVERS]) == 0
     record, agents = json.loads(Path("cluster.json").read_text()), {*SERVERS, "web1", "client"}
-    assert find_folders_with(record["gossip_key"]) == agents
-    assert {name: find_folders_with(secret) for name, secret in record["tokens"].items()} == {
+    assert find_directories_with(record["gossip_key"]) == agents
+    assert {name: find_directories_with(secret) for name, secret in record["tokens"].items()} == {
         "management": {*SERVERS, "operator"},
         "agent": agents - {"web1"},
         "dns": agents,
         "metrics": {*SERVERS, "prometheus"},
     }
-    for folder in agents:
-        assert find_folders_with(load_fragments(paths=[Path(folder)]).options.acl.tokens.agent_master) == {folder}
-    assert find_folders_with(Path("consul-agent-ca-key.pem").read_text()) == {"consul-agent-ca-key.pem"}
+    for directory in agents:
+        assert find_directories_with(load_fragments(paths=[Path(directory)]).options.acl.tokens.agent_master) == {directory}
+    assert find_directories_with(Path("consul-agent-ca-key.pem").read_text()) == {"consul-agent-ca-key.pem"}
     output = capsys.readouterr().out
     assert not [secret for secret in (record["gossip_key"], *record["tokens"].values()) if secret in output]
 
 
 def test_servers_and_clients_have_the_recommended_settings() -> None:
     assert INIT(SERVERS) == 0
-    loaded = [load_fragments(paths=[Path(folder)]) for folder in ("db.example.com", "client")]
+    loaded = [load_fragments(paths=[Path(directory)]) for directory in ("db.example.com", "client")]
     assert [one.warnings for one in loaded] == [("bootstrap_expect > 0: expecting 3 servers",), ()]
     server, client = (one.options for one in loaded)
     for options in (server, client):
@@ -118,15 +118,17 @@ def test_prometheus_gets_the_tested_rules_and_the_dashboard() -> None:
 
 def test_each_agent_gets_resolver_files_for_the_domain() -> None:
     assert INIT(["-domain=corp.test", *SERVERS]) == 0
-    for folder in (*SERVERS, "client"):
-        texts = [path.read_text() for path in Path(folder, "resolver").iterdir()]
+    for directory in (*SERVERS, "client"):
+        texts = [path.read_text() for path in Path(directory, "resolver").iterdir()]
         assert [("corp.test" in text, "consul" in text) for text in texts] == [(True, False)] * 3
 
 
-@pytest.mark.parametrize(("folder", "needs_line"), [("/var/lib/discovery/b", False), ("/var/lib/discovery2", True)])
-def test_backup_folder_outside_the_unit_gets_its_line(folder: str, needs_line: bool, capsys: pytest.CaptureFixture[str]) -> None:
-    assert INIT([f"-backup-dir={folder}", "a"]) == 0
-    assert (f"ReadWritePaths={folder}\n" in capsys.readouterr().out) == needs_line
+@pytest.mark.parametrize(("directory", "needs_line"), [("/var/lib/discovery/b", False), ("/var/lib/discovery2", True)])
+def test_backup_directory_outside_the_unit_gets_its_line(
+    directory: str, needs_line: bool, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert INIT([f"-backup-dir={directory}", "a"]) == 0
+    assert (f"ReadWritePaths={directory}\n" in capsys.readouterr().out) == needs_line
 
 
 def test_ipv6_addresses_have_one_spelling_and_brackets_in_urls() -> None:
@@ -149,7 +151,7 @@ def test_later_runs_add_hosts_and_replace_settings_only_on_request(capsys: pytes
     assert "10.0.1.13/  ->  10.0.1.13, /etc/discovery\n      web1/       ->  web1, /etc/discovery\n\n" in output
     assert "add -overwrite:\n\n      prometheus/prometheus.yml\n      10.0.1.10/server.hcl\n" in output
     assert {name: after[name] for name in before} == before
-    assert find_folders_with(json.loads(before["cluster.json"])["gossip_key"]) == {*SERVERS, "10.0.1.13", "web1", "client"}
+    assert find_directories_with(json.loads(before["cluster.json"])["gossip_key"]) == {*SERVERS, "10.0.1.13", "web1", "client"}
     load_certificate("web1/tls/agent.pem").verify_directly_issued_by(load_certificate("consul-agent-ca.pem"))
 
     assert INIT(["-overwrite", *SERVERS, "10.0.1.13"]) == 0
@@ -203,9 +205,9 @@ def test_discarded_secrets_are_saved_and_never_printed(capsys: pytest.CaptureFix
 def test_named_client_has_its_own_node_name_and_token(capsys: pytest.CaptureFixture[str]) -> None:
     assert INIT(["-client=10.0.1.20", "-client=web1.example.com", "-client=shop=web2", *SERVERS]) == 0
     assert "do NOT exist yet" in capsys.readouterr().out
-    for folder, node in {"10.0.1.20": "10-0-1-20", "web1.example.com": "web1", "web2": "shop"}.items():
-        options = load_fragments(paths=[Path(folder)]).options
-        assert (options.node_name, find_folders_with(options.acl.tokens.agent)) == (node, {folder})
+    for directory, node in {"10.0.1.20": "10-0-1-20", "web1.example.com": "web1", "web2": "shop"}.items():
+        options = load_fragments(paths=[Path(directory)]).options
+        assert (options.node_name, find_directories_with(options.acl.tokens.agent)) == (node, {directory})
     assert INIT(["-format=json", "-client=web3", *SERVERS]) == 0
     assert json.loads(capsys.readouterr().out)["MissingTokens"] == ["Agent of node web3 in dc1"]
     assert INIT(["-create-tokens"]) == 1
@@ -218,13 +220,13 @@ def test_second_datacenter_shares_the_secrets_and_changes_no_file() -> None:
     assert INIT(["-dc=dc2", "a"]) == 0
     assert INIT(["-dc=dc2", "a", "b"]) == 0
     assert before.items() <= read_working_directory().items()
-    first, second, client = (load_fragments(paths=[Path(folder)]).options for folder in (SERVERS[0], "b", "client_dc2"))
+    first, second, client = (load_fragments(paths=[Path(directory)]).options for directory in (SERVERS[0], "b", "client_dc2"))
     assert (second.datacenter, second.primary_datacenter, second.retry_join_wan) == ("dc2", "dc1", SERVERS)
     assert (second.acl.is_denying_by_default(), second.acl.enable_token_replication) == (True, True)
     assert (client.datacenter, client.retry_join, client.encrypt) == ("dc2", ("a",), first.encrypt)
-    assert find_folders_with(second.acl.tokens.replication) == {"a", "b"}
-    for folder, name in (("b", "server"), ("client_dc2", "client")):
-        certificate = load_certificate(f"{folder}/tls/agent.pem")
+    assert find_directories_with(second.acl.tokens.replication) == {"a", "b"}
+    for directory, name in (("b", "server"), ("client_dc2", "client")):
+        certificate = load_certificate(f"{directory}/tls/agent.pem")
         certificate.verify_directly_issued_by(load_certificate("consul-agent-ca.pem"))
         assert certificate.subject.rfc4514_string() == f"CN={name}.dc2.consul"
 

@@ -43,7 +43,7 @@ PROMETHEUS = Path("prometheus/prometheus.yml")
 
 
 @pytest.fixture(autouse=True)
-def working_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def working_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("work", "bin"):
         (tmp_path / name).mkdir()
     (tmp_path / "bin/ssh").write_text('#!/bin/sh\nexec sh -c "$2"\n')
@@ -55,32 +55,32 @@ def working_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     )
 
 
-def run_released_init(folder: Path) -> Path:
+def run_released_init(directory: Path) -> Path:
     command = [*build_release(PREVIOUS_COMMIT).prefix, sys.executable, "-m", "discovery", "init", *OPTIONS, *SERVERS]
-    subprocess.run(command, cwd=folder, check=True, capture_output=True)
-    return folder
+    subprocess.run(command, cwd=directory, check=True, capture_output=True)
+    return directory
 
 
 @pytest.fixture(scope="module")
-def released_folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
+def released_directory(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Return a directory that the previous release has written."""
     return run_released_init(tmp_path_factory.mktemp("folder"))
 
 
 @pytest.fixture(params=["current", "released", "without checksums"])
-def any_folder(request: pytest.FixtureRequest) -> None:
+def any_directory(request: pytest.FixtureRequest) -> None:
     if request.param == "released":
-        shutil.copytree(request.getfixturevalue("released_folder"), ".", dirs_exist_ok=True)
+        shutil.copytree(request.getfixturevalue("released_directory"), ".", dirs_exist_ok=True)
     else:
         assert INIT([*OPTIONS, *SERVERS]) == 0
     if request.param == "without checksums":
         Path("checksums.json").unlink()
 
 
-def copy(folder: str, machine: str = "") -> subprocess.CompletedProcess[str]:
-    target = Path("../machines", machine or folder)
+def copy(directory: str, machine: str = "") -> subprocess.CompletedProcess[str]:
+    target = Path("../machines", machine or directory)
     target.mkdir(parents=True, exist_ok=True)
-    return subprocess.run(["sh", "operator/copy.sh", folder, "root@host", target], capture_output=True, text=True, check=False)
+    return subprocess.run(["sh", "operator/copy.sh", directory, "root@host", target], capture_output=True, text=True, check=False)
 
 
 def append(path: Path | str, text: str) -> None:
@@ -94,8 +94,8 @@ def change_gossip_key() -> str:
     return key
 
 
-def load(folder: Path | str, *fragments: str) -> Any:
-    return load_fragments(*fragments, paths=[Path(folder)]).options
+def load(directory: Path | str, *fragments: str) -> Any:
+    return load_fragments(*fragments, paths=[Path(directory)]).options
 
 
 class Procedures:
@@ -162,20 +162,20 @@ def list_page_edits() -> list[str]:
 
 def test_each_suggestion_changes_the_loaded_configuration() -> None:
     assert INIT([*OPTIONS, *SERVERS]) == 0
-    for folder in (SERVERS[0], CLIENT):
-        site = Path(folder, "site.hcl")
-        before, suggestions = load(folder), list_suggestions(site)
+    for directory in (SERVERS[0], CLIENT):
+        site = Path(directory, "site.hcl")
+        before, suggestions = load(directory), list_suggestions(site)
         assert suggestions
         for suggestion in suggestions:
             site.write_text(suggestion)
-            in_file = load(folder)
+            in_file = load(directory)
             site.write_text("")
             # A fragment is merged after all files.
-            assert before != in_file == load(folder, suggestion)
+            assert before != in_file == load(directory, suggestion)
 
 
-@pytest.mark.usefixtures("any_folder")
-def test_replacement_stops_at_an_edit_in_the_folder_of_the_old_server(
+@pytest.mark.usefixtures("any_directory")
+def test_replacement_stops_at_an_edit_in_the_directory_of_the_old_server(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     append(path := Path(SERVERS[0], "server.hcl"), 'log_level = "debug"\n')
@@ -185,7 +185,7 @@ def test_replacement_stops_at_an_edit_in_the_folder_of_the_old_server(
     assert "log_level" in path.read_text()
 
 
-@pytest.mark.usefixtures("any_folder")
+@pytest.mark.usefixtures("any_directory")
 def test_run_names_each_file_of_the_operator_that_it_creates_again(capsys: pytest.CaptureFixture[str]) -> None:
     assert INIT(["-overwrite", "-client=10.77.0.6", *SERVERS]) == 0
     assert "was missing" not in capsys.readouterr().err
@@ -215,9 +215,9 @@ def test_pages_edit_no_file_of_init() -> None:
         ), page
 
 
-@pytest.mark.usefixtures("any_folder")
+@pytest.mark.usefixtures("any_directory")
 @pytest.mark.parametrize(
-    ("any_folder", "place"),
+    ("any_directory", "place"),
     [
         ("released", "../machines"),
         *(
@@ -229,38 +229,38 @@ def test_pages_edit_no_file_of_init() -> None:
             )
         ),
     ],
-    indirect=["any_folder"],
+    indirect=["any_directory"],
 )
 def test_suggested_edits_survive_each_procedure_twice(place: str, monkeypatch: pytest.MonkeyPatch) -> None:
     procedures = Procedures(monkeypatch)
-    server, folders = SERVERS[2], (SERVERS[2], CLIENT, "prometheus")
-    for folder in folders:
-        shutil.copytree(folder, Path("../machines", folder))
+    server, directories = SERVERS[2], (SERVERS[2], CLIENT, "prometheus")
+    for directory in directories:
+        shutil.copytree(directory, Path("../machines", directory))
     procedures.upgrade()
-    assert [copy(folder).stderr for folder in folders] == [""] * 3
+    assert [copy(directory).stderr for directory in directories] == [""] * 3
     assert len(list_page_edits()) >= 2
-    for folder in (*SERVERS, CLIENT) if place == "." else (server, CLIENT):
-        site = Path(place, folder, "site.hcl")
-        edits = [*list_suggestions(site), *([*list_page_edits(), *OTHER_EDITS] if folder != CLIENT else ())]
+    for directory in (*SERVERS, CLIENT) if place == "." else (server, CLIENT):
+        site = Path(place, directory, "site.hcl")
+        edits = [*list_suggestions(site), *([*list_page_edits(), *OTHER_EDITS] if directory != CLIENT else ())]
         # A file may have each block only once.
         append(site, "\n".join({edit.split()[0]: edit for edit in edits}.values()))
     (alerting,) = (line[1:] for line in format_prometheus(Cluster(())).splitlines() if SUGGESTION.match(line))
     text = Path(place, PROMETHEUS).read_text().replace("sample_limit: 20000", "sample_limit: 7")
     Path(place, PROMETHEUS).write_text(text.replace("\nrule_files:", f"\n{alerting}\nrule_files:"))
 
-    def read_settings(folder: Path) -> list[object]:
-        options = load(folder)
+    def read_settings(directory: Path) -> list[object]:
+        options = load(directory)
         kept = ("backup", "history", "performance", "dns_config", "bind_addr", "services", "node_meta", "autopilot", "tls")
         return [getattr(options, key) for key in kept]
 
-    expected = {folder: read_settings(Path(place, folder)) for folder in (server, CLIENT)}
+    expected = {directory: read_settings(Path(place, directory)) for directory in (server, CLIENT)}
     assert load(Path(place, server)).history.kv_prefixes == ("app/", "config/")
     for procedure in procedures.list_all() * 2:
         procedure()
-        assert [copy(folder).stderr for folder in folders] == [""] * 3
-        assert {folder: read_settings(Path("../machines", folder)) for folder in expected} == expected
-        on_machine, in_folder = load(f"../machines/{CLIENT}"), load(CLIENT)
-        assert (on_machine.encrypt, on_machine.acl) == (in_folder.encrypt, in_folder.acl)
+        assert [copy(directory).stderr for directory in directories] == [""] * 3
+        assert {directory: read_settings(Path("../machines", directory)) for directory in expected} == expected
+        on_machine, in_directory = load(f"../machines/{CLIENT}"), load(CLIENT)
+        assert (on_machine.encrypt, on_machine.acl) == (in_directory.encrypt, in_directory.acl)
         assert list(on_machine.retry_join) == procedures.servers
         prometheus = yaml.safe_load(Path("../machines", PROMETHEUS).read_text())
         job, services = prometheus["scrape_configs"]
@@ -285,7 +285,7 @@ def generate_edits(data: bytes, choices: random.Random) -> Iterator[bytes]:
     yield before + b'"\xff'
 
 
-@pytest.mark.usefixtures("any_folder")
+@pytest.mark.usefixtures("any_directory")
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 10))])
 def test_edit_in_a_file_of_init_stops_the_run_and_changes_nothing(seed: int, capsys: pytest.CaptureFixture[str]) -> None:
     names = ("server.hcl", "secrets.hcl", "resolver/unbound.conf")
@@ -304,7 +304,7 @@ def test_edit_in_a_file_of_init_stops_the_run_and_changes_nothing(seed: int, cap
     assert INIT(["-overwrite", *SERVERS, "10.77.0.4"]) == 0
 
 
-@pytest.mark.usefixtures("any_folder")
+@pytest.mark.usefixtures("any_directory")
 @pytest.mark.parametrize(
     ("old", "new"),
     [
@@ -326,7 +326,7 @@ def test_edit_of_a_value_that_init_fills_in_is_shown(old: str, new: str, capsys:
     assert Path("replaced_1", path).read_text() == edited != path.read_text()
 
 
-@pytest.mark.usefixtures("any_folder")
+@pytest.mark.usefixtures("any_directory")
 def test_options_of_a_run_without_overwrite_remain() -> None:
     assert INIT(["-backup-dir=/mnt/new", "-history-prefix=new/", *SERVERS, "10.77.0.4"]) == 0
     assert INIT(["-overwrite", *SERVERS, "10.77.0.4"]) == 0
@@ -334,20 +334,20 @@ def test_options_of_a_run_without_overwrite_remain() -> None:
     assert (options.backup.directory, options.history.kv_prefixes) == ("/mnt/new", ("new/",))
 
 
-@pytest.mark.usefixtures("any_folder")
+@pytest.mark.usefixtures("any_directory")
 def test_callers_are_on_unless_the_operator_has_turned_them_off() -> None:
     append(Path(CLIENT, "site.hcl"), "callers { enabled = false }\n")
     assert INIT(["-overwrite", *SERVERS]) == 0
-    assert [load(folder).callers.enabled for folder in (*SERVERS, "client", CLIENT)] == [True] * 4 + [False]
+    assert [load(directory).callers.enabled for directory in (*SERVERS, "client", CLIENT)] == [True] * 4 + [False]
 
 
 @pytest.mark.long
 def test_previous_release_accepts_the_files() -> None:
     assert INIT([f"-config-dir={Path(SERVERS[0]).absolute()}", *SERVERS]) == 0
     command = [*build_release(PREVIOUS_COMMIT).prefix, sys.executable, "-m", "discovery", "validate"]
-    for folder in (SERVERS[0], "client"):
-        Path(folder, "site.hcl").write_text('bind_addr = "10.77.0.1"')
-        subprocess.run([*command, folder], check=True)
+    for directory in (SERVERS[0], "client"):
+        Path(directory, "site.hcl").write_text('bind_addr = "10.77.0.1"')
+        subprocess.run([*command, directory], check=True)
 
 
 def test_copy_stops_at_a_conflict_and_removes_only_its_own_stale_files() -> None:
@@ -396,7 +396,7 @@ def test_servers_in_another_layout_are_left_to_the_operator() -> None:
     assert describe_remaining_steps(replace_servers(text, old, new), old, new) == ["remove a:8501", "add d:8501"]
 
 
-@pytest.mark.usefixtures("any_folder")
+@pytest.mark.usefixtures("any_directory")
 def test_edit_is_shown_with_its_blocks(capsys: pytest.CaptureFixture[str]) -> None:
     path = Path(SERVERS[0], "server.hcl")
     path.write_text(path.read_text().replace("defaults {\n", 'defaults {\na = "}" # }\nb = 1\n', 1) + "c = 2\n")

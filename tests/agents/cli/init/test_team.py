@@ -24,18 +24,18 @@ from tests.framework.waiting import until
 SECRET = re.compile(rb'PRIVATE KEY|[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}|(?m:^|")[\w+/]{43}=')
 
 
-def init(folder: Path, *arguments: str, address: str = "") -> Result:
-    result = run_in_process("init", *arguments, folder=folder, variables={"CONSUL_HTTP_ADDR": address})
+def init(directory: Path, *arguments: str, address: str = "") -> Result:
+    result = run_in_process("init", *arguments, directory=directory, variables={"CONSUL_HTTP_ADDR": address})
     assert result.code == 0, result.err
     return result
 
 
-def list_staged(folder: Path) -> set[str]:
+def list_staged(directory: Path) -> set[str]:
     """Run `git add -A`, check that it stages exactly the files without secrets, and return them."""
     script = "git init -q . && git add -A && git ls-files"
     variables = {"PATH": os.environ["PATH"]}
-    staged = set(subprocess.check_output(script, shell=True, cwd=folder, text=True, env=variables).splitlines())
-    assert [name for name in staged if name.endswith(".p12") or SECRET.search((folder / name).read_bytes())] == []
+    staged = set(subprocess.check_output(script, shell=True, cwd=directory, text=True, env=variables).splitlines())
+    assert [name for name in staged if name.endswith(".p12") or SECRET.search((directory / name).read_bytes())] == []
     return staged
 
 
@@ -55,7 +55,7 @@ def test_git_stages_no_secret(tmp_path: Path) -> None:
 
 
 def test_git_stages_no_secret_of_tls_init(tmp_path: Path) -> None:
-    assert run_in_process("tls", "init", "a", folder=tmp_path).code == 0
+    assert run_in_process("tls", "init", "a", directory=tmp_path).code == 0
     assert "a/tls/agent.pem" in list_staged(tmp_path)
 
 
@@ -64,7 +64,7 @@ def test_git_stages_no_secret_of_a_failed_run(
     module: str, command: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(f"discovery.cli.{module}.print_result", Mock(side_effect=CommandError("failed")))
-    assert run_in_process(*command, "a", folder=tmp_path).code == 1
+    assert run_in_process(*command, "a", directory=tmp_path).code == 1
     assert "a/tls/agent.pem" in list_staged(tmp_path)
 
 
@@ -112,7 +112,7 @@ def test_each_use_of_init_works_through_a_bastion(tmp_path: Path, start: Start, 
 
     # The CLI also uses the other addresses in this list.
     variables = {"CONSUL_HTTP_ADDR": "https://localhost:1", "DISCOVERY_SERVERS": f"https://localhost:1 {tunnel}"}
-    assert run_in_process("init", "-create-tokens", folder=tmp_path, variables=variables) == (0, "==> All tokens exist.\n", "")
+    assert run_in_process("init", "-create-tokens", directory=tmp_path, variables=variables) == (0, "==> All tokens exist.\n", "")
 
     # Another cluster with the same CA and the same names must not send its management token there.
     other = tmp_path / "other"
@@ -120,6 +120,6 @@ def test_each_use_of_init_works_through_a_bastion(tmp_path: Path, start: Start, 
     for path in tmp_path.glob("consul-agent-ca*.pem"):
         shutil.copy(path, other)
     init(other, host)
-    failure = run_in_process("init", "-create-tokens", folder=other, variables={"CONSUL_HTTP_ADDR": tunnel})
+    failure = run_in_process("init", "-create-tokens", directory=other, variables={"CONSUL_HTTP_ADDR": tunnel})
     assert f"{tunnel} does not lead to {host}" in failure.err
     assert "i/o timeout" in failure.err

@@ -53,9 +53,9 @@ class Cost:
 class Target:
     """Two servers with one object of each kind. Requests go to the leader, unless `encode` gets another agent."""
 
-    def __init__(self, folder: Path, clients: int = 0) -> None:
-        self._folder = folder
-        self._cluster = Cluster(folder / "running", 2, clients=clients, flags=[SHORT_TIMEOUTS, f"-hcl={_SETTINGS}"])
+    def __init__(self, directory: Path, clients: int = 0) -> None:
+        self._directory = directory
+        self._cluster = Cluster(directory / "running", 2, clients=clients, flags=[SHORT_TIMEOUTS, f"-hcl={_SETTINGS}"])
         self.agents = self._cluster.agents
         self._is_changed = False
         self.is_interrupted = False
@@ -63,7 +63,7 @@ class Target:
         self.ids: dict[str, str] = {}
 
     def start(self) -> None:
-        (self._folder / "running").mkdir()
+        (self._directory / "running").mkdir()
         self.leader = self._cluster.start().leader()
         self.manage("PUT", "/v1/acl/policy", {"Name": "owner", "Rules": _OWNER_RULES})
         self.manage("PUT", "/v1/acl/token", {"SecretID": OWNER, "Policies": [{"Name": "owner"}]})
@@ -78,7 +78,7 @@ class Target:
             "intention": self.manage("POST", "/v1/connect/intentions", INTENTION)["ID"],
         }
         current_back_end().sleep(1)
-        shutil.copytree(self._folder / "running", self._folder / "saved")
+        shutil.copytree(self._directory / "running", self._directory / "saved")
 
     def stop(self) -> None:
         self._cluster.stop()
@@ -89,8 +89,8 @@ class Target:
             return
         self._is_changed = self.is_interrupted = False
         self.stop()
-        shutil.rmtree(self._folder / "running")
-        shutil.copytree(self._folder / "saved", self._folder / "running")
+        shutil.rmtree(self._directory / "running")
+        shutil.copytree(self._directory / "saved", self._directory / "running")
         self._start_again()
 
     def restart(self) -> None:

@@ -15,7 +15,7 @@ from urllib.parse import quote
 import pytest
 
 from discovery.features.mesh.entries.kinds import KINDS
-from discovery.server.leader import duties
+from discovery.server.leader import leader_tasks
 from discovery.server.subscriptions import topics
 from tests.framework.agents import current_back_end
 
@@ -56,8 +56,8 @@ _LISTS: Final = {
 
 @pytest.fixture
 def target(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, back_end: object) -> Iterator[Target]:
-    monkeypatch.setattr(duties, "TOMBSTONE_TTL", _REAP_SECONDS)
-    monkeypatch.setattr(duties, "TOMBSTONE_GRANULARITY", _REAP_SECONDS)
+    monkeypatch.setattr(leader_tasks, "TOMBSTONE_TTL", _REAP_SECONDS)
+    monkeypatch.setattr(leader_tasks, "TOMBSTONE_GRANULARITY", _REAP_SECONDS)
     monkeypatch.setattr(topics, "_HISTORY_SECONDS", _REAP_SECONDS)
     created = Target(tmp_path, clients=1)
     try:

@@ -14,10 +14,10 @@ from tests.framework.agents import SHORT_TIMEOUTS
 from tests.framework.features.etcd.servers import Server, run_discovery, run_etcd
 
 
-def run_servers(folder: Path, *flags: str) -> AbstractContextManager[list[Server]]:
+def run_servers(directory: Path, *flags: str) -> AbstractContextManager[list[Server]]:
     """Run three servers. `flags` apply only to ours."""
     etcd = os.environ.get("REAL_ETCD")
-    return run_etcd(etcd, folder) if etcd else run_discovery(folder, *flags)
+    return run_etcd(etcd, directory) if etcd else run_discovery(directory, *flags)
 
 
 @pytest.fixture(scope="module")

@@ -8,7 +8,7 @@ import pytest
 
 from tests.compatibility.consul_clients.go_suite import has_suitable_go
 from tests.features.etcd.security.users import PASSWORD, TLS_PORT, run_protected_agent
-from tests.framework.certificates import Authority
+from tests.framework.certificates import Ca
 from tests.framework.features.etcd.programs import GO_MODULE, PYTHON_CLIENTS, install_python_client, run
 from tests.framework.features.etcd.servers import Server, find_leader
 from tests.framework.namespaces import package_registries
@@ -31,37 +31,37 @@ def follower(servers: list[Server]) -> Server:
 )
 def test_python_client_passes_its_scenarios(library: str, group: str, follower: Server) -> None:
     python = install_python_client(library)
-    run(python, "-E", "-m", "unittest", f"{library}_scenarios.{group}", folder=PYTHON_CLIENTS, ETCD_HOST=follower.address)
+    run(python, "-E", "-m", "unittest", f"{library}_scenarios.{group}", directory=PYTHON_CLIENTS, ETCD_HOST=follower.address)
 
 
 @pytest.mark.long
 def test_python_clients_work_with_a_password(tmp_path: Path) -> None:
-    authority = Authority(tmp_path)
+    ca = Ca(tmp_path)
     logins = {
         "aetcd": {"username": "root", "password": PASSWORD},
         # This library sends its token only over TLS.
-        "etcd3": {"user": "root", "password": PASSWORD, "port": TLS_PORT, "ca_cert": str(authority.file)},
+        "etcd3": {"user": "root", "password": PASSWORD, "port": TLS_PORT, "ca_cert": str(ca.file)},
     }
     selection = ("-ktransactions", "-kwatch", "-klease", "-klock")
-    with run_protected_agent(tmp_path, authority) as address:
+    with run_protected_agent(tmp_path, ca) as address:
         for library, login in logins.items():
             command = (install_python_client(library), "-E", "-m", "unittest", *selection, f"{library}_scenarios.Scenarios")
-            run(*command, folder=PYTHON_CLIENTS, ETCD_HOST=address, ETCD_LOGIN=json.dumps(login))
+            run(*command, directory=PYTHON_CLIENTS, ETCD_HOST=address, ETCD_LOGIN=json.dumps(login))
 
 
 @pytest.mark.skipif(not (shutil.which("node") and shutil.which("npm")), reason="node or npm is not in PATH")
 def test_npm_client_passes_its_scenarios(follower: Server, tmp_path: Path) -> None:
-    folder = shutil.copytree(Path(__file__).parent / "npm_etcd3", tmp_path / "scenarios")
+    directory = shutil.copytree(Path(__file__).parent / "npm_etcd3", tmp_path / "scenarios")
     with package_registries():
-        run("npm", "ci", "--prefer-offline", "--ignore-scripts", "--no-audit", "--no-fund", folder=folder)
-    run("node", "scenarios.mjs", folder=folder, ETCD_ENDPOINT=follower.endpoint)
+        run("npm", "ci", "--prefer-offline", "--ignore-scripts", "--no-audit", "--no-fund", directory=directory)
+    run("node", "scenarios.mjs", directory=directory, ETCD_ENDPOINT=follower.endpoint)
 
 
 @pytest.fixture(scope="module")
 def go_tests(tmp_path_factory: pytest.TempPathFactory) -> Path:
     program = tmp_path_factory.mktemp("go") / "client.test"
     with package_registries():
-        run("go", "test", "-c", "-vet=off", "-ldflags=-s -w", "-o", program, folder=GO_MODULE)
+        run("go", "test", "-c", "-vet=off", "-ldflags=-s -w", "-o", program, directory=GO_MODULE)
     return program
 
 

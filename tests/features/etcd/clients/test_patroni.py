@@ -37,8 +37,8 @@ SETTINGS = {
 class Node:
     """Patroni and its PostgreSQL server."""
 
-    def __init__(self, name: str, folder: Path, postgres: Path, servers: list[Server]) -> None:
-        self._address, self._file, self._postgres = fresh_address(), folder / f"{name}.yml", postgres
+    def __init__(self, name: str, directory: Path, postgres: Path, servers: list[Server]) -> None:
+        self._address, self._file, self._postgres = fresh_address(), directory / f"{name}.yml", postgres
         self._python = install_python_client("patroni")
         configuration = {
             "scope": "demo",
@@ -50,8 +50,8 @@ class Node:
             "postgresql": {
                 **dict.fromkeys(["listen", "connect_address"], f"{self._address}:5432"),
                 "bin_dir": str(postgres),
-                "data_dir": str(folder / name),
-                "pgpass": str(folder / f"{name}.pgpass"),
+                "data_dir": str(directory / name),
+                "pgpass": str(directory / f"{name}.pgpass"),
                 "basebackup": [{"checkpoint": "fast"}, "no-sync"],
                 "authentication": {"superuser": {"username": "postgres"}, "replication": {"username": "replicator"}},
             },

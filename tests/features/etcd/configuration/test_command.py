@@ -215,17 +215,17 @@ def test_link_prints_the_version_of_etcd(tmp_path: Path) -> None:
 
 
 def test_link_serves_a_socket_file_notifies_systemd_and_stops_with_success(tmp_path_factory: pytest.TempPathFactory) -> None:
-    folder, host = tmp_path_factory.mktemp("link"), fresh_address()
-    flags = [*_list_url_flags(host).split(), f"--listen-client-urls=http://{host}:2379,unix://{folder}/s"]
-    member = Link(folder, "a", *flags, f"--initial-advertise-peer-urls=http://{host}:12380")
+    directory, host = tmp_path_factory.mktemp("link"), fresh_address()
+    flags = [*_list_url_flags(host).split(), f"--listen-client-urls=http://{host}:2379,unix://{directory}/s"]
+    member = Link(directory, "a", *flags, f"--initial-advertise-peer-urls=http://{host}:12380")
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
-        systemd.bind(str(folder / "n"))
+        systemd.bind(str(directory / "n"))
         systemd.settimeout(2 * TIMEOUT_SECONDS)
         try:
-            member.prefix = ["env", f"NOTIFY_SOCKET={folder}/n"]
+            member.prefix = ["env", f"NOTIFY_SOCKET={directory}/n"]
             member.start()
             until(lambda: b"READY=1" in systemd.recv(4096), "the notification")
-            etcdctl(f"unix://{folder}/s", "put", "a", "1")
+            etcdctl(f"unix://{directory}/s", "put", "a", "1")
             assert f"http://{host}:12380" in etcdctl(host, "member", "list")
             member.kill()
             member.prefix = []

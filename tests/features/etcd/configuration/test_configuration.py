@@ -21,9 +21,9 @@ def load_block(settings: str, others: str = "") -> LoadedConfig:
     return load(FEATURES, Sources(dev=True, fragments=(f"etcd {{ enabled = true\n{settings}\n}}", others)))
 
 
-def load_file(folder: Path, text: str, *fragments: str) -> LoadedConfig:
-    (folder / "etcd.conf").write_text(text)
-    return load(FEATURES, Sources(etcd_file=str(folder / "etcd.conf"), fragments=fragments))
+def load_file(directory: Path, text: str, *fragments: str) -> LoadedConfig:
+    (directory / "etcd.conf").write_text(text)
+    return load(FEATURES, Sources(etcd_file=str(directory / "etcd.conf"), fragments=fragments))
 
 
 def test_default_urls_follow_client_addr_and_certificate() -> None:

@@ -14,7 +14,7 @@ import pytest
 from discovery.wire.http2 import frames
 from tests.features.etcd.members.virtual_members import Member, create_members, encode
 from tests.framework.agents import SEEDS, BackEnd, Cluster, running
-from tests.framework.certificates import Authority
+from tests.framework.certificates import Ca
 from tests.framework.features.etcd.helpers import ETCD_PORT, etcd_flag, run_etcd_agent
 from tests.framework.virtual.agents import run_virtual_agents
 from tests.framework.waiting import until
@@ -31,9 +31,9 @@ def back_end(request: pytest.FixtureRequest) -> Iterator[BackEnd]:
 
 
 @contextmanager
-def run_member(folder: Path, settings: str) -> Iterator[Member]:
+def run_member(directory: Path, settings: str) -> Iterator[Member]:
     """Run a single member with further keys of the block in HCL."""
-    with create_members(folder, 1) as (member,):
+    with create_members(directory, 1) as (member,):
         member.flags = (etcd_flag(settings),)
         member.start().write("key")
         yield member
@@ -144,7 +144,7 @@ def test_port_without_the_gateway_still_reports_its_health(tmp_path: Path) -> No
 
 
 @pytest.mark.effect_of("etcd.wal_dir")
-def test_log_is_in_its_own_folder(tmp_path: Path) -> None:
+def test_log_is_in_its_own_directory(tmp_path: Path) -> None:
     with run_member(tmp_path, f'wal_dir = "{tmp_path}/wal"') as member:
         member.write("in the other folder")
         assert any(b"in the other folder" in file.read_bytes() for file in tmp_path.glob("wal/*") if file.is_file())
@@ -207,10 +207,10 @@ def test_members_of_clusters_with_different_names_refuse_each_other(tmp_path: Pa
 
 @pytest.mark.effect_of("etcd.verify_peer_address")
 def test_member_whose_certificate_has_another_address_is_refused(tmp_path: Path) -> None:
-    authority = Authority(tmp_path)
+    ca = Ca(tmp_path)
     with create_members(tmp_path, 2, "https") as (first, second):
-        certificate, key = authority.issue("peer", address=first.address)
+        certificate, key = ca.issue("peer", address=first.address)
         for member in (first, second):
-            member.settings |= {"peer-trusted-ca-file": authority.file, "peer-cert-file": certificate, "peer-key-file": key}
+            member.settings |= {"peer-trusted-ca-file": ca.file, "peer-cert-file": certificate, "peer-key-file": key}
             member.start()
         first.wait_for_log(f"certificate does not contain the name {second.address}")

@@ -61,7 +61,7 @@ def receive_events(stream: Stream, last_revision: int) -> list[Any]:
     return events
 
 
-def test_watcher_ends_if_the_snapshot_lacks_its_events(cluster: Cluster) -> None:
+def test_watcher_ends_if_the_snapshot_is_missing_its_events(cluster: Cluster) -> None:
     leader, follower = cluster.leader(), cluster.followers()[0]
     with Client(leader.address) as writer, Client(follower.address) as reader:
         stream = watch(reader, b"compacted")

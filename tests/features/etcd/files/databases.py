@@ -52,7 +52,7 @@ def add_digest(file: bytes) -> bytes:
 
 
 def restore(store: StateStore, file: bytes) -> StateStore:
-    """Restore a file as a server does. Raises `DamagedFile`."""
+    """Restore a file as a server does. Raises `CorruptFile`."""
     state = b"".join(Conversion(io.BytesIO(file)).encode())
     assert store.apply([RestoreChunk("id", state, last=True)]) == [None]
     return store

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from discovery.features.etcd.files import layout
-from discovery.features.etcd.files.bbolt import DamagedFile
+from discovery.features.etcd.files.bbolt import CorruptFile
 from discovery.features.etcd.files.conversion import Conversion
 from discovery.features.etcd.files.database import Database
 from discovery.features.etcd.state import operations as o
@@ -94,13 +94,13 @@ def test_revisions_come_from_versions_and_compactions(changes: Content, revision
     assert (store.compact_revision, store.revision) == revisions
 
 
-def test_file_with_a_digest_is_refused_after_any_damage() -> None:
+def test_file_with_a_digest_is_refused_after_any_corruption() -> None:
     file = add_digest(build_file())
     for position in range(len(file)):
-        with pytest.raises(DamagedFile):
+        with pytest.raises(CorruptFile):
             Conversion(io.BytesIO(file[:position] + bytes([file[position] ^ 1]) + file[position + 1 :]))
         if position != len(file) - 32:
-            with pytest.raises(DamagedFile):
+            with pytest.raises(CorruptFile):
                 Conversion(io.BytesIO(file[:position]))
 
 
@@ -108,7 +108,7 @@ def test_changed_file_without_a_digest_is_refused_or_restorable() -> None:
     file, rng = build_file(), Random(1)
     used = [position for position in range(1024, len(file)) if position % 512 < 128]
     for position in used:
-        with suppress(DamagedFile):
+        with suppress(CorruptFile):
             restore(StateStore(SCHEMA), file[:position] + bytes([rng.choice((0, 1, 0x80, 0xFF))]) + file[position + 1 :])
 
 
@@ -123,20 +123,20 @@ def test_changed_file_without_a_digest_is_refused_or_restorable() -> None:
         (24, None, "occurs twice"),
     ],
 )
-def test_damaged_branch_is_refused(offset: int, replacement: bytes | None, error: str) -> None:
+def test_corrupt_branch_is_refused(offset: int, replacement: bytes | None, error: str) -> None:
     file = bytearray(build_file())
     start = next(start for start in range(0, len(file), 512) if file[start + 8] == layout.BRANCH_PAGE)
     replacement = replacement or bytes(file[start : start + 8])
     file[start + offset : start + offset + len(replacement)] = replacement
-    with pytest.raises(DamagedFile, match=error):
+    with pytest.raises(CorruptFile, match=error):
         Conversion(io.BytesIO(file))
 
 
 @pytest.mark.parametrize("position", [40, 512 + 40])
-def test_damaged_meta_page_is_not_replaced_by_the_other(position: int) -> None:
+def test_corrupt_meta_page_is_not_replaced_by_the_other(position: int) -> None:
     file = bytearray(build_file())
     file[position] ^= 1
-    with pytest.raises(DamagedFile, match="meta page"):
+    with pytest.raises(CorruptFile, match="meta page"):
         Conversion(io.BytesIO(file))
 
 
@@ -150,7 +150,7 @@ def test_damaged_meta_page_is_not_replaced_by_the_other(position: int) -> None:
     ],
 )
 def test_invalid_content_is_refused(content: Content, error: str) -> None:
-    with pytest.raises(DamagedFile, match=error):
+    with pytest.raises(CorruptFile, match=error):
         Conversion(io.BytesIO(build_file(content)))
 
 

@@ -23,18 +23,18 @@ _LEASES = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases"
 class Controllers(contextlib.ExitStack):
     """Both programs, which run until the block ends. Only `start_missing` starts them."""
 
-    def __init__(self, folder: Path, api: ApiServer, flags: Sequence[str]) -> None:
+    def __init__(self, directory: Path, api: ApiServer, flags: Sequence[str]) -> None:
         super().__init__()
-        self._folder, self._api = folder, api
-        self._flags = [f"--kubeconfig={folder / 'kubeconfig'}", "--secure-port=0", "--leader-elect=true", *flags]
+        self._directory, self._api = directory, api
+        self._flags = [f"--kubeconfig={directory / 'kubeconfig'}", "--secure-port=0", "--leader-elect=true", *flags]
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
-        api.write_kubeconfig(folder / "kubeconfig")
+        api.write_kubeconfig(directory / "kubeconfig")
         api.call("POST", "/api/v1/nodes", {"metadata": {"name": "worker"}, "status": {"capacity": {"pods": "100"}}})
 
     def start_missing(self) -> None:
         for name in set(PROGRAMS) - self.list_running():
             self._processes[name] = self.enter_context(
-                run_in_background(self._folder / f"{name}.log", require(name), *self._flags)
+                run_in_background(self._directory / f"{name}.log", require(name), *self._flags)
             )
 
     def list_running(self) -> set[str]:

@@ -33,10 +33,10 @@ _CERTIFICATES = ("etcd-ca", "etcd-server", "etcd-peer", "etcd-healthcheck-client
 
 
 class Host:
-    def __init__(self, folder: Path, hosts: Network, number: int) -> None:
+    def __init__(self, directory: Path, hosts: Network, number: int) -> None:
         self.name, self.address, self.prefix = f"cp{number + 1}", hosts.addresses[number], hosts.prefix(number)
         self.peer_url = f"https://{self.address}:2380"
-        self.root = folder / self.name
+        self.root = directory / self.name
         self.data_dir = self.root / "var/lib/etcd"
         self.pki = self.root / "etc/kubernetes/pki"
         self.manifest = self.root / "etc/kubernetes/manifests/etcd.yaml"
@@ -177,10 +177,10 @@ def _join(hosts: list[Host], etcd_flags: dict[str, str]) -> None:
 
 
 @contextlib.contextmanager
-def run_hosts(folder: Path, etcd_flags: dict[str, str]) -> Iterator[list[Host]]:
+def run_hosts(directory: Path, etcd_flags: dict[str, str]) -> Iterator[list[Host]]:
     """Start three hosts with a real etcd. Add the ends of their logs to an exception of the block."""
     with network(SIZE, "10.1.0.1") as created:
-        hosts = [Host(folder, created, number) for number in range(SIZE)]
+        hosts = [Host(directory, created, number) for number in range(SIZE)]
         stopped = threading.Event()
         kubelets = [threading.Thread(target=host.run_kubelet, args=(stopped,)) for host in hosts]
         for kubelet in kubelets:
@@ -189,7 +189,7 @@ def run_hosts(folder: Path, etcd_flags: dict[str, str]) -> Iterator[list[Host]]:
             _join(hosts, etcd_flags)
             yield hosts
         except Exception as error:
-            for log in sorted(folder.glob("cp*/**/*.log")):
+            for log in sorted(directory.glob("cp*/**/*.log")):
                 error.add_note(f"{log}:\n{log.read_text(errors='replace')[-2000:]}")
             raise
         finally:

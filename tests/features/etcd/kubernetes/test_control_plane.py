@@ -64,16 +64,16 @@ def commands() -> Commands:
 
 
 @contextlib.contextmanager
-def run_control_plane(folder: Path) -> Iterator[ControlPlane]:
+def run_control_plane(directory: Path) -> Iterator[ControlPlane]:
     """Start etcd on three hosts, and Kubernetes' programs on the first. As with kubeadm, they use only the local member."""
     with contextlib.ExitStack() as stack:
-        hosts = stack.enter_context(run_hosts(folder, ETCD_FLAGS))
-        api, pki = ApiServer(folder, hosts[0].address, hosts[0].prefix), hosts[0].pki
+        hosts = stack.enter_context(run_hosts(directory, ETCD_FLAGS))
+        api, pki = ApiServer(directory, hosts[0].address, hosts[0].prefix), hosts[0].pki
         flags = ["--etcd-servers=https://127.0.0.1:2379", f"--etcd-cafile={pki}/etcd/ca.crt"]
         flags += [f"--etcd-certfile={pki}/apiserver-etcd-client.crt", f"--etcd-keyfile={pki}/apiserver-etcd-client.key"]
         stack.enter_context(api.running_with(*flags, f"--event-ttl={EVENT_TTL_SECONDS}s"))
         client = stack.enter_context(api.connect())
-        controllers = stack.enter_context(Controllers(folder, api, CONTROLLER_FLAGS))
+        controllers = stack.enter_context(Controllers(directory, api, CONTROLLER_FLAGS))
         controllers.start_missing()
         api.create_namespace("load")
         writer = Writer(client)

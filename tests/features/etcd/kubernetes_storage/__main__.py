@@ -26,17 +26,17 @@ HERE = Path(__file__).parent
 
 def prepare_module() -> Path:
     """Return a copy of Kubernetes' module that starts our agent. Its path is constant, so that Go's build cache applies."""
-    folder = CACHE / MODULE
-    shutil.rmtree(folder, ignore_errors=True)
+    directory = CACHE / MODULE
+    shutil.rmtree(directory, ignore_errors=True)
     download = json.loads(run("go", "mod", "download", "-json", MODULE))
     if download["Sum"] != CHECKSUM:
         raise SystemExit(f"{MODULE} has the checksum {download['Sum']}, expected {CHECKSUM}; check GOPROXY")
     shutil.unpack_archive(download["Zip"], CACHE)
-    starter = folder / "pkg/storage/etcd3/testserver/test_server.go"
+    starter = directory / "pkg/storage/etcd3/testserver/test_server.go"
     before, after = starter.read_text().split("embed.StartEtcd(")
     starter.write_text(f"{before}startAgent(t, {after}")
     shutil.copy(HERE / "agent.go", starter.parent)
-    return folder
+    return directory
 
 
 def run_package(module: Path, package: str, pattern: str) -> Results:

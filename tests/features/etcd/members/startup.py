@@ -34,9 +34,9 @@ def load_command(line: str = "", **environment: str) -> LoadedConfig:
 class Link(Agent):
     """Agent that a link named `etcd` starts."""
 
-    def __init__(self, folder: Path, name: str, *flags: str, address: str | None = None) -> None:
-        super().__init__(folder, name, *flags, address=address)
-        link = folder / "etcd"
+    def __init__(self, directory: Path, name: str, *flags: str, address: str | None = None) -> None:
+        super().__init__(directory, name, *flags, address=address)
+        link = directory / "etcd"
         if not link.is_symlink():
             link.symlink_to(Path(sys.executable).with_name("discovery"))
         self.program = [str(link)]
@@ -48,9 +48,9 @@ class Link(Agent):
 class Member(Agent):
     """Agent with no other configuration than `text`."""
 
-    def __init__(self, folder: Path, name: str, text: str, address: str) -> None:
-        (folder / f"{name}.yml").write_text(text)
-        super().__init__(folder, name, "-etcd-config", str(folder / f"{name}.yml"), address=address)
+    def __init__(self, directory: Path, name: str, text: str, address: str) -> None:
+        (directory / f"{name}.yml").write_text(text)
+        super().__init__(directory, name, "-etcd-config", str(directory / f"{name}.yml"), address=address)
 
     def command(self) -> list[str]:
         return [*self.program, "agent", *self.flags]

@@ -10,7 +10,7 @@ from tests.unit.storage.rig import flip_in
 VALUE = b"<value>" * 20
 
 
-def test_damaged_member_gets_its_keys_back_and_keeps_its_id(tmp_path: Path) -> None:
+def test_corrupt_member_gets_its_keys_back_and_keeps_its_id(tmp_path: Path) -> None:
     with running(Cluster(tmp_path, 3, flags=[etcd_flag()])) as cluster:
         victim = cluster.followers()[0]
         with Client(victim.address) as client:

@@ -28,10 +28,10 @@ class RealMember(Member):
 class Machines(ExitStack):
     """Members of one cluster. All use the same ports, each at its own address."""
 
-    def __init__(self, folder: Path, *, runs_etcd: bool) -> None:
+    def __init__(self, directory: Path, *, runs_etcd: bool) -> None:
         super().__init__()
-        folder.mkdir()
-        self._folder = folder
+        directory.mkdir()
+        self._directory = directory
         self._runs_etcd = runs_etcd
 
     def start(self, name: str, address: str, others: Sequence[Any] = (), data: str = "") -> Member:
@@ -40,7 +40,7 @@ class Machines(ExitStack):
         cluster = [f"{each.name}={each.peerURLs[0]}" for each in others if each.peerURLs[0] != peer_url]
         text = f"""
             name: {name}
-            data-dir: {self._folder / (data or name)}
+            data-dir: {self._directory / (data or name)}
             listen-client-urls: http://{address}:2379
             advertise-client-urls: http://{address}:2379
             listen-peer-urls: {peer_url}
@@ -48,7 +48,7 @@ class Machines(ExitStack):
             initial-cluster: {",".join([*cluster, f"{name}={peer_url}"])}
             initial-cluster-state: {"existing" if others else "new"}
         """
-        member = (RealMember if self._runs_etcd else Member)(self._folder, name, text, address)
+        member = (RealMember if self._runs_etcd else Member)(self._directory, name, text, address)
         member.flags += ('-hcl=performance { leave_drain_time = "1ms" }',)
         self.callback(member.start().kill)
         return member

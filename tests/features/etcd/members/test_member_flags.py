@@ -8,7 +8,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from discovery.features.etcd.urls import parse_url
 from tests.framework.agents import fresh_address
-from tests.framework.certificates import Authority
+from tests.framework.certificates import Ca
 from tests.framework.features.etcd.helpers import Client, etcdctl, require
 from tests.framework.ports import free_port
 from tests.framework.waiting import until
@@ -16,18 +16,18 @@ from tests.framework.waiting import until
 from .startup import Link, run_members, wait_for_log, wait_until_ready
 
 
-def create_member(folder: Path, name: str, urls: dict[str, str], authority: Authority, common_name: str = "peer") -> Link:
+def create_member(directory: Path, name: str, urls: dict[str, str], ca: Ca, common_name: str = "peer") -> Link:
     """Return a member whose certificates each work in one direction."""
     host, listen = fresh_address(), parse_url(urls[name])
     flags = [f"--listen-client-urls=http://{host}:2379", f"--advertise-client-urls=http://{host}:2379"]
     flags += [f"--listen-peer-urls={listen}", f"--initial-advertise-peer-urls={urls[name]}"]
     flags += [f"--listen-metrics-urls=http://{host}:2381", f"--initial-cluster={','.join(map('='.join, urls.items()))}"]
-    flags += [f"--peer-trusted-ca-file={authority.file}", "--peer-cert-allowed-cn=peer"]
+    flags += [f"--peer-trusted-ca-file={ca.file}", "--peer-cert-allowed-cn=peer"]
     for prefix, usage in (("peer", ExtendedKeyUsageOID.SERVER_AUTH), ("peer-client", ExtendedKeyUsageOID.CLIENT_AUTH)):
-        certificate, key = authority.issue(common_name, "localhost", address=listen.host, usage=usage)
-        flags += [f"--{prefix}-cert-file={Path(certificate).rename(folder / f'{name}-{prefix}.pem')}"]
-        flags += [f"--{prefix}-key-file={Path(key).rename(folder / f'{name}-{prefix}.key')}"]
-    return Link(folder, name, *flags, address=host)
+        certificate, key = ca.issue(common_name, "localhost", address=listen.host, usage=usage)
+        flags += [f"--{prefix}-cert-file={Path(certificate).rename(directory / f'{name}-{prefix}.pem')}"]
+        flags += [f"--{prefix}-key-file={Path(key).rename(directory / f'{name}-{prefix}.key')}"]
+    return Link(directory, name, *flags, address=host)
 
 
 def list_members(member: Link) -> list[tuple[str, list[str], bool]]:
@@ -38,10 +38,10 @@ def list_members(member: Link) -> list[tuple[str, list[str], bool]]:
 @pytest.mark.long
 @pytest.mark.parametrize("program", ["etcd", "discovery"])
 def test_majority_serves_refuses_other_names_and_is_forced_apart(tmp_path: Path, program: str) -> None:
-    authority = Authority(tmp_path)
+    ca = Ca(tmp_path)
     urls = {"a": f"https://localhost:{free_port()}"} | {name: f"https://{fresh_address()}:2380" for name in "bc"}
-    first, second = (create_member(tmp_path, name, urls, authority) for name in "ab")
-    refused = create_member(tmp_path, "c", urls, authority, "client")
+    first, second = (create_member(tmp_path, name, urls, ca) for name in "ab")
+    refused = create_member(tmp_path, "c", urls, ca, "client")
     for member in (first, second, refused):
         member.program = [require("etcd")] if program == "etcd" else member.program
     with run_members([first, second]):

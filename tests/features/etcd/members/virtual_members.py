@@ -16,8 +16,8 @@ from tests.framework.waiting import until
 class Member(Agent):
     """Member of the cluster `urls`, which has the peer URLs by name. Each start uses the current `settings`."""
 
-    def __init__(self, folder: Path, name: str, address: str, urls: dict[str, str]) -> None:
-        super().__init__(folder, name, address=address)
+    def __init__(self, directory: Path, name: str, address: str, urls: dict[str, str]) -> None:
+        super().__init__(directory, name, address=address)
         self.token = ""
         self.settings: dict[str, object] = {
             "name": name,
@@ -87,13 +87,15 @@ def encode(text: str) -> str:
 
 
 @contextmanager
-def create_members(folder: Path, size: int, scheme: str = "http", hosts: dict[str, str] | None = None) -> Iterator[list[Member]]:
+def create_members(
+    directory: Path, size: int, scheme: str = "http", hosts: dict[str, str] | None = None
+) -> Iterator[list[Member]]:
     """Yield members that do not run yet. With `hosts`, their URLs have host names, whose addresses are put there."""
     addresses = {name: fresh_address() for name in "abcde"[:size]}
     urls = {name: f"{scheme}://{address if hosts is None else f'{name}.test'}:2380" for name, address in addresses.items()}
     if hosts is not None:
         hosts.update({f"{name}.test": address for name, address in addresses.items()})
-    members = [Member(folder, name, address, urls) for name, address in addresses.items()]
+    members = [Member(directory, name, address, urls) for name, address in addresses.items()]
     try:
         yield members
     finally:

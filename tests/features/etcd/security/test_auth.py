@@ -15,7 +15,7 @@ import pytest
 from discovery.features.etcd.api.access.guard import RULES
 from discovery.features.etcd.api.methods import METHODS
 from tests.framework.agents import Agent, Cluster, running
-from tests.framework.certificates import Authority
+from tests.framework.certificates import Ca
 from tests.framework.features.etcd.helpers import ETCD_PORT, Client, etcd_flag, etcdctl, etcdctl_command, require, run_real_etcd
 from tests.framework.network import can_create_namespaces, network
 from tests.framework.waiting import TIMEOUT_SECONDS, until
@@ -181,11 +181,11 @@ def test_files_contain_no_password_or_token(cluster: Cluster, root: Client) -> N
     "etcd.listen_client_urls", "etcd.cert_file", "etcd.key_file", "etcd.trusted_ca_file", "etcd.client_cert_auth"
 )
 def test_certificate_names_the_user_only_with_client_cert_auth(tmp_path: Path, names_user: bool) -> None:
-    authority = Authority(tmp_path)
-    certificate, key = authority.issue("ann")
-    settings = f'trusted_ca_file = "{authority.file}", client_cert_auth = {json.dumps(names_user)}'
-    with run_protected_agent(tmp_path, authority, settings) as address:
-        tls = (f"https://{address}:{TLS_PORT}", f"--cacert={authority.file}", f"--cert={certificate}", f"--key={key}")
+    ca = Ca(tmp_path)
+    certificate, key = ca.issue("ann")
+    settings = f'trusted_ca_file = "{ca.file}", client_cert_auth = {json.dumps(names_user)}'
+    with run_protected_agent(tmp_path, ca, settings) as address:
+        tls = (f"https://{address}:{TLS_PORT}", f"--cacert={ca.file}", f"--cert={certificate}", f"--key={key}")
         etcdctl(*tls, "put", "ann/1", "1", succeeds=names_user)
         assert (DENIED if names_user else NO_USER) in etcdctl(*tls, "get", "secret", succeeds=False)
         etcdctl(*tls, f"--user=root:{PASSWORD}", "get", "secret")

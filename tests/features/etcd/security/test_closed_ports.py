@@ -23,7 +23,7 @@ from discovery.transport.rpc.snapshots import save_snapshot
 from discovery.transport.tls import Tls, TlsOptions
 from tests.features.etcd.members.startup import Link, run_members, wait_for_log, wait_until_ready
 from tests.framework.agents import Agent, fresh_address
-from tests.framework.certificates import Authority
+from tests.framework.certificates import Ca
 from tests.framework.features.etcd.helpers import etcdctl
 from tests.framework.waiting import until
 
@@ -31,19 +31,19 @@ SECRET = "a-value-that-needs-a-login"
 _LISTENING = {"tcp": "0A", "tcp6": "0A", "udp": "07", "udp6": "07"}
 
 
-def create_member(folder: Path, name: str, cluster: dict[str, str], authority: Authority | None, *flags: str) -> Link:
+def create_member(directory: Path, name: str, cluster: dict[str, str], ca: Ca | None, *flags: str) -> Link:
     """Return a member of `cluster`, which maps names to addresses. With a CA, it has the flags that kubeadm writes."""
-    host, scheme = cluster[name], "https" if authority else "http"
+    host, scheme = cluster[name], "https" if ca else "http"
     flags += (f"--listen-client-urls={scheme}://{host}:2379", f"--advertise-client-urls={scheme}://{host}:2379")
     flags += (f"--listen-peer-urls={scheme}://{host}:2380", f"--initial-advertise-peer-urls={scheme}://{host}:2380")
     flags += ("--initial-cluster=" + ",".join(f"{other}={scheme}://{address}:2380" for other, address in cluster.items()),)
     flags += (f"--listen-metrics-urls=http://{host}:2381", "--snapshot-count=10000", "--feature-gates=InitialCorruptCheck=true")
-    if authority:
-        certificate, key = authority.issue(name, address=host)
+    if ca:
+        certificate, key = ca.issue(name, address=host)
         for prefix in ("--", "--peer-"):
             flags += (f"{prefix}cert-file={certificate}", f"{prefix}key-file={key}")
-            flags += (f"{prefix}trusted-ca-file={authority.file}", f"{prefix}client-cert-auth=true")
-    return Link(folder, name, *flags, address=host)
+            flags += (f"{prefix}trusted-ca-file={ca.file}", f"{prefix}client-cert-auth=true")
+    return Link(directory, name, *flags, address=host)
 
 
 def list_ports(member: Agent) -> set[str]:
@@ -129,10 +129,10 @@ def test_without_peer_tls_no_port_avoids_the_authentication(tmp_path: Path) -> N
 class Impostor(Agent):
     """Server with an empty log and the id of another one."""
 
-    def __init__(self, folder: Path, name: str, victim: Agent, join: Agent) -> None:
+    def __init__(self, directory: Path, name: str, victim: Agent, join: Agent) -> None:
         node_id = (victim.data_dir / "node-id").read_text().strip()
         ports = "-hcl=ports { http = -1 dns = -1 serf_wan = -1 }"
-        super().__init__(folder, name, "-server", f"-node-id={node_id}", f"-retry-join={join.address}", ports)
+        super().__init__(directory, name, "-server", f"-node-id={node_id}", f"-retry-join={join.address}", ports)
 
 
 def test_without_peer_tls_a_server_can_move_but_its_id_gives_another_host_nothing(tmp_path: Path) -> None:
@@ -161,14 +161,14 @@ def test_without_peer_tls_a_server_can_move_but_its_id_gives_another_host_nothin
 
 @pytest.mark.effect_of("etcd.exchange_gossip_keys", "etcd.require_member_add")
 def test_with_peer_tls_gossip_needs_a_certificate_and_data_needs_member_add(tmp_path: Path) -> None:
-    authority, cluster = Authority(tmp_path), {"a": fresh_address(), "b": fresh_address()}
-    first, second = (create_member(tmp_path, name, cluster, authority) for name in cluster)
+    ca, cluster = Ca(tmp_path), {"a": fresh_address(), "b": fresh_address()}
+    first, second = (create_member(tmp_path, name, cluster, ca) for name in cluster)
     existing = "--initial-cluster-state=existing"
     attacker = create_member(tmp_path, "x", cluster | {"x": fresh_address()}, None, existing)
-    certified = create_member(tmp_path, "y", cluster | {"y": fresh_address()}, authority, existing)
-    certificate, key = authority.issue("client")
-    client = (f"https://{first.address}:2379", f"--cacert={authority.file}", f"--cert={certificate}", f"--key={key}")
-    anonymous = TlsOptions(ca_file=authority.file, verify_outgoing=True)
+    certified = create_member(tmp_path, "y", cluster | {"y": fresh_address()}, ca, existing)
+    certificate, key = ca.issue("client")
+    client = (f"https://{first.address}:2379", f"--cacert={ca.file}", f"--cert={certificate}", f"--key={key}")
+    anonymous = TlsOptions(ca_file=ca.file, verify_outgoing=True)
     with run_members([first, second, attacker]):
         until(lambda: "cluster id created" in first.log() + second.log(), "the cluster id", 120)
         wait_until_ready(first)
@@ -196,9 +196,9 @@ def test_with_peer_tls_gossip_needs_a_certificate_and_data_needs_member_add(tmp_
 
 
 def test_waiting_server_gets_the_new_gossip_key_of_a_cluster_that_does_not_know_it(tmp_path: Path) -> None:
-    authority, cluster = Authority(tmp_path), {"a": fresh_address()}
-    member = create_member(tmp_path, "a", cluster, authority)
-    waiting = create_member(tmp_path, "b", cluster | {"b": fresh_address()}, authority, "--initial-cluster-state=existing")
+    ca, cluster = Ca(tmp_path), {"a": fresh_address()}
+    member = create_member(tmp_path, "a", cluster, ca)
+    waiting = create_member(tmp_path, "b", cluster | {"b": fresh_address()}, ca, "--initial-cluster-state=existing")
     with run_members([waiting]):
         with run_members([member]):
             wait_for_log(member, "server not added")

@@ -10,7 +10,7 @@ import grpc
 import pytest
 
 from tests.framework.agents import Agent, run_agent
-from tests.framework.certificates import Authority
+from tests.framework.certificates import Ca
 from tests.framework.features.etcd.helpers import ETCD_PORT, Client, etcd_flag, etcdctl, etcdctl_command
 from tests.framework.network import can_create_namespaces, network
 from tests.framework.waiting import TIMEOUT_SECONDS, until
@@ -25,8 +25,8 @@ def request(url: str, context: ssl.SSLContext | None = None) -> bytes:
 @pytest.mark.skipif(not can_create_namespaces(), reason="needs network namespaces")
 def test_default_deny_admits_other_hosts_only_with_a_certificate(tmp_path: Path) -> None:
     with network(1) as hosts:
-        address, authority = hosts.addresses[0], Authority(tmp_path)
-        certificate, key = authority.issue("server", address=address)
+        address, ca = hosts.addresses[0], Ca(tmp_path)
+        certificate, key = ca.issue("server", address=address)
         settings = f"""
             listen_client_urls = ["http://0.0.0.0:2379", "https://0.0.0.0:2479"]
             cert_file = "{certificate}"
@@ -42,13 +42,13 @@ def test_default_deny_admits_other_hosts_only_with_a_certificate(tmp_path: Path)
             subprocess.run([*agent.prefix, *etcdctl_command("127.0.0.1", "put", "a", "1")], check=True)
             for url in (f"http://{address}:2379/version", f"https://{address}:2479/version"):
                 with pytest.raises(OSError):
-                    request(url, context=ssl.create_default_context(cafile=authority.file))
+                    request(url, context=ssl.create_default_context(cafile=ca.file))
             until(lambda: "ACLs deny by default" in agent.log(), "the reason in the log")
 
-            file.write_text(f'etcd {{ trusted_ca_file = "{authority.file}" }}')
+            file.write_text(f'etcd {{ trusted_ca_file = "{ca.file}" }}')
             agent.signal(signal.SIGHUP)
             until(lambda: "configuration reloaded" in agent.log(), "the reload")
-            tls = (f"--cacert={authority.file}", f"--cert={certificate}", f"--key={key}")
+            tls = (f"--cacert={ca.file}", f"--cert={certificate}", f"--key={key}")
             assert etcdctl(f"https://{address}:2479", *tls, "get", "a") == "a\n1\n"
             with pytest.raises(OSError):
                 request(f"http://{address}:2379/version")

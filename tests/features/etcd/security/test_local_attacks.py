@@ -27,10 +27,10 @@ pytestmark = pytest.mark.processes("other programs")
 ROOT = "--user=root:secret"
 
 
-def create_member(folder: Path, name: str, addresses: dict[str, str], state: str = "new") -> Member:
+def create_member(directory: Path, name: str, addresses: dict[str, str], state: str = "new") -> Member:
     text = f"""
         name: {name}
-        data-dir: {folder}/{name}
+        data-dir: {directory}/{name}
         listen-client-urls: http://{addresses[name]}:2379
         listen-peer-urls: http://{addresses[name]}:2380
         initial-cluster: {",".join(f"{each}=http://{address}:2380" for each, address in addresses.items())}
@@ -38,16 +38,19 @@ def create_member(folder: Path, name: str, addresses: dict[str, str], state: str
         bcrypt-cost: 4
         enable-grpc-gateway: false
     """
-    return Member(folder, name, text, addresses[name])
+    return Member(directory, name, text, addresses[name])
 
 
 @contextmanager
-def run_protected_members(folder: Path) -> Iterator[list[Member]]:
+def run_protected_members(directory: Path) -> Iterator[list[Member]]:
     """Run three members. The operator has opened the HTTP port of the last two, so at least one of these is a follower."""
     addresses = {name: fresh_address() for name in ("m1", "m2", "m3")}
-    members = [create_member(folder, name, addresses) for name in addresses]
+    members = [create_member(directory, name, addresses) for name in addresses]
     for member in members[1:]:
-        member.flags += ("-http-port=8500", f'-hcl=addresses {{ http = "{member.address} unix://{folder}/{member.name}.sock" }}')
+        member.flags += (
+            "-http-port=8500",
+            f'-hcl=addresses {{ http = "{member.address} unix://{directory}/{member.name}.sock" }}',
+        )
     with run_members(members):
         members[0].wait_for_log("agent running!")
         members[1].ready()
@@ -65,7 +68,7 @@ def members(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Member]]:
         yield started
 
 
-def test_ports_that_etcd_lacks_are_closed(members: list[Member]) -> None:
+def test_ports_that_etcd_is_missing_are_closed(members: list[Member]) -> None:
     for port in (8300, 8302, 8500, 8501, 8502, 8503, 8600):
         with pytest.raises(ConnectionRefusedError):
             socket.create_connection((members[0].address, port))

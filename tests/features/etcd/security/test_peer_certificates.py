@@ -9,7 +9,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 from discovery.transport.tls_handshake import _is_name_of
 from tests.features.etcd.members.virtual_members import Member, create_members
 from tests.framework.agents import SEEDS, BackEnd
-from tests.framework.certificates import Authority
+from tests.framework.certificates import Ca
 from tests.framework.virtual.agents import run_virtual_agents
 
 
@@ -19,14 +19,14 @@ def back_end(request: pytest.FixtureRequest) -> Iterator[BackEnd]:
         yield virtual
 
 
-def certify(member: Member, authority: Authority, server_name: str, client_name: str) -> None:
+def certify(member: Member, ca: Ca, server_name: str, client_name: str) -> None:
     """Give a member two certificates that each work in one direction. Their names are the common name and a host name."""
-    member.settings["peer-trusted-ca-file"] = authority.file
+    member.settings["peer-trusted-ca-file"] = ca.file
     for prefix, name, usage in (
         ("peer", server_name, ExtendedKeyUsageOID.SERVER_AUTH),
         ("peer-client", client_name, ExtendedKeyUsageOID.CLIENT_AUTH),
     ):
-        files = authority.issue(name, f"{name}.example", address=member.address, usage=usage)
+        files = ca.issue(name, f"{name}.example", address=member.address, usage=usage)
         for kind, file in zip(("cert", "key"), files, strict=True):
             member.settings[f"{prefix}-{kind}-file"] = str(Path(file).rename(member.log_file.with_suffix(f".{prefix}.{kind}")))
 
@@ -36,12 +36,12 @@ def certify(member: Member, authority: Authority, server_name: str, client_name:
     "etcd.peer_cert_allowed_cn", "etcd.peer_cert_allowed_hostname", "etcd.peer_client_cert_file", "etcd.peer_client_key_file"
 )
 def test_only_members_with_an_allowed_name_connect(tmp_path: Path, back_end: BackEnd, kind: str, allowed: str) -> None:
-    authority = Authority(tmp_path)
+    ca = Ca(tmp_path)
     with create_members(tmp_path, 3, "https") as (first, second, third):
         for member in (first, second):
-            certify(member, authority, "peer", "peer")
+            certify(member, ca, "peer", "peer")
             member.settings[f"peer-cert-allowed-{kind}"] = allowed
-        certify(third, authority, "client", "client")
+        certify(third, ca, "client", "client")
         for member in (first, third):
             member.start()
         first.wait_for_log("rejected connection: peer=" + third.address)

@@ -10,7 +10,7 @@ import grpc
 from discovery.features.etcd.api.methods import METHODS
 from discovery.features.etcd.state.operations import READ_WRITE
 from tests.framework.agents import Agent, fresh_address
-from tests.framework.certificates import Authority
+from tests.framework.certificates import Ca
 from tests.framework.features.etcd.helpers import ETCD_PORT, Client, etcd_flag
 
 PASSWORD = "correct horse"
@@ -18,17 +18,17 @@ TLS_PORT = 2479
 
 
 @contextlib.contextmanager
-def run_protected_agent(folder: Path, authority: Authority, settings: str = "") -> Iterator[str]:
+def run_protected_agent(directory: Path, ca: Ca, settings: str = "") -> Iterator[str]:
     """Run a server with the users root and ann, and a second listener for TLS. Yield its IP address."""
     address = fresh_address()
-    certificate, key = authority.issue("server", address=address)
+    certificate, key = ca.issue("server", address=address)
     settings += f"""
         listen_client_urls = ["http://{address}:{ETCD_PORT}", "https://{address}:{TLS_PORT}"]
         cert_file = "{certificate}"
         key_file = "{key}"
         bcrypt_cost = 4
     """
-    agent = Agent(folder, "protected", "-dev", etcd_flag(settings), address=address)
+    agent = Agent(directory, "protected", "-dev", etcd_flag(settings), address=address)
     try:
         with Client(agent.start().ready().address) as client:
             enable_authentication(client)
@@ -46,9 +46,9 @@ def enable_authentication(client: Client) -> None:
     client.metadata["token"] = log_in(client, "root")
 
 
-def add_user(root: Client, name: str, folder: str = "") -> None:
-    """Create a user with a role of the same name, which may read and write the keys under `folder/` or `name/`."""
-    start = (folder or name).encode()
+def add_user(root: Client, name: str, directory: str = "") -> None:
+    """Create a user with a role of the same name, which may read and write the keys under `directory/` or `name/`."""
+    start = (directory or name).encode()
     root.call("UserAdd", name=name, password=PASSWORD)
     root.call("RoleAdd", name=name)
     root.call("RoleGrantPermission", name=name, perm={"permType": READ_WRITE, "key": start + b"/", "range_end": start + b"0"})

@@ -37,7 +37,7 @@ def test_text_of_a_key_identifies_it(key: bytes) -> None:
     assert browsing.parse_key(browsing.format_key(key)) == key
 
 
-async def test_pages_have_each_key_and_folder_once() -> None:
+async def test_pages_have_each_key_and_directory_once() -> None:
     store = EtcdStore()
     for number in range(450):
         put(store, b"a/%03d" % number, lease=number % 2)

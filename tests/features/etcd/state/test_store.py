@@ -152,7 +152,7 @@ def test_state_without_etcd_commands_has_no_store() -> None:
 
 @pytest.mark.parametrize("section", ["etcd", "etcd_versions"])
 @pytest.mark.parametrize("row", [b"\xc1", o.encode([b"a", 5, 5, 1, b""]), o.encode([1, 2, 3, [], []])])
-def test_damaged_snapshot_is_refused(section: str, row: bytes) -> None:
+def test_corrupt_snapshot_is_refused(section: str, row: bytes) -> None:
     rows: list[object] = [row]
     with pytest.raises(InvalidSnapshot):
         Store().restore([make_snapshot(**{section: rows})])

@@ -80,7 +80,7 @@ def test_missing_history_is_explained_and_other_datacenter_responds(tmp_path: Pa
         assert near.http("GET", "/v1/history/health?dc=dc2&service=web&since=1h")["Node"] == "far"
 
 
-async def test_server_with_a_damaged_file_asks_another(tmp_path: Path) -> None:
+async def test_server_with_a_corrupt_file_asks_another(tmp_path: Path) -> None:
     file, other = tmp_path / "history.db", Mock(status=ALIVE)
     file.write_bytes(b"damaged" * 1000)
     other.name = "s2"

@@ -22,8 +22,8 @@ HOSTILE: Final = "a\x1b[2J\nb"
 
 @pytest.fixture(scope="module")
 def agent(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
-    folder: Path = tmp_path_factory.mktemp("history")
-    with run_agent(folder, "n1", "-dev", '-hcl=history { kv_prefixes = ["config/"] }') as started:
+    directory: Path = tmp_path_factory.mktemp("history")
+    with run_agent(directory, "n1", "-dev", '-hcl=history { kv_prefixes = ["config/"] }') as started:
         write(started, "config/ready", b"1")
         yield started
 

@@ -161,15 +161,15 @@ async def test_gaps_are_shown_to_readers_of_their_tables(rig: Rig, rule: str, ex
 
 @pytest.mark.parametrize("omits_values", [False, True])
 @pytest.mark.parametrize(
-    "damage",
+    "corruption",
     [
         *("value = x'39'", "value = NULL", "value = 5", "flags = '1'", "flags = x'ff'", "state_index = 6", "action = 'deleted'"),
         *("key = 'config/b'", "time = 7", "clock_offset = 1", "author_agent = CAST(x'ff' AS TEXT)", "author_accessor = 'a'"),
     ],
 )
-async def test_page_ends_before_a_damaged_version(rig: Rig, damage: str, omits_values: bool) -> None:
+async def test_page_ends_before_a_corrupt_version(rig: Rig, corruption: str, omits_values: bool) -> None:
     await rig.add(KV, *(version(index, "config/a", b"1") for index in (1, 2, 3)))
-    await rig.execute(f"UPDATE kv SET {damage} WHERE state_index = 2")
+    await rig.execute(f"UPDATE kv SET {corruption} WHERE state_index = 2")
     reply = await rig.read(KV, omits_values=omits_values)
     assert [row["Index"] for row in msgspec.json.decode(reply.rows)] == [3]
     assert reply.more
@@ -177,7 +177,7 @@ async def test_page_ends_before_a_damaged_version(rig: Rig, damage: str, omits_v
         await rig.read(KV, cursor=reply.cursor, omits_values=omits_values)
 
 
-async def test_damaged_version_concerns_only_those_who_may_read_it(rig: Rig) -> None:
+async def test_corrupt_version_concerns_only_those_who_may_read_it(rig: Rig) -> None:
     await rig.add(KV, version(1, "config/a"), version(2, "config/hidden"))
     await rig.execute("UPDATE kv SET value = x'39' WHERE state_index = 2")
     assert await rig.list_pages(KV, identify('key "config/a" { policy = "read" }')) == [[1]]

@@ -6,10 +6,10 @@ from pathlib import Path
 NOW = 1_800_000_000 * 10**9
 
 
-def verify(folder: Path, trusted: str, chain: str, at: int = NOW) -> str:
+def verify(directory: Path, trusted: str, chain: str, at: int = NOW) -> str:
     """Return OpenSSL's verdict about the first certificate of `chain`. The others connect it with a trusted one."""
-    (folder / "trusted.pem").write_text(trusted)
-    (folder / "chain.pem").write_text(chain)
+    (directory / "trusted.pem").write_text(trusted)
+    (directory / "chain.pem").write_text(chain)
     command = [
         "openssl",
         "verify",
@@ -21,5 +21,5 @@ def verify(folder: Path, trusted: str, chain: str, at: int = NOW) -> str:
         "-untrusted",
         "chain.pem",
     ]
-    done = subprocess.run([*command, "chain.pem"], cwd=folder, capture_output=True, text=True, check=False)
+    done = subprocess.run([*command, "chain.pem"], cwd=directory, capture_output=True, text=True, check=False)
     return done.stdout + done.stderr

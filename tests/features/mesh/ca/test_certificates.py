@@ -90,7 +90,7 @@ def test_given_root_must_belong_to_its_key() -> None:
         assert private_key not in error.value.text.replace("in PEM", "")
 
 
-def test_damaged_and_forged_requests_are_refused() -> None:
+def test_corrupt_and_forged_requests_are_refused() -> None:
     csr, _ = certificates.create_signing_request(URI)
     other, _ = certificates.create_signing_request(URI)
     lines = csr.splitlines()

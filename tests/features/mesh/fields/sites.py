@@ -77,10 +77,10 @@ def register_sidecar(agent: Agent, name: str, address: str, status: str = "passi
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
-    folder = tmp_path_factory.mktemp("fields")
+    directory = tmp_path_factory.mktemp("fields")
     with (
-        run_agent(folder, "s1", "-dev", "-log-level=warn") as agent,
-        run_agent(folder, "s2", "-dev", "-log-level=warn", "-datacenter=dc2") as remote,
+        run_agent(directory, "s1", "-dev", "-log-level=warn") as agent,
+        run_agent(directory, "s2", "-dev", "-log-level=warn", "-datacenter=dc2") as remote,
     ):
         agent.http("PUT", f"/v1/agent/join/{remote.address}?wan=1")
         for name in ("api", "other"):

@@ -12,7 +12,7 @@ from typing import Any, Final
 import pytest
 
 from discovery.features.mesh.entries.kinds import KINDS
-from tests.framework.certificates import Authority
+from tests.framework.certificates import Ca
 from tests.framework.plugins.effects import find_marked_tests
 
 from .cases import (
@@ -108,8 +108,8 @@ def test_writer_is_told_about_a_kind_without_effect(site: Site, kind: str) -> No
     assert ("is not supported" if kind == "rate-limit" else "has no effect") in text
 
 
-def create_certificate(folder: Path) -> dict[str, Any]:
-    certificate, key = (Path(file).read_text() for file in Authority(folder).issue("shop"))
+def create_certificate(directory: Path) -> dict[str, Any]:
+    certificate, key = (Path(file).read_text() for file in Ca(directory).issue("shop"))
     return {"Name": "inline", "Certificate": certificate, "PrivateKey": key}
 
 

@@ -71,7 +71,7 @@ def test_client_without_certificate_is_refused(host: Host, pair: Pair) -> None:
 
 
 @needs("openssl")
-def test_client_of_unknown_authority_is_refused(host: Host, pair: Pair, tmp_path: Path) -> None:
+def test_client_of_unknown_ca_is_refused(host: Host, pair: Pair, tmp_path: Path) -> None:
     uri = host.http("GET", "agent/connect/ca/leaf/web")["ServiceURI"]
     command = f"openssl req -x509 -newkey ed25519 -nodes -subj /CN=web -keyout key -out cert -addext subjectAltName=URI:{uri}"
     subprocess.run(command.split(), cwd=tmp_path, check=True, capture_output=True)

@@ -15,7 +15,7 @@ import pytest
 
 from tests.agents.security.helpers import send
 from tests.framework.agents import Agent
-from tests.framework.certificates import Authority
+from tests.framework.certificates import Ca
 from tests.framework.features.mesh.envoy import ACL, REFUSED, Mesh, add_external, new_port
 from tests.framework.installed_programs import find, needs
 from tests.framework.waiting import until
@@ -65,8 +65,8 @@ class OwnedMesh(Mesh):
 
 @pytest.fixture(scope="module")
 def mesh(tmp_path_factory: pytest.TempPathFactory) -> Iterator[OwnedMesh]:
-    folder = tmp_path_factory.mktemp("owner")
-    with OwnedMesh(Agent(folder, "dev", "-dev", ACL)) as mesh:
+    directory = tmp_path_factory.mktemp("owner")
+    with OwnedMesh(Agent(directory, "dev", "-dev", ACL)) as mesh:
         mesh.callback(mesh.agent.kill)
         mesh.agent.start().ready()
         mesh.owner = mesh.create_policy_token("owner", OWNER)
@@ -83,7 +83,7 @@ def mesh(tmp_path_factory: pytest.TempPathFactory) -> Iterator[OwnedMesh]:
         mesh.start_envoy("evilapp", "-proxy-id=evilapp-proxy", f"-token={mesh.owner}")
         token = mesh.create_policy_token("exit", GATEWAY + 'node "outside" { policy = "read" }')
         flags = ("-gateway=terminating", "-register", "-service=exit", f"-address={mesh.agent.address}:{new_port()}")
-        address = folder / "admin-address"
+        address = directory / "admin-address"
         mesh.run_envoy(*flags, f"-token={token}", "-admin-bind=127.0.0.1:0", "--", "--admin-address-path", str(address))
         mesh.expect("db", DB)
         mesh.gateway_admin_port = int(address.read_text().rpartition(":")[2])
@@ -140,7 +140,7 @@ def test_admin_interface_refuses_all_other_paths_unless_the_operator_opens_them(
 def test_gateway_connects_to_any_address_unless_the_link_verifies_it(mesh: OwnedMesh, tmp_path: Path) -> None:
     mesh.move_instance("127.0.0.1", mesh.find_port("db"))
     mesh.expect("db", EVIL)
-    verified = {"Name": "evil", "CAFile": Authority(tmp_path).file, "SNI": "evil.example"}
+    verified = {"Name": "evil", "CAFile": Ca(tmp_path).file, "SNI": "evil.example"}
     mesh.write("terminating-gateway", "exit", Services=[verified, {"Name": "db"}])
     try:
         mesh.expect(REFUSED, EVIL)

@@ -71,12 +71,12 @@ def mesh(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Mesh]:
 class Caller:
     """Client with the certificate of `source` that sends nothing by itself, and resumes its last accepted TLS session."""
 
-    def __init__(self, mesh: Mesh, folder: Path, source: str, service: str, version: ssl.TLSVersion) -> None:
+    def __init__(self, mesh: Mesh, directory: Path, source: str, service: str, version: ssl.TLSVersion) -> None:
         leaf = mesh.api("GET", f"agent/connect/ca/leaf/{source}")
-        (folder / source).write_text(leaf["CertPEM"] + leaf["PrivateKeyPEM"])
+        (directory / source).write_text(leaf["CertPEM"] + leaf["PrivateKeyPEM"])
         self._context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         self._context.check_hostname, self._context.verify_mode, self._context.maximum_version = False, ssl.CERT_NONE, version
-        self._context.load_cert_chain(folder / source)
+        self._context.load_cert_chain(directory / source)
         self._address = mesh.agent.address, mesh.public_ports[service]
         self._host = service_host(mesh.api("GET", "connect/ca/roots")["TrustDomain"], "dc1", service)
         self._session: ssl.SSLSession | None = None

@@ -15,7 +15,7 @@ import pytest
 
 from discovery.features.mesh.ca.identity import service_host
 from tests.framework.agents import Cluster, running
-from tests.framework.certificates import Authority
+from tests.framework.certificates import Ca
 from tests.framework.features.mesh.envoy import ACL, REFUSED, Mesh, add_external, new_port, request
 from tests.framework.features.mesh.protections import storing_protections
 from tests.framework.installed_programs import needs
@@ -90,14 +90,14 @@ def get_with_tls(mesh: Mesh, port: int, context: ssl.SSLContext, server_name: st
             return REFUSED
 
 
-def call_gateway(mesh: Mesh, folder: Path, source: str, service: str | None, path: str = "/", **headers: str) -> str:
+def call_gateway(mesh: Mesh, directory: Path, source: str, service: str | None, path: str = "/", **headers: str) -> str:
     """Call the terminating gateway with the certificate of `source`, if any. A `service` with an underscore is the whole SNI."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     if source:
         leaf = mesh.api("GET", f"agent/connect/ca/leaf/{source}")
-        (folder / "leaf.pem").write_text(leaf["CertPEM"] + leaf["PrivateKeyPEM"])
-        context.load_cert_chain(folder / "leaf.pem")
+        (directory / "leaf.pem").write_text(leaf["CertPEM"] + leaf["PrivateKeyPEM"])
+        context.load_cert_chain(directory / "leaf.pem")
     if service and "_" not in service:
         service = service_host(mesh.api("GET", "connect/ca/roots")["TrustDomain"], "dc1", service)
     return get_with_tls(mesh, EXIT, context, service, path, **headers)
@@ -144,15 +144,15 @@ def test_subset_fails_over_behind_the_gateway(mesh: Mesh) -> None:
 
 
 def test_gateway_verifies_the_external_server(mesh: Mesh, tmp_path: Path) -> None:
-    authority, context = Authority(tmp_path), ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
-    context.load_cert_chain(*authority.issue("db", "db.example"))
-    context.load_verify_locations(authority.file)
+    ca, context = Ca(tmp_path), ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
+    context.load_cert_chain(*ca.issue("db", "db.example"))
+    context.load_verify_locations(ca.file)
     context.verify_mode = ssl.CERT_REQUIRED
     add_external(mesh, "admin", context, "localhost")
     mesh.write(INTENTIONS, "admin", Sources=CALLERS)
     (tmp_path / "other").mkdir()
-    good = dict(zip(("CertFile", "KeyFile"), authority.issue("exit"), strict=True), CAFile=str(authority.file), SNI="db.example")
-    wrong = [{"SNI": "other.example"}, {"CAFile": str(Authority(tmp_path / "other").file)}, {"CAFile": str(tmp_path / "missing")}]
+    good = dict(zip(("CertFile", "KeyFile"), ca.issue("exit"), strict=True), CAFile=str(ca.file), SNI="db.example")
+    wrong = [{"SNI": "other.example"}, {"CAFile": str(Ca(tmp_path / "other").file)}, {"CAFile": str(tmp_path / "missing")}]
     for change in wrong:
         for link, result in ((good, "admin"), (good | change, "503")):
             mesh.write("terminating-gateway", "exit", Services=[{"Name": "db"}, {"Name": "admin", **link}])
@@ -245,10 +245,10 @@ def test_no_request_gets_around_an_unsupported_protection(mesh: Mesh) -> None:
 
 
 def test_missing_certificate_closes_only_its_listener(mesh: Mesh, tmp_path: Path) -> None:
-    authority = Authority(tmp_path)
-    context = ssl.create_default_context(cafile=authority.file)
+    ca = Ca(tmp_path)
+    context = ssl.create_default_context(cafile=ca.file)
     # The client would accept these certificates for the closed listeners, so that only the gateway can reject those.
-    texts, paths = (authority.issue(name, f"{name}.example", "late.example", "lost.example") for name in ("inline", "file"))
+    texts, paths = (ca.issue(name, f"{name}.example", "late.example", "lost.example") for name in ("inline", "file"))
     mesh.write("inline-certificate", "inline", Certificate=Path(texts[0]).read_text(), PrivateKey=Path(texts[1]).read_text())
     mesh.write("file-system-certificate", "file", Certificate=paths[0], PrivateKey=paths[1])
     mesh.write("file-system-certificate", "lost", Certificate=paths[0], PrivateKey=str(tmp_path / "lost"))
@@ -281,11 +281,11 @@ def test_tcp_listener_has_one_route_and_may_use_the_port_of_the_check(mesh: Mesh
         mesh.expect("db", TCP)
 
 
-@pytest.mark.parametrize("folder", ["/public/", "relative/"])
-def test_rewrite_cannot_leave_its_folder(mesh: Mesh, folder: str) -> None:
+@pytest.mark.parametrize("directory", ["/public/", "relative/"])
+def test_rewrite_cannot_leave_its_directory(mesh: Mesh, directory: str) -> None:
     listen(mesh, {"Port": HTTP})
-    with mesh.entry("http-route", "shop", **route(rule("/a", Filters={"URLRewrite": {"Path": folder}}))):
-        mesh.expect(f"ext-v1/{folder.strip('/')}/x", HTTP, "/ax")
+    with mesh.entry("http-route", "shop", **route(rule("/a", Filters={"URLRewrite": {"Path": directory}}))):
+        mesh.expect(f"ext-v1/{directory.strip('/')}/x", HTTP, "/ax")
         assert {mesh.get(HTTP, path) for path in ("/a../admin", "/a%2e%2E/admin", "/a.%2e/admin", "/a..\\admin")} == {"404"}
 
 

@@ -56,11 +56,11 @@ def format_wan_address(host: int) -> str:
 
 
 @contextmanager
-def run_datacenter(folder: Path, hosts: Network, name: str, server: int, gateway: int) -> Iterator[HostedMesh]:
+def run_datacenter(directory: Path, hosts: Network, name: str, server: int, gateway: int) -> Iterator[HostedMesh]:
     """Run a server, and a client agent on the host of the gateway."""
-    (folder / name).mkdir()
+    (directory / name).mkdir()
     flags = (ACL, *FLAGS, f"-datacenter={name}")
-    cluster = Cluster(folder / name, 1, clients=1, flags=flags, addresses=[hosts.addresses[server]])
+    cluster = Cluster(directory / name, 1, clients=1, flags=flags, addresses=[hosts.addresses[server]])
     cluster.servers[0].flags += (f"-retry-join-wan={hosts.addresses[SERVER_1]}", "-retry-interval-wan=1s")
     for host, agent in zip((server, gateway), cluster.agents, strict=True):
         agent.prefix, agent.address = hosts.prefix(host), hosts.addresses[host]
@@ -72,16 +72,16 @@ def run_datacenter(folder: Path, hosts: Network, name: str, server: int, gateway
 def shared_datacenters(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Datacenters]:
     if not can_create_namespaces():
         pytest.skip("needs the permission to create network namespaces")
-    folder = tmp_path_factory.mktemp("mesh")
+    directory = tmp_path_factory.mktemp("mesh")
     with network(len(DC1) + len(DC2)) as hosts, ExitStack() as stack:
         hosts.partition(DC1[1:], DC2)
         hosts.partition([SERVER_1], DC2[1:])
-        near = stack.enter_context(run_datacenter(folder, hosts, "dc1", SERVER_1, GATEWAY_1))
+        near = stack.enter_context(run_datacenter(directory, hosts, "dc1", SERVER_1, GATEWAY_1))
         gateway_token = near.create_policy_token("mesh-gateway", *GATEWAY_RULES)
         tokens = {name: near.create_token(name) for name in ("web", "spare", *UPSTREAM_PORTS)}
         for name in ("api", "spare"):
             near.write("service-defaults", name, Protocol="http")
-        far = stack.enter_context(run_datacenter(folder, hosts, "dc2", SERVER_2, GATEWAY_2))
+        far = stack.enter_context(run_datacenter(directory, hosts, "dc2", SERVER_2, GATEWAY_2))
         until(lambda: far.api("GET", "acl/replication")["ReplicatedTokenIndex"], "the tokens to be replicated")
         for mesh, host in ((near, GATEWAY_1), (far, GATEWAY_2)):
             hosts.configure(host, f"address add {format_wan_address(host)}/24 dev eth0")

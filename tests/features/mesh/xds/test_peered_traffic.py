@@ -143,8 +143,8 @@ def _get_key_id(root: x509.Certificate) -> bytes:
 
 
 @contextmanager
-def run_sites(folder: Path, *, clients: int) -> Iterator[dict[str, Site]]:
-    with run_sides(folder, "west", "east", clients=clients, flags=(ACL, *FLAGS)) as sides, ExitStack() as stack:
+def run_sites(directory: Path, *, clients: int) -> Iterator[dict[str, Site]]:
+    with run_sides(directory, "west", "east", clients=clients, flags=(ACL, *FLAGS)) as sides, ExitStack() as stack:
         for side in sides:
             side.token = MANAGEMENT_TOKEN
         establish(*sides)
@@ -328,7 +328,7 @@ def test_sanitized_header_still_identifies_the_caller(direction: Direction) -> N
 
 
 @LONG
-def test_authority_of_the_peer_cannot_issue_local_identities(direction: Direction) -> None:
+def test_ca_of_the_peer_cannot_issue_local_identities(direction: Direction) -> None:
     near, far = direction
     forge = partial(issue, *near.rotate_root())
     web, outsider = (service_uri(near.domain, near.name, name) for name in ("web", "outsider"))

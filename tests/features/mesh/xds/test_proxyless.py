@@ -31,7 +31,7 @@ from discovery.transport.grpc.calls import Metadata
 from discovery.wire.grpc import GrpcError
 from tests.compatibility.consul_clients.go_suite import has_suitable_go
 from tests.framework.agents import Agent, Cluster, running
-from tests.framework.certificates import Authority
+from tests.framework.certificates import Ca
 from tests.framework.features.mesh.envoy import ACL, Mesh
 from tests.framework.features.mesh.grpc_clients import GRPCIO, PROGRAMS, GrpcClient, add_instance
 from tests.framework.namespaces import package_registries
@@ -319,15 +319,15 @@ async def test_very_long_name_ends_the_stream(kind: str) -> None:
 
 
 def test_client_verifies_the_tls_port(tmp_path: Path, program: Sequence[str]) -> None:
-    authority = Authority(tmp_path)
+    ca = Ca(tmp_path)
     agent = Agent(tmp_path, "tls", "-dev", "-grpc-tls-port=8503", "-grpc-port=-1")
-    agent.flags += (f"-hcl={files(authority, authority.issue('agent', address=agent.address))}",)
+    agent.flags += (f"-hcl={files(ca, ca.issue('agent', address=agent.address))}",)
     with Mesh(agent) as mesh:
         mesh.callback(agent.kill)
         agent.start().ready()
         add_instance(mesh, "web-a")
-        GrpcClient(mesh, program, f"-grpc-ca-file={authority.file}").expect("web", "web-a")
-        for flags in ([], [f"-grpc-ca-file={Authority(tmp_path, 'other').file}"]):
+        GrpcClient(mesh, program, f"-grpc-ca-file={ca.file}").expect("web", "web-a")
+        for flags in ([], [f"-grpc-ca-file={Ca(tmp_path, 'other').file}"]):
             assert GrpcClient(mesh, program, *flags).call("web").startswith("error")
 
 

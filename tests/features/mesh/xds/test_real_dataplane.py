@@ -18,7 +18,7 @@ from dnslib import RCODE, DNSRecord
 
 from tests.features.login.providers import Signer
 from tests.framework.agents import START_SECONDS, Agent, Cluster, running
-from tests.framework.certificates import Authority
+from tests.framework.certificates import Ca
 from tests.framework.features.kubernetes.pod_registrations import VIRTUAL_NODE, build_pod
 from tests.framework.features.mesh.envoy import ACL, REFUSED
 from tests.framework.installed_programs import find, needs
@@ -126,23 +126,23 @@ class Pods(HostedMesh):
 
 @pytest.fixture(scope="module")
 def shared_pods(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Pods]:
-    folder = tmp_path_factory.mktemp("dataplane")
-    authority = Authority(folder)
-    cert_file, key_file = authority.issue("server", SERVER_NAME)
+    directory = tmp_path_factory.mktemp("dataplane")
+    ca = Ca(directory)
+    cert_file, key_file = ca.issue("server", SERVER_NAME)
     settings = {
         "connect": {"enabled": True},
         "ports": {"grpc_tls": GRPC_PORT},
         "tls": {
-            "defaults": {"ca_file": authority.file, "cert_file": cert_file, "key_file": key_file},
+            "defaults": {"ca_file": ca.file, "cert_file": cert_file, "key_file": key_file},
             "internal_rpc": {"verify_incoming": True, "verify_outgoing": True, "verify_server_hostname": True},
         },
     }
-    (file := folder / "server.json").write_text(json.dumps(settings))
+    (file := directory / "server.json").write_text(json.dumps(settings))
     with network(5) as hosts:
-        cluster = Cluster(folder, 3, flags=(ACL, f"-config-file={file}"), addresses=hosts.addresses[:3])
+        cluster = Cluster(directory, 3, flags=(ACL, f"-config-file={file}"), addresses=hosts.addresses[:3])
         for host, server in enumerate(cluster.servers):
             server.prefix = hosts.prefix(host)
-        with running(cluster), Pods(cluster, hosts, authority.file) as pods:
+        with running(cluster), Pods(cluster, hosts, ca.file) as pods:
             pods.start_pod("api")
             pods.start_pod("web", Upstreams=[{"DestinationName": "api", "LocalBindPort": UPSTREAM_PORT}])
             yield pods

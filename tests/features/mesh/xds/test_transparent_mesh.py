@@ -13,7 +13,7 @@ import pytest
 from dnslib import DNSRecord
 
 from tests.framework.agents import Cluster, running
-from tests.framework.certificates import Authority
+from tests.framework.certificates import Ca
 from tests.framework.features.mesh.envoy import ACL, REFUSED
 from tests.framework.installed_programs import needs
 from tests.framework.network import can_create_namespaces, network
@@ -61,19 +61,19 @@ PUBLIC_PATHS = [
 ADMIN_PATHS = ("/admin", "/x/../admin", "/%61dmin", "/x/%2e%2e/admin", "/x/%2E./admin", "/./admin", "/x\\..\\admin")
 
 
-def create_server_context(authority: Authority, file: str, name: str) -> ssl.SSLContext:
+def create_server_context(ca: Ca, file: str, name: str) -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    context.load_cert_chain(*authority.issue(file, name))
+    context.load_cert_chain(*ca.issue(file, name))
     return context
 
 
-def add_external_services(mesh: HostedMesh, folder: Path) -> None:
-    authority = Authority(folder)
+def add_external_services(mesh: HostedMesh, directory: Path) -> None:
+    ca = Ca(directory)
     contexts = {
-        "secure": create_server_context(authority, "secure", "secure.example"),
-        "misnamed": create_server_context(authority, "misnamed", "other.example"),
-        "forged": create_server_context(Authority(folder, "other"), "forged", "secure.example"),
-        "name-tls": create_server_context(authority, "destination", "tls.example"),
+        "secure": create_server_context(ca, "secure", "secure.example"),
+        "misnamed": create_server_context(ca, "misnamed", "other.example"),
+        "forged": create_server_context(Ca(directory, "other"), "forged", "secure.example"),
+        "name-tls": create_server_context(ca, "destination", "tls.example"),
     }
     for name, port in {"ext": 8080, "public": 8090, **TLS_SERVICES}.items():
         mesh.serve(EXTERNAL, name, port, contexts.get(name))
@@ -83,12 +83,12 @@ def add_external_services(mesh: HostedMesh, folder: Path) -> None:
         mesh.serve(EXTERNAL, name, port, contexts.get(name))
         mesh.write("service-defaults", name, Protocol=protocol, Destination={"Addresses": [address], "Port": port})
     mesh.serve(EXTERNAL, "unknown", UNKNOWN_PORT)
-    tls = {"CAFile": authority.file, "SNI": "secure.example"}
+    tls = {"CAFile": ca.file, "SNI": "secure.example"}
     mesh.write(
         "terminating-gateway", "egress", Services=[{"Name": name, **(tls if name in TLS_SERVICES else {})} for name in LINKED]
     )
 
-    (names := folder / "hosts").write_text(f"{ADDRESS[EXTERNAL]} tls.example http.example\n")
+    (names := directory / "hosts").write_text(f"{ADDRESS[EXTERNAL]} tls.example http.example\n")
     with_names = ("unshare", "--mount", "sh", "-ec", 'mount --bind "$0" /etc/hosts; exec "$@"', str(names))
     flags = ("-gateway=terminating", "-register", "-service=egress", f"-address={ADDRESS[GATEWAYS]}:{EGRESS_PORT}")
     mesh.run_envoy(GATEWAYS, "egress", *flags, f"-token={mesh.create_policy_token('egress', *EGRESS_RULES)}", prefix=with_names)
@@ -116,12 +116,12 @@ def write_intentions(mesh: HostedMesh) -> None:
 def shared_mesh(tmp_path_factory: pytest.TempPathFactory) -> Iterator[HostedMesh]:
     if not can_create_namespaces():
         pytest.skip("needs the permission to create network namespaces")
-    folder = tmp_path_factory.mktemp("mesh")
+    directory = tmp_path_factory.mktemp("mesh")
     with network(len(ADDRESS)) as hosts:
         for host in range(len(ADDRESS)):
             hosts.configure(host, f"address add {format_ipv6(host)}/64 dev eth0 nodad")
             hosts.configure(host, "route add default dev eth0")
-        cluster = Cluster(folder, 1, clients=1, flags=(ACL, *FLAGS), addresses=ADDRESS[:1])
+        cluster = Cluster(directory, 1, clients=1, flags=(ACL, *FLAGS), addresses=ADDRESS[:1])
         for host, agent in zip((SERVER, GATEWAYS), cluster.agents, strict=True):
             agent.prefix, agent.address = hosts.prefix(host), ADDRESS[host]
         with running(cluster), HostedMesh(cluster.clients[0], hosts) as mesh:
@@ -129,7 +129,7 @@ def shared_mesh(tmp_path_factory: pytest.TempPathFactory) -> Iterator[HostedMesh
             mesh.write("proxy-defaults", "global", Mode="transparent")
             for name in ("api", "ext", "public"):
                 mesh.write("service-defaults", name, Protocol="http")
-            add_external_services(mesh, folder)
+            add_external_services(mesh, directory)
             add_api_gateway(mesh)
             write_intentions(mesh)
             dns = (f"-consul-dns-ip={mesh.agent.address}", "-consul-dns-port=8600")

@@ -24,7 +24,7 @@ from discovery.features.mesh.ca.certificates import create_signing_request
 from discovery.features.mesh.ca.identity import service_uri
 from discovery.features.mesh.xds.messages import LISTENERS, SECRETS
 from tests.framework.agents import Agent, Cluster, running
-from tests.framework.certificates import Authority
+from tests.framework.certificates import Ca
 from tests.framework.features.mesh.envoy import ACL, REFUSED, Mesh, new_port, request, subscribe
 from tests.framework.features.mesh.protections import storing_protections
 from tests.framework.installed_programs import needs
@@ -175,13 +175,13 @@ def test_metrics_of_a_cluster_have_the_labels_of_its_target(mesh: Mesh) -> None:
 
 
 def test_pitfall_verify_incoming_does_not_apply_to_the_grpc_port(tmp_path: Path) -> None:
-    authority = Authority(tmp_path)
-    settings = f"-hcl={files(authority, authority.issue('agent', 'server.dc1.consul'))} verify_incoming = true"
+    ca = Ca(tmp_path)
+    settings = f"-hcl={files(ca, ca.issue('agent', 'server.dc1.consul'))} verify_incoming = true"
     with Mesh(Agent(tmp_path, "tls", "-dev", "-grpc-tls-port=8503", "-grpc-port=-1", settings)) as mesh:
         mesh.callback(mesh.agent.kill)
         mesh.agent.start().ready()
         mesh.add_service("db", Upstreams=[mesh.upstream("db", DB)])
-        mesh.start_envoy("db", "-sidecar-for=db", f"-grpc-ca-file={authority.file}", "-tls-server-name=server.dc1.consul")
+        mesh.start_envoy("db", "-sidecar-for=db", f"-grpc-ca-file={ca.file}", "-tls-server-name=server.dc1.consul")
         mesh.expect("db", DB)
 
 
@@ -255,7 +255,7 @@ def test_router_selects_subset_and_rewrites_the_request(mesh: Mesh) -> None:
         assert mesh.get(API, "/new?a=3", Beta="yes") == "api-v1/new?a=3"
 
 
-def test_rewritten_path_stays_in_its_folder(mesh: Mesh) -> None:
+def test_rewritten_path_stays_in_its_directory(mesh: Mesh) -> None:
     route = {"Match": {"HTTP": {"PathPrefix": "/a"}}, "Destination": {"PrefixRewrite": "/public/"}}
     with mesh.entry("service-router", "api", Routes=[route]):
         mesh.expect("api-v1/public/x", API, "/ax")

@@ -107,14 +107,14 @@ def test_consul_gets_free_form_settings_without_null(tmp_path: Path) -> None:
     assert "field Config (its null values) of proxy-defaults entries: global" in export.describe_losses()
 
 
-def test_consul_accepts_the_exported_settings_of_logins_and_of_the_authority(tmp_path: Path) -> None:
+def test_consul_accepts_the_exported_settings_of_logins_and_of_the_ca(tmp_path: Path) -> None:
     (method,) = Conversion(io.BytesIO(PROTECTED.read_bytes())).sections["acl_auth_methods"]
     login = {"JWTValidationPubKeys": method.config["JWTValidationPubKeys"], "clockSkewLeeway": "30s", "NotBeforeLeeway": 5}
-    authority = {"RotationPeriod": "90d", "LeafCertTTL": "", "PrivateKeyType": "", "PrivateKeyBits": "256.0"}
+    ca = {"RotationPeriod": "90d", "LeafCertTTL": "", "PrivateKeyType": "", "PrivateKeyBits": "256.0"}
     with run_agent(Agent(tmp_path, "ours", *SECURE_SERVER)) as ours:
         until(lambda: ours.http("GET", "/v1/connect/ca/roots")["Roots"], "a root")
         ours.http("PUT", "/v1/acl/auth-method", {"Name": "ci", "Type": "jwt", "Config": login})
-        ours.http("PUT", "/v1/connect/ca/configuration", {"Provider": "consul", "Config": authority})
+        ours.http("PUT", "/v1/connect/ca/configuration", {"Provider": "consul", "Config": ca})
         export = Export(SCHEMA, io.BytesIO(ours.exchange("GET", "/v1/snapshot")[2]), RELEASE)
     saved = Conversion(io.BytesIO(b"".join(export.pack()))).sections
     with run_agent(ConsulAgent(tmp_path, "real", "-dev", *SECURE)) as consul:
@@ -184,7 +184,7 @@ def list_voters(server: Agent) -> list[str]:
     return [each["Node"] for each in server.http("GET", "/v1/operator/raft/configuration")["Servers"] if each["Voter"]]
 
 
-def check_authority(server: Agent, service: str, root: str) -> None:
+def check_ca(server: Agent, service: str, root: str) -> None:
     leaf = x509.load_pem_x509_certificate(server.http("GET", f"/v1/agent/connect/ca/leaf/{service}")["CertPEM"].encode())
     leaf.verify_directly_issued_by(x509.load_pem_x509_certificate(root.encode()))
 
@@ -273,7 +273,7 @@ def test_page_leads_back_to_consul_with_the_same_data(tmp_path: Path) -> None:
         for source, is_allowed in {"before": True, "after": True, "by-name": True, "other": False}.items():
             assert client.http("GET", f"/v1/connect/intentions/check?source={source}&destination=db") == {"Allowed": is_allowed}
         assert client.http("GET", "/v1/query/after/execute")["Nodes"][0]["Node"]["Node"] == "client-1"
-        check_authority(last, "after", root)
+        check_ca(last, "after", root)
         (late,) = [entry for entry in data["kv/ranged/?recurse"] if entry["Key"] == "ranged/late"]
         assert client.put(f"ranged/late?cas={late['ModifyIndex']}", b"in Consul")
         rival = client.http("PUT", "/v1/session/create", {})["ID"]

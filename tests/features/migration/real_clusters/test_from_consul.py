@@ -28,17 +28,17 @@ def stack() -> Iterator[contextlib.ExitStack]:
 class ConsulCluster:
     """Three servers and two clients. Each client has a service, and a lock that depends on its check."""
 
-    def __init__(self, folder: Path, stack: contextlib.ExitStack, *flags: str) -> None:
+    def __init__(self, directory: Path, stack: contextlib.ExitStack, *flags: str) -> None:
         addresses = [fresh_address() for _ in range(3)]
         self.flags = [*flags, *(f"-retry-join={address}" for address in addresses)]
         server_flags = ["-server", "-bootstrap-expect=3", *self.flags]
         server_flags += [f'-hcl=acl {{ tokens {{ master = "{TOKEN}" }} }} performance {{ raft_multiplier = 2 }}']
         self.servers = {
-            name: ConsulAgent(folder, name, *server_flags, f"-pid-file={folder / name}.pid", address=address)
+            name: ConsulAgent(directory, name, *server_flags, f"-pid-file={directory / name}.pid", address=address)
             for name, address in zip(("old1", "old2", "old3"), addresses, strict=True)
         }
-        self.clients = [ConsulAgent(folder, "real", *self.flags), Agent(folder, "ours", *self.flags, "-retry-interval=1s")]
-        self.stop_command = f"-stop-command=kill $(cat {folder}/{{name}}.pid)"
+        self.clients = [ConsulAgent(directory, "real", *self.flags), Agent(directory, "ours", *self.flags, "-retry-interval=1s")]
+        self.stop_command = f"-stop-command=kill $(cat {directory}/{{name}}.pid)"
         self.sessions: dict[str, str] = {}
         for server in self.servers.values():
             stack.callback(server.start().kill)
@@ -82,24 +82,24 @@ def create_writer(client: Agent) -> Job:
     return Job(f"writes through {client.name}", lambda number: client.put(f"{client.name}/{number}", b"x"))
 
 
-def create_runs(folder: Path, consul: ConsulCluster, size: int, *flags: str) -> list[MigrationRun]:
+def create_runs(directory: Path, consul: ConsulCluster, size: int, *flags: str) -> list[MigrationRun]:
     """Return the runs for new servers with addresses of their own."""
-    folder.mkdir()
+    directory.mkdir()
     addresses = [fresh_address() for _ in range(size)]
     common = ["-server", f"-bootstrap-expect={size}", "-yes", f"-http-addr={consul.clients[0].address}:8500", *consul.flags]
     common += [SHORT_TIMEOUTS, *flags, *(f"-retry-join={address}" for address in addresses)]
-    return [MigrationRun(folder, f"new{number}", *common, address=address) for number, address in enumerate(addresses, 1)]
+    return [MigrationRun(directory, f"new{number}", *common, address=address) for number, address in enumerate(addresses, 1)]
 
 
-def check_refusal(folder: Path, consul: ConsulCluster) -> None:
-    (run,) = create_runs(folder, consul, 1, "-node=real", "-datacenter=dc2", ENCRYPT, ACL, f"-data-dir={folder.parent}")
+def check_refusal(directory: Path, consul: ConsulCluster) -> None:
+    (run,) = create_runs(directory, consul, 1, "-node=real", "-datacenter=dc2", ENCRYPT, ACL, f"-data-dir={directory.parent}")
     run.start()
     run.finish(1)
     for problem in ("is not empty", 'set it to "dc1"', "same node_name", "gossip is not encrypted", "acl.enabled differs"):
         assert problem in run.log()
 
 
-def check_refusal_for_gateway(folder: Path, consul: ConsulCluster) -> None:
+def check_refusal_for_gateway(directory: Path, consul: ConsulCluster) -> None:
     service = {"Kind": "mesh-gateway", "Service": "gateway", "Port": 443, "Meta": {"consul-wan-federation": "1"}}
     proxy = {"Config": {"envoy_public_listener_json": "{}"}}
     gateway = {"Node": "edge", "Address": "192.0.2.1", "Service": {**service, "Proxy": proxy}}
@@ -107,7 +107,7 @@ def check_refusal_for_gateway(folder: Path, consul: ConsulCluster) -> None:
     for server in consul.servers.values():
         until(partial(server.http, "GET", "/v1/catalog/service/gateway?stale"), "the gateway to be replicated")
     for status, flag in ((1, "-accept-losses"), (0, "-accept-broken-agents")):
-        (run,) = create_runs(folder / flag.lstrip("-"), consul, 1, "-dry-run", flag)
+        (run,) = create_runs(directory / flag.lstrip("-"), consul, 1, "-dry-run", flag)
         run.start()
         run.finish(status)
         assert ("Connect them directly: gateway on edge" in run.log()) == bool(status)
@@ -121,8 +121,8 @@ def has_no_gateway(server: Agent) -> bool:
     return not server.http("GET", "/v1/catalog/service/gateway?stale")
 
 
-def undo_before_last_step(folder: Path, consul: ConsulCluster, stack: contextlib.ExitStack) -> None:
-    runs = create_runs(folder, consul, 2)
+def undo_before_last_step(directory: Path, consul: ConsulCluster, stack: contextlib.ExitStack) -> None:
+    runs = create_runs(directory, consul, 2)
     start_runs(stack, runs)
     stopped = []
     for consequence in ("Consul continues", "Writes are interrupted"):
@@ -162,11 +162,11 @@ def test_migration_on_same_addresses_with_acls_loses_nothing(tmp_path: Path, sta
     leader = next(server for server in consul.servers.values() if server.address == server.leader())
     consul.add_service_and_lock(leader)
     node_ids = {node["Node"]: node["ID"] for node in leader.http("GET", "/v1/catalog/nodes")}
-    folder = tmp_path / "new"
-    folder.mkdir()
+    directory = tmp_path / "new"
+    directory.mkdir()
     flags = ["-server", "-yes", f"-token={TOKEN}", consul.stop_command, *consul.flags]
     runs = [
-        MigrationRun(folder, name, *flags, f"-http-addr={old.address}:8500", address=old.address)
+        MigrationRun(directory, name, *flags, f"-http-addr={old.address}:8500", address=old.address)
         for name, old in consul.servers.items()
     ]
     with consul.under_load():

@@ -19,7 +19,7 @@ import yaml
 from discovery.features.etcd.agent import INCOMPLETE_MARKER
 from discovery.features.migration.takeover.polling import is_closed
 from tests.framework.agents import Agent, fresh_address
-from tests.framework.certificates import Authority
+from tests.framework.certificates import Ca
 from tests.framework.features.etcd.helpers import Client, etcd_flag, require
 from tests.framework.installed_programs import needs
 from tests.framework.waiting import until
@@ -63,22 +63,22 @@ class Run(MigrationRun):
 
 
 class Cluster:
-    """Members with the flags of kubeadm. With `authority`, all need client certificates."""
+    """Members with the flags of kubeadm. With `ca`, all need client certificates."""
 
-    def __init__(self, folder: Path, stack: contextlib.ExitStack, authority: Authority | None = None) -> None:
-        self._folder, self._stack, self._authority = folder, stack, authority
-        self._scheme = "https" if authority else "http"
+    def __init__(self, directory: Path, stack: contextlib.ExitStack, ca: Ca | None = None) -> None:
+        self._directory, self._stack, self._ca = directory, stack, ca
+        self._scheme = "https" if ca else "http"
         self._credentials = None
         self._certificates: dict[str, tuple[str, str]] = {}
-        if authority:
-            certificate, key = (Path(each).read_bytes() for each in authority.issue("client"))
-            self._credentials = grpc.ssl_channel_credentials(Path(authority.file).read_bytes(), key, certificate)
+        if ca:
+            certificate, key = (Path(each).read_bytes() for each in ca.issue("client"))
+            self._credentials = grpc.ssl_channel_credentials(Path(ca.file).read_bytes(), key, certificate)
         self.members: list[Member] = []
         self.password = ""
-        self.stop_command = f"-stop-command=kill -9 $(cat {folder}/{{name}}.pid)"
+        self.stop_command = f"-stop-command=kill -9 $(cat {directory}/{{name}}.pid)"
 
     def start_members(self, count: int) -> list[Member]:
-        self.members = [Member(self._folder, f"m{number + 1}") for number in range(count)]
+        self.members = [Member(self._directory, f"m{number + 1}") for number in range(count)]
         for member in self.members:
             member.flags = self._list_flags(member, self.members, "new")
             self.start(member)
@@ -89,7 +89,7 @@ class Cluster:
         return self.members
 
     def add_learner(self) -> Member:
-        member = Member(self._folder, "learner")
+        member = Member(self._directory, "learner")
         self.wait_for("MemberAdd", peerURLs=[f"{self._scheme}://{member.address}:2380"], isLearner=True)
         self.members.append(member)
         member.flags = self._list_flags(member, self.members, "existing")
@@ -104,20 +104,20 @@ class Cluster:
         flags += [f"--initial-cluster={peers}", f"--initial-cluster-state={state}"]
         flags += [f"--listen-client-urls={client}", f"--advertise-client-urls={client}"]
         flags += [f"--listen-peer-urls={peer}", f"--initial-advertise-peer-urls={peer}"]
-        if self._authority:
+        if self._ca:
             if member.name not in self._certificates:
-                self._certificates[member.name] = self._authority.issue(member.name, address=member.address)
+                self._certificates[member.name] = self._ca.issue(member.name, address=member.address)
             certificate, key = self._certificates[member.name]
             for prefix in ("--", "--peer-"):
                 flags += [f"{prefix}cert-file={certificate}", f"{prefix}key-file={key}", f"{prefix}client-cert-auth=true"]
-                flags += [f"{prefix}trusted-ca-file={self._authority.file}"]
+                flags += [f"{prefix}trusted-ca-file={self._ca.file}"]
         return tuple(flags)
 
     def start(self, member: Member) -> None:
         process = member.start().process
         assert process is not None
         self._stack.callback(member.kill)
-        (self._folder / f"{member.name}.pid").write_text(str(process.pid))
+        (self._directory / f"{member.name}.pid").write_text(str(process.pid))
 
     @contextlib.contextmanager
     def connect(self, member: Agent | None = None, user: str = "root") -> Iterator[Client]:
@@ -176,7 +176,7 @@ class Cluster:
         return [event for event in events if event.kv.mod_revision <= last]
 
     def create_runs(self, *flags: str) -> list[Run]:
-        return [Run(self._folder, f"run-{each.name}", *flags, "--", *each.flags) for each in self.members]
+        return [Run(self._directory, f"run-{each.name}", *flags, "--", *each.flags) for each in self.members]
 
     def restart_as_discovery(self, member: Member, run: Run) -> None:
         os.kill(run.server_pid, signal.SIGTERM)
@@ -193,8 +193,8 @@ def has_ended(pid: int) -> bool:
         return True
 
 
-def read_files(folder: Path) -> dict[Path, tuple[int, int]]:
-    return {path: (path.stat().st_size, path.stat().st_mtime_ns) for path in folder.rglob("*")}
+def read_files(directory: Path) -> dict[Path, tuple[int, int]]:
+    return {path: (path.stat().st_size, path.stat().st_mtime_ns) for path in directory.rglob("*")}
 
 
 def create_job(
@@ -251,7 +251,7 @@ def renew_lease(client: Client, _number: int) -> bool:
 
 
 def test_members_with_tls_and_users_lose_nothing(tmp_path: Path, stack: contextlib.ExitStack) -> None:
-    cluster = Cluster(tmp_path, stack, Authority(tmp_path))
+    cluster = Cluster(tmp_path, stack, Ca(tmp_path))
     cluster.start_members(2)
     learner, members = cluster.add_learner(), cluster.members
     enable_authentication(cluster)

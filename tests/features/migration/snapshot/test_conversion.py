@@ -58,7 +58,7 @@ def test_entries_with_a_missing_protection_are_taken_over_and_listed() -> None:
 
 
 @pytest.mark.parametrize("rest", [b"\x02", b"\x02\x81", b"\x02\xc1"])
-def test_damaged_state_is_refused(rest: bytes) -> None:
+def test_corrupt_state_is_refused(rest: bytes) -> None:
     with pytest.raises(InvalidSnapshot):
         Conversion(build_archive([rest]))
 
@@ -150,7 +150,7 @@ def test_intentions_in_entries_keep_their_effect_and_id() -> None:
     assert intentions.table.rows[legacy_id].created_at == str(created)
 
 
-def test_external_certificate_authority_is_named() -> None:
+def test_external_ca_is_named() -> None:
     records = [record.replace(pack("Provider") + pack("consul"), pack("Provider") + pack("aws-pca")) for record in read_records()]
     (loss,) = Conversion(build_archive(records)).describe_losses()
     assert "'aws-pca' is not supported" in loss

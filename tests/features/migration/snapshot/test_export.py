@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from discovery.features import FEATURES
 from discovery.features.mesh.entries.intentions import ServiceIntentions
-from discovery.features.mesh.schema import CaAuthority, CaConfiguration, CaRoot, Intention, VirtualIpCursor
+from discovery.features.mesh.schema import CaConfiguration, CaRoot, Intention, StoredCa, VirtualIpCursor
 from discovery.features.migration.snapshot.conversion import Conversion
 from discovery.features.migration.snapshot.export import CLUSTER_INTERNAL, EXPORTED, LOST, Export
 from discovery.features.migration.snapshot.records import RecordType, split_records
@@ -267,10 +267,10 @@ def test_number_that_consul_cannot_load_is_a_loss() -> None:
     assert losses == ["field Defaults.MaxConnections of ingress-gateway entries: in"]
 
 
-def test_secondary_authority_is_exported_without_its_intermediate_key() -> None:
+def test_secondary_ca_is_exported_without_its_intermediate_key() -> None:
     roots = [CaRoot(id="root", root_cert="ROOT"), CaRoot(id="root/intermediate", active=True, intermediate_certs=["SUB"])]
-    authority = CaAuthority(cluster_id="id", provider="consul", config={}, private_key="KEY")
-    records = dict(read_records(export(OLD, encode_state({"ca_roots": roots, "ca_authority": [authority]}))[0]))
+    ca = StoredCa(cluster_id="id", provider="consul", config={}, private_key="KEY")
+    records = dict(read_records(export(OLD, encode_state({"ca_roots": roots, "ca_authority": [ca]}))[0]))
     assert records[RecordType.CA_ROOT] == {b"ID": b"root", b"RootCert": b"ROOT", b"Active": True, b"IntermediateCerts": [b"SUB"]}
     assert RecordType.CA_PROVIDER_STATE not in records
 
@@ -295,7 +295,7 @@ NEWER_DATA: Sections = {
         build_entry("service-resolver", "web", RequestTimeout="1s"),
     ],
     "intentions": [Intention(id="other", source_ns="team", source_name="a", destination_ns="default", destination_name="b")],
-    "ca_authority": [CaAuthority(cluster_id="id", provider="vault", config={"token": "SECRET3", "namespace": "team"})],
+    "ca_authority": [StoredCa(cluster_id="id", provider="vault", config={"token": "SECRET3", "namespace": "team"})],
 }
 ALWAYS_LOST = {
     "all data of etcd's API",
@@ -320,7 +320,7 @@ LOST_AFTER_OLD = {"intentions of other namespaces: other", "permissions of token
 @pytest.mark.parametrize(
     ("release", "further"), [(OLD, LOST_BEFORE_NEW), (Release(1, 15, 0), LOST_BEFORE_NEW | LOST_AFTER_OLD), (NEW, LOST_AFTER_OLD)]
 )
-def test_data_that_the_release_lacks_is_listed_and_not_written(release: Release, further: set[str]) -> None:
+def test_data_that_the_release_is_missing_is_listed_and_not_written(release: Release, further: set[str]) -> None:
     file, losses = export(release, encode_state(NEWER_DATA))
     assert set(losses) == ALWAYS_LOST | further
     state = b"".join(archive.read_state(file))
@@ -333,11 +333,11 @@ def test_data_that_the_release_lacks_is_listed_and_not_written(release: Release,
 def test_command_stops_at_losses_unless_they_are_accepted(tmp_path: Path) -> None:
     (tmp_path / "ours.snap").write_bytes(build_own_archive(encode_state(NEWER_DATA)).read())
     command, target = ("snapshot", "export", "-format", "consul", "-release=1.16.4"), tmp_path / "theirs.snap"
-    refused = run_in_process(*command, "ours.snap", target.name, folder=tmp_path)
+    refused = run_in_process(*command, "ours.snap", target.name, directory=tmp_path)
     assert (refused.code, target.exists(), "pass -accept-losses" in refused.err) == (1, False, True)
     assert all(loss in refused.out for loss in ALWAYS_LOST)
     assert "SECRET" not in refused.out
-    assert run_in_process(*command, "-accept-losses", "ours.snap", target.name, folder=tmp_path).code == 0
+    assert run_in_process(*command, "-accept-losses", "ours.snap", target.name, directory=tmp_path).code == 0
     assert target.stat().st_mode & 0o777 == 0o600
     assert archive.verify(io.BytesIO(target.read_bytes())).version == 1
 
@@ -359,6 +359,6 @@ def test_command_refuses_wrong_arguments(arguments: tuple[str, ...], error: str,
     data = build_own_archive(encode_state({})).read()
     (tmp_path / "ours.snap").write_bytes(data)
     (tmp_path / "short.snap").write_bytes(data[:-20])
-    result = run_in_process("snapshot", "export", *arguments, folder=tmp_path)
+    result = run_in_process("snapshot", "export", *arguments, directory=tmp_path)
     assert (result.code, error in result.err) == (1, True), result.err
     assert sorted(path.name for path in tmp_path.iterdir()) == ["ours.snap", "short.snap"]

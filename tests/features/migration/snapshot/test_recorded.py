@@ -57,7 +57,7 @@ def check_permissions(server: Agent) -> None:
     assert server.http("GET", "/v1/acl/auth-method/ci")["MaxTokenTTL"] == "1h0m0s"
 
 
-def check_authority(server: Agent) -> None:
+def check_ca(server: Agent) -> None:
     roots = server.http("GET", "/v1/connect/ca/roots")
     assert roots["TrustDomain"] == "d1133b8c-81ea-2635-4c6e-4209aab28536.consul"
     (active,) = [root for root in roots["Roots"] if root["Active"]]
@@ -67,7 +67,7 @@ def check_authority(server: Agent) -> None:
     assert "PRIVATE KEY" not in str(server.http("GET", "/v1/connect/ca/configuration")) + server.log()
 
 
-def test_recorded_snapshots_keep_data_acls_and_authority(tmp_path: Path) -> None:
+def test_recorded_snapshots_keep_data_acls_and_ca(tmp_path: Path) -> None:
     with running(Cluster(tmp_path, 1, flags=[SETTINGS])) as cluster:
         (server,) = cluster.servers
         losses = [r"key 'odd/\xff\xfe', whose name is not UTF-8"]
@@ -80,4 +80,4 @@ def test_recorded_snapshots_keep_data_acls_and_authority(tmp_path: Path) -> None
         until(lambda: server.http("GET", "/v1/acl/role/name/deployer"), "the log to be applied")
         check_data(server)
         check_permissions(server)
-        check_authority(server)
+        check_ca(server)

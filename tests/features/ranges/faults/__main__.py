@@ -35,17 +35,17 @@ def main() -> int:
     arguments = parser.parse_args()
     remaining, failed = list(range(arguments.seed, arguments.seed + arguments.seeds)), []
     while remaining:
-        folder = Path(tempfile.mkdtemp(prefix="range-faults-"))
-        print(f"new cluster in {folder}", flush=True)
-        with run_zones(folder, KEEP_FAILED_SERVERS, _SHORT_TIMEOUTS, settings='merge_after = "1s"') as cluster:
+        directory = Path(tempfile.mkdtemp(prefix="range-faults-"))
+        print(f"new cluster in {directory}", flush=True)
+        with run_zones(directory, KEEP_FAILED_SERVERS, _SHORT_TIMEOUTS, settings='merge_after = "1s"') as cluster:
             try:
                 while remaining:
                     run_seed(cluster, seed := remaining.pop(0), arguments.seconds)
             except Exception:
                 failed.append(seed)
-                print(f"seed {seed} FAILED, the logs are in {folder}\n{traceback.format_exc()}", flush=True)
+                print(f"seed {seed} FAILED, the logs are in {directory}\n{traceback.format_exc()}", flush=True)
                 continue
-        shutil.rmtree(folder)
+        shutil.rmtree(directory)
     print(f"{arguments.seeds} seeds from {arguments.seed}, {len(failed)} failed {failed}")
     return 1 if failed else 0
 

@@ -21,9 +21,9 @@ SPLIT_SIZE = 64 << 10
 class ZonedCluster(RangeCluster):
     """Cluster on `net`. `settings` is HCL for the block `ranges`."""
 
-    def __init__(self, folder: Path, net: Network, flags: Sequence[str], settings: str) -> None:
+    def __init__(self, directory: Path, net: Network, flags: Sequence[str], settings: str) -> None:
         flags = ("-log-level=info", SHORT_TIMEOUTS, *flags)
-        super().__init__(folder, SERVERS, clients=1, flags=flags, settings=settings, addresses=net.addresses[:SERVERS])
+        super().__init__(directory, SERVERS, clients=1, flags=flags, settings=settings, addresses=net.addresses[:SERVERS])
         self.network = net
         self.client = self.clients[0]
         self.client.address = self.client.advertised = net.addresses[SERVERS]
@@ -58,10 +58,10 @@ def crash(server: Agent) -> None:
 
 
 @contextlib.contextmanager
-def run_zones(folder: Path, *flags: str, settings: str) -> Iterator[ZonedCluster]:
-    """Start a cluster in which `PREFIX` is a ranged prefix with depth 1. Logs and data are in `folder`."""
+def run_zones(directory: Path, *flags: str, settings: str) -> Iterator[ZonedCluster]:
+    """Start a cluster in which `PREFIX` is a ranged prefix with depth 1. Logs and data are in `directory`."""
     with network(SERVERS + 1) as net:
-        cluster = ZonedCluster(folder, net, flags, settings)
+        cluster = ZonedCluster(directory, net, flags, settings)
         try:
             cluster.start()
             cluster.create(PREFIX, Depth=1, SplitSize=SPLIT_SIZE)

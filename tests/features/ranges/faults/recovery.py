@@ -135,8 +135,8 @@ def main() -> None:
     names = parser.parse_args().only or failures
     settings = f'repair_after = "{_REPAIR_AFTER_SECONDS}s"'
     with (
-        tempfile.TemporaryDirectory(prefix="range-recovery-") as folder,
-        run_zones(Path(folder), _DEFAULT_TIMEOUTS, settings=settings) as cluster,
+        tempfile.TemporaryDirectory(prefix="range-recovery-") as directory,
+        run_zones(Path(directory), _DEFAULT_TIMEOUTS, settings=settings) as cluster,
     ):
         for group in _FIRST_GROUPS[1:]:
             send(cluster.client, "PUT", f"/v1/operator/range/split/{group}")

@@ -84,7 +84,7 @@ async def test_directory_without_its_log_counts_as_lost(rig: Rig) -> None:
         rig.directories.require(*KEY)
 
 
-def test_emptied_log_is_damaged_unless_the_replica_is_still_being_created(tmp_path: Path) -> None:
+def test_emptied_log_is_corrupt_unless_the_replica_is_still_being_created(tmp_path: Path) -> None:
     directories = Directories(tmp_path)
     directories.create(*KEY)
     for path in directories.require(*KEY).iterdir():

@@ -139,7 +139,7 @@ async def test_save_never_omits_a_range_without_a_leader(is_removed: bool, expec
     assert failure.type is expected
 
 
-def test_save_fails_if_the_table_lacks_keys_of_the_main_group() -> None:
+def test_save_fails_if_the_table_is_missing_keys_of_the_main_group() -> None:
     main, _ = create_groups()
     change_table(main, ranges=())
     with pytest.raises(Moved):

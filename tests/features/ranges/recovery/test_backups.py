@@ -87,9 +87,9 @@ def download_while_ranges_are_deleted(cluster: RangeCluster) -> bytes:
 
 @pytest.fixture(scope="module")
 def saved(tmp_path_factory: pytest.TempPathFactory) -> Saved:
-    folder = tmp_path_factory.mktemp("saved")
-    by_command, paused, directory = folder / "command.snap", folder / "paused.snap", folder / "scheduled"
-    cluster = RangeCluster(folder)
+    root = tmp_path_factory.mktemp("saved")
+    by_command, paused, directory = root / "command.snap", root / "paused.snap", root / "scheduled"
+    cluster = RangeCluster(root)
     cluster.servers[0].flags += (f'-hcl=backup {{ directory = "{directory}" interval = "2s" retain = 0 }}',)
     with run_ranges(cluster):
         cluster.create("a/", Depth=1, MaxSize=1 << 30)

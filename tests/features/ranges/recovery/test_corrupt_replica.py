@@ -18,7 +18,7 @@ pytestmark = pytest.mark.usefixtures("both_back_ends")
 VALUE = b"<value>" * 20
 
 
-def test_damaged_replica_is_replaced_and_its_files_are_kept(tmp_path: Path) -> None:
+def test_corrupt_replica_is_replaced_and_its_files_are_kept(tmp_path: Path) -> None:
     with run_ranges(RangeCluster(tmp_path), "r/") as cluster:
         victim = cluster.find_range_leader("r/")
         assert victim.put("r/key", VALUE)
@@ -26,10 +26,10 @@ def test_damaged_replica_is_replaced_and_its_files_are_kept(tmp_path: Path) -> N
         until(lambda: any(VALUE in path.read_bytes() for path in directory.glob("raft.db*")), "the entry")
         kill_with_range_processes(victim)
         flip_in(directory, VALUE)
-        damaged = (directory / "raft.db-wal").read_bytes()
+        corrupt = (directory / "raft.db-wal").read_bytes()
         victim.start().ready()
         until(lambda: not directory.exists(), "the removal of the replica", SETTLE_SECONDS)
-        assert [path.read_bytes() for path in victim.data_dir.glob("ranges/damaged-range-*/raft.db-wal")] == [damaged]
+        assert [path.read_bytes() for path in victim.data_dir.glob("ranges/damaged-range-*/raft.db-wal")] == [corrupt]
         cluster.wait_until_healthy("r/")
         assert victim.get("r/key") == VALUE
         assert not list(victim.data_dir.glob("raft/damaged-*"))

@@ -54,8 +54,8 @@ def leave_one_behind(cluster: RangeCluster, end: signal.Signals) -> tuple[Agent,
     return a, b, c
 
 
-def check_worst_order(folder: Path, end: signal.Signals, choose_loss: Callable[[Path], Loss]) -> None:
-    with run_ranges(RangeCluster(folder, flags=FLAGS), PREFIX) as cluster:
+def check_worst_order(directory: Path, end: signal.Signals, choose_loss: Callable[[Path], Loss]) -> None:
+    with run_ranges(RangeCluster(directory, flags=FLAGS), PREFIX) as cluster:
         a, b, c = leave_one_behind(cluster, end)
         loss = choose_loss(locate_replica(c))
         apply_loss(locate_replica(c), loss)
@@ -68,7 +68,7 @@ def check_worst_order(folder: Path, end: signal.Signals, choose_loss: Callable[[
 
 
 @pytest.mark.long
-def test_database_file_of_a_replica_alone_elects_no_leader_that_lacks_writes(tmp_path: Path) -> None:
+def test_database_file_of_a_replica_alone_elects_no_leader_that_is_missing_writes(tmp_path: Path) -> None:
     check_worst_order(tmp_path, signal.SIGKILL, lambda directory: dict.fromkeys(list_files(directory, "raft.db?*"), "deleted"))
 
 

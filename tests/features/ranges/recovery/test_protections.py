@@ -55,8 +55,8 @@ def back_end(request: pytest.FixtureRequest) -> Iterator[BackEnd]:
         yield virtual
 
 
-def create_cluster(folder: Path, *, has_own_disk: bool = False) -> RangeCluster:
-    cluster = RangeCluster(folder, flags=[KEEP_FAILED_SERVERS])
+def create_cluster(directory: Path, *, has_own_disk: bool = False) -> RangeCluster:
+    cluster = RangeCluster(directory, flags=[KEEP_FAILED_SERVERS])
     for server in cluster.servers if has_own_disk else ():
         server.flags += (f'-hcl=ranges {{ data_dir = "{server.data_dir}-ranges" }}',)
     return cluster
@@ -177,10 +177,10 @@ def change_replica(server: Agent, value: bytes = b"wrong") -> None:
 @pytest.mark.long
 def test_replica_that_differs_is_reported_and_repaired(tmp_path: Path, back_end: BackEnd) -> None:
     with run_ranges(SecureCluster(tmp_path), PREFIX) as cluster:
-        (client,), leader, damaged = cluster.clients, cluster.leader(), cluster.followers()[0]
+        (client,), leader, corrupt = cluster.clients, cluster.leader(), cluster.followers()[0]
         assert client.put(PREFIX + "key", b"right")
         wait_for_difference(cluster)
-        change_replica(damaged)
+        change_replica(corrupt)
 
         def has_difference() -> bool:
             back_end.sleep(5)
@@ -190,25 +190,25 @@ def test_replica_that_differs_is_reported_and_repaired(tmp_path: Path, back_end:
         compared = call(client, "operator", "state", "compare")
         assert compared.code == 2
         assert "in kv of range 1" in compared.out
-        assert f'"discovery operator state repair {damaged.name}"' in compared.err
+        assert f'"discovery operator state repair {corrupt.name}"' in compared.err
 
-        assert call(client, "operator", "state", "repair", damaged.name).code == 0
+        assert call(client, "operator", "state", "repair", corrupt.name).code == 0
         assert set(compare(client).values()) == {"agrees"}
-        assert b"wrong" in (locate_replica(damaged) / "differing-1" / LOG_FILE).read_bytes()
-        assert not list(damaged.data_dir.glob("raft/differing*"))
+        assert b"wrong" in (locate_replica(corrupt) / "differing-1" / LOG_FILE).read_bytes()
+        assert not list(corrupt.data_dir.glob("raft/differing*"))
         assert client.get(PREFIX + "key") == b"right"
 
 
 def test_repair_of_the_main_state_leaves_the_replicas_their_votes(tmp_path: Path) -> None:
     with run_ranges(create_cluster(tmp_path), PREFIX) as cluster:
-        leader, damaged = cluster.leader(), cluster.followers()[0]
+        leader, corrupt = cluster.leader(), cluster.followers()[0]
         write_key(cluster)
-        change_log(damaged)
-        wait_for_difference(cluster, damaged)
-        assert call(leader, "operator", "state", "repair", damaged.name).code == 0
-        assert damaged.get("key", "&stale") == b"right"
+        change_log(corrupt)
+        wait_for_difference(cluster, corrupt)
+        assert call(leader, "operator", "state", "repair", corrupt.name).code == 0
+        assert corrupt.get("key", "&stale") == b"right"
         cluster.wait_until_healthy(PREFIX)
-        assert "this replica does not vote" not in damaged.log()
+        assert "this replica does not vote" not in corrupt.log()
 
 
 def test_replicas_without_a_majority_are_not_repaired(tmp_path: Path) -> None:
@@ -252,13 +252,13 @@ def test_sound_replicas_agree_after_locks_splits_and_snapshots(tmp_path: Path) -
         assert not [server.name for server in cluster.servers if "state of a server differs" in server.log()]
 
 
-# --- Damage to all replicas ---
+# --- Corruption of all replicas ---
 
 
 @pytest.mark.parametrize(
     "layout", ["data_dir", *(pytest.param(each, marks=pytest.mark.long) for each in ("own disk", "replicas", "main log too"))]
 )
-def test_range_with_damage_to_each_replica_is_recovered_without_a_loss(tmp_path: Path, layout: str) -> None:
+def test_range_with_corruption_to_each_replica_is_recovered_without_a_loss(tmp_path: Path, layout: str) -> None:
     with run_ranges(create_cluster(tmp_path, has_own_disk=layout == "own disk"), PREFIX) as cluster:
         servers = cluster.servers
         write_values(servers[0])

@@ -68,7 +68,7 @@ def connect(agent: Agent) -> psycopg.Connection[Any]:
     return psycopg.connect(options, autocommit=True)
 
 
-def test_stream_follows_its_key_group_and_names_what_it_lacks(cluster: RangeCluster) -> None:
+def test_stream_follows_its_key_group_and_names_what_it_is_missing(cluster: RangeCluster) -> None:
     agent = cluster.clients[0]
     token = create_token(agent, "stream", 'key_prefix "stream/ranged/shown" { policy = "read" }')
     agent.put("stream/ranged/old", b"")

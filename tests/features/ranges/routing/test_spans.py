@@ -25,7 +25,7 @@ def test_ownership_agrees_with_a_set_of_keys(is_main: bool, changes: list[tuple[
     assert set(filter(ownership.owns, KEYS)) == owned
     assert set(filter(ownership.under(prefix).owns, tree)) == owned & tree
     assert ownership.owns_tree(prefix) == (tree <= owned)
-    assert (ownership.owns_span(span), ownership.lacks_span(span)) == (within <= owned, not within & owned)
+    assert (ownership.owns_span(span), ownership.is_outside(span)) == (within <= owned, not within & owned)
 
 
 def test_span_of_a_prefix_has_exactly_its_keys() -> None:

@@ -50,7 +50,7 @@ class SimulatedCluster:
         self._table_copies: dict[int, TableCopy] = {}
         """The table as the replicas of each group know it."""
         self._applied_steps: dict[int, list[Any]] = {}
-        self._duties: dict[int, list[Task]] = {}
+        self._leader_tasks: dict[int, list[Task]] = {}
 
     def run(self) -> None:
         """Execute the run. Raises `SimulationFailed`."""
@@ -107,14 +107,14 @@ class SimulatedCluster:
             self.environment.note("group", group.id, "has a leader")
             group.leader_since = self.environment.now
             leader = Leader(self._network, group)
-            duties: list[Callable[[], Awaitable[None]]] = leader.list_duties(self._table_copies[group.id])
-            duties += [partial(self._controller.run, leader)] if group.id == MAIN else []
-            self._duties[group.id] = [self.environment.start(repeat(duty)) for duty in duties]
+            leader_tasks: list[Callable[[], Awaitable[None]]] = leader.list_leader_tasks(self._table_copies[group.id])
+            leader_tasks += [partial(self._controller.run, leader)] if group.id == MAIN else []
+            self._leader_tasks[group.id] = [self.environment.start(repeat(task)) for task in leader_tasks]
 
     def _depose(self, group: Group) -> None:
         """End a term. The tasks of the former leader may go on for a while, beside those of the next one."""
         self.environment.note("group", group.id, "has no leader")
-        for task in self._duties.pop(group.id, ()):
+        for task in self._leader_tasks.pop(group.id, ()):
             self.environment.call_later(self._rng.choice((0, self._rng.random() * 3)), task.cancel)
         group.lose_leader()
 

@@ -82,14 +82,14 @@ class Leader:
     async def wait(self, topics: Sequence[Topic], seconds: float | None) -> bool:
         return await self._own.wait(self.store, topics, seconds)
 
-    def list_duties(self, copy: TableCopy) -> list[Callable[[], Awaitable[None]]]:
+    def list_leader_tasks(self, copy: TableCopy) -> list[Callable[[], Awaitable[None]]]:
         throttle = self._own.throttle = Throttle(self)
-        duties: list[Callable[[], Awaitable[None]]] = [
+        leader_tasks: list[Callable[[], Awaitable[None]]] = [
             partial(self._drive_moves, copy),
             moves.FreezeLimit(self).run,
             throttle.run,
         ]
-        return duties if self.group == MAIN else [*duties, partial(sessions.follow_sessions, self)]
+        return leader_tasks if self.group == MAIN else [*leader_tasks, partial(sessions.follow_sessions, self)]
 
     async def _drive_moves(self, copy: TableCopy) -> None:
         while True:
@@ -99,11 +99,11 @@ class Leader:
             await copy.wait_for_other(table)
 
 
-async def repeat(duty: Callable[[], Awaitable[None]]) -> None:
+async def repeat(task: Callable[[], Awaitable[None]]) -> None:
     """Run a task of a leader again whenever it fails."""
     while True:
         try:
-            await duty()
+            await task()
         except DiscoveryError:
             await Sleep(RETRY_SECONDS)
 

@@ -41,8 +41,8 @@ class Flood:
         self._send_table()
         for group in (self.source, self.target):
             network.groups[group.id], group.leader_since = group, 0
-            for duty in Leader(network, group).list_duties(self._agent):
-                environment.start(repeat(duty))
+            for task in Leader(network, group).list_leader_tasks(self._agent):
+                environment.start(repeat(task))
         for writer in range(WRITERS):
             environment.start(self._write(writer))
 

@@ -10,22 +10,22 @@ from tests.framework.features.sql.agents import SQL_PORT
 
 from .conftest import Account
 
-FOLDER = Path(__file__).parent
+DIRECTORY = Path(__file__).parent
 JDBC_VERSION = "42.7.7"
 
 pytestmark = pytest.mark.timeout(900)
 
 
-def run_program(account: Account, folder: str, *command: str | Path) -> None:
-    assert account.agent.authority
+def run_program(account: Account, directory: str, *command: str | Path) -> None:
+    assert account.agent.ca
     environment = {
         "PGHOST": account.agent.address,
         "PGPORT": str(SQL_PORT),
         "PGPASSWORD": account.token,
-        "PGSSLROOTCERT": str(account.agent.authority.file),
+        "PGSSLROOTCERT": str(account.agent.ca.file),
         "SERVICE": account.name,
     }
-    subprocess.run(command, cwd=FOLDER / folder, env=os.environ | environment, check=True)
+    subprocess.run(command, cwd=DIRECTORY / directory, env=os.environ | environment, check=True)
 
 
 def test_jdbc_passes_its_checks(account: Account, tmp_path: Path) -> None:

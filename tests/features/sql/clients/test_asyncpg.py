@@ -16,8 +16,8 @@ from .conftest import Account
 
 @pytest.fixture
 async def pool(account: Account) -> AsyncIterator[asyncpg.Pool]:
-    assert account.agent.authority
-    context = ssl.create_default_context(cafile=account.agent.authority.file)
+    assert account.agent.ca
+    context = ssl.create_default_context(cafile=account.agent.ca.file)
     # asyncpg cannot connect to an address and verify a different name.
     context.check_hostname = False
     url = f"postgresql://test:{account.token}@{account.agent.address}:{SQL_PORT}/discovery"

@@ -114,7 +114,7 @@ def build_uri(account: Account) -> str:
 
 
 def run_tool(*arguments: str, **variables: str) -> str:
-    return run(install_python_client("tools", TOOLS), TOOLS / "tools.py", *arguments, folder=None, **variables)
+    return run(install_python_client("tools", TOOLS), TOOLS / "tools.py", *arguments, directory=None, **variables)
 
 
 @pytest.mark.long
@@ -133,5 +133,5 @@ def test_pgcli_completes_names_and_uses_the_local_time_zone(account: Account, tm
     tables, columns = run_tool("pgcli", build_uri(account), *texts, **variables).splitlines()
     assert (tables.split()[0], columns.split()[0]) == ("instances", "lock_index")
     program = install_python_client("tools", TOOLS).with_name("pgcli")
-    output = run(program, build_uri(account), "-c", "SELECT to_timestamp(0)", folder=None, **variables)
+    output = run(program, build_uri(account), "-c", "SELECT to_timestamp(0)", directory=None, **variables)
     assert "1970-01-01 01:00:00+01" in output

@@ -75,7 +75,7 @@ def test_values_that_postgresql_refuses_are_refused(reference: PGconn, number: i
 
 @pytest.mark.parametrize("sql_type", [SqlType.DATE, SqlType.TIMESTAMP, SqlType.TIMESTAMPTZ])
 @pytest.mark.parametrize("text", [b"infinity", b"-infinity", b"0001-01-01 BC"])
-def test_times_that_python_lacks_are_refused_and_not_replaced(reference: PGconn, sql_type: SqlType, text: bytes) -> None:
+def test_times_that_python_is_missing_are_refused_and_not_replaced(reference: PGconn, sql_type: SqlType, text: bytes) -> None:
     for data, is_binary in ((text, False), (echo(reference, sql_type, text, False, True), True)):
         with pytest.raises(SqlError) as caught:
             decode_parameter(sql_type, data, is_binary)

@@ -28,9 +28,9 @@ def etcd_flag(settings: str = "") -> str:
     return f"-hcl=etcd {{ enabled = true\n{settings}\n}}"
 
 
-def run_etcd_agent(folder: Path, settings: str = "", *flags: str) -> contextlib.AbstractContextManager[Agent]:
+def run_etcd_agent(directory: Path, settings: str = "", *flags: str) -> contextlib.AbstractContextManager[Agent]:
     """Run a single server that keeps its data across restarts."""
-    return run_agent(folder, "single", "-server", "-bootstrap", etcd_flag(settings), *flags)
+    return run_agent(directory, "single", "-server", "-bootstrap", etcd_flag(settings), *flags)
 
 
 def require(program: str) -> str:
@@ -55,14 +55,14 @@ def etcdctl(address: str, *words: str, stdin: str = "", succeeds: bool = True) -
 
 
 @contextlib.contextmanager
-def run_real_etcd(folder: Path, *flags: str) -> Iterator[str]:
-    """Run etcd with its data in `folder/etcd`, and yield its IP address."""
+def run_real_etcd(directory: Path, *flags: str) -> Iterator[str]:
+    """Run etcd with its data in `directory/etcd`, and yield its IP address."""
     address = fresh_address()
     client, peer = f"http://{address}:{ETCD_PORT}", f"http://{address}:2380"
-    command = [require("etcd"), f"--data-dir={folder / 'etcd'}", f"--initial-cluster=default={peer}"]
+    command = [require("etcd"), f"--data-dir={directory / 'etcd'}", f"--initial-cluster=default={peer}"]
     command += [f"--listen-client-urls={client}", f"--advertise-client-urls={client}"]
     command += [f"--listen-peer-urls={peer}", f"--initial-advertise-peer-urls={peer}", *flags]
-    with (folder / "etcd.log").open("ab") as log, subprocess.Popen(command, stdout=log, stderr=log) as process:
+    with (directory / "etcd.log").open("ab") as log, subprocess.Popen(command, stdout=log, stderr=log) as process:
         try:
             until(lambda: urllib.request.urlopen(f"{client}/health", timeout=TIMEOUT_SECONDS).read(), "etcd to be healthy")
             yield address

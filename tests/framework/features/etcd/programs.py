@@ -18,9 +18,9 @@ PYTHON_CLIENTS = ROOT / "tests/features/etcd/clients/python"
 CACHE = Path.home() / ".cache/discovery-etcd-clients"
 
 
-def run(*command: str | Path, folder: Path | None = None, **variables: str) -> str:
+def run(*command: str | Path, directory: Path | None = None, **variables: str) -> str:
     """Run a command with additional environment variables, and return its standard output. It must succeed."""
-    done = subprocess.run(command, cwd=folder, env=os.environ | variables, capture_output=True, text=True, errors="replace")
+    done = subprocess.run(command, cwd=directory, env=os.environ | variables, capture_output=True, text=True, errors="replace")
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout
 
@@ -29,10 +29,10 @@ def install_python_client(name: str, locks: Path = PYTHON_CLIENTS) -> Path:
     """Install the packages of `LOCKS/NAME.lock` in a cached environment of their own, and return its interpreter."""
     lock = locks / f"{name}.lock"
     digest = hashlib.sha256(lock.read_bytes() + sys.version.encode()).hexdigest()[:12]
-    folder = CACHE / f"{name}-{digest}"
-    python, complete = folder / "bin/python", folder / "complete"
+    directory = CACHE / f"{name}-{digest}"
+    python, complete = directory / "bin/python", directory / "complete"
     if not (complete.exists() and python.exists()):
-        venv.create(folder, clear=True, symlinks=True)
+        venv.create(directory, clear=True, symlinks=True)
         with package_registries():
             run(sys.executable, "-m", "pip", "--python", python, "install", "--no-deps", "--no-compile", "--requirement", lock)
         complete.touch()

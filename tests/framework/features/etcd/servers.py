@@ -52,8 +52,8 @@ def find_leader(servers: Sequence[Server]) -> Server:
 
 
 @contextlib.contextmanager
-def run_discovery(folder: Path, *flags: str) -> Iterator[list[Server]]:
-    with running(Cluster(folder, SIZE, flags=["-log-level=info", etcd_flag(), *flags])) as cluster:
+def run_discovery(directory: Path, *flags: str) -> Iterator[list[Server]]:
+    with running(Cluster(directory, SIZE, flags=["-log-level=info", etcd_flag(), *flags])) as cluster:
         servers = [Server(agent.address, agent.process) for agent in cluster.servers if agent.process]
         for server in servers:
             server.wait_until_ready()
@@ -61,17 +61,22 @@ def run_discovery(folder: Path, *flags: str) -> Iterator[list[Server]]:
 
 
 @contextlib.contextmanager
-def run_etcd(program: str, folder: Path) -> Iterator[list[Server]]:
+def run_etcd(program: str, directory: Path) -> Iterator[list[Server]]:
     addresses = [fresh_address() for _ in range(SIZE)]
     members = ",".join(f"{address}=http://{address}:{PEER_PORT}" for address in addresses)
     with contextlib.ExitStack() as stack:
         servers = []
         for address in addresses:
             client_url, peer_url = f"http://{address}:{ETCD_PORT}", f"http://{address}:{PEER_PORT}"
-            flags = [f"--name={address}", f"--data-dir={folder / address}", f"--initial-cluster={members}", "--log-level=error"]
+            flags = [
+                f"--name={address}",
+                f"--data-dir={directory / address}",
+                f"--initial-cluster={members}",
+                "--log-level=error",
+            ]
             flags += [f"--listen-client-urls={client_url}", f"--advertise-client-urls={client_url}"]
             flags += [f"--listen-peer-urls={peer_url}", f"--initial-advertise-peer-urls={peer_url}"]
-            servers.append(Server(address, stack.enter_context(run_in_background(folder / f"{address}.log", program, *flags))))
+            servers.append(Server(address, stack.enter_context(run_in_background(directory / f"{address}.log", program, *flags))))
         for server in servers:
             server.wait_until_ready()
         yield servers

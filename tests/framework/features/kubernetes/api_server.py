@@ -22,8 +22,8 @@ from tests.framework.waiting import until
 class ApiServer:
     """API server at `address`. `prefix` has the first words of its command, to run it in another network namespace."""
 
-    def __init__(self, folder: Path, address: str = "", prefix: Sequence[str] = ()) -> None:
-        self._folder, self._address, self._token = folder, address or fresh_address(), secrets.token_hex()
+    def __init__(self, directory: Path, address: str = "", prefix: Sequence[str] = ()) -> None:
+        self._directory, self._address, self._token = directory, address or fresh_address(), secrets.token_hex()
         self._prefix = prefix
 
     def running(self, servers: list[Server]) -> contextlib.AbstractContextManager[None]:
@@ -35,12 +35,12 @@ class ApiServer:
     def running_with(self, *flags: str) -> Iterator[None]:
         """Start the program, wait until it is ready, and kill it afterwards."""
         command = [*self._prefix, str(find("kube-apiserver")), *self._prepare(), *flags]
-        with run_in_background(self._folder / "apiserver.log", *command):
+        with run_in_background(self._directory / "apiserver.log", *command):
             until(lambda: self.open("GET", "/readyz").read() == b"ok", "the API server to be ready", 180)
             yield
 
     def write_kubeconfig(self, path: Path) -> None:
-        cluster = {"server": f"https://{self._address}:6443", "certificate-authority": str(self._folder / "apiserver.crt")}
+        cluster = {"server": f"https://{self._address}:6443", "certificate-authority": str(self._directory / "apiserver.crt")}
         config = {
             "clusters": [{"name": "test", "cluster": cluster}],
             "users": [{"name": "test", "user": {"token": self._token}}],
@@ -52,8 +52,8 @@ class ApiServer:
 
     def _prepare(self) -> list[str]:
         """Write the credentials, and return the flags of the program."""
-        (self._folder / "tokens.csv").write_text(f"{self._token},admin,1,system:masters\n")
-        run("openssl", "genrsa", "-out", self._folder / "accounts.key")
+        (self._directory / "tokens.csv").write_text(f"{self._token},admin,1,system:masters\n")
+        run("openssl", "genrsa", "-out", self._directory / "accounts.key")
         return [
             f"--bind-address={self._address}",
             f"--advertise-address={self._address}",
@@ -72,7 +72,7 @@ class ApiServer:
         return httpx.Client(
             base_url=f"https://{self._address}:6443",
             headers={"Authorization": f"Bearer {self._token}"},
-            verify=ssl.create_default_context(cafile=self._folder / "apiserver.crt"),
+            verify=ssl.create_default_context(cafile=self._directory / "apiserver.crt"),
             timeout=120,
             trust_env=False,
         )
@@ -81,7 +81,7 @@ class ApiServer:
         headers = {"Authorization": f"Bearer {self._token}", "Content-Type": "application/json"}
         data = json.dumps(body).encode() if body else None
         request = urllib.request.Request(f"https://{self._address}:6443{path}", data, headers, method=method)
-        context = ssl.create_default_context(cafile=self._folder / "apiserver.crt")
+        context = ssl.create_default_context(cafile=self._directory / "apiserver.crt")
         return urllib.request.urlopen(request, timeout=60, context=context)
 
     def call(self, method: str, path: str, body: object = None) -> Any:

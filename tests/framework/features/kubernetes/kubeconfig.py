@@ -6,7 +6,7 @@ from typing import Any
 import yaml
 
 
-def write_kubeconfig(folder: Path, port: int, user: dict[str, Any], cluster: dict[str, Any]) -> str:
+def write_kubeconfig(directory: Path, port: int, user: dict[str, Any], cluster: dict[str, Any]) -> str:
     cluster = {"server": f"https://127.0.0.1:{port}/", "certificate-authority": "ca.crt"} | cluster
     document = {
         "current-context": "used",
@@ -14,5 +14,5 @@ def write_kubeconfig(folder: Path, port: int, user: dict[str, Any], cluster: dic
         "clusters": [{"name": "c", "cluster": cluster}],
         "users": [{"name": "u", "user": user}],
     }
-    (folder / "config").write_text(yaml.safe_dump(document))
-    return str(folder / "config")
+    (directory / "config").write_text(yaml.safe_dump(document))
+    return str(directory / "config")

@@ -44,10 +44,10 @@ class Access(NamedTuple):
 
 
 @contextlib.contextmanager
-def run_api_server(folder: Path) -> Iterator[Access]:
+def run_api_server(directory: Path) -> Iterator[Access]:
     """Run an API server that has the namespace `shop`. The service account has no role yet."""
-    api, kubeconfig = ApiServer(folder), folder / "kubeconfig"
-    with run_agent(folder, "etcd", "-dev", etcd_flag()) as etcd:
+    api, kubeconfig = ApiServer(directory), directory / "kubeconfig"
+    with run_agent(directory, "etcd", "-dev", etcd_flag()) as etcd:
         assert etcd.process is not None
         server = Server(etcd.address, etcd.process)
         server.wait_until_ready()

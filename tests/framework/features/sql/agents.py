@@ -12,7 +12,7 @@ from psycopg.conninfo import make_conninfo
 from psycopg.rows import TupleRow
 
 from tests.framework.agents import Agent
-from tests.framework.certificates import Authority
+from tests.framework.certificates import Ca
 
 SQL_PORT = 8432
 MANAGEMENT_TOKEN = "5f0e8a52-7c1d-4b39-a6e4-92d3c8b1f704"
@@ -24,12 +24,12 @@ class SqlAgent(Agent):
     """Agent with a SQL port. Its HTTP requests use `token`, unless their path has one."""
 
     def __init__(
-        self, folder: Path, name: str, *flags: str, token: str = "", authority: Authority | None = None, port: int = SQL_PORT
+        self, directory: Path, name: str, *flags: str, token: str = "", ca: Ca | None = None, port: int = SQL_PORT
     ) -> None:
-        super().__init__(folder, name, f"-sql-port={port}", *flags)
+        super().__init__(directory, name, f"-sql-port={port}", *flags)
         self.port = port
         self.token = token
-        self.authority = authority
+        self.ca = ca
         """Issuer of the port's certificate, which has the name `CERTIFICATE_NAME`. None: the port has no TLS."""
 
     def exchange(
@@ -48,8 +48,8 @@ class SqlAgent(Agent):
         """Return the connection string for libpq and psql. The default token is that of the HTTP requests."""
         values = {"host": CERTIFICATE_NAME, "hostaddr": self.address, "port": str(self.port), "dbname": "discovery"}
         values |= {"user": "test", "password": self.token if token is None else token, "gssencmode": "disable"}
-        if self.authority is not None:
-            values |= {"sslmode": "verify-full", "sslrootcert": str(self.authority.file)}
+        if self.ca is not None:
+            values |= {"sslmode": "verify-full", "sslrootcert": str(self.ca.file)}
         return make_conninfo("", **values | overrides)
 
     def connect(self, token: str | None = None, *, autocommit: bool = True, **overrides: str) -> psycopg.Connection[TupleRow]:
@@ -74,9 +74,9 @@ def run_sql_agent(agent: SqlAgent) -> Iterator[SqlAgent]:
         agent.kill()
 
 
-def run_secure_agent(folder: Path, name: str, *flags: str) -> contextlib.AbstractContextManager[SqlAgent]:
+def run_secure_agent(directory: Path, name: str, *flags: str) -> contextlib.AbstractContextManager[SqlAgent]:
     """Run an agent in development mode, with TLS on the SQL port and ACLs that deny by default."""
-    authority = Authority(folder)
-    certificate, key = authority.issue(name, CERTIFICATE_NAME)
-    tls = f'-hcl=tls {{ sql {{ ca_file = "{authority.file}" cert_file = "{certificate}" key_file = "{key}" }} }}'
-    return run_sql_agent(SqlAgent(folder, name, "-dev", ACLS, tls, *flags, token=MANAGEMENT_TOKEN, authority=authority))
+    ca = Ca(directory)
+    certificate, key = ca.issue(name, CERTIFICATE_NAME)
+    tls = f'-hcl=tls {{ sql {{ ca_file = "{ca.file}" cert_file = "{certificate}" key_file = "{key}" }} }}'
+    return run_sql_agent(SqlAgent(directory, name, "-dev", ACLS, tls, *flags, token=MANAGEMENT_TOKEN, ca=ca))

@@ -41,9 +41,9 @@ class Past(NamedTuple):
 
 
 @contextmanager
-def run_shop_with_past(folder: Path, *flags: str) -> Iterator[Past]:
+def run_shop_with_past(directory: Path, *flags: str) -> Iterator[Past]:
     """Start a server with the example data and a past. Currently, no service but image-resizer has a critical check."""
-    with run_agent(folder, "server-1", "-server", "-bootstrap", "-ui", HISTORY, *flags) as server:
+    with run_agent(directory, "server-1", "-server", "-bootstrap", "-ui", HISTORY, *flags) as server:
         fill_shop(server)
         register(server, *(instance("ledger-db", number, group="db") for number in (1, 2)))
         yield write_past(server)

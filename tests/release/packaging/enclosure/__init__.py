@@ -30,22 +30,29 @@ def require(*programs: str) -> None:
 class Enclosure:
     """Running enclosure. Its programs can write only to temporary directories, and have no network beyond it."""
 
-    def __init__(self, folder: Path, process_id: int) -> None:
-        self.folder, self.process_id = folder, process_id
+    def __init__(self, directory: Path, process_id: int) -> None:
+        self.directory, self.process_id = directory, process_id
         # CI installs a fixed version of kubectl next to Helm, and the machine may have another one.
         first = [Path(path).parent for path in (sys.executable, find("helm")) if path]
         last = [Path(path).parent for path in (find("etcd"),) if path]
-        self.environment = {"PATH": os.pathsep.join(map(str, [*first, os.environ["PATH"], *last])), "HOME": str(folder)}
+        self.environment = {"PATH": os.pathsep.join(map(str, [*first, os.environ["PATH"], *last])), "HOME": str(directory)}
 
-    def prefix(self, folder: Path | None = None) -> list[str]:
-        """Return the first words of a command that runs in the enclosure, in `folder`."""
+    def prefix(self, directory: Path | None = None) -> list[str]:
+        """Return the first words of a command that runs in the enclosure, in `directory`."""
         variables = [f"{name}={value}" for name, value in self.environment.items()]
-        return ["nsenter", f"--target={self.process_id}", *_NAMESPACES, "env", f"--chdir={folder or self.folder}", *variables]
+        return [
+            "nsenter",
+            f"--target={self.process_id}",
+            *_NAMESPACES,
+            "env",
+            f"--chdir={directory or self.directory}",
+            *variables,
+        ]
 
-    def run(self, *command: str | Path, folder: Path | None = None, text: str = "", check: bool = True) -> str:
+    def run(self, *command: str | Path, directory: Path | None = None, text: str = "", check: bool = True) -> str:
         """Run a command with the input `text`, and return its output. Without `check`, it may fail, and errors are included."""
         errors = subprocess.PIPE if check else subprocess.STDOUT
-        words = [*self.prefix(folder), *command]
+        words = [*self.prefix(directory), *command]
         done = subprocess.run(words, input=text, stdout=subprocess.PIPE, stderr=errors, text=True, check=False)
         assert not (check and done.returncode), f"{command} failed:\n{done.stdout[-3000:]}\n{done.stderr[-3000:]}"
         return done.stdout
@@ -75,10 +82,10 @@ def _list_children(process_id: int) -> list[int]:
 
 
 @contextmanager
-def run_enclosure(folder: Path) -> Iterator[Enclosure]:
+def run_enclosure(directory: Path) -> Iterator[Enclosure]:
     command = ["unshare", *_NAMESPACES, "--fork", "--kill-child", "--mount-proc", "sh", str(SCRIPTS / "enclosure.sh")]
     # The end of this block closes the input, and so does the death of this process.
-    with subprocess.Popen(command, cwd=folder, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
+    with subprocess.Popen(command, cwd=directory, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
         assert process.stdout.readline() == "ready\n", "the enclosure has not started"
-        yield Enclosure(folder, _list_children(process.pid)[0])
+        yield Enclosure(directory, _list_children(process.pid)[0])

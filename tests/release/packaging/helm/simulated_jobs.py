@@ -22,14 +22,14 @@ exec "$@"
 """
 
 
-def run_job(api: ApiServer, folder: Path, namespace: str, job: Any) -> subprocess.CompletedProcess[str]:
-    """Run the container in the `spec` of a Job. `folder` is that of the API server."""
+def run_job(api: ApiServer, directory: Path, namespace: str, job: Any) -> subprocess.CompletedProcess[str]:
+    """Run the container in the `spec` of a Job. `directory` is that of the API server."""
     pod = job["template"]["spec"]
     (container,) = pod["containers"]
     account = f"/api/v1/namespaces/{namespace}/serviceaccounts/{pod['serviceAccountName']}"
-    with tempfile.TemporaryDirectory(dir=folder) as files, api.connect() as client:
+    with tempfile.TemporaryDirectory(dir=directory) as files, api.connect() as client:
         Path(files, "token").write_text(api.call("POST", f"{account}/token", {"spec": {}})["status"]["token"])
-        Path(files, "ca.crt").symlink_to(folder / "apiserver.crt")
+        Path(files, "ca.crt").symlink_to(directory / "apiserver.crt")
         variables = {item["name"]: item["value"] for item in container["env"]}
         variables |= {"KUBERNETES_SERVICE_HOST": client.base_url.host, "KUBERNETES_SERVICE_PORT": str(client.base_url.port)}
         variables |= {"PATH": f"{PROGRAM.parent}:{os.environ['PATH']}", "TMPDIR": files}
@@ -39,8 +39,8 @@ def run_job(api: ApiServer, folder: Path, namespace: str, job: Any) -> subproces
 
 
 @contextmanager
-def running_hooks(api: ApiServer, folder: Path) -> Iterator[None]:
-    """Run each Job that is a hook of Helm, and report its end. Its output is in the file `hook.log` of `folder`."""
+def running_hooks(api: ApiServer, directory: Path) -> Iterator[None]:
+    """Run each Job that is a hook of Helm, and report its end. Its output is in the file `hook.log` of `directory`."""
     is_done = threading.Event()
 
     def run_new_hooks() -> None:
@@ -48,8 +48,8 @@ def running_hooks(api: ApiServer, folder: Path) -> Iterator[None]:
             for job in api.call("GET", "/apis/batch/v1/jobs")["items"]:
                 metadata = job["metadata"]
                 if "helm.sh/hook" in metadata.get("annotations", {}) and not job["status"]:
-                    done = run_job(api, folder, metadata["namespace"], job["spec"])
-                    (folder / "hook.log").write_text(done.stdout + done.stderr)
+                    done = run_job(api, directory, metadata["namespace"], job["spec"])
+                    (directory / "hook.log").write_text(done.stdout + done.stderr)
                     job["status"] = _describe_end(metadata["creationTimestamp"], has_failed=done.returncode != 0)
                     api.call("PUT", f"/apis/batch/v1/namespaces/{metadata['namespace']}/jobs/{metadata['name']}/status", job)
 

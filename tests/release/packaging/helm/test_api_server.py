@@ -41,7 +41,7 @@ OTHER_VALUES = {
 
 
 class Installation(NamedTuple):
-    folder: Path
+    directory: Path
     """Working directory of the operator."""
     objects: dict[str, Any]
     """Content of the API server, by "KIND/NAME"."""
@@ -53,8 +53,8 @@ class Installation(NamedTuple):
 
 @pytest.fixture(scope="module")
 def installation(tmp_path_factory: pytest.TempPathFactory) -> Installation:
-    folder = tmp_path_factory.mktemp("kubernetes")
-    api, work = ApiServer(folder), folder / "work"
+    directory = tmp_path_factory.mktemp("kubernetes")
+    api, work = ApiServer(directory), directory / "work"
     kubeconfig = work / ".kube/config"
     kubeconfig.parent.mkdir(parents=True)
     api.write_kubeconfig(kubeconfig)
@@ -72,13 +72,13 @@ def installation(tmp_path_factory: pytest.TempPathFactory) -> Installation:
             kubectl -n $name get secrets,configmaps,services,statefulsets,daemonsets,poddisruptionbudgets -o json >$name.json
         done
     """
-    with run_agent(folder, "etcd", "-dev", etcd_flag()) as etcd:
+    with run_agent(directory, "etcd", "-dev", etcd_flag()) as etcd:
         assert etcd.process is not None
         server = Server(etcd.address, etcd.process)
         server.wait_until_ready()
-        with api.running([server]), running_hooks(api, folder):
+        with api.running([server]), running_hooks(api, directory):
             # CI installs a fixed version of kubectl next to Helm, and the machine may have another one.
-            run_commands(f"PATH={Path(HELM).parent}:$PATH:{Path(KUBECTL).parent}\n{commands}", folder)
+            run_commands(f"PATH={Path(HELM).parent}:$PATH:{Path(KUBECTL).parent}\n{commands}", directory)
     objects, other_objects = (
         {f"{item['kind']}/{item['metadata']['name']}": item for item in json.loads((work / name).read_text())["items"]}
         for name in ("discovery.json", "other.json")
@@ -129,11 +129,11 @@ def test_servers_meet_the_restricted_security_standard(installation: Installatio
     assert "hostPath" in warning, "only client agents need more"
 
 
-def test_secrets_of_agents_lack_the_key_of_the_authority(installation: Installation) -> None:
+def test_secrets_of_agents_are_missing_the_key_of_the_ca(installation: Installation) -> None:
     objects = installation.objects
 
     def find_secrets(file: str) -> set[str]:
-        content = (installation.folder / file).read_bytes()
+        content = (installation.directory / file).read_bytes()
         secrets = {name.removeprefix("Secret/"): item for name, item in objects.items() if name.startswith("Secret/discovery-")}
         return {name for name, secret in secrets.items() if content in map(base64.b64decode, secret["data"].values())}
 

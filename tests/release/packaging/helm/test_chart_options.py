@@ -39,7 +39,7 @@ def read_address(namespace: Namespace, service: str) -> str:
 def check_web_interface(namespace: Namespace, origin: str) -> None:
     """Send the requests of a browser at `origin`, as an ingress controller passes them on."""
     enclosure, address = namespace.kubernetes.enclosure, read_address(namespace, "discovery-ui")
-    (enclosure.folder / "ui-ca.pem").write_text(read_secret(namespace, "discovery-operator-tls", "ca.pem"))
+    (enclosure.directory / "ui-ca.pem").write_text(read_secret(namespace, "discovery-operator-tls", "ca.pem"))
     token = read_secret(namespace, "discovery-operator", "management.token").strip()
 
     def request(path: str, *flags: str) -> str:
@@ -57,7 +57,7 @@ def convert_monitor(namespace: Namespace, endpoint: Any) -> dict[str, Any]:
     """Return the scrape job that the Prometheus Operator makes of an endpoint of a PodMonitor."""
 
     def read(reference: Any) -> str:
-        path = namespace.kubernetes.enclosure.folder / f"scrape-{reference['key']}"
+        path = namespace.kubernetes.enclosure.directory / f"scrape-{reference['key']}"
         path.write_text(read_secret(namespace, reference["name"], reference["key"]))
         return str(path)
 
@@ -94,11 +94,11 @@ def convert_monitor(namespace: Namespace, endpoint: Any) -> dict[str, Any]:
 def check_metrics(namespace: Namespace, count: int) -> None:
     enclosure = namespace.kubernetes.enclosure
     (endpoint,) = render({"metrics": METRICS})["PodMonitor/discovery-server"]["spec"]["podMetricsEndpoints"]
-    (enclosure.folder / "prometheus.yml").write_text(json.dumps({"scrape_configs": [convert_monitor(namespace, endpoint)]}))
+    (enclosure.directory / "prometheus.yml").write_text(json.dumps({"scrape_configs": [convert_monitor(namespace, endpoint)]}))
     query = f'query=count(process_open_fds{{job="discovery",instance=~"{namespace.name}/discovery-server-."}}) == {count}'
     command = ["curl", "-s", "--noproxy", "*", "127.0.0.1:9090/api/v1/query", "--data-urlencode", query]
     flags = ("--config.file=prometheus.yml", "--storage.tsdb.path=tsdb")
-    with enclosure.running(str(find("prometheus")), *flags, log=enclosure.folder / "prometheus.log"):
+    with enclosure.running(str(find("prometheus")), *flags, log=enclosure.directory / "prometheus.log"):
         wait_for(lambda: '"value"' in enclosure.run(*command, check=False), "the metrics of all servers")
 
 

@@ -32,19 +32,19 @@ OWN_SECRETS = {"server": "d-server", "server-tls": "d-server/tls", "client": "cl
 class Release:
     """The release `d` in a new namespace. Secrets have their names without `d-`."""
 
-    def __init__(self, api: ApiServer, folder: Path) -> None:
-        self.api, self.folder, self.namespace = api, folder, f"n{uuid.uuid4().hex}"
+    def __init__(self, api: ApiServer, directory: Path) -> None:
+        self.api, self.directory, self.namespace = api, directory, f"n{uuid.uuid4().hex}"
         self.path = f"/api/v1/namespaces/{self.namespace}"
         api.create_namespace(self.namespace)
 
     def helm(self, *arguments: str) -> subprocess.CompletedProcess[str]:
-        command = [str(find("helm")), *arguments, f"--namespace={self.namespace}", f"--kubeconfig={self.folder}/kubeconfig"]
-        variables = os.environ | {"HOME": str(self.folder)}
+        command = [str(find("helm")), *arguments, f"--namespace={self.namespace}", f"--kubeconfig={self.directory}/kubeconfig"]
+        variables = os.environ | {"HOME": str(self.directory)}
         return subprocess.run(command, env=variables, capture_output=True, text=True, check=False)
 
     def install(self, *arguments: str) -> None:
         done = self.helm("upgrade", "--install", "d", CHART, *arguments)
-        assert done.returncode == 0, done.stderr + (self.folder / "hook.log").read_text()
+        assert done.returncode == 0, done.stderr + (self.directory / "hook.log").read_text()
 
     def uninstall(self) -> None:
         assert self.helm("uninstall", "d").returncode == 0
@@ -54,7 +54,7 @@ class Release:
         before = self.read_secrets()
         assert self.helm("upgrade", "--install", "d", CHART, *arguments).returncode != 0
         assert self.read_secrets() == before
-        output = (self.folder / "hook.log").read_text()
+        output = (self.directory / "hook.log").read_text()
         assert "helm upgrade --install" in output, "the failed release keeps its name, so helm install cannot be repeated"
         return output
 
@@ -66,10 +66,10 @@ class Release:
         data = {key: base64.b64encode(content).decode() for key, content in files.items()}
         self.api.call("POST", f"{self.path}/secrets", {"metadata": {"name": f"d-{name}"}, "data": data})
 
-    def save_own_secrets(self, folder: Path, *options: str) -> None:
-        subprocess.run([PROGRAM, "init", *options, "d-server"], cwd=folder, capture_output=True, check=True)
+    def save_own_secrets(self, directory: Path, *options: str) -> None:
+        subprocess.run([PROGRAM, "init", *options, "d-server"], cwd=directory, capture_output=True, check=True)
         for name, source in OWN_SECRETS.items():
-            self.save_secret(name, {path.name: path.read_bytes() for path in (folder / source).iterdir() if path.is_file()})
+            self.save_secret(name, {path.name: path.read_bytes() for path in (directory / source).iterdir() if path.is_file()})
 
     def delete_secrets(self, *names: str) -> None:
         for name in names:
@@ -92,23 +92,23 @@ class Release:
 
     def renew(self) -> str:
         cron_job: Any = self.api.call("GET", f"/apis/batch/v1/namespaces/{self.namespace}/cronjobs/d-renew")
-        done = run_job(self.api, self.folder, self.namespace, cron_job["spec"]["jobTemplate"]["spec"])
+        done = run_job(self.api, self.directory, self.namespace, cron_job["spec"]["jobTemplate"]["spec"])
         assert done.returncode == 0, done.stderr
         return done.stdout
 
 
 @pytest.fixture(scope="module")
 def control_plane(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[ApiServer, Path]]:
-    folder = tmp_path_factory.mktemp("secrets")
-    api = ApiServer(folder)
-    api.write_kubeconfig(folder / "kubeconfig")
-    (folder / "hook.log").touch()
-    with run_agent(folder, "etcd", "-dev", etcd_flag()) as etcd:
+    directory = tmp_path_factory.mktemp("secrets")
+    api = ApiServer(directory)
+    api.write_kubeconfig(directory / "kubeconfig")
+    (directory / "hook.log").touch()
+    with run_agent(directory, "etcd", "-dev", etcd_flag()) as etcd:
         assert etcd.process is not None
         server = Server(etcd.address, etcd.process)
         server.wait_until_ready()
-        with api.running([server]), running_hooks(api, folder):
-            yield api, folder
+        with api.running([server]), running_hooks(api, directory):
+            yield api, directory
 
 
 @pytest.fixture
@@ -122,7 +122,7 @@ def test_interrupted_setup_continues_with_the_same_secrets(release: Release) -> 
     record = json.loads(first["authority"]["cluster.json"])
     token = record["tokens"]["management"]
     assert {name for name, files in first.items() if token in str(files)} == {"authority", "server", "operator"}
-    assert token not in (release.folder / "hook.log").read_text()
+    assert token not in (release.directory / "hook.log").read_text()
     assert set(first["prometheus"]) == {"discovery.token", "ca.pem", "agent.pem", "agent-key.pem"}
     assert release.api.call("GET", f"{release.path}/serviceaccounts?fieldSelector=metadata.name=d-setup")["items"] == []
     release.delete_secrets("client", "client-tls")
@@ -210,7 +210,7 @@ def test_named_secrets_may_appear_later(release: Release) -> None:
     assert list(release.read_secrets()) == ["installation"]
 
 
-def test_certificates_are_renewed_only_when_due_and_by_their_own_authority(release: Release, tmp_path: Path) -> None:
+def test_certificates_are_renewed_only_when_due_and_by_their_own_ca(release: Release, tmp_path: Path) -> None:
     release.install()
     first = release.read_secrets()
     assert (release.renew(), release.read_secrets()) == ("", first)

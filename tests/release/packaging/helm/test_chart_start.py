@@ -17,17 +17,17 @@ KEY, OTHER_KEY, ROTATED_KEY = (f"{letter * 40}+/A=" for letter in "abc")
 class Pod:
     """Pod whose volume survives. In place of the agent, a script prints the data directory."""
 
-    def __init__(self, folder: Path, role: str) -> None:
-        self.volume, self._folder, self._role = folder / "volume", folder, role
+    def __init__(self, directory: Path, role: str) -> None:
+        self.volume, self._directory, self._role = directory / "volume", directory, role
         self.volume.mkdir()
-        (folder / "docker-entrypoint.sh").write_text('#!/bin/sh\nprintf %s "$CONSUL_DATA_DIR"\n')
-        (folder / "docker-entrypoint.sh").chmod(0o755)
+        (directory / "docker-entrypoint.sh").write_text('#!/bin/sh\nprintf %s "$CONSUL_DATA_DIR"\n')
+        (directory / "docker-entrypoint.sh").chmod(0o755)
 
     def run(self, key: str, installation: str) -> subprocess.CompletedProcess[str]:
         tokens = dict.fromkeys(("management", "agent", "dns", "metrics"), "token")
-        (self._folder / "secrets.hcl").write_text(format_secrets(self._role, key, tokens, {}))
-        variables = {"CONSUL_CONFIG_DIR": str(self._folder), "CONSUL_DATA_DIR": str(self.volume), "ROLE": self._role}
-        variables |= {"INSTALLATION": installation, "PATH": f"{self._folder}:{os.environ['PATH']}"}
+        (self._directory / "secrets.hcl").write_text(format_secrets(self._role, key, tokens, {}))
+        variables = {"CONSUL_CONFIG_DIR": str(self._directory), "CONSUL_DATA_DIR": str(self.volume), "ROLE": self._role}
+        variables |= {"INSTALLATION": installation, "PATH": f"{self._directory}:{os.environ['PATH']}"}
         command = ["sh", str(PACKAGING / "helm/discovery/files/start.sh")]
         return subprocess.run(command, env=variables, capture_output=True, text=True, check=False)
 
@@ -43,18 +43,18 @@ class Pod:
         return {path: path.read_bytes() for path in self.volume.rglob("*") if path.is_file()}
 
 
-def write_keyring(folder: Path, key: str) -> None:
-    (folder / LAN_KEYRING).parent.mkdir(exist_ok=True)
-    (folder / LAN_KEYRING).write_text(json.dumps([key]))
+def write_keyring(directory: Path, key: str) -> None:
+    (directory / LAN_KEYRING).parent.mkdir(exist_ok=True)
+    (directory / LAN_KEYRING).write_text(json.dumps([key]))
 
 
 @pytest.mark.parametrize("role", ["server", "client"])
 @pytest.mark.parametrize("key_in_secret", [KEY, ROTATED_KEY])
 def test_data_stays_in_use_after_a_rotation(tmp_path: Path, role: str, key_in_secret: str) -> None:
     pod = Pod(tmp_path, role)
-    folder = pod.start(KEY, "first")
-    write_keyring(folder, ROTATED_KEY)
-    assert pod.start(key_in_secret, "first") == folder
+    directory = pod.start(KEY, "first")
+    write_keyring(directory, ROTATED_KEY)
+    assert pod.start(key_in_secret, "first") == directory
 
 
 @pytest.mark.parametrize("role", ["server", "client"])
@@ -66,17 +66,19 @@ def test_data_of_the_earlier_chart_stays_in_use(tmp_path: Path, role: str, insta
 
 
 @pytest.mark.parametrize(("key", "installation"), [(OTHER_KEY, "second"), (OTHER_KEY, "first"), (KEY, "second")])
-def test_client_gets_an_empty_folder_in_another_cluster_and_keeps_the_first(tmp_path: Path, key: str, installation: str) -> None:
+def test_client_gets_an_empty_directory_in_another_cluster_and_keeps_the_first(
+    tmp_path: Path, key: str, installation: str
+) -> None:
     pod = Pod(tmp_path, "client")
-    folder = pod.start(KEY, "first")
+    directory = pod.start(KEY, "first")
     files = pod.read_files()
     assert [path.name for path in Path(pod.run(key, installation).stdout).iterdir()] == ["key-hashes"]
-    assert pod.start(KEY, "first") == folder
+    assert pod.start(KEY, "first") == directory
     assert files.items() <= pod.read_files().items()
 
 
 @pytest.mark.parametrize(("key", "installation"), [(OTHER_KEY, "first"), (KEY, "first"), (OTHER_KEY, "kept")])
-def test_client_ignores_a_folder_of_the_earlier_chart_in_another_cluster(tmp_path: Path, key: str, installation: str) -> None:
+def test_client_ignores_a_directory_of_the_earlier_chart_in_another_cluster(tmp_path: Path, key: str, installation: str) -> None:
     pod = Pod(tmp_path, "client")
     write_keyring(pod.volume, KEY)
     assert pod.start(key, installation).parent == pod.volume
@@ -97,10 +99,10 @@ def test_server_refuses_other_secrets_and_changes_nothing(tmp_path: Path, first:
 
 
 @pytest.mark.parametrize("installation", ["kept", "upgraded"])
-def test_client_finds_its_last_folder_if_the_secrets_were_restored_without_the_id(tmp_path: Path, installation: str) -> None:
+def test_client_finds_its_last_directory_if_the_secrets_were_restored_without_the_id(tmp_path: Path, installation: str) -> None:
     pod = Pod(tmp_path, "client")
     write_keyring(pod.volume, KEY)
-    folders = [pod.start(KEY, "c"), pod.start(KEY, "a"), pod.start(OTHER_KEY, "b")]
-    for time, folder in enumerate(folders):
-        os.utime(folder / "key-hashes", (time, time))
-    assert pod.start(KEY, installation) == folders[1]
+    directories = [pod.start(KEY, "c"), pod.start(KEY, "a"), pod.start(OTHER_KEY, "b")]
+    for time, directory in enumerate(directories):
+        os.utime(directory / "key-hashes", (time, time))
+    assert pod.start(KEY, installation) == directories[1]

@@ -60,16 +60,16 @@ def create_workload(image: str) -> list[dict[str, Any]]:
     ]
 
 
-def prepare_machine(namespace: Namespace, folder: Path) -> list[str]:
+def prepare_machine(namespace: Namespace, directory: Path) -> list[str]:
     """Fill the directory that stands for /etc/discovery, and return the page's command for the agent."""
-    for secret, target in {"discovery-client": folder, "discovery-client-tls": folder / "tls"}.items():
+    for secret, target in {"discovery-client": directory, "discovery-client-tls": directory / "tls"}.items():
         target.mkdir(mode=0o700)
         for name, content in json.loads(namespace.kubectl("get", "secret", secret, "--output=json"))["data"].items():
-            (target / name).write_text(base64.b64decode(content).decode().replace("/etc/discovery", str(folder)))
-    (folder / "kubeconfig").write_text(namespace.kubectl("config", "view", "--raw", "--flatten"))
+            (target / name).write_text(base64.b64decode(content).decode().replace("/etc/discovery", str(directory)))
+    (directory / "kubeconfig").write_text(namespace.kubectl("config", "view", "--raw", "--flatten"))
     command = re.findall(r"^discovery agent .*?[^\\]$", PAGE, re.MULTILINE | re.DOTALL)[0].replace("\\\n", "")
     return shlex.split(
-        command.replace("/etc/discovery", str(folder)).replace("namespace=discovery", f"namespace={namespace.name}")
+        command.replace("/etc/discovery", str(directory)).replace("namespace=discovery", f"namespace={namespace.name}")
     )
 
 

@@ -24,15 +24,15 @@ SETTINGS: Final = f"""acl {{
 """
 
 
-def run_job(server: Agent, folder: Path, secret: str) -> str:
-    """Run the script without TLS, and with `folder` in place of the mounted secrets. Return its output."""
+def run_job(server: Agent, directory: Path, secret: str) -> str:
+    """Run the script without TLS, and with `directory` in place of the mounted secrets. Return its output."""
     files = {"server/acl.hcl": SETTINGS, "sync/token": secret, "tls/ca.pem": "", "tls/agent.pem": "", "tls/agent-key.pem": ""}
     for name, content in files.items():
-        (folder / name).parent.mkdir(exist_ok=True)
-        (folder / name).write_text(content)
-    script = SCRIPT.read_text().replace("/etc/discovery", str(folder))
+        (directory / name).parent.mkdir(exist_ok=True)
+        (directory / name).write_text(content)
+    script = SCRIPT.read_text().replace("/etc/discovery", str(directory))
     script = script.replace("https://$SERVERS:8501", f"http://{server.address}:{HTTP_PORT}")
-    variables = os.environ | {"RULES": 'node_prefix "" { policy = "read" }', "TMPDIR": str(folder)}
+    variables = os.environ | {"RULES": 'node_prefix "" { policy = "read" }', "TMPDIR": str(directory)}
     done = subprocess.run(["bash", "-c", script], env=variables, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
     return done.stdout

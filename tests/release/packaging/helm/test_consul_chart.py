@@ -65,10 +65,10 @@ def describe_intention(action: str) -> dict[str, Any]:
 
 def prepare_server(kubernetes: Kubernetes) -> Path:
     """Run `init` in the directory of the enclosure, add the settings of the page, and return the directory of the server."""
-    folder = kubernetes.enclosure.folder / enclosure.ADDRESS
-    kubernetes.enclosure.run("discovery", "init", "-config-dir", folder, enclosure.ADDRESS)
-    (folder / "site.hcl").write_text(read_block("hcl", "grpc_tls"))
-    return folder
+    directory = kubernetes.enclosure.directory / enclosure.ADDRESS
+    kubernetes.enclosure.run("discovery", "init", "-config-dir", directory, enclosure.ADDRESS)
+    (directory / "site.hcl").write_text(read_block("hcl", "grpc_tls"))
+    return directory
 
 
 def install_chart(namespace: Namespace, chart: Path) -> None:
@@ -80,7 +80,7 @@ def install_chart(namespace: Namespace, chart: Path) -> None:
         # The image has no capability for port 53.
         "dns": {"proxy": {"enabled": True, "port": 8053}},
     }
-    (page_values := namespace.kubernetes.enclosure.folder / "values.yaml").write_text(read_block("yaml", "externalServers"))
+    (page_values := namespace.kubernetes.enclosure.directory / "values.yaml").write_text(read_block("yaml", "externalServers"))
     flags = (f"--values={page_values}", "--values=-", f"--timeout={WAIT_SECONDS}s")
     namespace.helm("install", "consul", chart, *flags, text=json.dumps(values))
     namespace.kubectl("rollout", "status", "deployments", f"--timeout={WAIT_SECONDS}s")
@@ -94,11 +94,11 @@ def applications(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Namespace
         pytest.skip(f"Consul's chart is not part of CI; set {', '.join(VARIABLES)}")
     enclosure.require(*kubelets.PROGRAMS, "buildah", "busybox", "curl")
     chart, *programs = (Path(os.environ[name]).resolve(strict=True) for name in VARIABLES)
-    build, folder = tmp_path_factory.mktemp("images"), tmp_path_factory.mktemp("kubernetes")
+    build, directory = tmp_path_factory.mktemp("images"), tmp_path_factory.mktemp("kubernetes")
     images = [build_pause_image(build), build_program_image(build, IMAGE, list_image_files(*programs), "consul-dataplane")]
-    with kubelets.run_kubernetes(folder, images, node_count=1) as kubernetes:
+    with kubelets.run_kubernetes(directory, images, node_count=1) as kubernetes:
         server = ("discovery", "agent", "-config-dir", prepare_server(kubernetes))
-        with kubernetes.enclosure.running(*server, log=folder / "server.log"), kubernetes.namespace("consul") as consul:
+        with kubernetes.enclosure.running(*server, log=directory / "server.log"), kubernetes.namespace("consul") as consul:
             install_chart(consul, chart)
             with kubernetes.namespace("shop") as shop:
                 shop.apply(*describe_application("web"), *describe_application("api"))
@@ -108,7 +108,7 @@ def applications(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Namespace
 
 def read_api(namespace: Namespace, path: str) -> str:
     """Return the response of the server to a request with the management token."""
-    token = (namespace.kubernetes.enclosure.folder / "operator/management.token").read_text().strip()
+    token = (namespace.kubernetes.enclosure.directory / "operator/management.token").read_text().strip()
     return namespace.kubernetes.enclosure.run(
         "curl", "-fsS", "-H", f"X-Consul-Token: {token}", f"http://127.0.0.1:8500/v1/{path}"
     )

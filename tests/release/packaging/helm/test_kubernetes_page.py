@@ -41,7 +41,7 @@ def installation(kubernetes: Kubernetes, tmp_path_factory: pytest.TempPathFactor
     commands = read_commands(PAGE.replace("```bash", "```sh")).replace(TAG, kubernetes.tag)
     commands += f"{find_in_page('kubectl .* rollout status .*')} --timeout={WAIT_SECONDS}s"
     with kubernetes.namespace("discovery", create=False) as namespace:
-        kubernetes.enclosure.run("env", f"HOME={home}", "bash", "-euxo", "pipefail", "-c", commands, folder=home)
+        kubernetes.enclosure.run("env", f"HOME={home}", "bash", "-euxo", "pipefail", "-c", commands, directory=home)
         servers, clients = (namespace.wait_until_ready(len(NODES), selector) for selector in (SERVERS, CLIENTS))
         address = namespace.kubectl("get", "service", "discovery", "--output=jsonpath={.spec.clusterIP}")
         yield Installation(namespace, servers, clients, ClientAgent(kubernetes.enclosure, address, home / "cluster"))
@@ -94,7 +94,7 @@ def test_service_offers_dns(installation: Installation, transport: str) -> None:
 
 def test_pods_resolve_services_through_coredns(installation: Installation, applications: Namespace) -> None:
     installation.client.register("web", "192.0.2.1")
-    corefile = applications.kubernetes.enclosure.folder / "Corefile"
+    corefile = applications.kubernetes.enclosure.directory / "Corefile"
     original = corefile.read_text()
     corefile.write_text(original + find_in_page(r"consul:53 {[^`]*").replace("CLUSTER_IP", installation.client.address))
     try:

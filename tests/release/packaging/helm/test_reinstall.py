@@ -52,11 +52,11 @@ def test_only_the_same_cluster_gets_its_data_again(namespace: Namespace) -> None
     namespace.kubectl("delete", "job/renew")
     first.uninstall()
 
-    authority = json.loads(namespace.kubectl("get", "secret", "discovery-authority", "--output=json"))
+    ca = json.loads(namespace.kubectl("get", "secret", "discovery-authority", "--output=json"))
     namespace.kubectl("delete", "secrets", SECRETS)
     with pytest.raises(AssertionError, match="The volumes of an earlier cluster exist"):
         Cluster(namespace)
-    namespace.apply(authority | {"metadata": {key: authority["metadata"][key] for key in ("name", "labels")}})
+    namespace.apply(ca | {"metadata": {key: ca["metadata"][key] for key in ("name", "labels")}})
     restored = Cluster(namespace)
     assert restored.read() == ("hello", ["web"] * len(NODES))
     restored.uninstall()

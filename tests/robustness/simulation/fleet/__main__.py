@@ -52,7 +52,7 @@ def main() -> int:
     parser.add_argument("--minutes", type=float, default=float("inf"), help="time after which no further seed begins")
     parser.add_argument("--reduce", type=float, default=120, metavar="SECONDS", help="time for the reduction of each failure")
     parser.add_argument("--replay", type=parse_steps, metavar="STEPS", help="steps to run instead of generated ones")
-    parser.add_argument("--keep", type=Path, metavar="FOLDER", help="new directory for the logs and data of each seed")
+    parser.add_argument("--keep", type=Path, metavar="DIRECTORY", help="new directory for the logs and data of each seed")
     parser.add_argument("--plant", choices=ALL_BUGS, help="bug to plant")
     arguments = parser.parse_args()
     started, first, count = time.monotonic(), arguments.seed, arguments.seeds
@@ -82,12 +82,12 @@ def main() -> int:
 def run_seed(arguments: argparse.Namespace, deadline: float, seed: int) -> Result | None:
     if time.monotonic() > deadline:
         return None
-    folder = arguments.keep and arguments.keep.resolve() / str(seed)
-    if folder:
-        folder.mkdir(parents=True)
+    directory = arguments.keep and arguments.keep.resolve() / str(seed)
+    if directory:
+        directory.mkdir(parents=True)
     with plant(arguments.plant):
-        result = simulate(seed, arguments.replay, folder)
-        return reduce(result, arguments.reduce) if result.failure and not folder else result
+        result = simulate(seed, arguments.replay, directory)
+        return reduce(result, arguments.reduce) if result.failure and not directory else result
 
 
 if __name__ == "__main__":

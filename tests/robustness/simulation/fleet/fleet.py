@@ -18,7 +18,7 @@ from dnslib import EDNS0, DNSRecord
 
 from discovery.gossip.timing import LAN
 from tests.framework.agents import DNS_PORT, Agent
-from tests.framework.certificates import Authority
+from tests.framework.certificates import Ca
 from tests.framework.faults.unapplied_entries import remove_planted_tracebacks
 from tests.framework.virtual.agents import VirtualBackEnd
 from tests.framework.virtual.event_loop import VirtualTimeLoop
@@ -56,9 +56,9 @@ _ELECTION_SECONDS: Final = 2.0
 class Machine(Agent):
     """Agent with a configuration file, which each start and `write_config` fill from `config`."""
 
-    def __init__(self, folder: Path, name: str, style: Style) -> None:
-        self._file = folder / f"{name}.json"
-        super().__init__(folder, name, f"-config-file={self._file}")
+    def __init__(self, directory: Path, name: str, style: Style) -> None:
+        self._file = directory / f"{name}.json"
+        super().__init__(directory, name, f"-config-file={self._file}")
         self.config: dict[str, Any] = {}
         self.connections = Connections(self.address, style)
         self._searched_bytes = 0
@@ -229,13 +229,13 @@ class Fleet:
     tokens: Mapping[str, str] = {_READ_TOKEN: "read", _AGENT_TOKEN: "agent"}
     """Names of policies by the secrets of the tokens that the configuration has."""
 
-    def __init__(self, folder: Path, back_end: VirtualBackEnd, rng: random.Random) -> None:
-        self.back_end, self._folder, self._rng = back_end, folder, rng
+    def __init__(self, directory: Path, back_end: VirtualBackEnd, rng: random.Random) -> None:
+        self.back_end, self._directory, self._rng = back_end, directory, rng
         self.sizes = {"dc1": rng.choice([3, 3, 3, 4, 5])}
         """Number of servers in each datacenter."""
         self.has_min_quorum = rng.random() < 0.8
         self.snapshot_threshold = rng.choice([16, 16, 16, 16384])
-        self._authority = Authority(folder)
+        self._ca = Ca(directory)
         self._users = _Users(back_end)
         self._tasks: list[asyncio.Task[Any]] = []
         self._ticks = 0
@@ -249,7 +249,7 @@ class Fleet:
         self.faults: list[Fault] = []
         self.replaced_at: dict[Machine, float] = {}
         """Start times of the new servers whose predecessors may still vote."""
-        self.damaged: set[Machine] = set()
+        self.corrupt: set[Machine] = set()
         """Servers that may lack their data or their vote, until the cluster is healthy again."""
         self.have_lost_power: set[Machine] = set()
         """Servers whose count of writes may be too low, so that they may not notice damage to their last writes."""
@@ -295,7 +295,7 @@ class Fleet:
         return str(uuid.UUID(int=self._rng.getrandbits(128), version=4))
 
     def add_machine(self, *, is_server: bool, datacenter: str = "dc1") -> Machine:
-        machine = Machine(self._folder, f"{'s' if is_server else 'c'}{len(self.machines) + len(self.retired) + 1}", self.style)
+        machine = Machine(self._directory, f"{'s' if is_server else 'c'}{len(self.machines) + len(self.retired) + 1}", self.style)
         machine.config = {
             "datacenter": datacenter,
             "node_id": self.create_id(),
@@ -313,8 +313,8 @@ class Fleet:
 
     def set_role(self, machine: Machine, *, is_server: bool) -> None:
         role, size = "server" if is_server else "client", self.sizes[machine.datacenter]
-        certificate, key = self._authority.issue(machine.name, f"{role}.{machine.datacenter}.consul")
-        tls: dict[str, object] = {"ca_file": self._authority.file, "cert_file": certificate, "key_file": key}
+        certificate, key = self._ca.issue(machine.name, f"{role}.{machine.datacenter}.consul")
+        tls: dict[str, object] = {"ca_file": self._ca.file, "cert_file": certificate, "key_file": key}
         tls |= dict.fromkeys(("verify_incoming", "verify_outgoing", "verify_server_hostname"), True)
         tokens = {"initial_management": ROOT_TOKEN, "agent": ROOT_TOKEN} if is_server else {"agent": _AGENT_TOKEN}
         acl = {"enabled": True, "default_policy": "deny", "tokens": tokens | {"default": _READ_TOKEN}}
@@ -427,7 +427,7 @@ class Fleet:
         self.faults.append(fault)
         if fault.machine.is_server and not self.has_min_quorum:
             # Autopilot may remove it, and then the others have no spare vote.
-            self.damaged.add(fault.machine)
+            self.corrupt.add(fault.machine)
         self.note(f"{fault.machine}: {fault.kind} {fault.peers or ''}")
         for part in self.parts:
             part.on_fault()
@@ -443,7 +443,7 @@ class Fleet:
 
     def on_healthy(self) -> None:
         """Forget the faults that have ended."""
-        self.damaged.clear()
+        self.corrupt.clear()
         self.have_lost_power.clear()
         self.replaced_at.clear()
         # Right answers do not prove that no agent still pauses before a retry, for example of a subscription.
@@ -467,13 +467,13 @@ class Fleet:
             self.excuse()
         return fault
 
-    def try_damage(self, machine: Machine) -> bool:
+    def try_corrupting(self, machine: Machine) -> bool:
         """Count a server as corrupt and return True, unless the corrupt ones would no longer be a minority."""
         if machine.is_server:
-            damaged = {each for each in self.damaged if each.datacenter == machine.datacenter} | {machine}
-            if self._may_vote_twice(machine) or 2 * len(damaged) >= self.sizes[machine.datacenter]:
+            corrupt = {each for each in self.corrupt if each.datacenter == machine.datacenter} | {machine}
+            if self._may_vote_twice(machine) or 2 * len(corrupt) >= self.sizes[machine.datacenter]:
                 return False
-            self.damaged.add(machine)
+            self.corrupt.add(machine)
         return True
 
     def _may_vote_twice(self, server: Machine) -> bool:
@@ -485,12 +485,12 @@ class Fleet:
 
     def list_sound(self) -> list[Machine]:
         """Return the agents that no present fault concerns."""
-        bad = {machine for fault in self.faults for machine in (fault.machine, *fault.peers)} | self.damaged
+        bad = {machine for fault in self.faults for machine in (fault.machine, *fault.peers)} | self.corrupt
         return [machine for machine in self.machines if machine not in bad]
 
     def has_one_bad_server_at_most(self) -> bool:
         faulty = {fault.machine for fault in self.faults if fault.machine.is_server}
-        return len(faulty | self.damaged) <= 1 and not any(map(self._may_vote_twice, faulty))
+        return len(faulty | self.corrupt) <= 1 and not any(map(self._may_vote_twice, faulty))
 
     def pick(self, rng: random.Random) -> Machine:
         """Return the agent for a request: mostly a sound one."""

@@ -31,7 +31,7 @@ from .faults.unapplied import Unapplied
 from .federation.copies import Copies
 from .federation.datacenters import Datacenters, Federation
 from .federation.peers import PeeredFleet, PeerOperators, Peers
-from .federation.permissions import Rights
+from .federation.permissions import Permissions
 from .fleet import Fleet, Part
 from .invariants.current_answers import CurrentAnswers
 from .invariants.half_applied import HalfApplied
@@ -59,7 +59,7 @@ _WORKLOADS: Final = (Keys, Clients, Tokens, Services, Watchers, Recorders, Optio
 PARTS: Final = (Operators, Faults, *_CONDITIONS, *_WORKLOADS)
 _FULL_SEED_DISTANCE: Final = 11
 """The multiples of this number have all `PARTS`. It shares no factor with the divisors that decide other properties of a seed."""
-FEDERATION_PARTS: Final = (Datacenters, Faults, Copies, Rights)
+FEDERATION_PARTS: Final = (Datacenters, Faults, Copies, Permissions)
 FIRST_FEDERATION_SEED: Final = 1_000_000
 """The fleets from this seed to `FIRST_MESH_SEED` have three datacenters."""
 MESH_PARTS: Final = (Operators, Faults, VirtualIps)
@@ -125,7 +125,7 @@ _YOUNG_OBJECTS: Final = 50_000
 """Number of new objects that starts a garbage collection. A real agent also raises it from 700."""
 _STYLES: Final = (Style.REUSING, Style.REUSING, Style.SINGLE, Style.REUSING, Style.OLD, Style.REUSING, Style.SINGLE)
 _PAUSES_SECONDS: Final = (0, 0, 0, 0.001, 0.003, 0.01, 0.05, 0.05, 0.2, 0.2, 0.5, 1, 2.5)
-_MEMORY_FOLDER: Final = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
+_MEMORY_DIRECTORY: Final = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
 """Place for the data directories. On a disk, fsync would take most of the time."""
 
 
@@ -322,18 +322,18 @@ def _collecting_rarely() -> Iterator[None]:
         gc.set_threshold(*thresholds)
 
 
-def simulate(seed: int, steps: Iterable[Step] | None = None, folder: Path | None = None) -> Result:
-    """Run the given steps or generated ones, and then `settle`. With a `folder`, the logs and data directories remain there."""
+def simulate(seed: int, steps: Iterable[Step] | None = None, directory: Path | None = None) -> Result:
+    """Run the given steps or generated ones, and then `settle`. With a `directory`, the logs and data remain there."""
     result = Result(seed)
     try:
         with (
             _collecting_rarely(),
-            tempfile.TemporaryDirectory(dir=_MEMORY_FOLDER) as temporary,
+            tempfile.TemporaryDirectory(dir=_MEMORY_DIRECTORY) as temporary,
             run_virtual_agents(seed) as back_end,
         ):
             parts = list_parts(seed)
             create_fleet = Federation if Datacenters in parts else PeeredFleet if Peers in parts else Fleet
-            fleet = create_fleet(folder or Path(temporary), back_end, random.Random(f"fleet {seed}"))
+            fleet = create_fleet(directory or Path(temporary), back_end, random.Random(f"fleet {seed}"))
             # Only with four servers can the three replicas of a range move.
             fleet.has_range = Ranges in parts and (is_short(seed) or seed % 2 == 0 or fleet.sizes["dc1"] == 4)
             result.trace, result.checked = fleet.trace, fleet.checked

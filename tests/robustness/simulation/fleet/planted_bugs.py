@@ -35,7 +35,7 @@ from discovery.raft.core import Raft
 from discovery.replication.leadership_transfer import Handover, WriteTimes
 from discovery.replication.replica import Replica
 from discovery.server.execution import lock_delays
-from discovery.server.leader.access import AccessDuty
+from discovery.server.leader.access import AccessTask
 from discovery.server.leader.acl_replication import AclReplicator
 from discovery.server.leader.autopilot import Autopilot
 from discovery.server.leader.liveness import LivenessReports
@@ -222,7 +222,7 @@ BUGS: Final[dict[str, dict[tuple[object, str], object]]] = {
 """Replacements by owner and attribute, for each name."""
 FEDERATION_BUGS: Final[dict[str, dict[tuple[object, str], object]]] = {
     "cache-shared-between-datacenters": {(read_cache, "is_decided_locally"): lambda method, request, datacenter: True},
-    "promoted-secondary-bootstraps": {(AccessDuty, "close_bootstrap_if_set_up"): _agree},
+    "promoted-secondary-bootstraps": {(AccessTask, "close_bootstrap_if_set_up"): _agree},
     "restore-not-replicated": {(AclReplicator, "_store_policies"): _skip_restored_policies},
     "replication-stops": {(AclReplicator, "_store_tokens"): _write_tokens_first},
     "empty-primary-copied": {(Primary, "_is_same_origin"): _agree},
@@ -275,10 +275,10 @@ NEEDS: Final = {
     "snapshot-not-synced": "long fail_power_everywhere",
     "snapshot-lacks-table": "fall_behind",
     "follower-replies-before-write": "fail_power_everywhere",
-    "cache-shared-between-datacenters": "watch_with_token revoke_rights",
+    "cache-shared-between-datacenters": "watch_with_token revoke_permissions",
     "promoted-secondary-bootstraps": "promote_datacenter",
-    "restore-not-replicated": "revoke_rights restore_datacenter settle",
-    "replication-stops": "write_token revoke_rights separate_datacenters",
+    "restore-not-replicated": "revoke_permissions restore_datacenter settle",
+    "replication-stops": "write_token revoke_permissions separate_datacenters",
     "empty-primary-copied": "rebuild_datacenter",
     "removed-export-stays": "change_exports",
     "exports-ignore-consumer": "attack_as_peer",

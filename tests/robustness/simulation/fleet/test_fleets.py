@@ -51,7 +51,14 @@ def test_hostile_members_change_nothing_in_a_healthy_fleet() -> None:
 def test_datacenters_agree_through_a_short_history() -> None:
     names = ["write_policy", "write_role", "write_token", "log_in", "write_entry", "change_intention", "watch_copies"]
     names += ["watch_with_token", "read_with_tokens", "separate_datacenters", "write_entry", "read_with_tokens"]
-    names += ["end_faults_of_datacenter", "revoke_rights", "rotate_root", "delete_entry", "try_bootstrap", "read_with_tokens"]
+    names += [
+        "end_faults_of_datacenter",
+        "revoke_permissions",
+        "rotate_root",
+        "delete_entry",
+        "try_bootstrap",
+        "read_with_tokens",
+    ]
     with pause_after_each_step():
         result = simulate(FIRST_FEDERATION_SEED + 5, [Step(name, number) for number, name in enumerate(names)])
     require_no_read_in_pauses()

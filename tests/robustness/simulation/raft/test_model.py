@@ -24,14 +24,14 @@ LARGE: Final = (Bounds(3, 3, 3, 2), Bounds(4, 2, 3, 1), Bounds(4, 3, 2, 1), Boun
 """Each of these takes up to three minutes of CPU time."""
 
 
-def search(folder: Path, bounds: Bounds, rule: str) -> str:
+def search(directory: Path, bounds: Bounds, rule: str) -> str:
     """Search all states within `bounds`, or until an assertion fails. Return Spin's report."""
-    shutil.copy(Path(__file__).with_name("rebuild.pml"), folder)
+    shutil.copy(Path(__file__).with_name("rebuild.pml"), directory)
     definitions = [f"-D{name.upper()}={value}" for name, value in {**bounds._asdict(), "rule": rule}.items()]
-    subprocess.run(["spin", *definitions, "-a", "rebuild.pml"], cwd=folder, check=True)
-    subprocess.run(["gcc", "-O1", "-w", "-DSAFETY", "-DNOREDUCE", "-o", "pan", "pan.c"], cwd=folder, check=True)
+    subprocess.run(["spin", *definitions, "-a", "rebuild.pml"], cwd=directory, check=True)
+    subprocess.run(["gcc", "-O1", "-w", "-DSAFETY", "-DNOREDUCE", "-o", "pan", "pan.c"], cwd=directory, check=True)
     # The model may come to a stop at its bounds, which -E allows.
-    return subprocess.run(["./pan", "-E"], cwd=folder, check=True, capture_output=True, text=True).stdout
+    return subprocess.run(["./pan", "-E"], cwd=directory, check=True, capture_output=True, text=True).stdout
 
 
 @pytest.mark.timeout(3600)

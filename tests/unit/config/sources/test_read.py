@@ -40,11 +40,11 @@ def test_subdirectories_are_ignored(tmp_path: Path) -> None:
 
 def test_paths_are_read_in_the_given_order(tmp_path: Path) -> None:
     first, last = tmp_path / "z.hcl", tmp_path / "a.hcl"
-    folder = tmp_path / "folder"
-    folder.mkdir()
-    for path in (first, last, folder / "m.hcl"):
+    directory = tmp_path / "folder"
+    directory.mkdir()
+    for path in (first, last, directory / "m.hcl"):
         path.write_text("")
-    assert list_files(first, folder, last)[0] == ["z.hcl", "m.hcl", "a.hcl"]
+    assert list_files(first, directory, last)[0] == ["z.hcl", "m.hcl", "a.hcl"]
 
 
 def test_symbolic_links_are_read(tmp_path: Path) -> None:

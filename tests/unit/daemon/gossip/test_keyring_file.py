@@ -54,7 +54,7 @@ def test_configured_key_is_not_stored_without_keyring_file(tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize("content", ["{}", "[]", '["x"]', '["AAAA"]', "[1]", '"text"'])
-def test_damaged_keyring_file_is_named_in_error(tmp_path: Path, content: str) -> None:
+def test_corrupt_keyring_file_is_named_in_error(tmp_path: Path, content: str) -> None:
     file = tmp_path / "local.keyring"
     file.write_text(content)
     with pytest.raises(keyring.KeyringError, match=str(file)):

@@ -25,7 +25,7 @@ def test_log_warns_before_a_certificate_expires(
     age: float, left: float, level: int, event: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     now = time.time()
-    expiry = Expiry(file="a.pem", subject="CN=a", not_before=now - age * DAY, not_after=now + left * DAY, is_authority=False)
+    expiry = Expiry(file="a.pem", subject="CN=a", not_before=now - age * DAY, not_after=now + left * DAY, is_ca=False)
     with caplog.at_level(logging.INFO):
         expiry.log()
     assert [(record.levelno, record.message) for record in caplog.records] == [(level, event)]

@@ -20,7 +20,7 @@ from discovery.http.response.reply import Reply
 from discovery.model.rpc import methods
 from discovery.model.rpc.requests import ChangesReply
 from discovery.transport.listeners.options import Listener
-from tests.framework.certificates import Authority
+from tests.framework.certificates import Ca
 from tests.framework.waiting import wait_until
 from tests.unit.http.conftest import GET, LEADER, ApiHarness, Client, encode_request
 
@@ -347,10 +347,10 @@ async def test_connections_inherit_tcp_keep_alive(api: ApiHarness) -> None:
 
 
 async def test_https_connection_serves_all_kinds_of_requests(api: ApiHarness, tmp_path: Path) -> None:
-    authority = Authority(tmp_path)
+    ca = Ca(tmp_path)
     server_context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
-    server_context.load_cert_chain(*authority.issue("server"))
-    client_context = ssl.create_default_context(cafile=authority.file)
+    server_context.load_cert_chain(*ca.issue("server"))
+    client_context = ssl.create_default_context(cafile=ca.file)
     await api.server.start([Listener(host="127.0.0.1", tls_context=lambda: server_context)])
     client = Client(*await asyncio.open_connection(*api.server.addresses[1], ssl=client_context))
     for _ in range(2):

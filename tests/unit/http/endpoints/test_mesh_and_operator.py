@@ -302,7 +302,7 @@ async def test_invalid_discovery_chain_request_returns_consul_error(
 @pytest.mark.parametrize(
     "target", ["connect/ca/roots", "connect/ca/configuration", "agent/connect/ca/roots", "agent/connect/ca/leaf/web"]
 )
-async def test_certificate_authority_endpoints_return_consul_error(api: ApiHarness, target: str) -> None:
+async def test_ca_endpoints_return_consul_error(api: ApiHarness, target: str) -> None:
     refusal = RequestFailed("Connect must be enabled in order to use this endpoint")
     for method in (CONNECT_CA_ROOTS, CONNECT_CA_CONFIGURATION_GET):
         api.delegate.replies[method] = refusal

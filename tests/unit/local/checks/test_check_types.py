@@ -22,7 +22,7 @@ from discovery.local.checks.ports import TcpProbe, UdpProbe
 from discovery.local.checks.script import OsServiceProbe, ScriptProbe
 from discovery.local.checks.tls import AgentTls, TlsContexts
 from discovery.model.definitions import CheckSpec
-from tests.framework.certificates import Authority
+from tests.framework.certificates import Ca
 from tests.framework.waiting import wait_until
 from tests.unit.local.checks.helpers import TIMEOUT, closed_port, http_check, tcp_server
 
@@ -134,18 +134,18 @@ async def test_https_check_uses_certificate_of_agent(tmp_path: Path) -> None:
     async def handler(request: web.Request) -> web.Response:
         return web.Response(text="target")
 
-    authority = Authority(tmp_path)
-    served = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH, cafile=authority.file)
-    served.load_cert_chain(*authority.issue("server", "server.test"))
+    ca = Ca(tmp_path)
+    served = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH, cafile=ca.file)
+    served.load_cert_chain(*ca.issue("server", "server.test"))
     served.verify_mode = ssl.CERT_REQUIRED
     runner = web.AppRunner(_app(handler))
     await runner.setup()
     await web.TCPSite(runner, "127.0.0.1", 0, ssl_context=served).start()
     url = f"https://127.0.0.1:{runner.addresses[0][1]}/"
-    certificate, key = authority.issue("agent")
-    agent = AgentTls(ca_files=(authority.file,), cert_file=certificate, key_file=key)
+    certificate, key = ca.issue("agent")
+    agent = AgentTls(ca_files=(ca.file,), cert_file=certificate, key_file=key)
     try:
-        for tls, expected in ((agent, "passing"), (AgentTls(ca_files=(authority.file,)), "critical"), (None, "critical")):
+        for tls, expected in ((agent, "passing"), (AgentTls(ca_files=(ca.file,)), "critical"), (None, "critical")):
             spec = CheckSpec(http=url, tls_server_name="server.test")
             result = await HttpProbe(spec, TIMEOUT, 100, TlsContexts(tls).context(spec)).run()
             assert result.status == expected, result.output
@@ -201,8 +201,8 @@ async def test_tcp_check_passes_if_port_is_open() -> None:
 
 
 async def test_tcp_check_verifies_tls_certificate(tmp_path: Path) -> None:
-    authority = Authority(tmp_path)
-    certificate, key = authority.issue("server", "server.test")
+    ca = Ca(tmp_path)
+    certificate, key = ca.issue("server", "server.test")
     served = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     served.load_cert_chain(certificate, key)
 
@@ -211,7 +211,7 @@ async def test_tcp_check_verifies_tls_certificate(tmp_path: Path) -> None:
 
     server = await asyncio.start_server(handle, "127.0.0.1", 0, ssl=served)
     address = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
-    trusting = ssl.create_default_context(cafile=authority.file)
+    trusting = ssl.create_default_context(cafile=ca.file)
     try:
         assert (await TcpProbe(address, TIMEOUT, trusting, "server.test").run()).status == "passing"
         refused = await TcpProbe(address, TIMEOUT, ssl.create_default_context(), "server.test").run()
@@ -486,9 +486,9 @@ async def test_docker_check_is_critical_without_engine(tmp_path: Path) -> None:
     assert result.output.endswith(f"dial unix {path}: connect: no such file or directory")
 
 
-@pytest.mark.parametrize(("skip_verify", "authorities"), [(False, 1), (True, 0)])
-def test_only_a_check_that_verifies_loads_the_authorities_of_the_system(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, skip_verify: bool, authorities: int
+@pytest.mark.parametrize(("skip_verify", "ca_certificates"), [(False, 1), (True, 0)])
+def test_only_a_check_that_verifies_loads_the_cas_of_the_system(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, skip_verify: bool, ca_certificates: int
 ) -> None:
-    monkeypatch.setenv("SSL_CERT_FILE", str(Authority(tmp_path).file))
-    assert len(TlsContexts().context(CheckSpec(tls_skip_verify=skip_verify)).get_ca_certs()) == authorities
+    monkeypatch.setenv("SSL_CERT_FILE", str(Ca(tmp_path).file))
+    assert len(TlsContexts().context(CheckSpec(tls_skip_verify=skip_verify)).get_ca_certs()) == ca_certificates

@@ -21,7 +21,7 @@ from discovery.local.checks.ports import TcpProbe, UdpProbe
 from discovery.local.checks.result import Result
 from discovery.local.checks.tls import AgentTls, TlsContexts
 from discovery.model.definitions import CheckSpec
-from tests.framework.certificates import Authority
+from tests.framework.certificates import Ca
 
 from .helpers import TIMEOUT, closed_port, on_both_loops, tcp_server
 from .helpers import remove_proxies as remove_proxies
@@ -71,7 +71,7 @@ def run_silent_targets(port: int) -> Iterator[None]:
 @pytest.mark.parametrize("kind", KINDS)
 @on_both_loops
 async def test_other_addresses_do_not_delay_the_check(kind: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    served = serve_certificate(*Authority(tmp_path).issue("server"))
+    served = serve_certificate(*Ca(tmp_path).issue("server"))
     resolve_to(monkeypatch, "127.0.0.2", "::1", "127.0.0.3", "127.0.0.4", "127.0.0.1")
     async with run_target(OK + BODY if kind in ("tcp", "http") else Reply(), served) as target:
         with run_silent_targets(target.port):
@@ -79,7 +79,7 @@ async def test_other_addresses_do_not_delay_the_check(kind: str, monkeypatch: py
 
 
 async def test_slow_handshake_gets_the_whole_timeout(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    served = serve_certificate(*Authority(tmp_path).issue("server"))
+    served = serve_certificate(*Ca(tmp_path).issue("server"))
     resolve_to(monkeypatch, "127.0.0.1", *(f"127.0.1.{number}" for number in range(200)))
 
     async def handle(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

@@ -15,7 +15,7 @@ from discovery.local.checks.grpc import GrpcProbe
 from discovery.local.checks.http2 import H2PingProbe
 from discovery.local.checks.tls import AgentTls, TlsContexts
 from discovery.model.definitions import CheckSpec
-from tests.framework.certificates import Authority
+from tests.framework.certificates import Ca
 
 from .helpers import TIMEOUT, closed_port, tcp_server
 
@@ -76,11 +76,11 @@ async def test_grpc_server_acknowledges_ping() -> None:
 
 
 async def test_http2_checks_verify_tls_certificate(tmp_path: Path) -> None:
-    authority = Authority(tmp_path)
-    certificate, key = map(Path, authority.issue("server", "server.test"))
+    ca = Ca(tmp_path)
+    certificate, key = map(Path, ca.issue("server", "server.test"))
     credentials = grpc.ssl_server_credentials([(key.read_bytes(), certificate.read_bytes())])
     async with grpc_server(credentials=credentials) as address:
-        trusting = TlsContexts(AgentTls(ca_files=(authority.file,))).context(CheckSpec(), http2=True)
+        trusting = TlsContexts(AgentTls(ca_files=(ca.file,))).context(CheckSpec(), http2=True)
         assert (await GrpcProbe(address, TIMEOUT, trusting, "server.test").run()).status == "passing"
         assert (await H2PingProbe(address, TIMEOUT, trusting, "server.test").run()).status == "passing"
         untrusting = TlsContexts().context(CheckSpec(), http2=True)

@@ -21,7 +21,7 @@ from discovery.local.checks.http_response import BodyReader, Head, HeadReader
 from discovery.local.checks.open_connection import address_rule
 from discovery.model.definitions import CheckSpec
 from discovery.validation.check_targets import HttpError, parse_url
-from tests.framework.certificates import Authority
+from tests.framework.certificates import Ca
 
 from .helpers import (
     TIMEOUT,
@@ -39,9 +39,9 @@ GZIP = b"Content-Encoding: gzip\r\n"
 @pytest.fixture
 def contexts(tmp_path: Path) -> tuple[ssl.SSLContext, ssl.SSLContext]:
     """Return the TLS contexts of a server for `a.test` and 127.0.0.1, and of a client that trusts it."""
-    authority, served = Authority(tmp_path), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    served.load_cert_chain(*authority.issue("server", "a.test"))
-    return served, ssl.create_default_context(cafile=authority.file)
+    ca, served = Ca(tmp_path), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    served.load_cert_chain(*ca.issue("server", "a.test"))
+    return served, ssl.create_default_context(cafile=ca.file)
 
 
 # --- Generated inputs ------------------------------------------------------------------------------------------------

@@ -84,7 +84,7 @@ async def test_failed_fork_is_not_a_result(code: int, monkeypatch: pytest.Monkey
         (errno.EADDRNOTAVAIL, 0, "passing"),
     ],
 )
-async def test_lack_of_local_ports_is_not_a_result(
+async def test_shortage_of_local_ports_is_not_a_result(
     monkeypatch: pytest.MonkeyPatch, kind: str, hosts: tuple[str, str], ipv6: int, ipv4: int, expected: str
 ) -> None:
     async def respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

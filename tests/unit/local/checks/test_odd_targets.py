@@ -19,7 +19,7 @@ from discovery.local.checks.ports import TcpProbe, UdpProbe
 from discovery.local.checks.tls import AgentTls, TlsContexts
 from discovery.model.definitions import CheckSpec
 from discovery.validation.check_targets import parse_url
-from tests.framework.certificates import Authority
+from tests.framework.certificates import Ca
 
 from . import odd_cases as odd
 from .helpers import TIMEOUT, http_check, tcp_server
@@ -77,11 +77,11 @@ async def test_serving_status_decides(name: str, reply: odd.Reply) -> None:
 
 
 async def test_server_with_older_cipher_is_accepted(tmp_path: Path) -> None:
-    authority, served = Authority(tmp_path), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    served.load_cert_chain(*authority.issue("server"))
+    ca, served = Ca(tmp_path), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    served.load_cert_chain(*ca.issue("server"))
     served.maximum_version = ssl.TLSVersion.TLSv1_2
     served.set_ciphers("ECDHE-ECDSA-AES128-SHA")
-    context = TlsContexts(AgentTls(ca_files=(authority.file,))).context(CheckSpec())
+    context = TlsContexts(AgentTls(ca_files=(ca.file,))).context(CheckSpec())
     async with run_target(tls=served) as target:
         assert (await TcpProbe(target.fill("127.0.0.1:PORT"), TIMEOUT, context).run()).status == "passing"
 
@@ -186,8 +186,8 @@ async def test_proxy_receives_the_request(monkeypatch: pytest.MonkeyPatch) -> No
 
 
 async def test_https_check_uses_a_tunnel(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    authority, served = Authority(tmp_path), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    served.load_cert_chain(*authority.issue("server", "a.test"))
+    ca, served = Ca(tmp_path), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    served.load_cert_chain(*ca.issue("server", "a.test"))
     target, heads = odd.Target(odd.PASSING_RESPONSES["length twice"]), []
 
     async def handle(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -196,7 +196,7 @@ async def test_https_check_uses_a_tunnel(monkeypatch: pytest.MonkeyPatch, tmp_pa
         await writer.start_tls(served)
         await target.handle(reader, writer)
 
-    context = ssl.create_default_context(cafile=authority.file)
+    context = ssl.create_default_context(cafile=ca.file)
     async with tcp_server(handle) as address:
         monkeypatch.setenv("HTTPS_PROXY", f"http://u:p@{address}")
         result = await HttpProbe(CheckSpec(http="https://a.test/?%2F"), TIMEOUT, 10, context).run()

@@ -103,7 +103,7 @@ async def list_requests(server: Server) -> list[tuple[Method[Any, Any], Any]]:
 
 async def wait_for_own_writes(context: ServerContext) -> None:
     """Wait for the entries that the leader adds by itself after its start."""
-    await context.access_duty.wait_until_ready()
+    await context.access_task.wait_until_ready()
     for hook in context.hooks.after_mesh_write:
         await hook()
     await wait_until(lambda: context.replica.configuration.cluster_id, "the cluster id")

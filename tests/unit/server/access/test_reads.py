@@ -100,7 +100,7 @@ async def test_waiting_query_returns_nothing_that_the_token_may_no_longer_read(c
 # --- Keys -------------------------------------------------------------------------------------------------------------
 
 
-async def test_folder_is_visible_if_a_key_in_it_is(client: Client) -> None:
+async def test_directory_is_visible_if_a_key_in_it_is(client: Client) -> None:
     await client.put("a/1", "a/2", "b/1", "c")
     await client.tokens.grant("t", "key:read:a/2", "key:read:c")
     request = r.KeyListRequest(prefix="", seperator="/")

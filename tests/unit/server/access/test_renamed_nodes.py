@@ -36,7 +36,7 @@ async def test_token_for_the_new_name_gets_no_services(tmp_path: Path, name: str
         await tokens.grant("weak", f"node:write:{name}")
         await add_failed_victim(server, "pay")
         cluster.pool.put(replace(VICTIM, name=name, address=address))
-        await server.server.duties._reconciler.reconcile_all()
+        await server.server.leader_tasks._reconciler.reconcile_all()
         await server.call(methods.CATALOG_REGISTER, replace(REGISTRATION, node=name, address="10.0.0.66", token="weak"))
         assert server.server.store.catalog_reads.service_nodes("pay").value == []
 

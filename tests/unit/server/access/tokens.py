@@ -26,11 +26,11 @@ session_prefix "" { policy = "write" }
 
 @asynccontextmanager
 async def start_protected_cluster(
-    folder: Path, size: int = 1, *, access: AccessOptions | None = None, **options: Any
+    directory: Path, size: int = 1, *, access: AccessOptions | None = None, **options: Any
 ) -> AsyncIterator[tuple[Cluster, "Tokens"]]:
     """Start servers that reject everything by default, with the token `ROOT`."""
     access = access or AccessOptions(enabled=True, allow_by_default=False)
-    async with start_cluster(folder, size, access=access, **options) as cluster:
+    async with start_cluster(directory, size, access=access, **options) as cluster:
         await cluster.wait_for_reconciliation()
         tokens = Tokens(cluster)
         await tokens.set_rules(ROOT, _EVERYTHING)

@@ -1,4 +1,4 @@
-"""Tests of the ACL methods that need servers: bootstrap, the duties of the leader, and permissions for client agents."""
+"""Tests of the ACL methods that need servers: bootstrap, the leader tasks, and permissions for client agents."""
 
 import asyncio
 import threading
@@ -62,7 +62,7 @@ async def test_leader_creates_the_configured_token_and_removes_expired_ones(tmp_
         await node.server.replica.propose(c.AclSet(tokens=[a.TokenRow("old", "old", expires=1)]))
         with pytest.raises(TokenUnknown):
             await node.server.identities.resolve("old")
-        await node.server.context.access_duty.remove_expired()
+        await node.server.context.access_task.remove_expired()
         assert "old" not in store.acl.tokens.rows
         assert token.accessor_id in store.acl.tokens.rows
 
@@ -79,7 +79,7 @@ async def test_initial_tokens_are_created_once(tmp_path: Path) -> None:
     )
     async with start_cluster(tmp_path, 1, access=options) as cluster:
         node = await cluster.leader()
-        await node.server.context.access_duty.wait_until_ready()
+        await node.server.context.access_task.wait_until_ready()
         acl = node.server.store.acl
         policies = {row.secret: [acl.policies.rows[one].name for one in row.policies] for row in acl.tokens.rows.values()}
         assert policies == {"anonymous": [], "a": ["agents"], "m": ["metrics"], SECRET: ["global-management"]}
@@ -88,7 +88,7 @@ async def test_initial_tokens_are_created_once(tmp_path: Path) -> None:
         await node.server.replica.propose(c.AclDelete(tokens=deleted))
         await node.restart()
         await cluster.leader()
-        await node.server.context.access_duty.wait_until_ready()
+        await node.server.context.access_task.wait_until_ready()
         assert {row.secret for row in node.server.store.acl.tokens.rows.values()} == {"anonymous", "a", SECRET}
 
 
@@ -209,7 +209,7 @@ async def test_leader_names_stored_policies_that_refuse_everything(tmp_path: Pat
         await node.server.replica.propose(c.AclSet(policies=[policy], tokens=[row]))
         with pytest.raises(InvalidRules, match="is never closed"):
             await node.server.identities.resolve(token.secret_id)
-        await node.server.context.access_duty.report_unreadable_policies()
+        await node.server.context.access_task.report_unreadable_policies()
         (record,) = [record for record in caplog.records if "its rules cannot be read" in record.message]
         assert "unfinished" in str(vars(record))
 
@@ -232,7 +232,7 @@ async def test_only_the_first_use_of_a_policy_parses_it_on_the_event_loop(
         policy = await create_policy(node, text)
         legacy = a.LegacyToken(type="client", rules=text)
         await node.call(methods.ACL_LEGACY_APPLY, a.LegacyApplyRequest(op="set", acl=legacy, token=SECRET))
-        await node.server.context.access_duty.report_unreadable_policies()
+        await node.server.context.access_task.report_unreadable_policies()
         assert on_loop == []
 
         token = await create_token(node, policies=[a.AclLink(policy.id)])

@@ -131,8 +131,8 @@ async def test_keys_are_shared_only_for_the_same_separator(fleet: Fleet) -> None
     request = r.KeyListRequest(datacenter="dc1", prefix="a/", token="keys")
     calls = await fleet.start(methods.KVS_LIST_KEYS, [request, request, replace(request, seperator="/")])
     await fleet.write(0, port=81)
-    first, second, folders = await asyncio.gather(*calls)
-    assert (len(first.keys), second.keys, folders.keys) == (ROWS, first.keys, ["a/0/", "a/1/"])
+    first, second, directories = await asyncio.gather(*calls)
+    assert (len(first.keys), second.keys, directories.keys) == (ROWS, first.keys, ["a/0/", "a/1/"])
     assert fleet.encoded.count(ROWS) == 1
 
 

@@ -89,7 +89,7 @@ async def test_server_of_another_release_is_not_compared(tmp_path: Path) -> None
         assert unknown.reason.startswith("it runs 9.0.0, and the leader")
 
 
-async def test_servers_do_not_compare_while_one_lacks_the_capability(tmp_path: Path) -> None:
+async def test_servers_do_not_compare_while_one_is_missing_the_capability(tmp_path: Path) -> None:
     async with start_cluster(tmp_path, 3) as cluster:
         leader, (old, _) = await cluster.leader(), await cluster.followers()
         old.tags = {CAPABILITIES_TAG: ""}

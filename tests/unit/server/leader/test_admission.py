@@ -25,7 +25,7 @@ PROXY = replace(PLAIN, kind="connect-proxy", proxy=m.Proxy(destination_service_n
 GATEWAY = replace(PLAIN, kind="mesh-gateway", meta={"consul-wan-federation": "1"})
 API_GATEWAY = replace(PLAIN, kind="api-gateway", port=0)
 AGENT_META = {m.AGENT_META_KEY: ""}
-MISTAKES: list[dict[str, Any]] = [
+PROBLEMS: list[dict[str, Any]] = [
     {"meta": {"a b": "c"}},
     {"address": "0.0.0.0"},
     {"service": ""},
@@ -93,8 +93,8 @@ async def test_rejected_registration_changes_nothing(
             failed = registration(f"node{number}", id=uuid(number), service=replace(PLAIN, id="old"), check=serf(m.CRITICAL))
             await leader.server.context.propose(replace(failed, is_admitted=True))
             await leader.server.context.propose(session(number, f"node{number}"))
-            mistake = rng.choice(MISTAKES) if rng.random() < 0.4 else {}
-            service = replace(rng.choice([PLAIN, PROXY, GATEWAY, API_GATEWAY]), **mistake)
+            problem = rng.choice(PROBLEMS) if rng.random() < 0.4 else {}
+            service = replace(rng.choice([PLAIN, PROXY, GATEWAY, API_GATEWAY]), **problem)
             checked = rng.choice(["", "s", "old", "missing"])
             checks = [check(service_id=checked)]
             before = read_catalog(leader)
@@ -104,8 +104,8 @@ async def test_rejected_registration_changes_nothing(
             )
 
             assert (read_catalog(leader) == before) == bool(error), (service, checks, error)
-            lacks_old = name == "new" or (name, way) == ("NODE", "single")
-            assert bool(error) == bool(mistake or checked == "missing" or (checked == "old" and lacks_old)), (service, error)
+            is_missing_old = name == "new" or (name, way) == ("NODE", "single")
+            assert bool(error) == bool(problem or checked == "missing" or (checked == "old" and is_missing_old)), (service, error)
 
 
 @pytest.mark.parametrize("verb", ["get", "delete", "delete-cas"])
@@ -119,7 +119,7 @@ def test_gateway_for_federation_gets_a_warning() -> None:
 
 @pytest.mark.parametrize("way", WAYS)
 async def test_one_function_loosens_and_tightens_the_rules(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, way: str) -> None:
-    def find_mistakes(service: m.NodeService) -> Iterator[str]:
+    def find_problems(service: m.NodeService) -> Iterator[str]:
         if service.port == 1:
             yield "port 1 is reserved"
 
@@ -128,7 +128,7 @@ async def test_one_function_loosens_and_tightens_the_rules(tmp_path: Path, monke
         leader = await cluster.leader()
         assert await write(leader, way, PLAIN) == ""
         assert "Key contains invalid characters" in await write(leader, way, with_space)
-        monkeypatch.setattr(admission, "find_service_mistakes", find_mistakes)
+        monkeypatch.setattr(admission, "find_service_problems", find_problems)
         monkeypatch.setattr(admission, "validate_metadata", lambda *_: ())
         assert await write(leader, way, replace(PLAIN, id="new")) == "port 1 is reserved"
         assert await write(leader, way, with_space) == ""

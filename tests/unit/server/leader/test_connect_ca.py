@@ -25,7 +25,7 @@ from tests.unit.server.leader.ca_calls import active, configure, read_roots, sig
 OPTIONS = {"LeafCertTTL": "48h"}
 
 
-async def test_all_servers_use_the_same_authority(tmp_path: Path) -> None:
+async def test_all_servers_use_the_same_ca(tmp_path: Path) -> None:
     async with start_cluster(tmp_path, 3, connect_ca=OPTIONS) as cluster:
         replies = [await read_roots(node, allow_stale=stale) for node in cluster.nodes for stale in (True, False)]
         assert len({reply.active_root_id for reply in replies}) == 1
@@ -103,7 +103,7 @@ async def test_refused_settings_change_nothing(tmp_path: Path) -> None:
         assert await read_roots(node) == before
 
 
-async def test_restored_snapshot_brings_back_its_authority(tmp_path: Path) -> None:
+async def test_restored_snapshot_brings_back_its_ca(tmp_path: Path) -> None:
     async with start_cluster(tmp_path, 1, connect_ca=OPTIONS) as cluster:
         node = cluster.nodes[0]
         before = await read_roots(node)

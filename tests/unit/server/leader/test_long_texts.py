@@ -78,9 +78,9 @@ async def test_stored_texts_are_not_parsed(tmp_path: Path) -> None:
     async with start_cluster(tmp_path, 1) as cluster:
         (only,) = cluster.nodes
         await store(only, SESSION, QUERY, TEMPLATE)
-        only.server.duties.sessions.stop()
+        only.server.leader_tasks.sessions.stop()
         with count_work() as work:
-            only.server.duties.sessions.update(only.server.store)
+            only.server.leader_tasks.sessions.update(only.server.store)
             assert await renew(only, SESSION.id)
             reply = await only.call(methods.PREPARED_QUERY_EXECUTE, r.PreparedQueryExecuteRequest(query_id_or_name="q"))
         assert work.calls < MAX_CALLS
@@ -93,7 +93,7 @@ async def test_session_does_not_expire_early(tmp_path: Path) -> None:
     async with start_cluster(tmp_path, 1) as cluster:
         (only,) = cluster.nodes
         await store(only, replace(SESSION, ttl=ZEROS + "24h"), replace(SESSION, id=uuid(4), ttl=ZEROS))
-        timers = only.server.duties.sessions
+        timers = only.server.leader_tasks.sessions
         now = asyncio.get_running_loop().time()
         timers.stop()
         timers.update(only.server.store)
@@ -101,14 +101,14 @@ async def test_session_does_not_expire_early(tmp_path: Path) -> None:
         assert timers._timers[SESSION.id].when() >= now + 2 * 86400
 
 
-async def test_authority_with_a_long_duration_signs(tmp_path: Path) -> None:
+async def test_ca_with_a_long_duration_signs(tmp_path: Path) -> None:
     async with start_cluster(tmp_path, 1, connect_ca={"ClusterID": CLUSTER_ID}) as cluster:
         (only,) = cluster.nodes
         await wait_until(lambda: only.server.store.feature(MeshState).connect_ca.roots().value, "the root")
         state = only.server.store.feature(MeshState).connect_ca
-        authority = state.authority().value
-        assert authority is not None
-        changed = replace(authority, config={**authority.config, "LeafCertTTL": ZEROS + "72h"})
-        await only.server.context.propose(mesh.CaChange(changed, state.roots().value, authority.version))
+        ca = state.ca().value
+        assert ca is not None
+        changed = replace(ca, config={**ca.config, "LeafCertTTL": ZEROS + "72h"})
+        await only.server.context.propose(mesh.CaChange(changed, state.roots().value, ca.version))
         request = create_intermediate_request(create_key("ec", 256), f"{CLUSTER_ID}.consul")
         assert await only.call(mesh.CONNECT_CA_SIGN_INTERMEDIATE, mesh.CaSignRequest(csr=request))

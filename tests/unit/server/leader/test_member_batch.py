@@ -31,18 +31,18 @@ async def test_members_that_change_together_share_log_entries(
 ) -> None:
     async with start_cluster(tmp_path, 1) as cluster:
         only = await add_clients(cluster)
-        duties = only.server.duties
+        leader_tasks = only.server.leader_tasks
         scans: list[None] = []
         entries: list[int] = []
-        list_members = duties._reconciler._members
-        monkeypatch.setattr(duties._reconciler, "_members", lambda: scans.append(None) or list_members())  # type: ignore[func-returns-value]
+        list_members = leader_tasks._reconciler._members
+        monkeypatch.setattr(leader_tasks._reconciler, "_members", lambda: scans.append(None) or list_members())  # type: ignore[func-returns-value]
         only.server.replica.reader.follow(lambda store: entries.append(store.index))
         for status, check_status in ((FAILED, "critical"), (ALIVE, "passing")):
             entries.clear()
             for name in NAMES:
                 cluster.pool.set_status(name, status)
             if is_new_leader:
-                duties.start()
+                leader_tasks.start()
             await wait_for_all(only, NAMES, check_status)
             # The members become due one after the other, within milliseconds.
             assert len(entries) <= 5
@@ -72,5 +72,5 @@ async def test_member_that_returns_while_others_are_reconciled_is_not_marked_as_
         for name in NAMES:
             cluster.pool.set_status(name, FAILED)
         await wait_for_all(only, NAMES[1:100], "critical")
-        await only.server.duties._reconciler.reconcile_all()
+        await only.server.leader_tasks._reconciler.reconcile_all()
         assert failed == set(NAMES[1:100])

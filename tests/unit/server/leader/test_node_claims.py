@@ -34,7 +34,7 @@ def _confirm_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
 
 async def assert_copies_change_nothing(leader: Node, members: dict[str, FakeMember], name: str, addresses: list[str]) -> None:
     """Let each combination of copied and invented values join, fail and leave, and compare the node after each step."""
-    reconciler, reads = leader.server.duties._reconciler, leader.server.store.catalog_reads
+    reconciler, reads = leader.server.leader_tasks._reconciler, leader.server.store.catalog_reads
     before, original = reads.node_services(name).value, members.get(name)
     assert before is not None
     assert before.node is not None
@@ -96,7 +96,7 @@ async def test_services_do_not_return_at_the_address_of_a_copy(tmp_path: Path) -
         with pytest.raises(InvalidRequest, match="Register the node first"):
             await only.register_as_agent(VICTIM, "pay", with_node=False)
         await only.register_as_agent(VICTIM, "pay")
-        await only.server.duties._reconciler.reconcile_all()
+        await only.server.leader_tasks._reconciler.reconcile_all()
         assert [each.address for each in only.server.store.catalog_reads.service_nodes("pay").value] == [VICTIM.address]
 
 
@@ -104,7 +104,7 @@ async def test_gossip_does_not_change_the_letter_case_of_a_registered_node(tmp_p
     async with start_cluster(tmp_path, 1) as cluster:
         (only,) = cluster.nodes
         await only.register_as_agent(VICTIM, "pay")
-        await only.server.duties._reconciler.reconcile_members([replace(VICTIM, name="VICTIM")])
+        await only.server.leader_tasks._reconciler.reconcile_members([replace(VICTIM, name="VICTIM")])
         assert [each.node for each in only.server.store.catalog_reads.service_nodes("pay").value] == [VICTIM.name]
 
 

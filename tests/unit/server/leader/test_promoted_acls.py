@@ -50,13 +50,13 @@ async def test_promoted_secondary_refuses_the_bootstrap(
         start_cluster(tmp_path / "a", 1, access=MANAGED) as first,
         start_cluster(tmp_path / "b", access=secondary, bootstrap_reset_file=file) as second,
     ):
-        await first.nodes[0].server.context.access_duty.wait_until_ready()
+        await first.nodes[0].server.context.access_task.wait_until_ready()
         link = Link(first.nodes[0], node := second.add_node(expect=1))
         monkeypatch.setattr(Datacenters, "call", link.call)
         link.error = link.error if copies == "nothing" else None
         await node.start()
         await second.leader()
-        await node.server.context.access_duty.wait_until_ready()
+        await node.server.context.access_task.wait_until_ready()
         acl = node.server.store.acl
         await wait_until(lambda: copies == "nothing" or acl.policies.rows, "the policies")
         await wait_until(lambda: copies != "tokens" or acl.find_token(SECRET), "the tokens")
@@ -66,7 +66,7 @@ async def test_promoted_secondary_refuses_the_bootstrap(
         for _ in range(2):
             await node.restart()
             await second.leader()
-            await node.server.context.access_duty.wait_until_ready()
+            await node.server.context.access_task.wait_until_ready()
         await assert_only_a_reset_opens(node, file)
 
 
@@ -93,7 +93,7 @@ async def test_restored_copies_without_bootstrap_index_refuse_the_bootstrap(tmp_
 async def test_initial_tokens_and_restarts_leave_the_bootstrap_open(tmp_path: Path) -> None:
     async with start_cluster(tmp_path, 1, access=replace(ENABLED, initial_tokens={"agent": "a", "dns": "d"})) as cluster:
         node = await cluster.leader()
-        await node.server.context.access_duty.wait_until_ready()
+        await node.server.context.access_task.wait_until_ready()
         await node.restart()
         await cluster.leader()
         assert (await bootstrap(node)).secret_id

@@ -117,7 +117,7 @@ async def test_external_nodes_remain_unchanged(tmp_path: Path) -> None:
         leader = await cluster.leader()
         check = HealthCheck(check_id="ping", name="ping", status="critical")
         await leader.register("external", "db", checks=[check])
-        await leader.server.duties._reconciler.reconcile_all()
+        await leader.server.leader_tasks._reconciler.reconcile_all()
         assert "external" in node_names(leader)
 
 
@@ -128,7 +128,7 @@ async def test_reconciliation_preserves_metadata_of_node(tmp_path: Path) -> None
         cluster.pool.put(member)
         await wait_for_status(only, "client", "passing")
         await only.register("client", id=node_id(9), node_meta={"zone": "a"}, tagged_addresses={"wan": "1.2.3.4"})
-        await only.server.duties._reconciler.reconcile_all()
+        await only.server.leader_tasks._reconciler.reconcile_all()
         (node,) = (each for each in join_result(only.server.store.catalog_reads.nodes()).value if each.node == "client")
         assert (node.address, node.meta, node.tagged_addresses) == ("10.9.9.1", {"zone": "a"}, {"wan": "1.2.3.4"})
 
@@ -139,7 +139,7 @@ async def test_tagged_addresses_move_with_the_member(tmp_path: Path) -> None:
         cluster.pool.put(client_member("client", node_id=node_id(9), address="10.9.9.1"))
         await wait_for_status(only, "client", "passing")
         await only.register("client", id=node_id(9), tagged_addresses={"wan": "10.9.9.1", "public": "1.2.3.4"})
-        await only.server.duties._reconciler.reconcile_all()
+        await only.server.leader_tasks._reconciler.reconcile_all()
         cluster.pool.put(client_member("client", node_id=node_id(9), address="10.9.9.2"))
         catalog = only.server.store.catalog
         await wait_until(lambda: catalog.nodes.rows["client"].address == "10.9.9.2", "the new address")
@@ -152,7 +152,7 @@ async def test_unchanged_member_causes_no_log_entry(tmp_path: Path) -> None:
         cluster.pool.put(client_member("client"))
         await wait_for_status(only, "client", "passing")
         before = only.server.store.index
-        await only.server.duties._reconciler.reconcile_all()
+        await only.server.leader_tasks._reconciler.reconcile_all()
         assert only.server.store.index == before
 
 
@@ -177,7 +177,7 @@ async def test_node_name_of_live_member_is_not_replaced(tmp_path: Path) -> None:
         await wait_for_status(only, "box", "passing")
         cluster.pool.members["other"] = client_member("other", node_id=node_id(50))
         cluster.pool.members["box"] = client_member("box", node_id=node_id(51))
-        await only.server.duties._reconciler.reconcile_members([cluster.pool.members["box"]])
+        await only.server.leader_tasks._reconciler.reconcile_members([cluster.pool.members["box"]])
         assert registered_id(only, "box") == node_id(50)
 
 
@@ -192,7 +192,7 @@ async def test_renamed_node_keeps_its_id(tmp_path: Path) -> None:
         await wait_for_status(only, "new-name", "passing")
         assert "old-name" not in node_names(only)
         cluster.pool.reap("old-name")
-        await only.server.duties._reconciler.reconcile_all()
+        await only.server.leader_tasks._reconciler.reconcile_all()
         assert registered_id(only, "new-name") == node_id(50)
 
 

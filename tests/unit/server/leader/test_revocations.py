@@ -19,13 +19,13 @@ LEAKED = "a secret that has leaked"
 async def test_expired_management_token_is_not_created_again(tmp_path: Path) -> None:
     async with start_cluster(tmp_path, 1, access=MANAGED) as cluster:
         node = await cluster.leader()
-        await node.server.context.access_duty.wait_until_ready()
+        await node.server.context.access_task.wait_until_ready()
         await node.server.replica.propose(c.AclSet(tokens=[a.TokenRow("a", LEAKED, policies=(GLOBAL_MANAGEMENT.id,), expires=1)]))
-        await node.server.context.access_duty.remove_expired()
+        await node.server.context.access_task.remove_expired()
         cluster.options["access"] = replace(MANAGED, initial_management=LEAKED)
         await node.restart()
         await cluster.leader()
-        await node.server.context.access_duty.wait_until_ready()
+        await node.server.context.access_task.wait_until_ready()
         assert LEAKED.encode() not in b"".join(node.server.store.capture().chunks())
 
 
@@ -41,7 +41,7 @@ async def test_only_records_of_configured_secrets_are_permanent(tmp_path: Path, 
         assert len(node.server.store.acl.roles.rows) == 3
         await node.restart()
         await cluster.leader()
-        await node.server.context.access_duty.wait_until_ready()
+        await node.server.context.access_task.wait_until_ready()
         assert node.server.store.acl.find_token(SECRET) is None
 
 
@@ -74,6 +74,6 @@ async def test_deleted_token_that_could_manage_acls_is_not_created_again(tmp_pat
         cluster.options["access"] = replace(MANAGED, initial_management=token.secret_id)
         await node.restart()
         await cluster.leader()
-        await node.server.context.access_duty.wait_until_ready()
+        await node.server.context.access_task.wait_until_ready()
         assert node.server.store.acl.find_token(token.secret_id) is None
         assert sum(each.name.startswith(a.REVOCATION_PREFIX) for each in node.server.store.acl.roles.rows.values()) == 1

@@ -58,11 +58,11 @@ async def test_stale_renewal_is_executed_by_the_leader(tmp_path: Path) -> None:
         follower, leader = (await cluster.followers())[0], await cluster.leader()
         session = await create_session(follower, ttl="1h")
         await wait_until(lambda: count_timers(leader) == 1, "the timer")
-        (before,) = leader.server.duties.sessions._timers.values()
+        (before,) = leader.server.leader_tasks.sessions._timers.values()
         # Deadlines are rounded.
         await asyncio.sleep(0.2)
         await renew(follower, session, allow_stale=True)
-        (after,) = leader.server.duties.sessions._timers.values()
+        (after,) = leader.server.leader_tasks.sessions._timers.values()
         assert after.when() > before.when()
         assert count_timers(follower) == 0
 
@@ -71,7 +71,7 @@ async def test_renewal_is_not_acknowledged_while_the_expiry_is_in_the_log(tmp_pa
     async with start_cluster(tmp_path, 1) as cluster:
         (only,) = cluster.nodes
         session = await create_session(only, ttl="1h")
-        only.server.duties.sessions._expire(session)
+        only.server.leader_tasks.sessions._expire(session)
         assert await renew(only, session) == []
 
 
@@ -129,7 +129,7 @@ async def test_new_leader_restarts_session_timers(tmp_path: Path) -> None:
         stopped = asyncio.get_running_loop().time()
         await old.stop()
         new = await cluster.leader()
-        (timer,) = new.server.duties.sessions._timers.values()
+        (timer,) = new.server.leader_tasks.sessions._timers.values()
         assert timer.when() >= stopped + 2 * 60
         assert exists(new, session)
         await old.start()

@@ -28,7 +28,7 @@ from discovery.tasks.runtime import Runtime, use_runtime
 from discovery.transport.tls import Tls, TlsOptions
 from discovery.wire import health_events
 from discovery.wire.consul_forms import SUBSCRIBE_PATH
-from tests.framework.certificates import Authority
+from tests.framework.certificates import Ca
 from tests.framework.operations.protobuf_fields import encode_message
 from tests.framework.samples.archives import MemorySink, iterate
 from tests.framework.server_rig import Node, start_cluster
@@ -204,10 +204,10 @@ async def test_invalid_and_excess_calls_get_their_status(tmp_path: Path) -> None
 
 
 async def test_verify_incoming_holds_for_the_stream(tmp_path: Path) -> None:
-    authority = Authority(tmp_path)
-    certificate, key = authority.issue("server", "server.dc1.consul")
-    tls = Tls(TlsOptions(ca_file=authority.file, cert_file=certificate, key_file=key, verify_incoming=True, verify_outgoing=True))
-    context = ssl.create_default_context(cafile=authority.file)
+    ca = Ca(tmp_path)
+    certificate, key = ca.issue("server", "server.dc1.consul")
+    tls = Tls(TlsOptions(ca_file=ca.file, cert_file=certificate, key_file=key, verify_incoming=True, verify_outgoing=True))
+    context = ssl.create_default_context(cafile=ca.file)
     context.check_hostname = False
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT
     async with start_cluster(tmp_path, 1, tls=tls) as cluster:
@@ -215,7 +215,7 @@ async def test_verify_incoming_holds_for_the_stream(tmp_path: Path) -> None:
         for refused in (None, context):
             async with connect(server, refused) as channel:
                 await Stream(channel, REQUEST).expect_end(Code.UNAVAILABLE)
-        context.load_cert_chain(*authority.issue("client", "client.dc1.consul"))
+        context.load_cert_chain(*ca.issue("client", "client.dc1.consul"))
         async with connect(server, context) as channel:
             assert await Stream(channel, REQUEST).read_snapshot() == ["+n/web passing"]
 

@@ -22,7 +22,7 @@ from discovery.transport.rpc.client import RpcPool
 from discovery.transport.rpc.server import RpcServer
 from discovery.transport.tls import Tls, TlsOptions
 from discovery.wire import msgpack_rpc
-from tests.framework.certificates import Authority
+from tests.framework.certificates import Ca
 from tests.unit.wire import vectors as v
 
 KVS_APPLY = Method("KVS.Apply", v.KVSRequest, bool)
@@ -149,16 +149,16 @@ class Certificates:
     """Certificates of two CAs. `tls` returns TLS contexts that trust the first one."""
 
     def __init__(self, directory: Path) -> None:
-        self.authority = Authority(directory)
-        self.other_authority = Authority(directory, "other_authority")
-        self.server = self.authority.issue("server", SERVER)
-        self.client = self.authority.issue("client", "client.dc1.consul")
-        self.expired = self.authority.issue("expired", SERVER, days=-1)
-        self.server_of_other_authority = self.other_authority.issue("server_of_other_authority", SERVER)
+        self.ca = Ca(directory)
+        self.other_ca = Ca(directory, "other_ca")
+        self.server = self.ca.issue("server", SERVER)
+        self.client = self.ca.issue("client", "client.dc1.consul")
+        self.expired = self.ca.issue("expired", SERVER, days=-1)
+        self.server_of_other_ca = self.other_ca.issue("server_of_other_ca", SERVER)
 
     def tls(self, pair: tuple[str, str] | None, **flags: Any) -> Tls:
         cert_file, key_file = pair or ("", "")
-        return Tls(TlsOptions(ca_file=self.authority.file, cert_file=cert_file, key_file=key_file, **flags))
+        return Tls(TlsOptions(ca_file=self.ca.file, cert_file=cert_file, key_file=key_file, **flags))
 
 
 @asynccontextmanager

@@ -17,7 +17,7 @@ from discovery.transport.dialer import Dialer
 from discovery.transport.rpc.client import NoReply, RpcError, RpcPool
 from discovery.transport.tls import Tls, TlsOptions
 from discovery.wire import go_msgpack, msgpack_rpc
-from tests.framework.certificates import Authority
+from tests.framework.certificates import Ca
 from tests.framework.installed_programs import find, needs
 from tests.framework.ports import free_port
 from tests.framework.waiting import wait_until
@@ -142,20 +142,20 @@ async def test_calls_fail_at_once_when_consul_is_killed() -> None:
 
 
 async def test_client_works_with_consul_server_over_tls(tmp_path: Path) -> None:
-    authority = Authority(tmp_path)
-    server, client = authority.issue("server", "server.dc1.consul"), authority.issue("client", "client.dc1.consul")
-    other_authority_pair = Authority(tmp_path, "other-authority").issue("other-authority", "server.dc1.consul")
+    ca = Ca(tmp_path)
+    server, client = ca.issue("server", "server.dc1.consul"), ca.issue("client", "client.dc1.consul")
+    other_ca_pair = Ca(tmp_path, "other-authority").issue("other-authority", "server.dc1.consul")
 
     def tls(cert_and_key: tuple[str, str] | None, datacenter: str = "dc1") -> Tls:
         cert, key = cert_and_key or ("", "")
         options = TlsOptions(
-            ca_file=authority.file, cert_file=cert, key_file=key, datacenter=datacenter,
+            ca_file=ca.file, cert_file=cert, key_file=key, datacenter=datacenter,
             verify_outgoing=True, verify_server_hostname=True,
         )  # fmt: skip
         return Tls(options)
 
     settings = {
-        "ca_file": authority.file, "cert_file": server[0], "key_file": server[1],
+        "ca_file": ca.file, "cert_file": server[0], "key_file": server[1],
         "verify_incoming_rpc": True, "verify_outgoing": True, "verify_server_hostname": True,
     }  # fmt: skip
     file = tmp_path / "tls.json"
@@ -167,7 +167,7 @@ async def test_client_works_with_consul_server_over_tls(tmp_path: Path) -> None:
         for dialer in (
             Dialer(None),
             Dialer(tls(None)),
-            Dialer(tls(other_authority_pair)),
+            Dialer(tls(other_ca_pair)),
             Dialer(tls(client)).for_datacenter("dc2"),
         ):
             async with open_pool(dialer=dialer) as pool:

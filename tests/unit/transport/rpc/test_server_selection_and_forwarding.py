@@ -19,7 +19,7 @@ from discovery.transport.rpc.forwarder import LeaderForwarder
 from discovery.transport.rpc.server_selection import ServerList
 from discovery.transport.tls import Tls, TlsOptions
 from discovery.wire import yamux
-from tests.framework.certificates import Authority
+from tests.framework.certificates import Ca
 from tests.framework.samples.archives import MemorySink
 from tests.framework.virtual.event_loop import in_virtual_time
 from tests.unit.transport.rpc.fake_servers import (
@@ -163,11 +163,9 @@ async def test_error_of_server_is_returned_without_retry(cluster: Cluster) -> No
 async def test_lookup_does_not_wait_for_hold_time(cluster: Cluster, tmp_path: Path) -> None:
     stopped = await cluster.server()
     await stopped.stop()
-    authority = Authority(tmp_path)
-    cert, key = authority.issue("server", "server.dc1.consul")
-    requires_tls = await cluster.server(
-        tls=Tls(TlsOptions(ca_file=authority.file, cert_file=cert, key_file=key, verify_incoming=True))
-    )
+    ca = Ca(tmp_path)
+    cert, key = ca.issue("server", "server.dc1.consul")
+    requires_tls = await cluster.server(tls=Tls(TlsOptions(ca_file=ca.file, cert_file=cert, key_file=key, verify_incoming=True)))
     leaderless = await cluster.server(raise_error(NoLeader()))
     async with asyncio.timeout(10):
         for servers in ([stopped], [requires_tls], [leaderless], [stopped, requires_tls, leaderless]):
@@ -350,13 +348,13 @@ async def test_missing_leader_of_remote_datacenter_is_a_remote_error(cluster: Cl
 
 
 async def test_certificates_of_remote_servers_must_name_their_datacenter(cluster: Cluster, tmp_path: Path) -> None:
-    authority = Authority(tmp_path)
+    ca = Ca(tmp_path)
 
     def tls(datacenter: str) -> Tls:
-        cert, key = authority.issue(datacenter, f"server.{datacenter}.consul")
+        cert, key = ca.issue(datacenter, f"server.{datacenter}.consul")
         return Tls(
             TlsOptions(
-                ca_file=authority.file, cert_file=cert, key_file=key, datacenter=datacenter,
+                ca_file=ca.file, cert_file=cert, key_file=key, datacenter=datacenter,
                 verify_incoming=True, verify_outgoing=True, verify_server_hostname=True,
             )
         )  # fmt: skip

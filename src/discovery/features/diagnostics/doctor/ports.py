@@ -65,7 +65,7 @@ def _check_server_ports(target: Target) -> Findings:
         yield finding
     else:
         yield from map(_describe_unreachable, unreachable)
-    if not any(each.rpc_error for each in unreachable if each.server in servers) and _lacks_incoming_connections(target):
+    if not any(each.rpc_error for each in unreachable if each.server in servers) and _is_missing_incoming_connections(target):
         port = int(parse_member(target.description["Member"]).tags["port"])
         text = f"This server can reach the other servers, but none of them connects to its port {port}."
         yield Finding(Level.ERROR, text, f"Open TCP port {port} in this machine's firewall for all agents.")
@@ -111,7 +111,7 @@ def _describe_unreachable(probe: _Probe) -> Finding:
     return Finding(level, f"This machine cannot reach {SUBJECTS}: {rpc_error}.", action, subject, is_failure=True)
 
 
-def _lacks_incoming_connections(target: Target) -> bool:
+def _is_missing_incoming_connections(target: Target) -> bool:
     """Ask the server itself, because a connection from its own machine passes most firewalls."""
     return bool(target.description) and target.is_server and reports_closed_port(target.read_leader_error())
 

@@ -17,7 +17,7 @@ from discovery.daemon.open_files import RECOMMENDED_LIMIT
 from discovery.daemon.preflight import check_data_dir, find_unusable_paths, list_written_directories
 from discovery.features.diagnostics.blocking_calls import has_finished, map_in_parallel, start_call
 from discovery.replication.memory import EFFECTS
-from discovery.state.growth import Mark
+from discovery.state.growth import Watermark
 from discovery.storage.disk import SpaceReserve
 from discovery.syntax.byte_sizes import format_size
 
@@ -147,7 +147,7 @@ def check_memory(target: Target) -> Findings:
         effect = EFFECTS[int(pressure)]
         level = Level.WARNING if pressure == 1 else Level.ERROR
         yield Finding(level, f"{effect[0].upper()}{effect[1:]}. {text} Largest consumers: {largest}.", _ADD_MEMORY)
-    elif used * 100 >= limit * Mark.FIRST:
+    elif used * 100 >= limit * Watermark.FIRST:
         yield Finding(Level.WARNING, text, _ADD_MEMORY)
     else:
         yield Finding(Level.OK, text)

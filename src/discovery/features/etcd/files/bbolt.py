@@ -23,7 +23,7 @@ _MAX_NODE_BYTES: Final = 256 << 20
 _MAX_DEPTH: Final = 64
 
 
-class DamagedFile(InvalidRequest):
+class CorruptFile(InvalidRequest):
     """The file is incomplete, corrupt, or not etcd's."""
 
     def __init__(self, reason: str) -> None:
@@ -38,7 +38,7 @@ class _Meta(NamedTuple):
 
 
 class BoltFile:
-    """Buckets of a seekable file, which may end with the SHA-256 of its pages. All methods raise `DamagedFile`."""
+    """Buckets of a seekable file, which may end with the SHA-256 of its pages. All methods raise `CorruptFile`."""
 
     def __init__(self, file: BinaryIO) -> None:
         self._file = file
@@ -49,7 +49,7 @@ class BoltFile:
         self._page_size = meta.page_size
         self._page_count = meta.page_count
         if self.size < meta.page_count * meta.page_size:
-            raise DamagedFile(f"it is incomplete: it has {self.size} bytes, expected {meta.page_count * meta.page_size}")
+            raise CorruptFile(f"it is incomplete: it has {self.size} bytes, expected {meta.page_count * meta.page_size}")
         self.has_digest = self.size % meta.page_size != 0
         if self.has_digest:
             self._check_digest()
@@ -66,45 +66,45 @@ class BoltFile:
         self._file.seek(position)
         data = self._file.read(size)
         if len(data) < size:
-            raise DamagedFile(f"it is incomplete: it has {self.size} bytes, expected at least {position + size}")
+            raise CorruptFile(f"it is incomplete: it has {self.size} bytes, expected at least {position + size}")
         return data
 
     def _read_meta(self, position: int) -> _Meta:
         encoded = self._read(position + PAGE_HEADER.size, META.size)
         magic, version, page_size, root, _, page_count, transaction = META.unpack(encoded)
         if magic != layout.MAGIC or self._read(position + PAGE_HEADER.size + META.size, 8) != layout.compute_checksum(encoded):
-            raise DamagedFile(f"the meta page at byte {position} is corrupt")
+            raise CorruptFile(f"the meta page at byte {position} is corrupt")
         if version != layout.FORMAT_VERSION:
-            raise DamagedFile(f"it has version {version} of bbolt's format, expected {layout.FORMAT_VERSION}")
+            raise CorruptFile(f"it has version {version} of bbolt's format, expected {layout.FORMAT_VERSION}")
         if page_size not in _PAGE_SIZES:
-            raise DamagedFile(f"its pages have {page_size} bytes, expected a power of two")
+            raise CorruptFile(f"its pages have {page_size} bytes, expected a power of two")
         return _Meta(transaction, page_size, page_count, root)
 
     def _check_digest(self) -> None:
         end = self.size - _DIGEST_BYTES
         digest = hashlib.sha256()
         if end % self._page_size:
-            raise DamagedFile(f"it has {self.size} bytes, expected whole pages of {self._page_size} bytes and a SHA-256")
+            raise CorruptFile(f"it has {self.size} bytes, expected whole pages of {self._page_size} bytes and a SHA-256")
         for position in range(0, end, _CHUNK_BYTES):
             digest.update(self._read(position, min(_CHUNK_BYTES, end - position)))
         if digest.digest() != self._read(end, _DIGEST_BYTES):
-            raise DamagedFile("its content does not match the SHA-256 at its end")
+            raise CorruptFile("its content does not match the SHA-256 at its end")
 
     def _read_tree(self, bucket: bytes, *, has_buckets: bool) -> Iterator[Row]:
         if len(bucket) < BUCKET.size:
-            raise DamagedFile(f"a bucket has {len(bucket)} bytes, expected at least {BUCKET.size}")
+            raise CorruptFile(f"a bucket has {len(bucket)} bytes, expected at least {BUCKET.size}")
         (root,) = BUCKET.unpack_from(bucket)
         last_key = b""
         for leaf in self._read_leaves(root, bytearray(self._page_count), 1) if root else [bucket[BUCKET.size :]]:
             for key, value in _decode_leaf(leaf, has_buckets=has_buckets):
                 if key <= last_key:
-                    raise DamagedFile("the keys of a bucket are not in order")
+                    raise CorruptFile("the keys of a bucket are not in order")
                 last_key = key
                 yield key, value
 
     def _read_leaves(self, page: int, visited: bytearray, depth: int) -> Iterator[bytes]:
         if depth > _MAX_DEPTH:
-            raise DamagedFile(f"a tree has more than {_MAX_DEPTH} levels")
+            raise CorruptFile(f"a tree has more than {_MAX_DEPTH} levels")
         node = self._read_node(page, visited)
         if PAGE_HEADER.unpack_from(node)[1] != layout.BRANCH_PAGE:
             yield node
@@ -115,14 +115,14 @@ class BoltFile:
     def _read_node(self, page: int, visited: bytearray) -> bytes:
         """Return a page with its overflow pages, and mark them in `visited`."""
         if not layout.META_PAGES <= page < self._page_count:
-            raise DamagedFile(f"a tree refers to page {page}, expected {layout.META_PAGES} to {self._page_count - 1}")
+            raise CorruptFile(f"a tree refers to page {page}, expected {layout.META_PAGES} to {self._page_count - 1}")
         position = page * self._page_size
         stated_page, _, _, overflow = PAGE_HEADER.unpack(self._read(position, PAGE_HEADER.size))
         count = 1 + overflow
         if stated_page != page or page + count > self._page_count or count * self._page_size > _MAX_NODE_BYTES:
-            raise DamagedFile(f"the header of page {page} is corrupt")
+            raise CorruptFile(f"the header of page {page} is corrupt")
         if any(visited[page : page + count]):
-            raise DamagedFile(f"page {page} occurs twice in a tree")
+            raise CorruptFile(f"page {page} occurs twice in a tree")
         visited[page : page + count] = b"\x01" * count
         return self._read(position, count * self._page_size)
 
@@ -130,11 +130,11 @@ class BoltFile:
 def _find_elements(node: bytes, kind: int, element_size: int) -> range:
     """Return the positions of the elements of a node. Its keys and values follow them without gaps."""
     if len(node) < PAGE_HEADER.size:
-        raise DamagedFile("a bucket has neither a page nor content")
+        raise CorruptFile("a bucket has neither a page nor content")
     page, found_kind, count, _ = PAGE_HEADER.unpack_from(node)
     end = PAGE_HEADER.size + count * element_size
     if found_kind != kind or end > len(node) or (kind == layout.BRANCH_PAGE and not count):
-        raise DamagedFile(f"the header of page {page} is corrupt")
+        raise CorruptFile(f"the header of page {page} is corrupt")
     return range(PAGE_HEADER.size, end, element_size)
 
 
@@ -146,7 +146,7 @@ def _decode_branch(node: bytes) -> list[int]:
     for position in elements:
         distance, key_size, child = BRANCH_ELEMENT.unpack_from(node, position)
         if position + distance != start:
-            raise _describe_damaged_element(node)
+            raise _describe_corrupt_element(node)
         start += key_size
         children.append(child)
     return children
@@ -159,10 +159,10 @@ def _decode_leaf(node: bytes, *, has_buckets: bool) -> Iterator[Row]:
         is_bucket, distance, key_size, value_size = LEAF_ELEMENT.unpack_from(node, position)
         end = start + key_size + value_size
         if is_bucket != has_buckets or position + distance != start or end > len(node):
-            raise _describe_damaged_element(node)
+            raise _describe_corrupt_element(node)
         yield node[start : start + key_size], node[start + key_size : end]
         start = end
 
 
-def _describe_damaged_element(node: bytes) -> DamagedFile:
-    return DamagedFile(f"an element of page {PAGE_HEADER.unpack_from(node)[0]} is corrupt")
+def _describe_corrupt_element(node: bytes) -> CorruptFile:
+    return CorruptFile(f"an element of page {PAGE_HEADER.unpack_from(node)[0]} is corrupt")

@@ -23,7 +23,7 @@ _NO_CHECKSUM: Final = "The file has no SHA-256 at its end, so only its structure
 
 
 class Conversion:
-    """Converted content of a seekable file, as `SnapshotFormat` describes it. Raises `DamagedFile`.
+    """Converted content of a seekable file, as `SnapshotFormat` describes it. Raises `CorruptFile`.
 
     `store` has everything except the versions, which `encode` reads from the file again. A caller may change it before that.
     """

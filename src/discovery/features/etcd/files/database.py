@@ -14,7 +14,7 @@ from discovery.wire.protobuf import decode_trusted
 
 from . import layout
 from . import messages as m
-from .bbolt import BoltFile, DamagedFile
+from .bbolt import BoltFile, CorruptFile
 
 T = TypeVar("T")
 
@@ -29,12 +29,12 @@ class Member(msgspec.Struct, frozen=True):
 
 
 class Database:
-    """Database in a seekable file. The constructor reads all versions once. All methods raise `DamagedFile`."""
+    """Database in a seekable file. The constructor reads all versions once. All methods raise `CorruptFile`."""
 
     def __init__(self, file: BinaryIO) -> None:
         self.file = BoltFile(file)
         if not (self.file.has_bucket(layout.KEYS) and self.file.has_bucket(layout.SETTINGS)):
-            raise DamagedFile('it does not have the bucket "key" or "meta", so etcd did not write it')
+            raise CorruptFile('it does not have the bucket "key" or "meta", so etcd did not write it')
         settings = dict(self.file.read_bucket(layout.SETTINGS))
         self.consistent_index = _decode_number(settings, layout.APPLIED_INDEX)
         """Index of the last entry of etcd's log that the database contains."""
@@ -67,18 +67,18 @@ class Database:
         settings = dict(self.file.read_bucket(layout.AUTH))
         switch = settings.get(layout.AUTH_ENABLED, b"\x00")
         if switch not in (b"\x00", b"\x01"):
-            raise DamagedFile(f"authEnabled is {switch!r:.40}, expected 0 or 1")
+            raise CorruptFile(f"authEnabled is {switch!r:.40}, expected 0 or 1")
         auth.is_enabled = switch == b"\x01"
         auth.revision = auth.enabled_revision = _decode_number(settings, layout.AUTH_REVISION) or 1
         auth.roles = {role.name: role for role in _read_rows(self.file, layout.ROLES, _decode_role)}
         users = _read_rows(self.file, layout.USERS, lambda key, value: _decode_user(key, value, auth.revision))
         auth.users = {user.name: user for user in users}
         if auth.is_enabled and ROOT not in auth.users:
-            raise DamagedFile("authentication is enabled, but the user root is missing")
+            raise CorruptFile("authentication is enabled, but the user root is missing")
 
 
 def read_members(file: BoltFile) -> list[Member]:
-    """Return the members of the cluster, without reading the versions. Raises `DamagedFile`."""
+    """Return the members of the cluster, without reading the versions. Raises `CorruptFile`."""
     return list(_read_rows(file, layout.MEMBERS, lambda _, value: msgspec.json.decode(value, type=Member)))
 
 
@@ -87,7 +87,7 @@ def _read_rows(file: BoltFile, bucket: bytes, decode: Callable[[bytes, bytes], T
         try:
             yield decode(key, value)
         except (ValueError, RecursionError, msgspec.DecodeError) as error:
-            raise DamagedFile(f'row {key[:32].hex()} of the bucket "{bucket.decode()}" is invalid: {error}') from None
+            raise CorruptFile(f'row {key[:32].hex()} of the bucket "{bucket.decode()}" is invalid: {error}') from None
 
 
 def _decode_number(settings: dict[bytes, bytes], name: bytes) -> int:
@@ -95,7 +95,7 @@ def _decode_number(settings: dict[bytes, bytes], name: bytes) -> int:
     encoded = settings.get(name, bytes(8))
     number = int.from_bytes(encoded[:8])
     if len(encoded) not in (8, layout.REVISION.size) or number > _MAX_NUMBER:
-        raise DamagedFile(f"{name.decode()} is {encoded[:32].hex()}, expected a number")
+        raise CorruptFile(f"{name.decode()} is {encoded[:32].hex()}, expected a number")
     return number
 
 

@@ -19,7 +19,7 @@ from discovery.features.etcd.state.leases import Lease
 from discovery.features.etcd.state.store import EtcdStore, needs_space
 from discovery.features.etcd.state.validation import iterate_operations
 from discovery.replication.replica import Replica
-from discovery.state.growth import Mark
+from discovery.state.growth import Watermark
 from discovery.tasks import Pauses, run_in_steps, running_time
 
 _EXPIRIES_PER_PROPOSAL: Final = 256
@@ -148,7 +148,7 @@ class EtcdLeader:
         """Propose the requests that are not too costly and fit on the disk and in memory. Return the results of all."""
         store = self._get_store()
         is_space_low = self._replica.space.is_low
-        memory_percent = self._replica.watermark.percent
+        memory_percent = self._replica.admission.percent
         puts = 0
         put_bytes = 0
         refusals: list[o.Failure | None] = []
@@ -157,7 +157,7 @@ class EtcdLeader:
                 if self._replica.handover.find_successor():
                     raise NoLeader
                 refusals.append(errors.NO_SPACE)
-            elif memory_percent >= Mark.DATA and memory_percent >= _find_mark(each.operation):
+            elif memory_percent >= Watermark.DATA and memory_percent >= _find_watermark(each.operation):
                 if self._replica.handover.find_successor_with_memory():
                     raise NoLeader
                 refusals.append(errors.LOW_MEMORY)
@@ -275,9 +275,9 @@ class EtcdLeader:
         return timers
 
 
-def _find_mark(operation: o.Operation) -> Mark:
-    """Return the memory mark of an operation. Leases and their keys are etcd's sessions and locks."""
+def _find_watermark(operation: o.Operation) -> Watermark:
+    """Return the memory watermark of an operation. Leases and their keys are etcd's sessions and locks."""
     if any(isinstance(each, o.Put) and not (each.lease or each.ignore_lease) for each in iterate_operations(operation)):
-        return Mark.DATA
+        return Watermark.DATA
     is_grant = isinstance(operation, o.UserAdd | o.UserGrantRole | o.RoleAdd | o.RoleGrantPermission)
-    return Mark.LAST if is_grant or needs_space(operation) else Mark.NEVER
+    return Watermark.LAST if is_grant or needs_space(operation) else Watermark.NEVER

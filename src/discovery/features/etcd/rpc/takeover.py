@@ -10,11 +10,11 @@ from typing import Final
 
 from discovery.base.errors import DiscoveryError, NoLeader
 from discovery.features.etcd.files.conversion import Conversion
-from discovery.features.etcd.files.folder import EtcdFolder
+from discovery.features.etcd.files.directory import EtcdDirectory
 from discovery.features.etcd.schema import ETCD
 from discovery.features.etcd.state.backend import Backend
 from discovery.features.etcd.state.revisions import choose_revision
-from discovery.model.server_members import ALIVE, RESTORED_FOLDER_TAG, ServerMember, find_servers
+from discovery.model.server_members import ALIVE, RESTORED_DIRECTORY_TAG, ServerMember, find_servers
 from discovery.server.context import ServerContext
 from discovery.tasks import DATA_THREADS
 from discovery.telemetry import fields
@@ -30,10 +30,10 @@ class Takeover:
         options = server.agent_options
         self._server = server
         self._backend = backend
-        self._folder = EtcdFolder(options.data_dir, options.etcd.wal_dir)
+        self._directory = EtcdDirectory(options.data_dir, options.etcd.wal_dir)
         self.is_pending = options.etcd.enabled and not options.dev_mode
-        self._has_database = self.is_pending and self._folder.is_claimed
-        self._written_at = self._folder.database.stat().st_mtime if self._has_database else 0.0
+        self._has_database = self.is_pending and self._directory.is_claimed
+        self._written_at = self._directory.database.stat().st_mtime if self._has_database else 0.0
 
     def require_finished(self) -> None:
         """Raise `NoLeader` while the data is still to come. Clients would take the empty store for the deletion of all keys."""
@@ -49,18 +49,18 @@ class Takeover:
                 if server.replica.leader_ready:
                     await (self._restore() if self._has_database else self._hand_over())
             except (DiscoveryError, OSError) as error:
-                log.warning("failed to take over etcd's database, will retry", file=self._folder.database, error=error)
+                log.warning("failed to take over etcd's database, will retry", file=self._directory.database, error=error)
             await asyncio.sleep(_PAUSE_SECONDS)
         self.is_pending = False
-        if self._has_database and not self._is_restored_since_folder():
+        if self._has_database and not self._is_restored_since_directory():
             server.log.warning(
                 "etcd's database was NOT taken over, because the cluster was already in use. That is right if other members "
                 'have just restored the same file. Otherwise run "discovery snapshot restore" with it, or stop ALL members '
                 "and restore their directories with etcdutl. Both lose the current keys of the cluster",
-                extra=fields(file=self._folder.database),
+                extra=fields(file=self._directory.database),
             )
 
-    def _is_restored_since_folder(self) -> bool:
+    def _is_restored_since_directory(self) -> bool:
         """Return whether the cluster has had a restore since the directory was written.
 
         Only a restore catches up with the clock.
@@ -69,7 +69,7 @@ class Takeover:
 
     def _find_restored_servers(self) -> list[ServerMember]:
         """Return the servers that have a restored directory, also those that have failed."""
-        members = (member for member in self._server.members.list_all() if RESTORED_FOLDER_TAG in member.tags)
+        members = (member for member in self._server.members.list_all() if RESTORED_DIRECTORY_TAG in member.tags)
         return find_servers(members, self._server.options.datacenter)
 
     async def _hand_over(self) -> None:
@@ -81,7 +81,7 @@ class Takeover:
 
     async def _restore(self) -> None:
         server = self._server
-        file = await DATA_THREADS.run(lambda: self._folder.database.open("rb"))
+        file = await DATA_THREADS.run(lambda: self._directory.database.open("rb"))
         try:
             conversion = await DATA_THREADS.run(Conversion, file)
             # Another leader may have finished the takeover meanwhile.

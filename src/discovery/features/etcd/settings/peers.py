@@ -28,7 +28,7 @@ _DISCOVERY: Final = ("discovery", "discovery-srv", "discovery-endpoints")
 _FILES: Final = {"peer-cert-file": "cert_file", "peer-key-file": "key_file"}
 _CLIENT_FILES: Final = ("peer-client-cert-file", "peer-client-key-file")
 _ALLOWED_NAMES: Final = ("peer-cert-allowed-cn", "peer-cert-allowed-hostname")
-_AUTHORITY = "peer-trusted-ca-file"
+_CA_FILE = "peer-trusted-ca-file"
 _CERT_AUTH = "peer-client-cert-auth"
 
 
@@ -40,7 +40,7 @@ def translate_peers(values: Values, name: str, data_dir: Path) -> None:
         members = parse_members(values.read_list(_CLUSTER, f"{name}={own}"))
     is_listed = any(_is_same(url, own) for url in members.pop(name, ()))
     # etcd reads the list, or looks the members up, only at its first start.
-    is_first_start = not any(os.access(data_dir / folder, os.F_OK) for folder in ("member", "raft"))
+    is_first_start = not any(os.access(data_dir / directory, os.F_OK) for directory in ("member", "raft"))
     if is_first_start and (lookup := next(filter(values.peek, _DISCOVERY), "")):
         raise values.refuse(lookup, f"is not supported: members are not looked up. Remove it, and list them in {_CLUSTER}")
     if not is_listed:
@@ -62,7 +62,7 @@ def translate_peers(values: Values, name: str, data_dir: Path) -> None:
     if listen.has_tls:
         _translate_tls(values, [own, *others])
     else:
-        unused = (*_FILES, *_CLIENT_FILES, *_ALLOWED_NAMES, _AUTHORITY, _CERT_AUTH)
+        unused = (*_FILES, *_CLIENT_FILES, *_ALLOWED_NAMES, _CA_FILE, _CERT_AUTH)
         values.ignore(f"members connect without TLS. Use https:// in {_LISTEN}", *unused)
 
 
@@ -143,18 +143,18 @@ def _translate_tls(values: Values, members: list[Url]) -> None:
         values.set(f"tls.internal_rpc.{key}", values.read(name), name)
     for name in filter(values.peek, (*_CLIENT_FILES, *_ALLOWED_NAMES)):
         values.set(f"etcd.{name.replace('-', '_')}", values.read(name) if name in _CLIENT_FILES else values.read_list(name), name)
-    authority = values.read(_AUTHORITY)
-    if values.read_bool(_CERT_AUTH) and not authority:
-        raise values.refuse(_AUTHORITY, f"is missing, but {_CERT_AUTH} needs it")
-    values.set("tls.internal_rpc.ca_file", authority or ssl.get_default_verify_paths().cafile or "", _AUTHORITY)
-    values.set("tls.internal_rpc.verify_outgoing", True, _AUTHORITY)
-    if authority:
+    ca = values.read(_CA_FILE)
+    if values.read_bool(_CERT_AUTH) and not ca:
+        raise values.refuse(_CA_FILE, f"is missing, but {_CERT_AUTH} needs it")
+    values.set("tls.internal_rpc.ca_file", ca or ssl.get_default_verify_paths().cafile or "", _CA_FILE)
+    values.set("tls.internal_rpc.verify_outgoing", True, _CA_FILE)
+    if ca:
         # In etcd, a CA alone makes certificates mandatory. They name the host, and not the role of a server.
-        values.set("tls.internal_rpc.verify_incoming", True, _AUTHORITY)
+        values.set("tls.internal_rpc.verify_incoming", True, _CA_FILE)
         values.set("verify_raft_hostname", False, "peer-cert-file")
-        values.set("etcd.exchange_gossip_keys", True, _AUTHORITY)
+        values.set("etcd.exchange_gossip_keys", True, _CA_FILE)
     if all(is_ip(url.host) for url in members) and "//localhost:" not in values.peek(_CLUSTER):
-        values.set("etcd.verify_peer_address", True, _AUTHORITY)
+        values.set("etcd.verify_peer_address", True, _CA_FILE)
     else:
         values.warn(_CLUSTER, "host names are not compared with the certificates of the members")
 

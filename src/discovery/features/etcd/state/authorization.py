@@ -43,14 +43,14 @@ class KeyRanges:
         raise EtcdError(errors.PERMISSION_DENIED)
 
 
-class Rights(NamedTuple):
+class Permissions(NamedTuple):
     readable: KeyRanges
     writable: KeyRanges
 
 
 _ALL_KEYS: Final = KeyRanges([o.Permission(o.READ_WRITE, b"", o.NO_END)])
-_ROOT_RIGHTS: Final = Rights(_ALL_KEYS, _ALL_KEYS)
-_NO_RIGHTS: Final = Rights(KeyRanges(()), KeyRanges(()))
+_ROOT_PERMISSIONS: Final = Permissions(_ALL_KEYS, _ALL_KEYS)
+_NO_PERMISSIONS: Final = Permissions(KeyRanges(()), KeyRanges(()))
 
 
 class Authorizer:
@@ -59,8 +59,8 @@ class Authorizer:
     def __init__(self, auth: AuthState, leases: Mapping[int, Lease]) -> None:
         self._auth = auth
         self._leases = leases
-        self._rights: dict[str, Rights] = {}
-        self._lease_writers: dict[int, Rights] = {}
+        self._permissions: dict[str, Permissions] = {}
+        self._lease_writers: dict[int, Permissions] = {}
         """For some leases, permissions that allow writing all their keys.
 
         Without it, each put would check all keys of its lease.
@@ -68,14 +68,14 @@ class Authorizer:
 
     def clear_caches(self) -> None:
         """Take notice of a change of users or roles."""
-        self._rights.clear()
+        self._permissions.clear()
         self._lease_writers.clear()
 
-    def find_rights(self, caller: o.Caller | None) -> Rights:
+    def find_permissions(self, caller: o.Caller | None) -> Permissions:
         """Return the current permissions of a caller. Raises `EtcdError` if it has no credentials, or outdated ones."""
         auth = self._auth
         if not auth.is_enabled:
-            return _ROOT_RIGHTS
+            return _ROOT_PERMISSIONS
         if caller is None:
             raise EtcdError(errors.USER_EMPTY)
         user = auth.users.get(caller.user)
@@ -83,60 +83,60 @@ class Authorizer:
         if login and (user is None or login < user.password_revision or login < auth.enabled_revision):
             raise EtcdError(errors.INVALID_AUTH_TOKEN)
         if user is None:
-            return _NO_RIGHTS
-        return self._rights.get(user.name) or self._rights.setdefault(user.name, self._merge_roles(user))
+            return _NO_PERMISSIONS
+        return self._permissions.get(user.name) or self._permissions.setdefault(user.name, self._merge_roles(user))
 
-    def _merge_roles(self, user: User) -> Rights:
+    def _merge_roles(self, user: User) -> Permissions:
         if ROOT in user.roles:
-            return _ROOT_RIGHTS
+            return _ROOT_PERMISSIONS
         permissions = [each for role in user.roles for each in self._auth.require_role(role).permissions]
-        return Rights(
+        return Permissions(
             KeyRanges(each for each in permissions if each.kind in (o.READ, o.READ_WRITE)),
             KeyRanges(each for each in permissions if each.kind in (o.WRITE, o.READ_WRITE)),
         )
 
     def require_root(self, caller: o.Caller | None) -> None:
-        rights = self.find_rights(caller)
-        if rights is not _ROOT_RIGHTS:
-            raise EtcdError(errors.USER_NOT_FOUND if rights is _NO_RIGHTS else errors.PERMISSION_DENIED)
+        permissions = self.find_permissions(caller)
+        if permissions is not _ROOT_PERMISSIONS:
+            raise EtcdError(errors.USER_NOT_FOUND if permissions is _NO_PERMISSIONS else errors.PERMISSION_DENIED)
 
     def check_read(self, caller: o.Caller | None, operation: o.Range | o.Txn) -> None:
         if self._auth.is_enabled:
-            _check_keys(self.find_rights(caller), operation, [])
+            _check_keys(self.find_permissions(caller), operation, [])
 
     def check_write(self, caller: o.Caller | None, operation: o.Operation) -> Steps[None] | None:
         """Check a valid operation of the log. Return the steps that remain to check the keys of its leases, if any."""
-        rights = self.find_rights(caller)
+        permissions = self.find_permissions(caller)
         lease_ids: list[int] = []
         if isinstance(operation, o.KeyOperation):
-            _check_keys(rights, operation, lease_ids)
+            _check_keys(permissions, operation, lease_ids)
         elif isinstance(operation, o.LeaseRevoke):
             lease_ids.append(operation.id)
         elif not isinstance(operation, o.LeaseGrant):
             self.require_root(caller)
         for lease_id in lease_ids:
-            if self._lease_writers.get(lease_id) is not rights:
-                return self._check_written_leases(rights, set(lease_ids))
+            if self._lease_writers.get(lease_id) is not permissions:
+                return self._check_written_leases(permissions, set(lease_ids))
         return None
 
     def count_unchecked_keys(self, caller: o.Caller | None, lease_ids: Iterable[int]) -> int:
         """Return how many keys `check_write` may have to check for puts with these leases."""
         try:
-            rights = self.find_rights(caller)
+            permissions = self.find_permissions(caller)
         except EtcdError:
             return 0
-        if rights is _ROOT_RIGHTS:
+        if permissions is _ROOT_PERMISSIONS:
             return 0
-        unchecked = {each for each in lease_ids if each in self._leases and self._lease_writers.get(each) is not rights}
+        unchecked = {each for each in lease_ids if each in self._leases and self._lease_writers.get(each) is not permissions}
         return sum(len(self._leases[each].keys) for each in unchecked)
 
-    def _check_written_leases(self, rights: Rights, lease_ids: set[int]) -> Steps[None]:
+    def _check_written_leases(self, permissions: Permissions, lease_ids: set[int]) -> Steps[None]:
         if len(self._lease_writers) > _MAX_CACHED_LEASES:
             self._lease_writers.clear()
         for lease_id in lease_ids:
-            yield from self.check_lease(rights.writable, lease_id)
+            yield from self.check_lease(permissions.writable, lease_id)
             # This stays true until a caller with other permissions attaches a key, and that caller passes here first.
-            self._lease_writers[lease_id] = rights
+            self._lease_writers[lease_id] = permissions
             yield
 
     def check_lease(self, allowed: KeyRanges, lease_id: int) -> Steps[None]:
@@ -151,22 +151,22 @@ class Authorizer:
                 yield
 
 
-def _check_keys(rights: Rights, operation: o.KeyOperation, lease_ids: list[int]) -> None:
+def _check_keys(permissions: Permissions, operation: o.KeyOperation, lease_ids: list[int]) -> None:
     """Check an operation with all its branches. Add the leases to which it attaches keys to `lease_ids`."""
     if isinstance(operation, o.Range):
-        rights.readable.require(operation.key, operation.range_end)
+        permissions.readable.require(operation.key, operation.range_end)
     elif isinstance(operation, o.Put):
-        rights.writable.require(operation.key)
+        permissions.writable.require(operation.key)
         if operation.prev_kv:
-            rights.readable.require(operation.key)
+            permissions.readable.require(operation.key)
         if operation.lease:
             lease_ids.append(operation.lease)
     elif isinstance(operation, o.DeleteRange):
-        rights.writable.require(operation.key, operation.range_end)
+        permissions.writable.require(operation.key, operation.range_end)
         if operation.prev_kv:
-            rights.readable.require(operation.key, operation.range_end)
+            permissions.readable.require(operation.key, operation.range_end)
     else:
         for compare in operation.compare:
-            rights.readable.require(compare.key, compare.range_end)
+            permissions.readable.require(compare.key, compare.range_end)
         for nested in operation.success + operation.failure:
-            _check_keys(rights, nested, lease_ids)
+            _check_keys(permissions, nested, lease_ids)

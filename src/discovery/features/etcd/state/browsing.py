@@ -63,7 +63,7 @@ def list_keys(store: EtcdStore, request: schema.KeyListRequest) -> Steps[schema.
     if request.text or request.lease:
         rows = yield from _search(index.scan(start, stop, revision), parse_key(request.text).lower(), request.lease)
     else:
-        rows = yield from _list_folder(index, prefix, start, revision)
+        rows = yield from _list_children(index, prefix, start, revision)
     store.keyspace.check_retained(revision)
     cursor = rows.pop().key if len(rows) > PAGE_SIZE else ""
     return schema.KeyList(enabled=True, revision=revision, total=total, rows=rows, cursor=cursor)
@@ -79,7 +79,7 @@ def _search(batches: Iterator[list[Pair]], text: bytes, lease_id: int) -> Steps[
     return [_describe(pair) for pair in matches[: PAGE_SIZE + 1]]
 
 
-def _list_folder(index: KeyIndex, prefix: bytes, first: bytes, revision: int) -> Steps[list[schema.KeyRow]]:
+def _list_children(index: KeyIndex, prefix: bytes, first: bytes, revision: int) -> Steps[list[schema.KeyRow]]:
     """Return the keys from `first` on. All that share the part up to the next slash are one row, and are skipped."""
     rows: list[schema.KeyRow] = []
     start: bytes | None = first
@@ -87,9 +87,9 @@ def _list_folder(index: KeyIndex, prefix: bytes, first: bytes, revision: int) ->
         pair = yield from _find_first(index.scan(start, _find_end(prefix), revision))
         if pair is None:
             break
-        if folder := pair.key[: pair.key.find(b"/", len(prefix)) + 1]:
-            start = _find_end(folder)
-            rows.append(schema.KeyRow(key=format_key(folder), keys=(yield from index.count(folder, start, revision))))
+        if child := pair.key[: pair.key.find(b"/", len(prefix)) + 1]:
+            start = _find_end(child)
+            rows.append(schema.KeyRow(key=format_key(child), keys=(yield from index.count(child, start, revision))))
         else:
             start = pair.key + b"\0"
             rows.append(_describe(pair))

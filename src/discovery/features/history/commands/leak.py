@@ -109,8 +109,8 @@ class TokenReport:
         with error_context("Error listing tokens (this command requires ACLs and acl:read)"):
             tokens = decode_reply(self._client.get("/v1/acl/tokens"), list[AclToken])
         given = set(map(fold, args.texts("accessor")))
-        if mistaken := [token.accessor_id for token in tokens if fold(token.secret_id) in given - {""}]:
-            raise CommandError(f"This is a token's secret, not its accessor ID. Use -accessor={mistaken[0]}.")
+        if invalid := [token.accessor_id for token in tokens if fold(token.secret_id) in given - {""}]:
+            raise CommandError(f"This is a token's secret, not its accessor ID. Use -accessor={invalid[0]}.")
         try:
             objects = [row for row in reader.read("objects", {}) if row["Kind"] != SESSION_KIND]
         except CommandError as error:

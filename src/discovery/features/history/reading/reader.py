@@ -24,8 +24,8 @@ from discovery.features.history.recording.limits import read_displaced_bytes
 from discovery.features.history.recording.writer import find_recorded_index
 from discovery.features.history.records import CATALOG, CHECKS, KV, SECOND, TABLES
 from discovery.features.history.schema import GAPS, HEALTH, MAX_ROWS, HistoryReply, HistoryRequest
-from discovery.features.history.store import DamagedVersion, HistoryStore, HistoryUnavailable
-from discovery.features.history.tables import find_damaged_versions
+from discovery.features.history.store import CorruptVersion, HistoryStore, HistoryUnavailable
+from discovery.features.history.tables import find_corrupt_versions
 from discovery.tasks import in_batches, runtime
 
 from . import health
@@ -86,7 +86,7 @@ class HistoryReader:
     async def read(self, request: HistoryRequest, identity: Identity) -> HistoryReply:
         """Return the rows that `identity` may read.
 
-        Raises `InvalidRequest`, `PermissionDenied`, `HistoryUnavailable` and `DamagedVersion`.
+        Raises `InvalidRequest`, `PermissionDenied`, `HistoryUnavailable` and `CorruptVersion`.
         """
         if request.table not in (*TABLES, GAPS, HEALTH) or not 0 < request.limit <= MAX_ROWS:
             raise InvalidRequest(f"Invalid request: expected a table of the history, and a limit from 1 to {MAX_ROWS}")
@@ -109,11 +109,11 @@ class HistoryReader:
         ids = _list_after(ids, position, is_ascending=request.is_ascending)
         found = await self._search(selection, visibility, ids, request.limit) if visibility.sees_selection() else None
         page, remaining = found or _Found([], ids[:0])
-        if request.table == KV and (damaged := await self._run(partial(find_damaged_versions, ids=page, key=request.key))):
+        if request.table == KV and (corrupt := await self._run(partial(find_corrupt_versions, ids=page, key=request.key))):
             # End the page before the first corrupt row, so that a rollback to a newer version is still possible.
-            first = next(each for each in page if each in damaged)
+            first = next(each for each in page if each in corrupt)
             if first == page[0]:
-                raise DamagedVersion(damaged[first], self._node)
+                raise CorruptVersion(corrupt[first], self._node)
             page = page[: page.index(first)]
             remaining = ids[ids.index(first) :]
         if ids:

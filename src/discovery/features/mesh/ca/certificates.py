@@ -20,7 +20,7 @@ from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKey
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from discovery.base.errors import InvalidRequest, RequestFailed
-from discovery.features.mesh.schema import CaAuthority, CaRoot, IssuedCertificate
+from discovery.features.mesh.schema import CaRoot, IssuedCertificate, StoredCa
 from discovery.syntax.timestamp import Timestamp
 
 from .identity import (
@@ -30,7 +30,7 @@ from .identity import (
     ServerIdentity,
     ServiceIdentity,
     agent_uri,
-    authority_uri,
+    ca_uri,
     common_name,
     gateway_uri,
     parse_uri,
@@ -119,7 +119,7 @@ def create_root(private_key: str, cluster_id: str, serial: int, now: int, lifeti
         .not_valid_before(start)
         .not_valid_after(start + timedelta(microseconds=lifetime // 1000))
     )
-    builder = _add_authority_extensions(builder, identifier, identifier, domain)
+    builder = _add_ca_extensions(builder, identifier, identifier, domain)
     return describe_root(_to_pem(builder.sign(key, hashes.SHA256())), private_key, cluster_id)
 
 
@@ -127,16 +127,16 @@ def describe_root(root_cert: str, private_key: str, cluster_id: str) -> CaRoot:
     """Return the record of a root certificate. Raises `InvalidSettings` if it cannot be used with the key."""
     try:
         certificate = x509.load_pem_x509_certificate(root_cert.encode())
-        is_authority = certificate.extensions.get_extension_for_class(x509.BasicConstraints).value.ca
+        is_ca = certificate.extensions.get_extension_for_class(x509.BasicConstraints).value.ca
     except (ValueError, x509.ExtensionNotFound):
         raise InvalidSettings("RootCert is not a CA certificate in PEM format") from None
     key = _load_key(private_key)
-    if not is_authority or _key_id(certificate.public_key()) != _key_id(key.public_key()):
+    if not is_ca or _key_id(certificate.public_key()) != _key_id(key.public_key()):
         raise InvalidSettings("RootCert is not a CA certificate for this PrivateKey")
-    return describe_authority(root_cert, cluster_id)
+    return describe_ca(root_cert, cluster_id)
 
 
-def describe_authority(root_cert: str, cluster_id: str, name: str = _ROOT_NAME) -> CaRoot:
+def describe_ca(root_cert: str, cluster_id: str, name: str = _ROOT_NAME) -> CaRoot:
     """Return the record of the first certificate in a text. Raises `RequestFailed` unless it has an EC or an RSA key."""
     certificate = x509.load_pem_x509_certificate(root_cert.encode())
     key = certificate.public_key()
@@ -177,7 +177,7 @@ def cross_sign(new_root: str, old_root: str, old_key: str, serial: int, now: int
     names = new.extensions.get_extension_for_class(x509.SubjectAlternativeName).value if _has_names(new) else None
     uris = names.get_values_for_type(x509.UniformResourceIdentifier) if names is not None else []
     domain = uris[0].partition("://")[2] if uris else ""
-    builder = _add_authority_extensions(builder, _get_key_id(new), _get_key_id(old), domain)
+    builder = _add_ca_extensions(builder, _get_key_id(new), _get_key_id(old), domain)
     return _to_pem(builder.sign(_load_key(old_key), hashes.SHA256()))
 
 
@@ -210,17 +210,17 @@ def _has_names(certificate: x509.Certificate) -> bool:
     return any(extension.oid == x509.SubjectAlternativeName.oid for extension in certificate.extensions)
 
 
-def _add_authority_extensions(
+def _add_ca_extensions(
     builder: x509.CertificateBuilder, key_id: bytes, issuer_key_id: bytes, domain: str, path_length: int | None = None
 ) -> x509.CertificateBuilder:
     builder = (
         builder.add_extension(x509.BasicConstraints(ca=True, path_length=path_length), critical=True)
-        .add_extension(_create_key_usage(is_authority=True), critical=True)
+        .add_extension(_create_key_usage(is_ca=True), critical=True)
         .add_extension(x509.SubjectKeyIdentifier(key_id), critical=False)
         .add_extension(x509.AuthorityKeyIdentifier(issuer_key_id, None, None), critical=False)
     )
     if domain:
-        names = x509.SubjectAlternativeName([x509.UniformResourceIdentifier(authority_uri(domain))])
+        names = x509.SubjectAlternativeName([x509.UniformResourceIdentifier(ca_uri(domain))])
         builder = builder.add_extension(names, critical=False)
     return builder
 
@@ -230,29 +230,29 @@ def _add_authority_extensions(
 
 def create_intermediate_request(private_key: str, domain: str) -> str:
     builder = x509.CertificateSigningRequestBuilder().subject_name(x509.Name([]))
-    builder = builder.add_extension(_create_alternative_names(authority_uri(domain)), critical=True)
+    builder = builder.add_extension(_create_alternative_names(ca_uri(domain)), critical=True)
     return builder.sign(_load_key(private_key), hashes.SHA256()).public_bytes(serialization.Encoding.PEM).decode()
 
 
 def check_intermediate_request(request: str, cluster_id: str) -> CertificatePublicKeyTypes:
     """Return the public key in the signing request for an intermediate. Raises `RequestFailed` unless it is for this cluster."""
     public_key, names = _load_signing_request(request)
-    uri = authority_uri(trust_domain(cluster_id))
+    uri = ca_uri(trust_domain(cluster_id))
     if names.get_values_for_type(x509.UniformResourceIdentifier) != [uri]:
         raise InvalidRequest(f"incoming CSR is not for our trust domain: expected the URI {uri}")
     return public_key
 
 
-def sign_intermediate(request: str, root: CaRoot, authority: CaAuthority, serial: int, now: int, lifetime: int) -> str:
+def sign_intermediate(request: str, root: CaRoot, ca: StoredCa, serial: int, now: int, lifetime: int) -> str:
     """Return the certificate of a CA that can only sign leaf certificates. Raises `RequestFailed`."""
-    public_key = check_intermediate_request(request, authority.cluster_id)
-    domain = trust_domain(authority.cluster_id)
+    public_key = check_intermediate_request(request, ca.cluster_id)
+    domain = trust_domain(ca.cluster_id)
     issuer = x509.load_pem_x509_certificate(root.root_cert.encode())
     identifier = _key_id(public_key)
-    name = _create_name(f"sec-{identifier.hex()[:8]}.consul.ca.{authority.cluster_id[:8]}.consul")
+    name = _create_name(f"sec-{identifier.hex()[:8]}.consul.ca.{ca.cluster_id[:8]}.consul")
     builder = _begin_certificate(issuer, serial, now, lifetime).subject_name(name).public_key(public_key)
-    builder = _add_authority_extensions(builder, identifier, _get_key_id(issuer), domain, path_length=0)
-    return _to_pem(builder.sign(_load_key(authority.private_key), hashes.SHA256()))
+    builder = _add_ca_extensions(builder, identifier, _get_key_id(issuer), domain, path_length=0)
+    return _to_pem(builder.sign(_load_key(ca.private_key), hashes.SHA256()))
 
 
 def describe_intermediate(certificate: str, private_key: str, root: CaRoot, cross_signed: Sequence[str]) -> CaRoot:
@@ -263,7 +263,7 @@ def describe_intermediate(certificate: str, private_key: str, root: CaRoot, cros
     if not is_issued_by(certificate, root.root_cert):
         raise RequestFailed(f"the intermediate certificate is not from the root {root.id}, which may have been replaced")
     domain = root.external_trust_domain
-    row = describe_root(certificate, private_key, domain) if private_key else describe_authority(certificate, domain)
+    row = describe_root(certificate, private_key, domain) if private_key else describe_ca(certificate, domain)
     return msgspec.structs.replace(row, id=intermediate_id(root), intermediate_certs=[*cross_signed, row.root_cert])
 
 
@@ -344,7 +344,7 @@ def sign(request: SigningRequest, root: CaRoot, private_key: str, serial: int, n
         .subject_name(_create_name(common_name(request.identity)))
         .public_key(request.public_key)
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
-        .add_extension(_create_key_usage(is_authority=False), critical=True)
+        .add_extension(_create_key_usage(is_ca=False), critical=True)
         .add_extension(x509.ExtendedKeyUsage([ExtendedKeyUsageOID.CLIENT_AUTH, ExtendedKeyUsageOID.SERVER_AUTH]), critical=False)
         .add_extension(x509.SubjectKeyIdentifier(_key_id(request.public_key)), critical=False)
         .add_extension(x509.AuthorityKeyIdentifier(_get_key_id(issuer), None, None), critical=False)
@@ -418,15 +418,15 @@ def _create_name(common_name: str) -> x509.Name:
     return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, common_name)])
 
 
-def _create_key_usage(*, is_authority: bool) -> x509.KeyUsage:
+def _create_key_usage(*, is_ca: bool) -> x509.KeyUsage:
     return x509.KeyUsage(
         digital_signature=True,
         content_commitment=False,
-        key_encipherment=not is_authority,
-        data_encipherment=not is_authority,
-        key_agreement=not is_authority,
-        key_cert_sign=is_authority,
-        crl_sign=is_authority,
+        key_encipherment=not is_ca,
+        data_encipherment=not is_ca,
+        key_agreement=not is_ca,
+        key_cert_sign=is_ca,
+        crl_sign=is_ca,
         encipher_only=False,
         decipher_only=False,
     )

@@ -64,11 +64,11 @@ def cluster_id_of(domain: str) -> str:
     return domain.removesuffix(trust_domain(""))
 
 
-def authority_uri(domain: str) -> str:
+def ca_uri(domain: str) -> str:
     return f"{_SCHEME}://{domain}"
 
 
-def is_authority_uri(uri: str) -> bool:
+def is_ca_uri(uri: str) -> bool:
     return re.fullmatch(rf"{_SCHEME}://[^/.]+\.[^/]*", uri) is not None
 
 

@@ -99,7 +99,7 @@ class VaultSettings(msgspec.Struct, frozen=True, kw_only=True):
         return f"VaultSettings(root={self.root}, intermediate={self.intermediate})"
 
 
-class AuthoritySettings(msgspec.Struct, frozen=True, kw_only=True):
+class CaSettings(msgspec.Struct, frozen=True, kw_only=True):
     """Validated settings of the CA.
 
     `root_ttl` is the lifetime of new roots, and a limit `csr_max_*` of 0 means no limit.
@@ -118,7 +118,7 @@ class AuthoritySettings(msgspec.Struct, frozen=True, kw_only=True):
 
     def __repr__(self) -> str:
         """Return a text without the key, for logs and errors."""
-        return f"AuthoritySettings(leaf_ttl={self.leaf_ttl}, key_type={self.key_type!r}, key_bits={self.key_bits})"
+        return f"CaSettings(leaf_ttl={self.leaf_ttl}, key_type={self.key_type!r}, key_bits={self.key_bits})"
 
 
 class InvalidSettings(InvalidRequest):
@@ -191,16 +191,16 @@ def without_root(config: Mapping[str, Any]) -> dict[str, Any]:
     return {name: value for name, value in config.items() if name.lower() != "rootcert"}
 
 
-def parse_settings(config: Mapping[str, Any], provider: str = PROVIDER) -> AuthoritySettings:
+def parse_settings(config: Mapping[str, Any], provider: str = PROVIDER) -> CaSettings:
     """Check settings with the names of the HTTP API, whose case does not matter. Raises `InvalidSettings`."""
     values = _fold_names(config) if provider == VAULT else {name.lower(): value for name, value in config.items()}
-    default = AuthoritySettings()
+    default = CaSettings()
 
     def read(name: str, convert: Callable[[str, Any], Any], fallback: Any) -> Any:
         value = values.get(name.lower())
         return fallback if value is None or value == "" else convert(name, value)
 
-    settings = AuthoritySettings(
+    settings = CaSettings(
         leaf_ttl=read("LeafCertTTL", _read_duration, default.leaf_ttl),
         intermediate_ttl=read("IntermediateCertTTL", _read_duration, default.intermediate_ttl),
         root_ttl=read("RootCertTTL", _read_duration, default.root_ttl),
@@ -289,7 +289,7 @@ def _read_block(name: str, value: Any) -> dict[str, Any]:
     return block
 
 
-def _check(settings: AuthoritySettings) -> None:
+def _check(settings: CaSettings) -> None:
     if settings.leaf_ttl < _MIN_LEAF_TTL:
         raise InvalidSettings(f"leaf cert TTL must be greater or equal than {_MIN_LEAF_TTL}")
     if settings.leaf_ttl > _MAX_LEAF_TTL:

@@ -283,7 +283,7 @@ def find_grpc_address(args: Arguments, client: Client, read_options: Callable[[]
     raise CommandError(f"The agent has no gRPC port. Add ports {{ grpc = {_GRPC_PORT} }} and restart the agent.")
 
 
-def find_grpc_authorities(args: Arguments, client: Client, address: str) -> tuple[str, str] | None:
+def find_grpc_ca_files(args: Arguments, client: Client, address: str) -> tuple[str, str] | None:
     """Return the file and the directory with the CAs of the gRPC port, which may be empty, or None if it has no TLS.
 
     An address without a scheme uses TLS if HTTP does, or if it has a CA.
@@ -298,17 +298,17 @@ def find_grpc_authorities(args: Arguments, client: Client, address: str) -> tupl
 
 def _build_agent_tls(args: Arguments, client: Client, address: str) -> Json | None:
     """Return the transport socket for the gRPC port."""
-    if (sources := find_grpc_authorities(args, client, address)) is None:
+    if (sources := find_grpc_ca_files(args, client, address)) is None:
         return None
     files = resolve_tls_files(args)
-    authorities = _read_authorities(*sources) or _read_authorities(ssl.get_default_verify_paths().cafile or "", "")
-    if not authorities:
+    ca_certificates = _read_ca_certificates(*sources) or _read_ca_certificates(ssl.get_default_verify_paths().cafile or "", "")
+    if not ca_certificates:
         raise CommandError("The gRPC port uses TLS, but no CA is known. Pass -grpc-ca-file.")
     # Without the name, any owner of a certificate from the same CA could receive the token.
     name = files.server_name or split_address(address, LOOPBACK)[0]
     names = [name, "localhost"] if name == LOOPBACK else [name]
     matchers = [{"san_type": "IP_ADDRESS" if is_ip_address(name) else "DNS", "matcher": {"exact": name}} for name in names]
-    validation = {"trusted_ca": {"inline_string": authorities}, "match_typed_subject_alt_names": matchers}
+    validation = {"trusted_ca": {"inline_string": ca_certificates}, "match_typed_subject_alt_names": matchers}
     context: Json = {
         "validation_context": validation,
         "alpn_protocols": ["h2"],
@@ -320,7 +320,7 @@ def _build_agent_tls(args: Arguments, client: Client, address: str) -> Json | No
     return build_tls_socket("Upstream", common_tls_context=context)
 
 
-def _read_authorities(file: str, directory: str) -> str:
+def _read_ca_certificates(file: str, directory: str) -> str:
     return "\n".join(Path(path).read_text() for path in (file, *list_certificates(directory)) if path)
 
 

@@ -14,7 +14,7 @@ from discovery.cli.flags import Arguments
 from discovery.features.mesh.envoy.bootstrap import split_address
 from discovery.features.mesh.envoy.values import LOOPBACK, Json
 
-from .connect_envoy import GRPC_FLAGS, find_grpc_address, find_grpc_authorities, read_agent_options
+from .connect_envoy import GRPC_FLAGS, find_grpc_address, find_grpc_ca_files, read_agent_options
 
 
 def _run(args: Arguments) -> None:
@@ -25,8 +25,10 @@ def _run(args: Arguments) -> None:
         uri = address if address.startswith("unix://") else join_host_port(*split_address(address, LOOPBACK))
     except ValueError as error:
         raise CommandError(f"Invalid gRPC address: {error}") from None
-    authorities = find_grpc_authorities(args, client, address)
-    credentials = {"type": "insecure"} if authorities is None else {"type": "tls", "config": _build_tls(args, *authorities)}
+    ca_certificates = find_grpc_ca_files(args, client, address)
+    credentials = (
+        {"type": "insecure"} if ca_certificates is None else {"type": "tls", "config": _build_tls(args, *ca_certificates)}
+    )
     node = {"id": "grpc-client", **({"metadata": {"token": client.endpoint.token}} if client.endpoint.token else {})}
     server = {"server_uri": uri, "channel_creds": [credentials], "server_features": ["xds_v3"]}
     print(json.dumps({"xds_servers": [server], "node": node}, indent=2))

@@ -77,9 +77,9 @@ def find_unmet_requirements(entries: ConfigEntries, kind: str, name: str, new: C
         yield None
 
 
-def _join(mistakes: Iterable[str]) -> list[Problem]:
-    """Return one problem that lists all `mistakes` in Consul's format, or none."""
-    found = list(mistakes)
+def _join(problems: Iterable[str]) -> list[Problem]:
+    """Return one problem that lists all `problems` in Consul's format, or none."""
+    found = list(problems)
     return [Problem(format_errors(found))] if found else []
 
 

@@ -24,7 +24,7 @@ from discovery.model.mesh.service_kinds import INGRESS_GATEWAY, TERMINATING_GATE
 from discovery.model.rpc.requests import ConfigEntryRequest
 from discovery.state.config_entries import ConfigEntries
 from discovery.syntax.filters.syntax import FilterError, parse_filter
-from discovery.validation.envoy_access_logs import find_format_mistakes
+from discovery.validation.envoy_access_logs import find_format_problems
 from discovery.validation.problems import Problem, Problems
 
 from .base import HTTP_METHODS, find_duplicate
@@ -118,7 +118,7 @@ def _check_proxy_defaults(entry: ConfigEntry) -> _Problems:
     if isinstance((entry.get("Config") or {}).get("protocol"), list | dict):
         yield 'Config.protocol is a list or an object, expected a text such as "http"'
     logs = entry.get("AccessLogs") or {}
-    yield from find_format_mistakes(logs.get("JSONFormat", ""), logs.get("TextFormat", ""))
+    yield from find_format_problems(logs.get("JSONFormat", ""), logs.get("TextFormat", ""))
 
 
 def _check_router(entry: ConfigEntry) -> _Problems:

@@ -9,7 +9,7 @@ from typing import Final
 import msgspec
 
 from discovery.model.records import AccessLogs
-from discovery.validation.envoy_access_logs import find_format_mistakes
+from discovery.validation.envoy_access_logs import find_format_problems
 
 from .inputs import Resources
 from .values import Json, build_extension
@@ -38,8 +38,8 @@ _LOGGING_FILTERS: Final = ("envoy.filters.network.tcp_proxy", "envoy.filters.net
 
 def build_access_log(settings: AccessLogs) -> Json:
     """Return the logger for merged settings, which may contradict each other. Raises `ValueError`."""
-    for mistake in find_format_mistakes(settings.json_format, settings.text_format):
-        raise ValueError(mistake)
+    for problem in find_format_problems(settings.json_format, settings.text_format):
+        raise ValueError(problem)
     layout: Json = {"json_format": msgspec.json.decode(settings.json_format) if settings.json_format else _DEFAULT_FORMAT}
     if settings.text_format and not settings.json_format:
         layout = {"text_format_source": {"inline_string": settings.text_format.removesuffix("\n") + "\n"}}

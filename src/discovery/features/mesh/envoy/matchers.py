@@ -23,7 +23,7 @@ def match_parameter(parameter: RouteQueryParam) -> Json:
 
 
 def match_header(header: RouteHeader | PermissionHeader) -> Json:
-    """Return a `HeaderMatcher` that disregards `Invert`. Envoy stores the header `Host` under its HTTP/2 name, `:authority`."""
+    """Return a `HeaderMatcher` that disregards `Invert`. Envoy stores the header `Host` under its HTTP/2 name, `:ca`."""
     contains, ignore_case = (header.contains, header.ignore_case) if isinstance(header, PermissionHeader) else ("", False)
     text = match_text(
         regex=header.regex,

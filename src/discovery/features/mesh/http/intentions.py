@@ -8,7 +8,7 @@ from discovery.acl.permissions import SERVICE, Access
 from discovery.base.error_kinds import ErrorKind
 from discovery.base.errors import InvalidRequest, NotFound, RequestFailed
 from discovery.base.identifiers import fold
-from discovery.features.mesh.ca.identity import ServiceIdentity, is_authority_uri, parse_uri
+from discovery.features.mesh.ca.identity import ServiceIdentity, is_ca_uri, parse_uri
 from discovery.features.mesh.schema import (
     INTENTION_APPLY,
     INTENTION_CHECK,
@@ -253,7 +253,7 @@ async def authorize(context: RequestContext) -> Reply:
     if not body.target:
         raise InvalidRequest("Target service must be specified")
     source = parse_uri(body.client_cert_uri)
-    if source is None and not is_authority_uri(body.client_cert_uri):
+    if source is None and not is_ca_uri(body.client_cert_uri):
         raise InvalidRequest("ClientCertURI not a valid Connect identifier")
     if not isinstance(source, ServiceIdentity):
         raise InvalidRequest("ClientCertURI not a valid Service identifier")

@@ -45,7 +45,7 @@ from discovery.features.mesh.ca.settings import (
     PROVIDERS,
     SHOWN_DEFAULTS,
     VAULT,
-    AuthoritySettings,
+    CaSettings,
     InvalidSettings,
     VaultRefused,
     describe_missing_hvac,
@@ -133,7 +133,7 @@ class SigningLimit:
             raise CertificateRateExceeded from None
 
 
-class CertificateAuthority:
+class MeshCa:
     """Operations of the CA on the leader.
 
     `provider` and `config` are the initial settings from the configuration file, with the names of the HTTP API. `primary` is
@@ -211,8 +211,8 @@ class CertificateAuthority:
             self._check_requested.clear()
             await self._remove_old_roots()
             seconds = _PRUNE_INTERVAL_SECONDS
-            authority, roots = await self._reader.read(_read_ca)
-            if authority.provider == VAULT:
+            ca, roots = await self._reader.read(_read_ca)
+            if ca.provider == VAULT:
                 # The intermediate may become due during the check.
                 started = runtime.time_ns()
                 if not await self._attempt(self._check_vault):
@@ -233,7 +233,7 @@ class CertificateAuthority:
         Usually they are stored only once. With Vault, the file also replaces them until there is a root, so that an operator can
         correct a wrong address or token there.
         """
-        stored = read_authority(store).value
+        stored = read_ca(store).value
         if stored is None:
             return True
         is_changed = (stored.provider, stored.config) != (self._provider, self._build_initial_config())
@@ -269,32 +269,32 @@ class CertificateAuthority:
             pass
 
     async def _store_initial_settings(self) -> None:
-        stored = (await self._reader.read(read_authority)).value
-        authority = schema.CaAuthority(
+        stored = (await self._reader.read(read_ca)).value
+        ca = schema.StoredCa(
             cluster_id=str(self._config.get(_CLUSTER_ID) or (stored.cluster_id if stored else runtime.create_uuid())),
             provider=self._provider,
             config=self._build_initial_config(),
             has_configured_key=bool(parse_settings(self._config).private_key),
             version=stored.version if stored else 0,
         )
-        await self._store_change(authority, [])
+        await self._store_change(ca, [])
 
     async def _create_first_root(self) -> None:
         async with self._change_lock:
-            authority = await self._reader.read(_read_settings)
-            settings = parse_settings({**authority.config, PRIVATE_KEY: self._config.get(PRIVATE_KEY, "")})
-            private_key, root = await self._create_root(settings, authority.cluster_id)
-            authority = replace(authority, private_key=private_key, has_configured_key=bool(settings.private_key))
-            await self._propose(schema.CaChange(authority, [root], authority.version))
-        self._log.info("CA created", extra=fields(root=root.id, trust_domain=trust_domain(authority.cluster_id)))
+            ca = await self._reader.read(_read_settings)
+            settings = parse_settings({**ca.config, PRIVATE_KEY: self._config.get(PRIVATE_KEY, "")})
+            private_key, root = await self._create_root(settings, ca.cluster_id)
+            ca = replace(ca, private_key=private_key, has_configured_key=bool(settings.private_key))
+            await self._propose(schema.CaChange(ca, [root], ca.version))
+        self._log.info("CA created", extra=fields(root=root.id, trust_domain=trust_domain(ca.cluster_id)))
 
-    def _compare_with_file(self, authority: schema.CaAuthority) -> None:
+    def _compare_with_file(self, ca: schema.StoredCa) -> None:
         """Warn if the settings in the file differ from those in use, because a change of the file has no effect."""
         if self.primary is not None and self._config.get(PRIVATE_KEY):
             self._log.warning("private_key and root_cert of connect.ca_config have no effect in a secondary datacenter")
         ignored = {_CLUSTER_ID, PRIVATE_KEY}
-        differing = [name for name, value in self._config.items() if authority.config.get(name) != value]
-        if self._provider == VAULT != authority.provider:
+        differing = [name for name, value in self._config.items() if ca.config.get(name) != value]
+        if self._provider == VAULT != ca.provider:
             differing.append("Provider")
         if differing := sorted(set(differing) - ignored):
             self._log.warning(
@@ -305,22 +305,22 @@ class CertificateAuthority:
 
     async def _remove_old_roots(self) -> None:
         async with self._change_lock:
-            authority, roots = await self._reader.read(_read_ca)
-            remaining = without_unused(roots, _parse_stored(authority).leaf_ttl, runtime.time_ns())
+            ca, roots = await self._reader.read(_read_ca)
+            remaining = without_unused(roots, _parse_stored(ca).leaf_ttl, runtime.time_ns())
             if len(remaining) < len(roots):
-                await self._store_change(authority, remaining)
+                await self._store_change(ca, remaining)
                 self._log.info("old root certificates removed", extra=fields(count=len(roots) - len(remaining)))
 
-    async def _store_change(self, authority: schema.CaAuthority, roots: list[schema.CaRoot]) -> None:
-        """Store new settings and roots. The command fails unless the stored CA still has `authority.version`."""
-        command = schema.VaultCaChange if authority.provider == VAULT else schema.CaChange
-        await self._propose(command(authority, roots, authority.version))
+    async def _store_change(self, ca: schema.StoredCa, roots: list[schema.CaRoot]) -> None:
+        """Store new settings and roots. The command fails unless the stored CA still has `ca.version`."""
+        command = schema.VaultCaChange if ca.provider == VAULT else schema.CaChange
+        await self._propose(command(ca, roots, ca.version))
 
     # --- Vault --------------------------------------------------------------------------------------------------------
 
-    async def _connect(self, authority: schema.CaAuthority) -> "Vault":
+    async def _connect(self, ca: schema.StoredCa) -> "Vault":
         """Return the client for these settings. Raises `VaultRefused` if its library is missing."""
-        settings = _parse_stored(authority)
+        settings = _parse_stored(ca)
         if self._vault is None or self._vault.settings != settings:
             try:
                 await load_module("discovery.features.mesh.leader.vault")
@@ -333,7 +333,7 @@ class CertificateAuthority:
     async def renew_vault_token(self) -> None:
         """Renew the token of the current settings, until cancelled."""
         while True:
-            found = await self._reader.read(read_authority)
+            found = await self._reader.read(read_ca)
             seconds = _PRUNE_INTERVAL_SECONDS
             if found.value is not None and found.value.provider == VAULT:
                 try:
@@ -342,46 +342,44 @@ class CertificateAuthority:
                 except RequestFailed as error:
                     seconds = _VAULT_RETRY_SECONDS
                     self._warn("token of Vault not renewed, will retry: if it has expired, set a new one with set-config", error)
-            await self._blocking_queries.run(read_authority, max(found.index, 1), seconds)
+            await self._blocking_queries.run(read_ca, max(found.index, 1), seconds)
 
     async def _check_vault(self) -> None:
         """Create what is missing in Vault, renew the intermediate if it is due, and store the certificates."""
         async with self._change_lock:
-            authority, rows = await self._reader.read(_read_ca)
-            if authority.provider == VAULT and (changed := await self._open_vault(authority, authority, rows)) != rows:
-                await self._store_change(authority, changed)
+            ca, rows = await self._reader.read(_read_ca)
+            if ca.provider == VAULT and (changed := await self._open_vault(ca, ca, rows)) != rows:
+                await self._store_change(ca, changed)
                 signer = _find_active(changed)
                 self._log.info("certificates of Vault stored", extra=fields(signer=signer.id, valid_until=signer.not_after))
 
-    async def _open_vault(
-        self, authority: schema.CaAuthority, current: schema.CaAuthority, rows: list[schema.CaRoot]
-    ) -> list[schema.CaRoot]:
-        """Set up the Vault of the settings `authority` in a primary datacenter, and return the certificate rows to store.
+    async def _open_vault(self, ca: schema.StoredCa, current: schema.StoredCa, rows: list[schema.CaRoot]) -> list[schema.CaRoot]:
+        """Set up the Vault of the settings `ca` in a primary datacenter, and return the certificate rows to store.
 
         `current` and `rows` are the stored settings and rows. If the new settings have a different root, the old root cross-signs
         it.
         """
-        vault = await self._connect(authority)
+        vault = await self._connect(ca)
         await load_module("discovery.features.mesh.ca.certificates")
         from discovery.features.mesh.ca import certificates
 
-        root = await vault.run(vault.open_root, authority.cluster_id)
+        root = await vault.run(vault.open_root, ca.cluster_id)
         old = find_signer(to_public(rows))
         cross_signed = []
         if old is not None and old.id == root.id:
             root = replace(next(row for row in rows if row.id == root.id), root_cert=root.root_cert)
             cross_signed = await asyncio.to_thread(certificates.select_cross_signed, old)
-        elif old is not None and authority is current:
+        elif old is not None and ca is current:
             self._log.warning("root in Vault was replaced: connections may fail until all agents have new certificates")
         elif old is not None:
-            cross_signed = await self._cross_sign(root, _find_active(rows), current, authority.force_without_cross_signing)
-        signer = await vault.run(vault.open_intermediate, root, cross_signed, authority.cluster_id)
+            cross_signed = await self._cross_sign(root, _find_active(rows), current, ca.force_without_cross_signing)
+        signer = await vault.run(vault.open_intermediate, root, cross_signed, ca.cluster_id)
         signer = next((row for row in rows if row.active and row.root_cert == signer.root_cert), signer)
         return merge(rows, [root], signer, runtime.time_ns())
 
     async def _sign_with_vault(self, request: "SigningRequest", index: int) -> schema.IssuedCertificate:
-        authority, rows = await self._reader.read(_read_ca)
-        vault = await self._connect(authority)
+        ca, rows = await self._reader.read(_read_ca)
+        vault = await self._connect(ca)
         return await vault.run(vault.sign, request, to_public(rows), _find_active(rows), index, seconds=_VAULT_SIGN_SECONDS)
 
     async def _wait_for_repair(self) -> None:
@@ -400,20 +398,20 @@ class CertificateAuthority:
         if root is None:
             raise RequestFailed("the primary datacenter has no active root")
         async with self._change_lock:
-            authority, rows = await self._reader.read(_read_ca)
+            ca, rows = await self._reader.read(_read_ca)
             signer = find_signer(rows)
             if signer is not None and is_intermediate(signer):
                 # Services must trust a new root even if it then refuses to sign.
-                await self._store_signer(authority, signer, remote)
+                await self._store_signer(ca, signer, remote)
             is_due = needs_intermediate(signer, root, runtime.time_ns())
-            if not is_due and authority.provider == VAULT:
-                vault = await self._connect(authority)
+            if not is_due and ca.provider == VAULT:
+                vault = await self._connect(ca)
                 found = await vault.run(vault.find_intermediate, root, ())
                 is_due = found is None or signer is None or found.root_cert != signer.root_cert
             if is_due:
                 await self._renew_intermediate(primary, remote, await self._reader.read(_read_settings))
 
-    async def _renew_intermediate(self, primary: PrimaryDatacenter, remote: schema.CaRoots, wanted: schema.CaAuthority) -> None:
+    async def _renew_intermediate(self, primary: PrimaryDatacenter, remote: schema.CaRoots, wanted: schema.StoredCa) -> None:
         """Request a new intermediate from the primary datacenter, and store it together with the settings `wanted`."""
         current, rows = await self._reader.read(_read_ca)
         root = _find_active(remote.roots or ())
@@ -441,19 +439,19 @@ class CertificateAuthority:
         signer = await asyncio.to_thread(certificates.describe_intermediate, certificate, key, root, cross_signed)
         if vault is not None:
             await vault.run(vault.set_intermediate, certificate, key_id)
-        authority = replace(wanted, cluster_id=cluster_id, config=config, private_key=key, has_configured_key=False)
-        await self._store_signer(authority, signer, remote)
+        ca = replace(wanted, cluster_id=cluster_id, config=config, private_key=key, has_configured_key=False)
+        await self._store_signer(ca, signer, remote)
         self._log.info(
             "intermediate certificate received from the primary datacenter",
             extra=fields(root=root.id, trust_domain=remote.trust_domain, valid_until=signer.not_after),
         )
 
-    async def _store_signer(self, authority: schema.CaAuthority, signer: schema.CaRoot, remote: schema.CaRoots) -> None:
+    async def _store_signer(self, ca: schema.StoredCa, signer: schema.CaRoot, remote: schema.CaRoots) -> None:
         rows = (await self._reader.read(read_roots)).value
         now = runtime.time_ns()
-        merged = without_unused(merge(rows, remote.roots or (), signer, now), _parse_stored(authority).leaf_ttl, now)
+        merged = without_unused(merge(rows, remote.roots or (), signer, now), _parse_stored(ca).leaf_ttl, now)
         if merged != rows:
-            await self._store_change(authority, merged)
+            await self._store_change(ca, merged)
 
     # --- Settings and rotation ----------------------------------------------------------------------------------------
 
@@ -469,47 +467,47 @@ class CertificateAuthority:
                 if config[name] == HIDDEN and current.has_configured_key:
                     config[name] = current.private_key
             settings = parse_settings(config, configuration.provider)
-            authority = replace(
+            ca = replace(
                 current,
                 provider=configuration.provider,
                 config=without_private_key(config),
                 has_configured_key=bool(settings.private_key),
                 force_without_cross_signing=configuration.force_without_cross_signing,
             )
-            if authority.provider == VAULT:
-                authority = replace(authority, private_key="")
+            if ca.provider == VAULT:
+                ca = replace(ca, private_key="")
             try:
-                await self._replace(authority, settings, current, roots)
+                await self._replace(ca, settings, current, roots)
             except VaultRefused as error:
                 raise InvalidSettings(error.text) from None
             finally:
-                if VAULT in (current.provider, authority.provider):
+                if VAULT in (current.provider, ca.provider):
                     self._check_requested.set()
-        if unknown := find_unknown(config, authority.provider):
+        if unknown := find_unknown(config, ca.provider):
             self._log.warning("unknown settings of the CA stored", extra=fields(settings=", ".join(unknown)))
 
     async def _replace(
-        self, authority: schema.CaAuthority, settings: AuthoritySettings, current: schema.CaAuthority, roots: list[schema.CaRoot]
+        self, ca: schema.StoredCa, settings: CaSettings, current: schema.StoredCa, roots: list[schema.CaRoot]
     ) -> None:
         """Store new settings, with the certificates that they need."""
         old = find_signer(to_public(roots))
         if self.primary is not None and settings.private_key:
             raise InvalidSettings(f"a secondary datacenter has no root of its own: set PrivateKey in {self.primary.name}")
-        if self.primary is not None and VAULT in (current.provider, authority.provider):
+        if self.primary is not None and VAULT in (current.provider, ca.provider):
             remote = await self.primary.read(schema.CONNECT_CA_ROOTS)
-            await self._renew_intermediate(self.primary, remote, authority)
+            await self._renew_intermediate(self.primary, remote, ca)
             return
-        if authority.provider == VAULT:
-            roots = await self._open_vault(authority, current, roots)
+        if ca.provider == VAULT:
+            roots = await self._open_vault(ca, current, roots)
         elif old is None or await self._needs_new_root(settings, current, _find_active(roots)):
             private_key, root = await self._create_root(settings, current.cluster_id)
-            authority = replace(authority, private_key=private_key)
-            roots = await self._rotate(roots, root, current, authority.force_without_cross_signing)
-        await self._store_change(authority, roots)
+            ca = replace(ca, private_key=private_key)
+            roots = await self._rotate(roots, root, current, ca.force_without_cross_signing)
+        await self._store_change(ca, roots)
         if old is not None and (new := _find_active(to_public(roots))).id != old.id:
             self._log.info("root certificate replaced, agents renew their certificates", extra=fields(old=old.id, new=new.id))
 
-    async def _needs_new_root(self, settings: AuthoritySettings, current: schema.CaAuthority, active: schema.CaRoot) -> bool:
+    async def _needs_new_root(self, settings: CaSettings, current: schema.StoredCa, active: schema.CaRoot) -> bool:
         if current.provider == VAULT:
             return True
         if is_intermediate(active):
@@ -526,7 +524,7 @@ class CertificateAuthority:
         wanted, present = (remove_private_keys(pem).strip() for pem in (settings.root_cert, active.root_cert))
         return bool(settings.root_cert) and wanted != present
 
-    async def _create_root(self, settings: AuthoritySettings, cluster_id: str) -> tuple[str, schema.CaRoot]:
+    async def _create_root(self, settings: CaSettings, cluster_id: str) -> tuple[str, schema.CaRoot]:
         """Return a private key and a root for it. Each is taken from `settings` if it is there, and is created otherwise."""
         serial = await self._propose(schema.CaSerial())
         await load_module("discovery.features.mesh.ca.certificates")
@@ -539,7 +537,7 @@ class CertificateAuthority:
         return key, await asyncio.to_thread(certificates.create_root, key, cluster_id, serial, runtime.time_ns(), lifetime)
 
     async def _rotate(
-        self, roots: list[schema.CaRoot], new: schema.CaRoot, current: schema.CaAuthority, is_forced: bool
+        self, roots: list[schema.CaRoot], new: schema.CaRoot, current: schema.StoredCa, is_forced: bool
     ) -> list[schema.CaRoot]:
         """Return all roots with `new` as the active one. The old root cross-signs it, so that proxies accept both at any time."""
         if any(root.id == new.id for root in roots):
@@ -548,9 +546,7 @@ class CertificateAuthority:
         cross_signed = await self._cross_sign(new, old, current, is_forced) if old is not None else []
         return [*(retire(root, runtime.time_ns()) for root in roots), replace(new, intermediate_certs=cross_signed or None)]
 
-    async def _cross_sign(
-        self, new: schema.CaRoot, old: schema.CaRoot, current: schema.CaAuthority, is_optional: bool
-    ) -> list[str]:
+    async def _cross_sign(self, new: schema.CaRoot, old: schema.CaRoot, current: schema.StoredCa, is_optional: bool) -> list[str]:
         """Let the current CA sign the key of `new`, and return a list with that certificate, or an empty list.
 
         `old` is the active row. An intermediate cannot sign a root. If Vault fails, raise `RequestFailed` unless `is_optional` is
@@ -589,12 +585,12 @@ class CertificateAuthority:
                 with suppress(VaultRefused):
                     return await self._sign_with_vault(request, serial)
                 await self._wait_for_repair()
-            authority, roots = await self._reader.read(_read_ca)
-            if authority.provider == VAULT:
+            ca, roots = await self._reader.read(_read_ca)
+            if ca.provider == VAULT:
                 return await self._sign_with_vault(request, serial)
             root = _find_active(roots)
             lifetime = int(settings.leaf_ttl)
-            return await asyncio.to_thread(sign, request, root, authority.private_key, serial, runtime.time_ns(), lifetime)
+            return await asyncio.to_thread(sign, request, root, ca.private_key, serial, runtime.time_ns(), lifetime)
 
     async def sign_intermediate(self, csr: str) -> str:
         """Return the certificate for the CA of a secondary datacenter. Raises `RequestFailed`."""
@@ -602,36 +598,36 @@ class CertificateAuthority:
         from discovery.features.mesh.ca.certificates import sign_intermediate as sign
 
         serial = await self._propose(schema.CaSerial())
-        authority, roots = await self._reader.read(_read_ca)
-        if authority.provider == VAULT:
-            vault = await self._connect(authority)
-            return await vault.run(vault.sign_intermediate, csr, _find_active(to_public(roots)), authority.cluster_id)
+        ca, roots = await self._reader.read(_read_ca)
+        if ca.provider == VAULT:
+            vault = await self._connect(ca)
+            return await vault.run(vault.sign_intermediate, csr, _find_active(to_public(roots)), ca.cluster_id)
         root = _find_active(roots)
         if is_intermediate(root):
             raise InvalidRequest(_NO_OWN_ROOT)
-        lifetime = int(_parse_stored(authority).intermediate_ttl)
-        return await asyncio.to_thread(sign, csr, root, authority, serial, runtime.time_ns(), lifetime)
+        lifetime = int(_parse_stored(ca).intermediate_ttl)
+        return await asyncio.to_thread(sign, csr, root, ca, serial, runtime.time_ns(), lifetime)
 
 
-def read_authority(store: StateStore) -> QueryResult[schema.CaAuthority | None]:
-    return store.feature(MeshState).connect_ca.authority()
+def read_ca(store: StateStore) -> QueryResult[schema.StoredCa | None]:
+    return store.feature(MeshState).connect_ca.ca()
 
 
 def read_roots(store: StateStore) -> QueryResult[list[schema.CaRoot]]:
     return store.feature(MeshState).connect_ca.roots()
 
 
-def _read_settings(store: StateStore) -> schema.CaAuthority:
-    authority = read_authority(store).value
-    if authority is None:
+def _read_settings(store: StateStore) -> schema.StoredCa:
+    ca = read_ca(store).value
+    if ca is None:
         raise RequestFailed("cluster has no CA bootstrapped yet")
-    if names := find_long_durations(authority.config):
+    if names := find_long_durations(ca.config):
         _limited_log.warning("CA has durations that are too long, uses the defaults; run connect ca set-config", names=names)
-        return replace(authority, config={name: value for name, value in authority.config.items() if name not in names})
-    return authority
+        return replace(ca, config={name: value for name, value in ca.config.items() if name not in names})
+    return ca
 
 
-def _read_ca(store: StateStore) -> tuple[schema.CaAuthority, list[schema.CaRoot]]:
+def _read_ca(store: StateStore) -> tuple[schema.StoredCa, list[schema.CaRoot]]:
     return _read_settings(store), read_roots(store).value
 
 
@@ -645,6 +641,6 @@ def _find_active(roots: Iterable[schema.CaRoot]) -> schema.CaRoot:
     return root
 
 
-def _parse_stored(authority: schema.CaAuthority) -> AuthoritySettings:
+def _parse_stored(ca: schema.StoredCa) -> CaSettings:
     """Return the settings in use. The key is stored apart from them, but a `RootCert` is valid only together with it."""
-    return parse_settings({**authority.config, PRIVATE_KEY: authority.private_key}, authority.provider)
+    return parse_settings({**ca.config, PRIVATE_KEY: ca.private_key}, ca.provider)

@@ -65,9 +65,9 @@ class MeshTrustDomains:
     def get_copied(self, store: StateStore) -> str:
         """Return the trust domain that this datacenter has copied from the primary one, or an empty text."""
         tables = store.feature(MeshState).connect_ca
-        authority = tables.authority().value
+        ca = tables.ca().value
         signer = find_signer(tables.roots().value)
-        return trust_domain(authority.cluster_id) if authority and signer and is_intermediate(signer) else ""
+        return trust_domain(ca.cluster_id) if ca and signer and is_intermediate(signer) else ""
 
     async def fetch(self) -> str:
         """Return the primary datacenter's current trust domain, or an empty text if its mesh is disabled."""

@@ -20,9 +20,9 @@ from requests.adapters import HTTPAdapter
 from discovery.base.errors import RequestFailed
 from discovery.base.redaction import Redactor
 from discovery.features.mesh.ca import certificates
-from discovery.features.mesh.ca.identity import authority_uri, common_name, service_uri, trust_domain
+from discovery.features.mesh.ca.identity import ca_uri, common_name, service_uri, trust_domain
 from discovery.features.mesh.ca.roots import needs_intermediate
-from discovery.features.mesh.ca.settings import AuthoritySettings, Mount, VaultRefused, VaultSettings, VaultUnavailable
+from discovery.features.mesh.ca.settings import CaSettings, Mount, VaultRefused, VaultSettings, VaultUnavailable
 from discovery.features.mesh.schema import CaRoot, IssuedCertificate
 from discovery.tasks import ThreadPool, runtime
 
@@ -82,7 +82,7 @@ class _TlsAdapter(HTTPAdapter):
 class Vault:
     """Client for one set of settings. Call its other methods through `run`. They raise `VaultUnavailable` or `VaultRefused`."""
 
-    def __init__(self, settings: AuthoritySettings) -> None:
+    def __init__(self, settings: CaSettings) -> None:
         assert settings.vault is not None
         self.settings = settings
         self._vault = settings.vault
@@ -213,7 +213,7 @@ class Vault:
         return certificate or ""
 
     def _describe_key(self, kind: str, cluster_id: str) -> dict[str, object]:
-        return {**_name_authority(kind, cluster_id), "key_type": self.settings.key_type, "key_bits": self.settings.key_bits}
+        return {**_name_ca(kind, cluster_id), "key_type": self.settings.key_type, "key_bits": self.settings.key_bits}
 
     # --- Root ---------------------------------------------------------------------------------------------------------
 
@@ -229,7 +229,7 @@ class Vault:
             body = {**self._describe_key("pri", cluster_id), "ttl": _ttl(lifetime)}
             certificate = self._call(mount, "root/generate/internal", body, "certificate")["certificate"]
         chain = certificates.join_certificates(certificate, self._read_pem(mount, "ca_chain") or "")
-        return certificates.describe_authority(chain, cluster_id, _ROOT_NAME)
+        return certificates.describe_ca(chain, cluster_id, _ROOT_NAME)
 
     def cross_sign(self, new_root: str) -> str:
         """Return a certificate for the key of `new_root`, signed by the root in Vault."""
@@ -242,7 +242,7 @@ class Vault:
         """Return the certificate of a CA that can only sign leaf certificates."""
         certificates.check_intermediate_request(csr, cluster_id)
         lifetime = _limit(self.settings.intermediate_ttl, root)
-        body = {**_name_authority(kind, cluster_id), "csr": csr, "max_path_length": 0, "ttl": _ttl(lifetime)}
+        body = {**_name_ca(kind, cluster_id), "csr": csr, "max_path_length": 0, "ttl": _ttl(lifetime)}
         return certificates.join_certificates(
             self._call(self._vault.root, "root/sign-intermediate", body, "certificate")["certificate"]
         )
@@ -328,9 +328,9 @@ class Vault:
         return certificates.describe_leaf(chain, request, index)
 
 
-def _name_authority(kind: str, cluster_id: str) -> dict[str, object]:
+def _name_ca(kind: str, cluster_id: str) -> dict[str, object]:
     name = f"{kind}-{runtime.create_secret(4).hex()}.vault.ca.{cluster_id[:8]}.consul"
-    return {"common_name": name, "exclude_cn_from_sans": True, "uri_sans": authority_uri(trust_domain(cluster_id))}
+    return {"common_name": name, "exclude_cn_from_sans": True, "uri_sans": ca_uri(trust_domain(cluster_id))}
 
 
 def _limit(lifetime: int, issuer: CaRoot) -> int:

@@ -5,7 +5,7 @@ from discovery.features.mesh import INTERMEDIATE_OVERDUE, ROOT_EXPIRY, SIGNER_EX
 from discovery.features.mesh.ca.roots import find_signer, is_intermediate, renewal_time, to_public
 from discovery.features.mesh.ca.settings import to_api_names
 from discovery.features.mesh.leader.bootstrap_entries import EntryBootstrap
-from discovery.features.mesh.leader.connect_ca import CertificateAuthority, read_roots
+from discovery.features.mesh.leader.connect_ca import MeshCa, read_roots
 from discovery.features.mesh.leader.entry_writer import EntryWriter, report_oversized
 from discovery.features.mesh.leader.primary import MeshTrustDomains, PrimaryDatacenter
 from discovery.features.mesh.schema import CaRoot
@@ -19,7 +19,7 @@ from . import closed_proxies, entries, peers, proxies, topology, virtual_ips
 from .connect_ca import ConnectCaEndpoints
 
 
-def install(server: ServerContext) -> CertificateAuthority | None:
+def install(server: ServerContext) -> MeshCa | None:
     """Return the CA, or None if Connect is disabled."""
     connect = server.agent_options.connect
     primary = None
@@ -27,14 +27,12 @@ def install(server: ServerContext) -> CertificateAuthority | None:
         primary = PrimaryDatacenter(server, server.primary)
         if connect.enabled:
             server.primary.trust_domains = MeshTrustDomains(server.primary)
-    authority = (
-        CertificateAuthority(server, connect.ca_provider, to_api_names(connect.ca_config), primary) if connect.enabled else None
-    )
-    if authority is not None:
-        server.add_leader_task(authority.run)
-        server.add_leader_task(authority.renew_vault_token)
+    ca = MeshCa(server, connect.ca_provider, to_api_names(connect.ca_config), primary) if connect.enabled else None
+    if ca is not None:
+        server.add_leader_task(ca.run)
+        server.add_leader_task(ca.renew_vault_token)
         _report_expiry(server.metrics, server.reader)
-    ConnectCaEndpoints(server, authority)
+    ConnectCaEndpoints(server, ca)
     writer = EntryWriter(server)
     server.tasks.spawn(keep_running(report_oversized, server))
     entries.install(server, writer, primary)
@@ -46,7 +44,7 @@ def install(server: ServerContext) -> CertificateAuthority | None:
     bootstrap = EntryBootstrap(server, writer, _read_bootstrap_entries(server.agent_options), is_primary=primary is None)
     server.add_leader_task(bootstrap.run)
     server.hooks.on_reload.append(lambda options: bootstrap.reconfigure(_read_bootstrap_entries(options)))
-    return authority
+    return ca
 
 
 def _read_bootstrap_entries(options: Options) -> tuple[ConfigEntryRequest, ...]:

@@ -23,7 +23,7 @@ from discovery.features.mesh.ca.identity import (
 )
 from discovery.features.mesh.ca.roots import to_public
 from discovery.features.mesh.ca.settings import VAULT, hide_private_key
-from discovery.features.mesh.leader.connect_ca import CertificateAuthority, read_authority, read_roots
+from discovery.features.mesh.leader.connect_ca import MeshCa, read_ca, read_roots
 from discovery.model.rpc.methods import Method, Reply, Request
 from discovery.model.rpc.requests import DCSpecificRequest, Empty
 from discovery.server.access.call import OPEN, OPERATOR_WRITE, SELF_CHECKED, Rule
@@ -45,10 +45,10 @@ async def _refuse(_request: Any) -> Any:
 
 
 class ConnectCaEndpoints:
-    """Adds the endpoints to a server. `authority` is None if Connect is disabled."""
+    """Adds the endpoints to a server. `ca` is None if Connect is disabled."""
 
-    def __init__(self, server: ServerContext, authority: CertificateAuthority | None) -> None:
-        self._authority = authority
+    def __init__(self, server: ServerContext, ca: MeshCa | None) -> None:
+        self._ca = ca
         self._reader = server.reader
         self._blocking_queries = server.blocking_queries
         self._resolver = server.identities
@@ -62,7 +62,7 @@ class ConnectCaEndpoints:
             rule: Rule[Request, Reply],
             allow_stale: bool = False,
         ) -> None:
-            server.add_endpoint(method, _refuse if authority is None else handler, rule=rule, allow_stale=allow_stale)
+            server.add_endpoint(method, _refuse if ca is None else handler, rule=rule, allow_stale=allow_stale)
 
         add(schema.CONNECT_CA_ROOTS, self.read_roots, OPEN, allow_stale=True)
         # The handler finds the name of the service or the agent in the certificate.
@@ -76,10 +76,10 @@ class ConnectCaEndpoints:
 
     async def read_roots(self, request: DCSpecificRequest) -> schema.CaRoots:
         """Return the roots. Right after the first election, wait until there is one."""
-        authority = await self._read_authority()
+        ca = await self._read_ca()
         result = await self._blocking_queries.run_request(request, read_roots)
         # The trust domain may have changed while the query waited.
-        authority = (await self._reader.read(read_authority)).value or authority
+        ca = (await self._reader.read(read_ca)).value or ca
         roots = to_public(result.value)
         active = next((root.id for root in roots if root.active), "")
         return self._build_reply(
@@ -87,64 +87,64 @@ class ConnectCaEndpoints:
             request,
             result.index,
             active_root_id=active,
-            trust_domain=trust_domain(authority.cluster_id),
+            trust_domain=trust_domain(ca.cluster_id),
             roots=roots,
         )
 
-    async def _read_authority(self, *, needs_vault: bool = True) -> schema.CaAuthority:
+    async def _read_ca(self, *, needs_vault: bool = True) -> schema.StoredCa:
         """Return the CA. Right after the first election, wait until it has a root.
 
         Without `needs_vault`, do not wait for a root from Vault, so that an operator can correct the settings.
         """
-        assert self._authority is not None
-        found = await self._reader.read(read_authority)
+        assert self._ca is not None
+        found = await self._reader.read(read_ca)
         deadline = asyncio.get_running_loop().time() + _CREATION_TIMEOUT
         while found.value is None or not (await self._reader.read(read_roots)).value:
             if found.value is not None and found.value.provider == VAULT and not needs_vault:
                 break
-            if failure := self._authority.failure:
+            if failure := self._ca.failure:
                 raise RequestFailed(f"cluster has no CA bootstrapped yet: {failure.text}", status=max(failure.status, 500))
-            self._authority.request_creation()
+            self._ca.request_creation()
             remaining = deadline - asyncio.get_running_loop().time()
             if remaining <= 0:
-                primary = self._authority.primary
+                primary = self._ca.primary
                 reason = (
                     f": the primary datacenter {primary.name} has not signed it, see the log of the leader" if primary else ""
                 )
                 if found.value is not None and found.value.provider == VAULT:
                     reason = reason or ": Vault has not returned a root, see the log of the leader"
                 raise RequestFailed(f"cluster has no CA bootstrapped yet{reason}")
-            found = await self._blocking_queries.run(read_authority, found.index, min(remaining, 1.0))
+            found = await self._blocking_queries.run(read_ca, found.index, min(remaining, 1.0))
         return found.value
 
     async def _read_configuration(self, _request: DCSpecificRequest) -> schema.CaConfiguration:
-        authority = await self._read_authority(needs_vault=False)
-        config = authority.config
-        if authority.provider != VAULT:
+        ca = await self._read_ca(needs_vault=False)
+        config = ca.config
+        if ca.provider != VAULT:
             # The built-in CA ignores credentials, such as those that remain from Vault, so no client needs them back.
             config = {name: HIDDEN if value and is_secret_name(name) else value for name, value in config.items()}
         return schema.CaConfiguration(
-            cluster_id=authority.cluster_id,
-            provider=authority.provider,
-            config=hide_private_key(config, is_set=authority.has_configured_key),
-            force_without_cross_signing=authority.force_without_cross_signing,
-            create_index=authority.create_index,
-            modify_index=authority.modify_index,
+            cluster_id=ca.cluster_id,
+            provider=ca.provider,
+            config=hide_private_key(config, is_set=ca.has_configured_key),
+            force_without_cross_signing=ca.force_without_cross_signing,
+            create_index=ca.create_index,
+            modify_index=ca.modify_index,
         )
 
     async def _configure(self, request: schema.CaConfigurationRequest) -> Empty:
         if request.config is None:
             raise InvalidRequest("must provide the configuration of the CA")
-        await self._read_authority(needs_vault=False)
-        assert self._authority is not None
-        await self._authority.configure(request.config)
+        await self._read_ca(needs_vault=False)
+        assert self._ca is not None
+        await self._ca.configure(request.config)
         return Empty()
 
     async def _sign(self, request: schema.CaSignRequest) -> schema.IssuedCertificate:
-        authority = await self._read_authority()
+        ca = await self._read_ca()
         parsed = await read_signing_request(request.csr)
         subject = parsed.identity
-        domain = trust_domain(authority.cluster_id)
+        domain = trust_domain(ca.cluster_id)
         if isinstance(subject, AgentIdentity):
             _check_agent_names(parsed.dns_names)
         former = {trust_domain(root.external_trust_domain) for root in (await self._reader.read(read_roots)).value}
@@ -160,15 +160,15 @@ class ConnectCaEndpoints:
         await self._require_write(request.token, subject)
         if subject.datacenter != self._datacenter:
             raise InvalidRequest(f"SPIFFE ID in CSR from a different datacenter: {subject.datacenter}, we are {self._datacenter}")
-        assert self._authority is not None
-        return await self._authority.sign(parsed)
+        assert self._ca is not None
+        return await self._ca.sign(parsed)
 
     async def _sign_intermediate(self, request: schema.CaSignRequest) -> str:
-        assert self._authority is not None
-        if self._authority.primary is not None:
-            raise NotPrimary(self._authority.primary.name)
-        await self._read_authority()
-        return await self._authority.sign_intermediate(request.csr)
+        assert self._ca is not None
+        if self._ca.primary is not None:
+            raise NotPrimary(self._ca.primary.name)
+        await self._read_ca()
+        return await self._ca.sign_intermediate(request.csr)
 
     def _select_gateway_names(self, store: StateStore, service: str, names: Iterable[str]) -> tuple[str, ...]:
         """Return the requested DNS names that the service has as an ingress gateway."""
@@ -182,7 +182,7 @@ class ConnectCaEndpoints:
 
     async def issue_to_agent(self, request: schema.CaSignRequest, tls: Tls) -> schema.AgentCertificate:
         """Issue the certificate of a client agent that has none yet."""
-        if self._authority is None:
+        if self._ca is None:
             raise RequestFailed("AutoEncrypt.AllowTLS must be enabled in order to use this endpoint")
         parsed = await read_signing_request(request.csr)
         if not isinstance(parsed.identity, AgentIdentity):
@@ -191,7 +191,7 @@ class ConnectCaEndpoints:
         return schema.AgentCertificate(
             issued_cert=issued,
             connect_ca_roots=await self.read_roots(DCSpecificRequest()),
-            manual_ca_roots=tls.authorities,
+            manual_ca_roots=tls.ca_certificates,
             verify_server_hostname=tls.verifies_server_names,
         )
 

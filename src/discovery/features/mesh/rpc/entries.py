@@ -230,16 +230,16 @@ async def _filter_entries(request: r.ConfigEntryQuery, reply: r.IndexedConfigEnt
 
 def _read_chain(store: StateStore, q: schema.DiscoveryChainRequest) -> QueryResult[Chain]:
     check_field("EvaluateInNamespace", q.evaluate_in_namespace)
-    authority = store.feature(MeshState).connect_ca.authority()
-    domain = NO_TRUST_DOMAIN if authority.value is None else trust_domain(authority.value.cluster_id)
+    ca = store.feature(MeshState).connect_ca.ca()
+    domain = NO_TRUST_DOMAIN if ca.value is None else trust_domain(ca.value.cluster_id)
     chain = store.feature(MeshState).chains.compile(q.name, q.evaluate_in_datacenter or q.datacenter, _overrides(q), domain)
     addresses = store.catalog.virtual_ips.get(q.name)
     value = chain.value
     row = addresses.value
     if row is not None:
         value = replace(value, auto_virtual_ips=[row.address], manual_virtual_ips=list(row.manual) or None)
-    index = max(chain.index, authority.index, addresses.index)
-    return QueryResult(index, value, (*chain.topics, *authority.topics, *addresses.topics))
+    index = max(chain.index, ca.index, addresses.index)
+    return QueryResult(index, value, (*chain.topics, *ca.topics, *addresses.topics))
 
 
 def _overrides(q: schema.DiscoveryChainRequest) -> ChainOverrides:

@@ -72,9 +72,9 @@ def _read_foreign(store: StateStore, *, with_exports: bool) -> QueryResult[list[
     peers = store.list_mesh_peers(with_exports=with_exports)
     if not peers.value:
         return peers
-    authority = store.feature(MeshState).connect_ca.authority()
-    own = trust_domain(authority.value.cluster_id) if authority.value else ""
-    return join_results([peer for peer in peers.value if fold(peer.trust_domain) != fold(own)], peers, authority)
+    ca = store.feature(MeshState).connect_ca.ca()
+    own = trust_domain(ca.value.cluster_id) if ca.value else ""
+    return join_results([peer for peer in peers.value if fold(peer.trust_domain) != fold(own)], peers, ca)
 
 
 def _list_referrers(chains: Chains, service: str) -> set[str]:

@@ -23,7 +23,7 @@ from discovery.model.query_results import QueryResult
 from discovery.state.config_entries import CONFIG_ENTRIES
 from discovery.state.containers.tables import Table
 from discovery.state.features import CoreTables, FeatureState, Section, table_section
-from discovery.state.growth import Mark
+from discovery.state.growth import Watermark
 
 from .api_gateways import COMPUTED_KINDS, ApiGateways
 from .chains import Chains
@@ -61,9 +61,9 @@ class State(FeatureState):
             VirtualIpChange.handled_by(self.virtual_ips.apply),
         ]
 
-    def find_mark(self, command: object) -> Mark | None:
+    def find_watermark(self, command: object) -> Watermark | None:
         if isinstance(command, ConfigEntryChange | IntentionChange) and command.is_essential:
-            return self.writes.find_mark(command.request)
+            return self.writes.find_watermark(command.request)
         return None
 
     def sections(self) -> Mapping[str, Section]:

@@ -6,7 +6,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from discovery.base.errors import RequestFailed
-from discovery.features.mesh.schema import CaAuthority, CaChange, CaRoot, CaSerial
+from discovery.features.mesh.schema import CaChange, CaRoot, CaSerial, StoredCa
 from discovery.model.query_results import QueryResult
 from discovery.state.containers.tables import Changes, Table, Topics
 from discovery.state.features import Section, table_section
@@ -21,7 +21,7 @@ class ConnectCa:
 
     def __init__(self, changes: Changes, topics: Topics) -> None:
         self._roots: Table[str, CaRoot] = Table(changes)
-        self._authority: Table[str, CaAuthority] = Table(changes)
+        self._ca: Table[str, StoredCa] = Table(changes)
         self._changes = changes
         self._topics = topics
 
@@ -30,19 +30,19 @@ class ConnectCa:
 
         Raises `RequestFailed` if the CA has changed since the leader read it.
         """
-        existing = self._authority.rows.get(_KEY)
+        existing = self._ca.rows.get(_KEY)
         if (existing.version if existing is not None else 0) != command.expected_version:
             raise RequestFailed("could not atomically update roots and config")
         index = self._changes.index
-        authority = replace(command.authority, create_index=index, modify_index=index, version=index)
+        ca = replace(command.ca, create_index=index, modify_index=index, version=index)
         if existing is not None:
-            authority = replace(authority, create_index=existing.create_index)
+            ca = replace(ca, create_index=existing.create_index)
             with_old_key = replace(
-                authority, private_key=existing.private_key, modify_index=existing.modify_index, version=existing.version
+                ca, private_key=existing.private_key, modify_index=existing.modify_index, version=existing.version
             )
             if with_old_key == existing:
-                authority = replace(authority, modify_index=existing.modify_index)
-        self._authority.put(_KEY, authority)
+                ca = replace(ca, modify_index=existing.modify_index)
+        self._ca.put(_KEY, ca)
         self._topics.touch(SETTINGS)
         self._replace_roots({root.id: root for root in command.roots})
 
@@ -68,9 +68,9 @@ class ConnectCa:
         """Return the command's state index as a serial number. It is unique, because each command has its own index."""
         return self._changes.index
 
-    def authority(self) -> QueryResult[CaAuthority | None]:
+    def ca(self) -> QueryResult[StoredCa | None]:
         """Return the settings with the private key of the active root. They must not leave the server."""
-        return self._topics.read(self._authority.rows.get(_KEY), SETTINGS)
+        return self._topics.read(self._ca.rows.get(_KEY), SETTINGS)
 
     def roots(self) -> QueryResult[list[CaRoot]]:
         """Return all roots, sorted by their id."""
@@ -80,5 +80,5 @@ class ConnectCa:
         """Return the tables by the names of their sections in a snapshot."""
         return {
             "ca_roots": table_section(self._roots, lambda row: row.id),
-            "ca_authority": table_section(self._authority, lambda _row: _KEY),
+            "ca_authority": table_section(self._ca, lambda _row: _KEY),
         }

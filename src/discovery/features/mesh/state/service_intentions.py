@@ -23,7 +23,7 @@ from discovery.model.rpc.requests import ConfigEntryRequest
 from discovery.state.config_entries import ConfigEntries, build_content, entry_topic, has_expected_index, kind_topic
 from discovery.state.containers.sampling import estimate_texts
 from discovery.state.containers.tables import Topics
-from discovery.state.growth import Mark
+from discovery.state.growth import Watermark
 
 from .intentions import INTENTIONS, Intentions, pair_key, read_sources, with_defaults
 
@@ -103,8 +103,8 @@ class ServiceIntentions:
             sources.pop(pair_key(intention), None)
         return _with_sources(self._entries.find(SERVICE_INTENTIONS, name) or {"Name": name}, list(sources.values()))
 
-    def find_mark(self, request: ConfigEntryRequest | IntentionRequest) -> Mark:
-        """Return the memory mark of a request that stores intentions. To replace intentions by denials is a revocation.
+    def find_watermark(self, request: ConfigEntryRequest | IntentionRequest) -> Watermark:
+        """Return the memory watermark of a request that stores intentions. To replace intentions by denials is a revocation.
 
         Growth is bounded, because each revocation that adds a description also removes an `allow`, and none can be added.
         """
@@ -122,12 +122,12 @@ class ServiceIntentions:
             new = [replace(given, id=row.id) if row else given]
         allowed = {pair_key(each): _count_allows(each) for each in old}
         if any(_count_allows(each) > allowed.get(pair_key(each), 0) for each in new):
-            return Mark.LAST
+            return Watermark.LAST
         revoked = sum(allowed.values()) - sum(map(_count_allows, new))
         growth += sum(map(_measure_intention, new)) - sum(map(_measure_intention, old))
         if len(new) <= len(old) and growth <= _DENIAL_BYTES * revoked:
-            return Mark.NEVER
-        return Mark.RESERVE if growth <= 4 * _DENIAL_BYTES else Mark.LAST
+            return Watermark.NEVER
+        return Watermark.RESERVE if growth <= 4 * _DENIAL_BYTES else Watermark.LAST
 
     # --- Writes ---
 

@@ -26,7 +26,7 @@ from discovery.acl.authorizer import Authorizer
 from discovery.acl.permissions import MESH, NODE, SERVICE, Access
 from discovery.acl.settings import AccessOptions
 from discovery.base.error_kinds import ErrorKind
-from discovery.base.errors import get_kind, lacks_path
+from discovery.base.errors import get_kind, is_no_path_error
 from discovery.base.identifiers import fold
 from discovery.features.mesh.ca.identity import datacenter_host, service_host
 from discovery.features.mesh.chains.checker import find_excess
@@ -498,7 +498,7 @@ class Collector:
     def _is_cut_off(self, target: ChainTarget) -> bool:
         """Return whether the datacenter of a target has no reachable server. Its last instances may or may not still run."""
         error = self._watch_endpoints(target.service, target.datacenter, target.subset).error
-        return error is not None and lacks_path(error)
+        return error is not None and is_no_path_error(error)
 
     def _route_to(self, target: ChainTarget, *, has_choice: bool) -> list[Endpoint] | None:
         """Return the endpoints for a target: its instances, or the mesh gateways that lead to them."""

@@ -6,8 +6,8 @@ A stream uses the memory of only one server, so that server decides by its own l
 Admission alone is not enough. A stream allocates its memory only after it is admitted, and may grow later. And the leader does
 not stop writes for one follower whose streams have left it less memory than the others have. So:
 
-1. From the first mark, new streams are rejected, and so are those that have not received their first response.
-2. Above the last mark, the newest streams are closed too, a few at a time.
+1. From the first watermark, new streams are rejected, and so are those that have not received their first response.
+2. Above the last watermark, the newest streams are closed too, a few at a time.
 """
 
 import logging
@@ -16,7 +16,7 @@ from contextlib import contextmanager
 from typing import Final
 
 from discovery.replication.memory import MemoryMonitor
-from discovery.state.growth import Mark
+from discovery.state.growth import Watermark
 from discovery.tasks import OrderedSet
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 from discovery.transport.grpc.calls import Call
@@ -26,8 +26,8 @@ from .queries import SharedQueries
 
 _log = RateLimitedLog(logging.getLogger("discovery.xds"), burst=10)
 
-_CLOSING_PERCENT: Final = Mark.LAST + 3
-"""Level from which working streams are closed. Writes alone do not reach it, because they stop at the last mark."""
+_CLOSING_PERCENT: Final = Watermark.LAST + 3
+"""Level from which working streams are closed. Writes alone do not reach it, because they stop at the last watermark."""
 _CLOSED_FRACTION: Final = 0.05
 """Fraction of the streams that is closed after each measurement."""
 _STREAM_BYTES: Final = 200 << 10
@@ -51,7 +51,7 @@ class StreamShedder:
         This measures again, because hundreds of streams can allocate their memory within one iteration of the event loop.
         """
         self._memory.refresh()
-        if self._memory.has_reached(Mark.FIRST):
+        if self._memory.has_reached(Watermark.FIRST):
             _log.warning("xDS stream rejected, because memory is low; add servers or give them more memory")
             raise GrpcError(Status.RESOURCE_EXHAUSTED, _REASON)
 
@@ -66,7 +66,7 @@ class StreamShedder:
             self._streams.discard(stream)
 
     def _shed(self) -> None:
-        if not self._memory.has_reached(Mark.FIRST):
+        if not self._memory.has_reached(Watermark.FIRST):
             return
         closed = [stream for stream in self._streams if not stream.has_responded]
         if not closed and self._memory.has_reached(_CLOSING_PERCENT):

@@ -170,8 +170,8 @@ class Subscriptions:
         for kind, subscription in self._by_type.items():
             subscription.rejected = {name: old for name, old in subscription.rejected.items() if snapshot[kind].get(name) == old}
         # Without any other secret, only the filter chains that use it refuse their connections.
-        lacks_secret = self._by_type[SECRETS].rejected.keys() & {LEAF, ROOTS}
-        listeners = snapshot[LISTENERS] if lacks_secret else self._by_type[LISTENERS].rejected
+        is_missing_secret = self._by_type[SECRETS].rejected.keys() & {LEAF, ROOTS}
+        listeners = snapshot[LISTENERS] if is_missing_secret else self._by_type[LISTENERS].rejected
         # Connections that are open outlive their listener, and use its routes.
         routes = {*self._by_type[ROUTES].rejected, *(name for listener in listeners.values() for name in listener.needs)}
         tables = self._by_type[ROUTES]

@@ -93,10 +93,10 @@ def migrate(args: Arguments) -> None:
         print_detail("This server is ready for the migration. Nothing was changed.")
         return
     with tempfile.TemporaryDirectory(prefix="discovery-") as directory:
-        has_authority = bool(conversion.sections.get("ca_authority"))
+        has_ca = bool(conversion.sections.get("ca_authority"))
         socket_path = Path(directory) / "http"
         port = args.number("temporary-port")
-        server = ConsulReplacement(plan, arguments, socket_path, port, fragments, copies_authority=has_authority)
+        server = ConsulReplacement(plan, arguments, socket_path, port, fragments, copies_ca=has_ca)
         control = ServerControl(ConsulSource.program, args.text("stop-command"), args.text("start-command"), server)
         takeover = Takeover(plan, server, control, conversion)
         source = ConsulSource(plan, server, takeover, accepts_broken_agents=args.flag("accept-broken-agents"))

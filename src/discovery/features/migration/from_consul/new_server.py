@@ -30,7 +30,7 @@ _AGENT_FILES: Final = ("services", "checks", LAN_KEYRING, "serf/remote.keyring",
 class ConsulReplacement(NewServer):
     """New server for Consul. It uses `temporary_port` only if Consul occupies its ports.
 
-    `defaults` are lines of HCL that it keeps for later starts. `copies_authority`: Consul's data has a CA.
+    `defaults` are lines of HCL that it keeps for later starts. `copies_ca`: Consul's data has a CA.
     """
 
     def __init__(
@@ -41,13 +41,13 @@ class ConsulReplacement(NewServer):
         temporary_port: int,
         defaults: Sequence[str],
         *,
-        copies_authority: bool,
+        copies_ca: bool,
     ) -> None:
         super().__init__(plan.options, arguments, socket_path, plan.consul.client.endpoint.token)
         self._plan = plan
         self._temporary_port = temporary_port
         self._defaults = defaults
-        self._copies_authority = copies_authority
+        self._copies_ca = copies_ca
 
     def start(self) -> None:
         """Start the server in a gossip pool without Consul."""
@@ -116,7 +116,7 @@ class ConsulReplacement(NewServer):
             size=self._plan.size,
             node_id=self._plan.replaced.id if self._plan.replaced else "",
             temporary_port=temporary_port,
-            copies_authority=self._copies_authority,
+            copies_ca=self._copies_ca,
         )
         self._release(overrides)
 

@@ -22,7 +22,7 @@ from .client import EtcdClient
 
 _OLDEST_RELEASE: Final = (3, 5)
 """Older ones cannot tell whether their users have changed."""
-_FOREIGN_FOLDERS: Final = ("member", "lost+found")
+_FOREIGN_DIRECTORIES: Final = ("member", "lost+found")
 
 
 class Member(NamedTuple):
@@ -174,7 +174,7 @@ def _check_server(plan: Plan) -> Iterator[str]:
 
 
 def _check_data_dir(directory: Path) -> Iterator[str]:
-    if surplus := sorted(path.name for path in directory.glob("*") if path.name not in _FOREIGN_FOLDERS):
+    if surplus := sorted(path.name for path in directory.glob("*") if path.name not in _FOREIGN_DIRECTORIES):
         advice = "delete these, which a killed migration has left" if INCOMPLETE_MARKER in surplus else "move these away"
         yield f"{directory} contains {', '.join(surplus)}, expected only etcd's directory member: {advice}."
     owned = directory / "member"

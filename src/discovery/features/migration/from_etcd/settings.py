@@ -55,9 +55,9 @@ def create_access(args: Arguments, etcd: Etcd) -> Access:
     def read(name: str) -> str:
         return args.text(name) or os.environ.get(f"ETCDCTL_{name.upper()}", "")
 
-    authority = read("cacert") or etcd.trusted_ca_file
+    ca = read("cacert") or etcd.trusted_ca_file
     certificate, key = (read("cert"), read("key")) if read("cert") else (etcd.cert_file, etcd.key_file)
-    scheme = "https://" if authority or certificate else "http://"
+    scheme = "https://" if ca or certificate else "http://"
     try:
         texts = (text if "://" in text else scheme + text for text in read("endpoints").split(",") if text)
         endpoints = tuple(map(parse_url, texts)) or parse_tcp_urls(etcd.advertise_client_urls)
@@ -66,14 +66,14 @@ def create_access(args: Arguments, etcd: Etcd) -> Access:
     if not endpoints:
         raise CommandError("the member has no client URL with a port: pass one with -endpoints")
     try:
-        tls = ssl.create_default_context(cafile=authority or None)
+        tls = ssl.create_default_context(cafile=ca or None)
         # Many etcd CAs omit extensions that Go does not require.
         tls.verify_flags &= ~ssl.VERIFY_X509_STRICT
         tls.set_alpn_protocols(["h2"])
         if certificate:
             tls.load_cert_chain(certificate, key or None)
     except OSError as error:
-        files = ", ".join(filter(None, (authority, certificate, key)))
+        files = ", ".join(filter(None, (ca, certificate, key)))
         raise CommandError(f"cannot load {files} ({error.strerror}): check -cacert, -cert and -key") from None
     user, has_password, password = read("user").partition(":")
     if user and not has_password:

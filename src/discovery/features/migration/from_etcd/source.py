@@ -15,7 +15,7 @@ from typing import Final
 
 from discovery.api_client.client import RequestError
 from discovery.cli.errors import CommandError
-from discovery.features.etcd.files.folder import EtcdFolder
+from discovery.features.etcd.files.directory import EtcdDirectory
 from discovery.features.etcd.state.operations import CORRUPT
 from discovery.features.migration.takeover.decision import Decision, DecisionChannel
 from discovery.features.migration.takeover.old_servers import OldServer, ServerControl
@@ -142,7 +142,7 @@ class EtcdSource:
         """Return what this run's member has stored after a log index: a description of changes, an empty text, or `_NO_LOG`."""
         options = self._plan.options
         try:
-            changes = EtcdFolder(options.data_dir, options.etcd.wal_dir).list_late_changes(int(index))
+            changes = EtcdDirectory(options.data_dir, options.etcd.wal_dir).list_late_changes(int(index))
         except (InvalidMessage, OSError) as error:
             return f"its write-ahead log cannot be read: {error}"
         return _NO_LOG if changes is None or self._plan.replaced is None else ", ".join(changes)

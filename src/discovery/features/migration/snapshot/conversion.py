@@ -14,7 +14,7 @@ from discovery.acl.rules import InvalidRules, parse
 from discovery.base.identifiers import fold
 from discovery.features.mesh.ca.settings import PROVIDERS, VAULT, InvalidSettings, parse_settings, without_private_key
 from discovery.features.mesh.schema import SECTIONS as MESH_SECTIONS
-from discovery.features.mesh.schema import VAULT_AUTHORITY, CaAuthority, CaConfiguration, VirtualIpCursor
+from discovery.features.mesh.schema import VAULT_CA, CaConfiguration, StoredCa, VirtualIpCursor
 from discovery.model.feature import Feature, Schema
 from discovery.model.records import CONSUL_SERVICE, CRITICAL, SERF_CHECK_ID
 from discovery.model.snapshot_rows import IndexRow, TopicRow
@@ -33,9 +33,7 @@ SCHEMA: Final = Schema([Feature("mesh", sections=MESH_SECTIONS)])
 INDEX_MARGIN: Final = 1000
 """Distance of the first index of the new servers from the last one of the old. Blocking queries then return at once."""
 
-_SECONDARY_AUTHORITY: Final = (
-    "key and settings of the CA. The primary datacenter signs a new key, and issued certificates stay valid"
-)
+_SECONDARY_CA: Final = "key and settings of the CA. The primary datacenter signs a new key, and issued certificates stay valid"
 
 _LABELS: Final = {
     "nodes": "Nodes",
@@ -81,7 +79,7 @@ class Conversion:
         """Nodes whose agent has failed. The leader removes them until they join again."""
         if is_secondary:
             self._mark_copies()
-        self._create_authority()
+        self._create_ca()
         self._check_policies()
         if issued := self.sections.pop(ISSUED_IPS, None):
             self.sections["virtual_ip_cursor"] = [VirtualIpCursor(issued=max(issued), version=1)]
@@ -113,7 +111,7 @@ class Conversion:
             # This tombstone raises the index of all prefixes and missing keys, and so replaces those of Consul.
             "tree_tombstones": [IndexRow("", index)],
         }
-        needed = [VAULT_AUTHORITY.name for row in self.sections.get("ca_authority", ()) if row.provider == VAULT]
+        needed = [VAULT_CA.name for row in self.sections.get("ca_authority", ()) if row.provider == VAULT]
         return Snapshot(SCHEMA, index, {name: partial(rows.__getitem__, name) for name in rows}, capabilities=needed).chunks()
 
     def _split_records(self) -> Iterator[bytes]:
@@ -154,7 +152,7 @@ class Conversion:
         """Let replication replace the entries and intentions. It would not start if the primary datacenter has changed one."""
         self.sections["replication_source"] = ["consul"]
 
-    def _create_authority(self) -> None:
+    def _create_ca(self) -> None:
         roots = self.sections.pop("ca_roots", [])
         active = next((root for root in roots if root.active), None)
         if active is None:
@@ -162,14 +160,14 @@ class Conversion:
         private_key = dict(self.sections[CA_KEYS]).get(active.root_cert.strip(), "")
         if not private_key and self.sections[CA_INTERMEDIATES]:
             self._mark_copies()
-            self.losses[_SECONDARY_AUTHORITY] += 1
+            self.losses[_SECONDARY_CA] += 1
             return
         try:
-            authority = _build_authority(next(iter(self.sections[CA_SETTINGS]), CaConfiguration()), private_key)
+            ca = _build_ca(next(iter(self.sections[CA_SETTINGS]), CaConfiguration()), private_key)
         except InvalidSettings as error:
             self.losses[f"CA, so the servers create a new one ({error})"] += 1
             return
-        self.sections |= {"ca_roots": roots, "ca_authority": [authority]}
+        self.sections |= {"ca_roots": roots, "ca_authority": [ca]}
 
     def _check_policies(self) -> None:
         builtin = {policy.id: policy.rules for policy in BUILTIN_POLICIES}
@@ -215,13 +213,13 @@ def format_report(counts: Mapping[str, int], losses: Iterable[str], failed_nodes
     return "\n".join(f"{title}:\n{textwrap.indent(text, '  ')}" for title, text in parts.items() if text)
 
 
-def _build_authority(settings: CaConfiguration, private_key: str) -> CaAuthority:
+def _build_ca(settings: CaConfiguration, private_key: str) -> StoredCa:
     if settings.provider not in PROVIDERS:
         raise InvalidSettings(f"{settings.provider!r} is not supported")
     if not private_key and settings.provider != VAULT:
         raise InvalidSettings("the key of the root certificate is not in this datacenter")
     config = settings.config or {}
-    return CaAuthority(
+    return StoredCa(
         cluster_id=settings.cluster_id,
         provider=settings.provider,
         config=without_private_key(config),

@@ -27,7 +27,7 @@ from discovery.features.mesh.entries.defaults import ProxyDefaults
 from discovery.features.mesh.entries.intentions import ServiceIntentions, SourceIntention
 from discovery.features.mesh.entries.kinds import KINDS
 from discovery.features.mesh.entries.rules import fill_defaults
-from discovery.features.mesh.schema import VIRTUAL_NETWORK, CaAuthority, CaConfiguration, Intention
+from discovery.features.mesh.schema import VIRTUAL_NETWORK, CaConfiguration, Intention, StoredCa
 from discovery.features.mesh.state import State as MeshState
 from discovery.features.mesh.state.intentions import fits_in_entry
 from discovery.features.mesh.state.virtual_ips import ADDRESS_COUNT
@@ -125,7 +125,7 @@ class Export:
             *self._encode_virtual_ips(),
             *self._encode_catalog(),
             *(self._encode_token(database.acl, row) for row in self._sections["acl_tokens"]),
-            *chain.from_iterable(map(self._encode_authority, self._sections["ca_authority"])),
+            *chain.from_iterable(map(self._encode_ca, self._sections["ca_authority"])),
             *self._encode_plain_records(),
             *map(self._encode_entry, self._sections["config_entries"]),
             *self._encode_bookkeeping(),
@@ -392,12 +392,12 @@ class Export:
             value = _pack(value)
         return _encode_record(RecordType.CONFIG_ENTRY, _pack(entry.kind) + _pack({"Entry": value}))
 
-    def _encode_authority(self, authority: CaAuthority) -> Iterator[bytes]:
+    def _encode_ca(self, ca: StoredCa) -> Iterator[bytes]:
         """Yield the record with the key of the root, and prepare the rows for the plain records of the CA."""
         signer = find_signer(self._sections["ca_roots"])
-        config = dict(_to_authority_settings(remove_nulls(authority.config)))
-        config |= {PRIVATE_KEY: authority.private_key} if authority.has_configured_key else {}
-        if authority.provider == VAULT:
+        config = dict(_to_ca_settings(remove_nulls(ca.config)))
+        config |= {PRIVATE_KEY: ca.private_key} if ca.has_configured_key else {}
+        if ca.provider == VAULT:
             config = to_api_names(config)
             known = {name.lower() for name in self._release.select(releases.VAULT_SETTINGS)}
             for name in set(find_unknown(config)) - set(find_unknown(config, VAULT)):
@@ -406,21 +406,21 @@ class Export:
         self._sections["ca_roots"] = to_public(self._sections["ca_roots"])
         self._sections[CA_SETTINGS] = [
             CaConfiguration(
-                cluster_id=authority.cluster_id,
-                provider=authority.provider,
+                cluster_id=ca.cluster_id,
+                provider=ca.provider,
                 config=config,
-                force_without_cross_signing=authority.force_without_cross_signing,
-                create_index=authority.create_index,
-                modify_index=authority.modify_index,
+                force_without_cross_signing=ca.force_without_cross_signing,
+                create_index=ca.create_index,
+                modify_index=ca.modify_index,
             )
         ]
         # With Vault or in a secondary datacenter, Consul requests an intermediate certificate of its own.
-        if signer is not None and authority.private_key and not is_intermediate(signer):
+        if signer is not None and ca.private_key and not is_intermediate(signer):
             settings = parse_settings(config)
             key_kind = (settings.key_type, str(settings.key_bits)) if self._release.has_new_records else ()
             # Consul finds the key by this digest of its settings. Without it, the CA would sign nothing.
             digest = hashlib.sha256(",".join((settings.private_key, settings.root_cert, *key_kind, "true")).encode()).digest()
-            state = {"ID": digest.hex(":"), "PrivateKey": authority.private_key, "RootCert": signer.root_cert}
+            state = {"ID": digest.hex(":"), "PrivateKey": ca.private_key, "RootCert": signer.root_cert}
             indexes = {"CreateIndex": signer.create_index, "ModifyIndex": signer.modify_index}
             yield _encode_record(RecordType.CA_PROVIDER_STATE, state | indexes)
 
@@ -466,7 +466,7 @@ def _to_login_setting(name: str, value: Any) -> Any:
     return int(Duration.parse(value)) if isinstance(value, str) and name.lower().endswith("leeway") else value
 
 
-def _to_authority_settings(config: dict[str, Any]) -> Iterator[tuple[str, Any]]:
+def _to_ca_settings(config: dict[str, Any]) -> Iterator[tuple[str, Any]]:
     """Yield the settings in forms that Consul's CA starts with. Texts that have no effect in our servers are left out."""
     for name, value in config.items():
         if not isinstance(value, str) or name.lower() not in (*_CA_DURATIONS, *_CA_NUMBERS, "privatekeytype"):

@@ -40,7 +40,7 @@ class Overrides(msgspec.Struct, frozen=True, kw_only=True):
     size: int
     node_id: str = ""
     temporary_port: int = 0
-    copies_authority: bool = False
+    copies_ca: bool = False
     imports_etcd: bool = False
     """Whether the server replaces etcd. It is not restarted, and `temporary_port` replaces only the port for Raft.
 
@@ -75,7 +75,7 @@ def apply_overrides(options: Options, overrides: Overrides) -> Options:
                 derived=replace(options.derived, advertise_server_port=0),
             )
         return replace(options, read_replica=not overrides.size)
-    if overrides.copies_authority:
+    if overrides.copies_ca:
         # Until the copy, the empty cluster would set up Vault from the file, and could replace the intermediate that Consul uses.
         options = replace(options, connect=replace(options.connect, ca_provider=PROVIDER, ca_config={}))
     if overrides.node_id:

@@ -18,7 +18,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from discovery.base.errors import DiscoveryError, InvalidRequest, NoLeader, OutcomeUnknown, RequestFailed
-from discovery.features.ranges.controller.duty import Controller
+from discovery.features.ranges.controller.task import Controller
 from discovery.features.ranges.current_table import CurrentTable
 from discovery.features.ranges.logic.actions import MAX_REPLICAS_PER_PROCESS, add_range, list_candidates, put_range
 from discovery.features.ranges.logic.group_leader import GroupLeader

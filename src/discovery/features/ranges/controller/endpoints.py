@@ -8,7 +8,7 @@ from discovery.server.access.call import OPERATOR_READ, OPERATOR_WRITE
 from discovery.server.context import ServerContext
 from discovery.telemetry import fields
 
-from .duty import Controller
+from .task import Controller
 
 
 def install(server: ServerContext, controller: Controller) -> None:

@@ -1,5 +1,5 @@
 """Tasks that a group's leader runs. They execute the decisions made in `logic/`.
 
-`moves.py` applies to every group, `main.py` to the main group, and `duties.py` and `members.py` to ranges. `link.py` connects a
-leader to the other groups.
+`moves.py` applies to every group, `main.py` to the main group, and `leader_tasks.py` and `members.py` to ranges. `link.py`
+connects a leader to the other groups.
 """

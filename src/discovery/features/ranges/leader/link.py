@@ -61,17 +61,17 @@ class LeaderLink:
         self._limited_log = RateLimitedLog(context.log)
         self._throttle = Throttle(self)
         context.hooks.before_key_write.append(self._admit_write)
-        self.add_duty("write limit", self._throttle.run)
+        self.add_leader_task("write limit", self._throttle.run)
         context.add_endpoint(MOVE_STEP, self._serve_step, rule=SERVERS_ONLY, is_write=True)
         context.add_endpoint(MOVE_CHUNK, self._serve_chunk, rule=SERVERS_ONLY)
 
-    def add_duty(self, name: str, duty: Callable[[], Awaitable[None]]) -> None:
-        """Run `duty` in a loop while this replica is the leader, with a short pause after each `DiscoveryError`."""
+    def add_leader_task(self, name: str, task: Callable[[], Awaitable[None]]) -> None:
+        """Run `task` in a loop while this replica is the leader, with a short pause after each `DiscoveryError`."""
 
         async def repeat() -> None:
             while True:
                 try:
-                    await duty()
+                    await task()
                 except DiscoveryError as error:
                     # These two errors are normal during elections, and a leaderless group is reported elsewhere.
                     level = logging.INFO if isinstance(error, NoLeader | OutcomeUnknown) else logging.WARNING

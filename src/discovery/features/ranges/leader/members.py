@@ -58,7 +58,7 @@ class Members:
             is_outdated=self._group.is_outdated,
             is_rebuilding=self._group.is_rebuilding,
             unfit_to_lead=tuple(parse_raft_id(each) for each in followers if not replica.handover.would_keep_leadership(each)),
-            is_replaying=replica.freshness.condition.lacks_state or replica.freshness.condition is Condition.CANNOT_APPLY,
+            is_replaying=replica.freshness.condition.is_missing_state or replica.freshness.condition is Condition.CANNOT_APPLY,
             problem=replica.freshness.condition.reason if replica.freshness.condition.is_frozen else "",
         )
 

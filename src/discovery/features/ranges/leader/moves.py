@@ -20,5 +20,5 @@ def install(link: LeaderLink, get_table: Callable[[], RangeTable], wait_for_tabl
         while get_table().find_move(link.group) == move:
             await wait_for_table()
 
-    link.add_duty("move", drive)
-    link.add_duty("freeze timeout", FreezeLimit(link).run)
+    link.add_leader_task("move", drive)
+    link.add_leader_task("freeze timeout", FreezeLimit(link).run)

@@ -21,7 +21,7 @@ from discovery.replication.raft_node import Storage
 from discovery.storage.errors import CorruptLog
 from discovery.storage.files import LOG_FILE, fsync_dir
 from discovery.storage.log import LogStore
-from discovery.storage.replacement import DAMAGED, REPLACEMENT, finish_replacement
+from discovery.storage.replacement import CORRUPT, REPLACEMENT, finish_replacement
 from discovery.tasks import runtime
 from discovery.telemetry import fields
 
@@ -85,13 +85,13 @@ class Directories:
         fsync_dir(directory)
         fsync_dir(self.root)
 
-    def mark_damaged(self, range_id: int, replica_id: int) -> None:
+    def mark_corrupt(self, range_id: int, replica_id: int) -> None:
         """Mark a replica as corrupt, so that `delete` keeps its files.
 
         Errors are ignored, because the replica must be replaced even if its disk rejects writes.
         """
         with suppress(OSError):
-            (self.locate(range_id, replica_id) / DAMAGED).touch(0o600)
+            (self.locate(range_id, replica_id) / CORRUPT).touch(0o600)
 
     def delete(self, range_id: int, replica_id: int) -> None:
         """Delete a removed replica's directory.
@@ -99,8 +99,8 @@ class Directories:
         If the replica is corrupt, keep the directory instead, replacing any that was kept earlier for the same range.
         """
         directory = self.locate(range_id, replica_id)
-        kept = self.root / f"{DAMAGED}-range-{range_id}"
-        if (directory / DAMAGED).exists():
+        kept = self.root / f"{CORRUPT}-range-{range_id}"
+        if (directory / CORRUPT).exists():
             shutil.rmtree(kept, ignore_errors=True)
             directory.rename(kept)
             _log.warning("files of a corrupt replica were kept; delete them when the range is healthy", extra=fields(folder=kept))

@@ -24,7 +24,7 @@ from discovery.server.context import GroupContext
 from discovery.server.endpoints import events, kv
 from discovery.server.group import Group
 from discovery.server.leader.cluster_id import ClusterIdCreator
-from discovery.server.leader.duties import LeaderTasks
+from discovery.server.leader.leader_tasks import LeaderTasks
 from discovery.server.request_limits import PortLimits
 from discovery.tasks import runtime
 from discovery.telemetry import Metrics
@@ -65,8 +65,8 @@ class Host(Protocol):
     def is_called_by_server(self) -> bool: ...
 
 
-class DutyState:
-    """Callbacks and state that the leader tasks (`leader/duties.py`) provide to their replica."""
+class LeaderTaskState:
+    """Callbacks and state that the leader tasks (`leader/leader_tasks.py`) provide to their replica."""
 
     prepare: kv.Prepare
     """Adds session copies to client writes and transactions that acquire locks."""
@@ -82,12 +82,12 @@ class RangeGroup(GroupContext):
     range_id: int
     replica_id: int
     host: Host
-    duties: DutyState = field(default_factory=DutyState)
+    leader_tasks: LeaderTaskState = field(default_factory=LeaderTaskState)
 
     @property
     def is_recovering(self) -> bool:
         """Whether this replica survived a recovery and is not reconciled yet, so it may claim keys that another group serves."""
-        row = None if self.duties.is_reconciled else self.host.table.find_range(self.range_id)
+        row = None if self.leader_tasks.is_reconciled else self.host.table.find_range(self.range_id)
         return row is not None and row.recovery == self.replica_id and not row.phase
 
     @property
@@ -186,8 +186,8 @@ class RunningReplica:
                 # The main group checked the servers' capabilities before it created the range.
                 require_capability=lambda _capability: None,
                 may_lead=lambda: self.group.may_lead(),
-                leadership_acquired=lambda: self._duties.start(),
-                leadership_lost=lambda: self._duties.stop(),
+                leadership_acquired=lambda: self._leader_tasks.start(),
+                leadership_lost=lambda: self._leader_tasks.stop(),
                 failed=failed,
                 failure_effect="this replica is stopping",
             ),
@@ -208,7 +208,7 @@ class RunningReplica:
         self.execute = parts.execute
         self.execute_batch = parts.execute_batch
         replica = self._replica = parts.replica
-        self._duties = LeaderTasks(replica=replica, metrics=metrics, log=log)
+        self._leader_tasks = LeaderTasks(replica=replica, metrics=metrics, log=log)
         group = self.group = RangeGroup(
             replica=replica,
             reader=replica.reader,
@@ -219,20 +219,22 @@ class RunningReplica:
             metrics=metrics,
             log=log,
             tasks=parts.tasks,
-            add_leader_task=self._duties.add,
+            add_leader_task=self._leader_tasks.add,
             range_id=row.id,
             replica_id=own.id,
             host=host,
             lock_delays=parts.lock_delays,
         )
-        kv.install(group, lambda command: group.duties.prepare(command))
+        kv.install(group, lambda command: group.leader_tasks.prepare(command))
         events.install_changes(group)
         for feature in store.schema.features:
             if feature.key_reads:
                 import_module(f"{feature.package}.rpc").install_key_reads(group)
         group.add_endpoint(PROBE, self._probe, rule=OPEN, any_server=True)
-        self._duties.add(ClusterIdCreator(replica=replica, have_connected=self.raft_node.peer_access.have_connected, log=log).run)
-        parts.attach(group, self._duties, host.limits)
+        self._leader_tasks.add(
+            ClusterIdCreator(replica=replica, have_connected=self.raft_node.peer_access.have_connected, log=log).run
+        )
+        parts.attach(group, self._leader_tasks, host.limits)
 
     def start(self) -> None:
         replica = self._replica
@@ -259,7 +261,7 @@ class RunningReplica:
                     await replica.transfer_leadership()
 
     async def close(self) -> None:
-        await self._duties.close()
+        await self._leader_tasks.close()
         await self.raft_node.stop()
         await self.group.tasks.cancel_all()
         await self.raft_node.close()

@@ -82,7 +82,7 @@ class ReplicaHost:
         """Task of each replica, by its id."""
         self._replicas: dict[int, RunningReplica] = {}
         """Running replicas, by range id."""
-        self._damaged: set[int] = set()
+        self._corrupt: set[int] = set()
         self._link = ServerLink(channel)
         self._tls = Tls(settings.certificates.tls.create_contexts())
         self._tls.trust(settings.certificates.trusted)
@@ -162,8 +162,8 @@ class ReplicaHost:
             case Outcome():
                 self._link.receive(message)
             case ReportsWanted():
-                reports = [each.group.duties.report() for each in self._replicas.values()]
-                reports += [ReplicaReport(id=each, lost=True) for each in self._damaged & self._assigned]
+                reports = [each.group.leader_tasks.report() for each in self._replicas.values()]
+                reports += [ReplicaReport(id=each, lost=True) for each in self._corrupt & self._assigned]
                 self._channel.send(Reports(reports, frozenset(self._runs), self._views.are_open))
             case MemoryReport():
                 self.memory.exchange("server", message.use)
@@ -218,8 +218,8 @@ class ReplicaHost:
                         continue
                 except (CorruptLog, CorruptSnapshot) as error:
                     log.error("replica is corrupt and will be replaced", extra=fields(replica=own.id, error=error))
-                    self._damaged.add(own.id)
-                    await RAFT_THREADS.run(self._directories.mark_damaged, range_id, own.id)
+                    self._corrupt.add(own.id)
+                    await RAFT_THREADS.run(self._directories.mark_corrupt, range_id, own.id)
                     await self._wait_until_unassigned(own.id)
                 except (StorageError, OSError) as error:
                     values = fields(replica=own.id, error=error, retry_seconds=_REOPEN_SECONDS)
@@ -269,8 +269,8 @@ class ReplicaHost:
             await running.close()
         log.info("replica stopped", extra=fields(replica=own.id))
         if is_repaired:
-            folder = await RAFT_THREADS.run(set_aside, directory, raft_id(own.id), "differing")
-            log.warning("log and snapshots set aside, delete them when you no longer need them", extra=fields(folder=folder))
+            kept = await RAFT_THREADS.run(set_aside, directory, raft_id(own.id), "differing")
+            log.warning("log and snapshots set aside, delete them when you no longer need them", extra=fields(folder=kept))
             return True
         if is_due := self._is_recovery_due(running.group):
             await RAFT_THREADS.run(write_peers_file, directory, raft_id(own.id), find_raft_address(own, self.servers))

@@ -114,7 +114,7 @@ class Ownership(Record, frozen=True):
             return not any(span.intersect(wanted) for span in self.spans)
         return any(span.intersect(wanted) == wanted for span in self.spans)
 
-    def lacks_span(self, span: Span) -> bool:
+    def is_outside(self, span: Span) -> bool:
         """Return whether the group owns no key of `span`."""
         return Ownership(not self.is_main, self.spans).owns_span(span)
 

@@ -153,7 +153,7 @@ class State(FeatureState):
         move = command.move
         chunk = command.chunk
         if chunk.start == s.Cursor() and self._can_start(move.id, command.attempt):
-            if not self.ownership.lacks_span(move.span):
+            if not self.ownership.is_outside(move.span):
                 raise RequestFailed(f"move {move.id} cannot be loaded: its target already owns keys {move.span}")
             yield from self._end_attempt()
             self._target.begin(move, command.attempt)
@@ -174,7 +174,7 @@ class State(FeatureState):
         if self.status != command.expected or owner.ownership.is_main:
             return False
         self.changes.index = max(self.changes.index, status.index + 1)
-        if owner.move and self.status.phase in (s.LOADING, s.LOADED) and not command.ownership.lacks_span(owner.move.span):
+        if owner.move and self.status.phase in (s.LOADING, s.LOADED) and not command.ownership.is_outside(owner.move.span):
             yield from self._target.own_loaded_rows(owner.move.span)
         if status != command.expected:
             yield from self._end_attempt()

@@ -101,8 +101,8 @@ class Owner:
         ranged = self._table.get().prefixes
         if can_move and (self._table.get().find_prefix(prefix) or not self.ownership.is_main):
             self.check_read(prefix, is_tree=True)
-        lacking = self.ownership.under(prefix)
-        return sorted(each.prefix for each in ranged if not lacking.owns_tree(each.prefix))
+        missing = self.ownership.under(prefix)
+        return sorted(each.prefix for each in ranged if not missing.owns_tree(each.prefix))
 
     def find_end(self, key: str) -> str:
         """Return the first span boundary after `key`, or an empty string. Raises `Moved` unless the group owns `key`."""

@@ -161,7 +161,7 @@ def _fold_keys(store: StateStore, request: RecentChangesRequest, may_read: MayRe
         (entry,) = store.kv.rows.get_all([key])
         line = lines.find((key[: key.find("/", depth) + 1], entry is None), time)
         while line.prefix is None or not key.startswith(line.prefix):
-            line.prefix = _find_folder(key if line.prefix is None else line.prefix[:-1])
+            line.prefix = _find_parent_prefix(key if line.prefix is None else line.prefix[:-1])
         line.add(key, partial(describe_key, store, index, key))
         if len(lines.all) > MAX_RESULTS:
             break
@@ -170,7 +170,7 @@ def _fold_keys(store: StateStore, request: RecentChangesRequest, may_read: MayRe
     return [change for line in lines.all for change in (line.listed if len(line.items) < _MIN_KEYS else [line.finish()])]
 
 
-def _find_folder(key: str) -> str:
+def _find_parent_prefix(key: str) -> str:
     return key[: key.rfind("/") + 1]
 
 

@@ -58,7 +58,7 @@ class Commands(Part):
         """Let an agent leave. It joins again with its data when the fault ends."""
         fleet, machine = self.fleet, self.fleet.pick_victim(rng)
         was_healthy = not fleet.has_had_outage
-        if machine not in fleet.list_sound() or not fleet.try_damage(machine):
+        if machine not in fleet.list_sound() or not fleet.try_corrupting(machine):
             return False
         fleet.add_fault(leaving := Fault("leaving", machine, lambda: None))
         response = fleet.request(machine, "PUT", "/v1/agent/leave", timeout=_LEAVE_SECONDS)
@@ -81,7 +81,7 @@ class Commands(Part):
         _heal(fleet)
         victim = fleet.pick_victim(rng)
         machine = rng.choice([each for each in fleet.machines if each is not victim])
-        assert fleet.try_damage(victim)
+        assert fleet.try_corrupting(victim)
         fleet.stop(victim)
 
         def check_failed() -> None:

@@ -46,7 +46,7 @@ class Disks(Part):
         fleet, servers = self.fleet, rng.sample(self.fleet.servers, len(self.fleet.servers))
         minority, (victim, *others) = servers[: (size := (len(servers) - 1) // 2)], servers[size:]
         # Without `min_quorum`, autopilot could remove the minority.
-        if not (fleet.is_sound_for_long and fleet.has_min_quorum and fleet.try_damage(victim)):
+        if not (fleet.is_sound_for_long and fleet.has_min_quorum and fleet.try_corrupting(victim)):
             return False
         path, behind = f"/v1/kv/majority{fleet.tick()}", [fleet.stop(server) for server in minority]
         fleet.retry(lambda: fleet.call(victim, "PUT", path, b"written"), FAILOVER_SECONDS)

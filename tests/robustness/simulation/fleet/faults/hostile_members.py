@@ -227,7 +227,7 @@ class Hostile(Part):
         operations = (keys.INSTALL, keys.USE, keys.REMOVE)[: rng.choice([1, 2, 3, 3])]
         old, flags = base64.b64decode(victim.config["encrypt"]), rng.choice([0, NO_BROADCAST, NO_BROADCAST])
         fleet.excuse(math.inf)
-        fleet.damaged.update(fleet.servers)
+        fleet.corrupt.update(fleet.servers)
         self._send(victim, create_key_queries(operations, find_max_time(time_of_day() - 1), old, rng.randbytes(32), flags))
         self._watch(rng)
 

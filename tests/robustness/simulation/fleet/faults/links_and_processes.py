@@ -9,7 +9,7 @@ from functools import partial
 from discovery.storage import wal
 from tests.robustness.simulation.fleet.fleet import Fault, Fleet, Machine, Part
 from tests.robustness.simulation.fleet.steps import fault, operation
-from tests.unit.storage.rig import damage_file, list_raft_files
+from tests.unit.storage.rig import corrupt_file, list_raft_files
 
 
 class Faults(Part):
@@ -124,7 +124,7 @@ class Faults(Part):
     def lose_log(self, rng: random.Random) -> bool:
         """Delete the log of a server, with or without its snapshots."""
         server = self.fleet.pick_victim(rng, only_servers=True)
-        if not self.fleet.try_damage(server):
+        if not self.fleet.try_corrupting(server):
             return False
         stopped, pattern = self.fleet.stop(server), rng.choice(["raft", "raft/raft.db*"])
         self.fleet.note(f"{server} loses {pattern}")
@@ -143,7 +143,7 @@ class Faults(Part):
 
     def _lose_data(self, rng: random.Random, *, keeps_id: bool) -> bool:
         machine = self.fleet.pick_victim(rng)
-        if not self.fleet.try_damage(machine):
+        if not self.fleet.try_corrupting(machine):
             return False
         self._maybe_start(rng, self.delete_data(machine, keeps_id=keeps_id))
         return True
@@ -162,23 +162,23 @@ class Faults(Part):
 
     @fault(1.5)
     def flip_bit(self, rng: random.Random) -> bool:
-        return self._damage_file(rng, "flip", rng.random())
+        return self._corrupt_file(rng, "flip", rng.random())
 
     @fault(1)
     def cut_file(self, rng: random.Random) -> bool:
         """Cut off the end of a file, mostly a short one, although the server has acknowledged what it has."""
-        return self._damage_file(rng, "cut", rng.random() ** 0.1)
+        return self._corrupt_file(rng, "cut", rng.random() ** 0.1)
 
-    def _damage_file(self, rng: random.Random, kind: str, place: float) -> bool:
+    def _corrupt_file(self, rng: random.Random, kind: str, place: float) -> bool:
         """Stop or kill a server, and damage a file of its log or a snapshot."""
         server = self.fleet.pick_victim(rng, only_servers=True)
-        if server in self.fleet.have_lost_power or not self.fleet.try_damage(server):
+        if server in self.fleet.have_lost_power or not self.fleet.try_corrupting(server):
             return False
         stopped = self.fleet.stop(server, rng.choice([signal.SIGKILL, signal.SIGTERM]))
         if files := list_raft_files(server.data_dir / "raft"):
             path = rng.choices(files, [each.stat().st_size ** 0.5 for each in files])[0]
             self.fleet.note(f"{server} has a {kind} in {path.name} at {place:.0%}")
-            damage_file(path, kind, place)
+            corrupt_file(path, kind, place)
         self._maybe_start(rng, stopped)
         return bool(files)
 

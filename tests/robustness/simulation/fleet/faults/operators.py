@@ -69,7 +69,7 @@ class Operators(Part):
     def replace_server(self, rng: random.Random) -> bool:
         """Switch a server off for good, and start a new one with another name and address."""
         fleet, old = self.fleet, self.fleet.pick_victim(rng, only_servers=True)
-        if not fleet.try_damage(old):
+        if not fleet.try_corrupting(old):
             return False
         fleet.faults.remove(fleet.stop(old))
         for fault in [fault for fault in fleet.faults if fault.machine is old]:
@@ -82,7 +82,7 @@ class Operators(Part):
     @operation(0.7)
     def turn_server_into_client(self, rng: random.Random) -> bool:
         fleet, old = self.fleet, self.fleet.pick_victim(rng, only_servers=True)
-        if len(fleet.machines) > fleet.sizes[old.datacenter] + 2 or not fleet.try_damage(old):
+        if len(fleet.machines) > fleet.sizes[old.datacenter] + 2 or not fleet.try_corrupting(old):
             return False
         stopped = fleet.stop(old, rng.choice([signal.SIGKILL, signal.SIGTERM]))
         fleet.set_role(old, is_server=False)
@@ -93,7 +93,7 @@ class Operators(Part):
     def _add_server(self, old: Machine) -> None:
         new = self.fleet.add_machine(is_server=True)
         self.fleet.note(f"{new} takes the place of {old}")
-        self.fleet.damaged = self.fleet.damaged - {old} | {new}
+        self.fleet.corrupt = self.fleet.corrupt - {old} | {new}
         self.fleet.replaced_at[new] = self.fleet.now()
         self.fleet.start(new)
 

@@ -12,7 +12,7 @@ from tests.robustness.simulation.fleet.steps import fault
 
 from .operators import FAILOVER_SECONDS
 
-_FOLDERS: Final = ("raft", "ranges")
+_DIRECTORIES: Final = ("raft", "ranges")
 _LATE_SECONDS: Final = 0.03
 """Duration of a write that is much longer than a request, but too short for a server to call its disk slow."""
 
@@ -31,18 +31,18 @@ class Power(Part):
         self._stack.close()
 
     def before_start(self, machine: Machine) -> None:
-        for name in _FOLDERS:
+        for name in _DIRECTORIES:
             mark_as_synced(machine.data_dir / name)
 
     def _switch_off(self, servers: list[Machine]) -> list[Fault]:
         """Kill the servers at one moment, and undo what they have not synced. Return the faults whose ends start them."""
-        folders = [server.data_dir / name for server in servers if server.process for name in _FOLDERS]
-        synced = {folder: read_synced(folder) for folder in folders}
+        directories = [server.data_dir / name for server in servers if server.process for name in _DIRECTORIES]
+        synced = {directory: read_synced(directory) for directory in directories}
         stopped = [self.fleet.stop(server) for server in servers]
         self.fleet.note(f"{servers} lose power")
         self.fleet.have_lost_power.update(servers)
-        for folder, files in synced.items():
-            replace_files(folder, files)
+        for directory, files in synced.items():
+            replace_files(directory, files)
         return stopped
 
     async def _write(self, machine: Machine, prefix: str) -> bool:

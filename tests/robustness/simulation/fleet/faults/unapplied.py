@@ -43,7 +43,7 @@ class Unapplied(Part):
     def read_at_frozen_server(self, rng: random.Random) -> bool:
         fleet = self.fleet
         frozen = next((each for each in fleet.faults if each.kind == _KIND), None)
-        if frozen is None or not frozen.machine.is_server or fleet.damaged - {frozen.machine}:
+        if frozen is None or not frozen.machine.is_server or fleet.corrupt - {frozen.machine}:
             return False
         for other in [each for each in fleet.faults if each is not frozen]:
             fleet.end_fault(other)

@@ -33,8 +33,8 @@ _SHORT_WAIT_SECONDS: Final = 2.5
 class Federation(Fleet):
     """Fleet with three datacenters of one or three servers, and a client agent each."""
 
-    def __init__(self, folder: Path, back_end: VirtualBackEnd, rng: random.Random) -> None:
-        super().__init__(folder, back_end, rng)
+    def __init__(self, directory: Path, back_end: VirtualBackEnd, rng: random.Random) -> None:
+        super().__init__(directory, back_end, rng)
         self.sizes = dict(zip(NAMES, rng.sample([1, 1, 1, 3, 3], len(NAMES)), strict=True))
         # A server that autopilot has removed would miss a rotation of the gossip key.
         self.has_min_quorum = True
@@ -165,7 +165,7 @@ class Datacenters(Operators):
         fleet = self.fleet
         stopped = [fleet.find_part(Faults).delete_data(server, keeps_id=keeps_ids) for server in fleet.list_servers(name)]
         # A server with corrupt files cannot know that they were empty, and would keep the others from founding a cluster.
-        fleet.damaged.update(fleet.list_servers(name))
+        fleet.corrupt.update(fleet.list_servers(name))
         self.empty.add(name)
         self._set_origins(name, {""} if name == fleet.primary else self._origins[fleet.primary])
         fleet.patient_until = fleet.now() + FULL_SYNC_SECONDS
@@ -297,7 +297,7 @@ class Datacenters(Operators):
         """Check that no datacenter has copied from another cluster without consent."""
         for server in self.fleet.list_running():
             name = server.datacenter
-            if server.is_server and server not in self.fleet.damaged and name not in self.empty:
+            if server.is_server and server not in self.fleet.corrupt and name not in self.empty:
                 # A follower that has missed the restore still has the policies of the previous origin.
                 mode = "consistent" if name in self._restored else "stale"
                 response = self.fleet.request(server, "GET", f"/v1/acl/policies?{mode}", timeout=1)

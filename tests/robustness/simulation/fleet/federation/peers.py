@@ -60,8 +60,8 @@ _BURST_SECONDS: Final = 1.5
 class PeeredFleet(Fleet):
     """Two independent clusters of one or three servers, with a client agent each."""
 
-    def __init__(self, folder: Path, back_end: VirtualBackEnd, rng: random.Random) -> None:
-        super().__init__(folder, back_end, rng)
+    def __init__(self, directory: Path, back_end: VirtualBackEnd, rng: random.Random) -> None:
+        super().__init__(directory, back_end, rng)
         self.sizes = dict(zip(_CLUSTERS, rng.choice([(3, 1), (1, 3), (3, 3)]), strict=True))
         self.has_min_quorum = True
 

@@ -56,7 +56,7 @@ def _list_shown(result: Any) -> set[str]:
     return {row if isinstance(row, str) else row.get("ServiceName") or row["Service"]["Service"] for row in rows or ()}
 
 
-class Rights(Watchers):
+class Permissions(Watchers):
     fleet: Federation
 
     def __init__(self, fleet: Fleet) -> None:
@@ -183,7 +183,7 @@ class Rights(Watchers):
         return self.fleet.replicates_tokens or machine.datacenter == self.fleet.primary
 
     @operation(6)
-    def revoke_rights(self, rng: random.Random) -> bool:
+    def revoke_permissions(self, rng: random.Random) -> bool:
         """Delete a token, a role or a policy. Often try all tokens when the documented time has passed."""
         machine, kind = self.fleet.pick(rng), rng.choice(list(_LISTS))
         if not (rows := self._list(machine, kind)):

@@ -241,7 +241,7 @@ class CurrentAnswers(Background):
         def can_lead(server: Machine, voters: set[Machine]) -> bool:
             return 2 * sum(self._is_linked(server, each) for each in voters) > len(fleet.servers)
 
-        intact = set(servers) - fleet.damaged
+        intact = set(servers) - fleet.corrupt
         has_leader = any(can_lead(each, intact) for each in intact)
         return has_leader and all(self._is_linked(machine, each) for each in servers if can_lead(each, set(servers)))
 

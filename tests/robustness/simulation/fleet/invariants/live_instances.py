@@ -115,7 +115,7 @@ class LiveInstances(Background):
         """Return whether an agent has a broken link to a server, and the working servers that it reaches are not a quorum."""
         fleet = self.fleet
         blocked = self._find_blocked(owner, SERVER_PORT).intersection(fleet.servers)
-        reached = set(fleet.servers).intersection(fleet.list_running()) - blocked - (fleet.damaged - {owner})
+        reached = set(fleet.servers).intersection(fleet.list_running()) - blocked - (fleet.corrupt - {owner})
         return bool(blocked) and 2 * len(reached) <= len(fleet.servers)
 
     def _has_node_check(self, owner: Machine) -> bool:

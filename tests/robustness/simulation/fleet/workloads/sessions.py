@@ -374,7 +374,7 @@ class Sessions(Part):
         """Replace all faults by the silence of the agent of a holder, and wait until it has lost its lock."""
         fleet = self.fleet
         session = self._find_holder(fleet.pick(rng), rng.choice([0, -1]))
-        if session is None or session.machine not in fleet.machines or fleet.damaged - {session.machine}:
+        if session is None or session.machine not in fleet.machines or fleet.corrupt - {session.machine}:
             return False
         while fleet.faults:
             fleet.end_fault(fleet.faults[0])

@@ -127,7 +127,7 @@ class AuthService:
         self._context.admit(call)
         await self._backend.barrier()
         store = self._backend.store
-        store.authorizer.find_rights(call.caller)
+        store.authorizer.find_permissions(call.caller)
         user = store.auth.users.get(call.caller.user) if call.caller else None
         if not (user and is_own(user)):
             store.authorizer.require_root(call.caller)

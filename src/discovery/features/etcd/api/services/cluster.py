@@ -55,8 +55,8 @@ class ClusterService:
         voters = [member for member in self._backend.roster.members if not member.is_learner]
         started = sum(member.server is not None for member in voters)
         if started < len(voters):
-            lacks_quorum = adds_voter and started <= (len(voters) + 1) // 2
-            raise EtcdError(errors.NOT_ENOUGH_MEMBERS if lacks_quorum else errors.UNHEALTHY)
+            is_missing_quorum = adds_voter and started <= (len(voters) + 1) // 2
+            raise EtcdError(errors.NOT_ENOUGH_MEMBERS if is_missing_quorum else errors.UNHEALTHY)
         await self._backend.change_member("check", 0)
 
     async def _update(self, data: bytes, call: Call) -> bytes:

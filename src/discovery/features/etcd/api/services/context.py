@@ -138,7 +138,7 @@ class Context:
         store = self.backend.store
         if store.auth.is_enabled:
             call.caller = call.caller or self.tokens.identify(store.auth, call.metadata)
-            store.authorizer.find_rights(call.caller).readable.require(key, range_end)
+            store.authorizer.find_permissions(call.caller).readable.require(key, range_end)
 
     async def _monitor_leader(self) -> None:
         timeouts_without_leader = 0

@@ -56,7 +56,7 @@ class LeaseService:
         self._context.admit(call)
         request = parse(m.LeaseTimeToLiveRequest, data)
         ttl = await self._backend.time_to_live(request.ID)
-        readable = self._backend.store.authorizer.find_rights(call.caller).readable
+        readable = self._backend.store.authorizer.find_permissions(call.caller).readable
         lease = self._backend.store.leases.get(request.ID)
         if lease is None or ttl < 0:
             return self._context.encode(m.LeaseTimeToLiveResponse(ID=request.ID, TTL=-1))
@@ -79,7 +79,7 @@ class LeaseService:
     def _check_all_readable(self, call: Call) -> Steps[None]:
         store = self._backend.store
         if store.auth.is_enabled:
-            readable = store.authorizer.find_rights(call.caller).readable
+            readable = store.authorizer.find_permissions(call.caller).readable
             for lease_id in list(store.leases):
                 yield from store.authorizer.check_lease(readable, lease_id)
                 yield
@@ -89,7 +89,7 @@ class LeaseService:
     async def _check_renewal(self, call: Call, lease_id: int) -> None:
         store = self._backend.store
         if store.auth.is_enabled:
-            await run_in_steps(store.authorizer.check_lease(store.authorizer.find_rights(call.caller).writable, lease_id))
+            await run_in_steps(store.authorizer.check_lease(store.authorizer.find_permissions(call.caller).writable, lease_id))
 
     async def _keep_alive(self, call: Call) -> None:
         with self._context.admit_stream(call):

@@ -27,7 +27,7 @@ from discovery.features.migration.takeover.polling import is_closed
 from tests.features.mesh.ca.openssl import verify
 from tests.features.migration.real_clusters.migration import MigrationRun, start_runs
 from tests.framework.agents import SHORT_TIMEOUTS, Agent
-from tests.framework.certificates import Authority
+from tests.framework.certificates import Ca
 from tests.framework.consul import ConsulAgent
 from tests.framework.installed_programs import needs
 from tests.framework.operations.datacenters import create_servers, read_roots, wait_for_same_root
@@ -49,7 +49,7 @@ path "mesh-*" { capabilities = ["create", "read", "update"] }
 @pytest.fixture
 def vault(tmp_path: Path) -> Iterator[Vault]:
     """Start a Vault whose certificate is for the name `vault.example`, from the CA in `vault-ca.pem`."""
-    server = Vault(tmp_path, tls=Authority(tmp_path, "vault-ca").issue("vault", "vault.example"))
+    server = Vault(tmp_path, tls=Ca(tmp_path, "vault-ca").issue("vault", "vault.example"))
     try:
         server.start()
         server.initialize()
@@ -65,9 +65,9 @@ def config(vault: Vault, tmp_path: Path) -> dict[str, Any]:
     return {"Address": vault.url, "Token": vault.token, "RootPKIPath": "mesh-root", "IntermediatePKIPath": "mesh-inter/", **tls}
 
 
-def assert_trusted(folder: Path, chain: str, *roots: str) -> None:
+def assert_trusted(directory: Path, chain: str, *roots: str) -> None:
     for root in roots:
-        assert "chain.pem: OK" in verify(folder, root, chain, time.time_ns() + 10**9)
+        assert "chain.pem: OK" in verify(directory, root, chain, time.time_ns() + 10**9)
 
 
 async def read_root(node: Node) -> str:
@@ -80,10 +80,10 @@ def test_agents_get_certificates_and_survive_a_sealed_vault(tmp_path: Path, vaul
     connect = f"""-hcl=connect {{ enabled = true ca_provider = "vault" ca_config {{
         address = "{vault.url}" token = "{token}" root_pki_path = "mesh-root" intermediate_pki_path = "mesh-inter"
         ca_file = "{tmp_path}/vault-ca.pem" tls_server_name = "vault.example" leaf_cert_ttl = "2h" }} }}"""
-    authority, tls = Authority(tmp_path), "verify_incoming_rpc = true verify_outgoing = true verify_server_hostname = true"
-    own = f"-hcl={files(authority, authority.issue('server', SERVER_NAME))} {tls} auto_encrypt {{ allow_tls = true }}"
+    servers_ca, tls = Ca(tmp_path), "verify_incoming_rpc = true verify_outgoing = true verify_server_hostname = true"
+    own = f"-hcl={files(servers_ca, servers_ca.issue('server', SERVER_NAME))} {tls} auto_encrypt {{ allow_tls = true }}"
     server = Agent(tmp_path, "s", "-server", "-bootstrap", "-log-level=debug", SHORT_TIMEOUTS, connect, own)
-    issued = f'-hcl=ca_file = "{authority.file}" verify_outgoing = true auto_encrypt {{ tls = true }}'
+    issued = f'-hcl=ca_file = "{servers_ca.file}" verify_outgoing = true auto_encrypt {{ tls = true }}'
     client = Agent(tmp_path, "c", f"-retry-join={server.address}", "-retry-interval=1s", connect, issued)
 
     def read_leaf(agent: Agent, name: str) -> tuple[int, bytes]:
@@ -131,9 +131,9 @@ async def test_rotation_to_and_from_vault_keeps_both_roots_valid(tmp_path: Path,
             new = await read_root(node)
             assert old != new
             assert_trusted(tmp_path, (await ca.sign(node)).cert_pem, old, new)
-        authority = node.server.store.feature(MeshState).connect_ca.authority().value
-        assert authority is not None
-        assert (authority.private_key, node.server.store.used_capabilities) == ("", {"vault"})
+        stored = node.server.store.feature(MeshState).connect_ca.ca().value
+        assert stored is not None
+        assert (stored.private_key, node.server.store.used_capabilities) == ("", {"vault"})
 
         before = await ca.read_roots(node)
         await ca.configure(node, "vault", **config, LeafCertTTL="2h")
@@ -205,12 +205,12 @@ async def test_leader_reuses_renews_and_repairs_the_mounts(tmp_path: Path, vault
         await ca.configure(node, "vault", **config | {"IntermediatePKIPath": "short"})
         await wait_until(partial(is_replaced, short), "the renewal")
 
-        for damage in (("POST", "short/intermediate/generate/internal", key), ("DELETE", "sys/mounts/short")):
-            damaged = read_signer()
-            vault.call(*damage)
+        for corruption in (("POST", "short/intermediate/generate/internal", key), ("DELETE", "sys/mounts/short")):
+            corrupt = read_signer()
+            vault.call(*corruption)
             with suppress(DiscoveryError):
                 await ca.sign(node)
-            await wait_until(partial(is_replaced, damaged), "the repair")
+            await wait_until(partial(is_replaced, corrupt), "the repair")
             assert_trusted(tmp_path, (await ca.sign(node)).cert_pem, root)
 
 
@@ -269,7 +269,7 @@ def test_migration_leaves_vault_unchanged_and_survives_a_restart(tmp_path: Path,
 
     write_file("mesh-root")
     consul = ConsulAgent(tmp_path, "s", *flags)
-    (folder := tmp_path / "new").mkdir()
+    (directory := tmp_path / "new").mkdir()
     with ExitStack() as stack:
         stack.callback(consul.start().kill)
         (root,) = until(lambda: read_roots(consul)["Roots"], "the root of Consul")
@@ -278,12 +278,12 @@ def test_migration_leaves_vault_unchanged_and_survives_a_restart(tmp_path: Path,
         write_file("former-root")
         assert consul.process is not None
         choices = ["-yes", "-writers-stopped", f"-http-addr={consul.address}:8500", f"-stop-command=kill {consul.process.pid}"]
-        run = MigrationRun(folder, "s", *flags, *choices, address=consul.address)
+        run = MigrationRun(directory, "s", *flags, *choices, address=consul.address)
         start_runs(stack, [run])
         run.finish()
         run.stop()
         until(lambda: is_closed(f"{consul.address}:8300"), "the end of the server")
-        server = Agent(folder, "s", *flags, address=consul.address)
+        server = Agent(directory, "s", *flags, address=consul.address)
         stack.callback(server.start().kill)
         leaf = until(lambda: server.http("GET", "/v1/agent/connect/ca/leaf/web"), "a certificate")
         assert_trusted(tmp_path, leaf["CertPEM"], root["RootCert"])

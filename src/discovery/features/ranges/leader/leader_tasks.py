@@ -79,15 +79,15 @@ def install(group: RangeGroup) -> None:
 
     link = LeaderLink(group.range_id, group, call)
     moves.install(link, lambda: host.table, host.wait_for_table)
-    link.add_duty("recovery", partial(_reconcile, group, link))
-    link.add_duty("membership", members.follow_table)
-    link.add_duty("outdated server", members.hand_over_if_outdated)
-    link.add_duty("sessions", partial(_follow_sessions, group, link))
-    link.add_duty("size limit", partial(_follow_max_size, group))
-    link.add_duty("split point", split_point.update)
+    link.add_leader_task("recovery", partial(_reconcile, group, link))
+    link.add_leader_task("membership", members.follow_table)
+    link.add_leader_task("outdated server", members.hand_over_if_outdated)
+    link.add_leader_task("sessions", partial(_follow_sessions, group, link))
+    link.add_leader_task("size limit", partial(_follow_max_size, group))
+    link.add_leader_task("split point", split_point.update)
     group.add_endpoint(HAND_OVER, members.hand_over, rule=SERVERS_ONLY)
-    group.duties.report = lambda: replace(members.report(), split_key=split_point.key)
-    group.duties.prepare = partial(_prepare, group, link)
+    group.leader_tasks.report = lambda: replace(members.report(), split_key=split_point.key)
+    group.leader_tasks.prepare = partial(_prepare, group, link)
 
 
 async def _prepare(group: RangeGroup, link: LeaderLink, command: c.KV | c.Txn) -> Any:
@@ -105,7 +105,7 @@ async def _reconcile(group: RangeGroup, link: LeaderLink) -> None:
             "recovered range is missing keys that moved into it after its replica had failed; restore a backup to get them back",
             extra=fields(start=span.start, end=span.end, caution="a restore loses the writes since the backup"),
         )
-    group.duties.is_reconciled = True
+    group.leader_tasks.is_reconciled = True
 
 
 async def _follow_sessions(group: RangeGroup, link: LeaderLink) -> None:

@@ -13,7 +13,7 @@ from discovery.model.records import Session
 from discovery.model.rpc import requests as r
 from discovery.model.server_members import Member
 from discovery.replication.replica import Replica
-from discovery.state.growth import Mark
+from discovery.state.growth import Watermark
 from discovery.state.store import StateStore
 from discovery.tasks import BackgroundTasks, Pauses, keep_running, runtime
 from discovery.telemetry import Metrics
@@ -51,22 +51,22 @@ class LeaderTasks:
         self._reader = replica.reader
         self._metrics = metrics
         self._log = log
-        self._duties: list[Callable[[], Awaitable[None]]] = []
+        self._leader_tasks: list[Callable[[], Awaitable[None]]] = []
         self._tasks = BackgroundTasks()
         self._running: list[asyncio.Task[None]] = []
         self._index_history: deque[tuple[float, int]] = deque()
         """Monotonic times in seconds, each with the state index at that time."""
 
-    def add(self, duty: Callable[[], Awaitable[None]]) -> None:
+    def add(self, task: Callable[[], Awaitable[None]]) -> None:
         """Add a task that runs until it is cancelled. On the leader, it starts at once."""
-        self._duties.append(duty)
+        self._leader_tasks.append(task)
         if self._running:
-            self._running.append(self._tasks.spawn(keep_running(self._repeat, duty)))
+            self._running.append(self._tasks.spawn(keep_running(self._repeat, task)))
 
     def start(self) -> None:
         """Start all tasks. If they are running already, restart them."""
         self.stop()
-        self._running = [self._tasks.spawn(keep_running(self._repeat, duty)) for duty in self._duties]
+        self._running = [self._tasks.spawn(keep_running(self._repeat, task)) for task in self._leader_tasks]
 
     def stop(self) -> None:
         for task in self._running:
@@ -78,11 +78,11 @@ class LeaderTasks:
         self.stop()
         await self._tasks.cancel_all()
 
-    async def _repeat(self, duty: Callable[[], Awaitable[None]]) -> None:
+    async def _repeat(self, task: Callable[[], Awaitable[None]]) -> None:
         """Run a leader task, and start it again whenever it ends."""
         while True:
             try:
-                await duty()
+                await task()
             except (NoLeader, OutcomeUnknown):
                 self._log.debug("leader task ended, leadership lost")
             await asyncio.sleep(RETRY_PAUSE)
@@ -115,17 +115,17 @@ class LeaderTasks:
 
     async def _wait_for_tombstones(self) -> float:
         """Wait until it is time to look for old tombstones, and return the age in seconds from which they are deleted."""
-        watermark = self._replica.watermark
+        admission = self._replica.admission
         for _ in range(_MEMORY_CHECKS):
             await asyncio.sleep(TOMBSTONE_GRANULARITY / _MEMORY_CHECKS)
-            if not watermark.allows(Mark.FIRST):
+            if not admission.allows(Watermark.FIRST):
                 sizes = await self._reader.read(StateStore.estimate_memory)
-                if sizes["tombstones"] > watermark.monitor.limit_bytes * _LARGE_TOMBSTONES_FRACTION:
+                if sizes["tombstones"] > admission.monitor.limit_bytes * _LARGE_TOMBSTONES_FRACTION:
                     return _LOW_MEMORY_TOMBSTONE_TTL
         return TOMBSTONE_TTL
 
 
-class LeaderDuties(LeaderTasks):
+class MainLeaderTasks(LeaderTasks):
     """Tasks of the cluster's leader: reconciliation of members, autopilot, expiry of sessions, and others."""
 
     def __init__(
@@ -143,7 +143,7 @@ class LeaderDuties(LeaderTasks):
         self.liveness = reconciler.liveness
         self.sessions = SessionTimers(replica.reader, self._destroy_sessions, log)
         metrics.session_ttl_active.read = lambda: float(self.sessions.active)
-        self._duties += [
+        self._leader_tasks += [
             cluster_id.run,
             # Its settings must be the first write of a new cluster. That write gets the index 1, which empty results have too,
             # so a blocking query would miss it.

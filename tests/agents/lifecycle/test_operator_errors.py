@@ -9,7 +9,7 @@ import pytest
 from discovery.__main__ import main
 from tests.framework import command_line
 from tests.framework.agents import Agent
-from tests.framework.certificates import Authority
+from tests.framework.certificates import Ca
 from tests.framework.operations.tls import HTTPS_PORT, SERVER_NAME, files
 from tests.framework.waiting import until
 
@@ -19,19 +19,19 @@ def run(*arguments: str) -> str:
     return result.out + result.err
 
 
-def run_validate(folder: Path, settings: str) -> int:
-    (folder / "agent.hcl").write_text(f'data_dir = "{folder}" bind_addr = "127.0.0.1" {settings}')
-    return main(["validate", str(folder / "agent.hcl")])
+def run_validate(directory: Path, settings: str) -> int:
+    (directory / "agent.hcl").write_text(f'data_dir = "{directory}" bind_addr = "127.0.0.1" {settings}')
+    return main(["validate", str(directory / "agent.hcl")])
 
 
 @pytest.fixture(scope="module")
-def authority(tmp_path_factory: pytest.TempPathFactory) -> Authority:
-    return Authority(tmp_path_factory.mktemp("authority"))
+def ca(tmp_path_factory: pytest.TempPathFactory) -> Ca:
+    return Ca(tmp_path_factory.mktemp("authority"))
 
 
 @pytest.fixture(scope="module")
-def server(tmp_path_factory: pytest.TempPathFactory, authority: Authority) -> Iterator[Agent]:
-    settings = f"{files(authority, authority.issue('server', SERVER_NAME))} verify_incoming = true verify_outgoing = true"
+def server(tmp_path_factory: pytest.TempPathFactory, ca: Ca) -> Iterator[Agent]:
+    settings = f"{files(ca, ca.issue('server', SERVER_NAME))} verify_incoming = true verify_outgoing = true"
     agent = Agent(tmp_path_factory.mktemp("tls"), "s1", "-dev", "-log-json", f"-https-port={HTTPS_PORT}", f"-hcl={settings}")
     try:
         yield agent.start().ready()
@@ -60,10 +60,8 @@ def test_finding_10_json_log_has_separate_fields(server: Agent) -> None:
     assert (event["@message"], type(event["term"])) == ("cluster leadership acquired", int)
 
 
-def test_finding_12_validate_refuses_a_foreign_key(
-    tmp_path: Path, authority: Authority, capsys: pytest.CaptureFixture[str]
-) -> None:
-    assert run_validate(tmp_path, files(authority, (authority.issue("a", "a")[0], authority.issue("b", "b")[1]))) == 1
+def test_finding_12_validate_refuses_a_foreign_key(tmp_path: Path, ca: Ca, capsys: pytest.CaptureFixture[str]) -> None:
+    assert run_validate(tmp_path, files(ca, (ca.issue("a", "a")[0], ca.issue("b", "b")[1]))) == 1
     assert "key_file" in capsys.readouterr().err
 
 
@@ -76,10 +74,10 @@ def test_finding_12_agent_without_tls_learns_the_setting(server: Agent, tmp_path
         client.kill()
 
 
-def test_finding_12_command_without_certificate_learns_the_reason(server: Agent, authority: Authority) -> None:
+def test_finding_12_command_without_certificate_learns_the_reason(server: Agent, ca: Ca) -> None:
     address = f"-http-addr=https://{server.address}:{HTTPS_PORT}"
     advice = "certificate required. The agent requires a client certificate. Set -client-cert"
-    assert advice in run("members", address, f"-ca-file={authority.file}", f"-tls-server-name={SERVER_NAME}")
+    assert advice in run("members", address, f"-ca-file={ca.file}", f"-tls-server-name={SERVER_NAME}")
     assert find_events(server, "no certificate")[0]["@level"] == "warn"
 
 

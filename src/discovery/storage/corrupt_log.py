@@ -75,7 +75,7 @@ class _State(NamedTuple):
     last_index: int = 0
 
 
-class DamagedLog:
+class CorruptLogReader:
     """Intact rows of the log at `path`. Any of the log's files may be missing. The methods block, and raise `OSError`."""
 
     def __init__(self, path: Path) -> None:
@@ -99,7 +99,7 @@ class DamagedLog:
             and 0 < self._acknowledged <= self._writes
             and (has_last_row or self._writes == self._state.write)
             and has_all_numbers
-            and not self._lacks_write()
+            and not self._is_missing_write()
             # A checkpoint may have copied frames that the write-ahead log has lost since.
             and not any(self._is_newer(self._read_from_database(number)) for number in {_STATE_ROOT, *self._frames})
             and not any(self._is_newer(page) for _, page in frames)
@@ -194,7 +194,7 @@ class DamagedLog:
                     return True
         return any(state.write > self._state.write for state in self._find_states(page))
 
-    def _lacks_write(self) -> bool:
+    def _is_missing_write(self) -> bool:
         """Return whether the write numbers of the entries that were appended after the state row have a gap.
 
         A write that appends no entry always updates the state row. So a gap means that the state row that was found is outdated.

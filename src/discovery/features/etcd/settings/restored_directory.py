@@ -10,9 +10,9 @@ from typing import Final, cast
 
 from discovery.base.identifiers import join_host_port
 from discovery.config.decode import Setting, Settings
-from discovery.features.etcd.files.bbolt import DamagedFile
+from discovery.features.etcd.files.bbolt import CorruptFile
 from discovery.features.etcd.files.database import Member
-from discovery.features.etcd.files.folder import EtcdFolder
+from discovery.features.etcd.files.directory import EtcdDirectory
 from discovery.features.etcd.urls import parse_url
 
 from .peers import find_gossip_port
@@ -20,19 +20,19 @@ from .peers import find_gossip_port
 _SOURCE: Final = "initial-cluster"
 
 
-def read_restored_folder(settings: Settings) -> Settings:
+def read_restored_directory(settings: Settings) -> Settings:
     """Return the settings that follow from a restored directory. Empty if there is none."""
     values = {key: setting.value for key, setting in settings.items()}
     if not values.get("data_dir"):
         return {}
     is_explicit = "bootstrap" in settings or ("bootstrap_expect" in settings and settings["bootstrap_expect"].alias != _SOURCE)
-    folder = EtcdFolder(str(values["data_dir"]), str(values.get("etcd.wal_dir", "")))
+    directory = EtcdDirectory(str(values["data_dir"]), str(values.get("etcd.wal_dir", "")))
     # The check of the data directory reports these errors.
-    with suppress(OSError, DamagedFile, ValueError):
-        if members := folder.read_members():
+    with suppress(OSError, CorruptFile, ValueError):
+        if members := directory.read_members():
             found: dict[str, object] = {} if is_explicit else _describe_cluster(members, values)
             found["etcd.has_restored_folder"] = True
-            return {key: Setting(value, str(folder.database), _SOURCE) for key, value in found.items()}
+            return {key: Setting(value, str(directory.database), _SOURCE) for key, value in found.items()}
     return {}
 
 

@@ -37,7 +37,7 @@ IN_MESH = [
     (define_proxy(datacenter="dc2", destination_peer="east"), "more than one"),
     (define_proxy(datacenter="dc2", destination_partition="other"), "more than one"),
 ]
-MISTAKES = [
+PROBLEMS = [
     *IN_MESH,
     (define_tagged("lan_ipv4", "2001:db8::1"), "expected an IPv4"),
     (define_tagged("wan_ipv4", "example.com"), "expected an IPv4"),
@@ -48,7 +48,7 @@ MISTAKES = [
 ]
 
 
-@pytest.mark.parametrize(("spec", "problem"), MISTAKES)
+@pytest.mark.parametrize(("spec", "problem"), PROBLEMS)
 async def test_api_refuses_what_a_file_may_have(spec: ServiceSpec, problem: str, caplog: pytest.LogCaptureFixture) -> None:
     local = create_local_state()
     local.start([], [])
@@ -81,7 +81,7 @@ async def test_similar_definitions_are_accepted() -> None:
     await local.close()
 
 
-@pytest.mark.parametrize("spec", [spec for spec, _ in MISTAKES])
+@pytest.mark.parametrize("spec", [spec for spec, _ in PROBLEMS])
 async def test_stored_service_is_restored(tmp_path: Path, spec: ServiceSpec) -> None:
     store = RegistrationStore(tmp_path)
     store.services.save("s", SavedService(service=create_node_service(spec)))
@@ -92,7 +92,7 @@ async def test_stored_service_is_restored(tmp_path: Path, spec: ServiceSpec) -> 
     await local.close()
 
 
-async def test_catalog_refuses_mistakes_in_the_mesh_unless_they_are_synced_or_stored(tmp_path: Path) -> None:
+async def test_catalog_refuses_errors_in_the_mesh_unless_they_are_synced_or_stored(tmp_path: Path) -> None:
     cases = [(create_node_service(spec), problem) for spec, problem in IN_MESH]
     incomplete = NodeService(id="s", service="s", kind="connect-proxy", port=1)
     async with start_cluster(tmp_path, 1) as cluster:

@@ -12,7 +12,7 @@ from typing import Final
 from discovery.storage.files import LOG_FILE, atomic_write, has_had_log, read_surviving_text
 from discovery.wire.protobuf import InvalidMessage
 
-from .bbolt import BoltFile, DamagedFile
+from .bbolt import BoltFile, CorruptFile
 from .database import Database, Member, read_members
 from .wal import list_late_changes, read_positions
 
@@ -24,11 +24,11 @@ _ADVICE: Final = (
 )
 
 
-class UnusableFolder(Exception):
+class UnusableDirectory(Exception):
     """A start on the files of etcd would lose data."""
 
 
-class EtcdFolder:
+class EtcdDirectory:
     """Files of etcd in `data_dir`, and in `wal_dir` if that is not empty. There may be none. All methods raise `OSError`."""
 
     def __init__(self, data_dir: str, wal_dir: str) -> None:
@@ -50,11 +50,11 @@ class EtcdFolder:
         return has_files and not any((each / LOG_FILE).exists() or has_had_log(each) for each in self._raft_dirs)
 
     def check(self) -> None:
-        """Raise `UnusableFolder` if a start would ignore data of etcd, or take over only a part of it."""
+        """Raise `UnusableDirectory` if a start would ignore data of etcd, or take over only a part of it."""
         if self.is_new:
             self._check_takeover()
         elif self.database.exists() and self._is_unexpected():
-            raise UnusableFolder(
+            raise UnusableDirectory(
                 f"{self.database} has appeared or changed since the first start in {self._data_dir}, and would be ignored. "
                 f"To use it, stop ALL members, and on each move away everything else in the data directory, and all files "
                 f"except *.wal in wal-dir; that loses the current data. To keep the current data, remove "
@@ -67,7 +67,7 @@ class EtcdFolder:
             atomic_write(self._claim, self._identify_database().encode())
 
     def read_members(self) -> list[Member]:
-        """Return the members that `etcdutl snapshot restore` has named. Empty for other directories. Raises `DamagedFile`."""
+        """Return the members that `etcdutl snapshot restore` has named. Empty for other directories. Raises `CorruptFile`."""
         if not ((self.is_new or self.is_claimed) and self._is_freshly_restored()):
             return []
         with self.database.open("rb") as file:
@@ -87,13 +87,13 @@ class EtcdFolder:
     def _check_takeover(self) -> None:
         try:
             reason = self._find_missing_writes()
-        except DamagedFile as error:
+        except CorruptFile as error:
             advice = "Restore it from a backup, which loses the writes since then"
-            raise UnusableFolder(f"{self.database}: {error.text}. It was left unchanged. {advice}") from None
+            raise UnusableDirectory(f"{self.database}: {error.text}. It was left unchanged. {advice}") from None
         except InvalidMessage as error:
             reason = f"its write-ahead log is corrupt ({error})"
         if reason:
-            raise UnusableFolder(f"{self._data_dir} belongs to an etcd server and was left unchanged: {reason}. {_ADVICE}")
+            raise UnusableDirectory(f"{self._data_dir} belongs to an etcd server and was left unchanged: {reason}. {_ADVICE}")
 
     def _find_missing_writes(self) -> str:
         """Return why the database may be missing writes that etcd has acknowledged, or an empty text if it has all."""
