@@ -243,7 +243,7 @@ class MemoryMonitor:
         margin = self.limit_bytes * _MIN_REQUESTS_PERCENT / 100
         free, unmapped = (self.limit_bytes * _CEILING_PERCENT / 100 - each for each in self.total)
         # Large requests cannot reuse the free pages of small ones. So until the next measurement, requests may only grow by what
-        # the resident memory allows. Ending them may not lower it, so below its ceiling those that are open keep some room.
+        # the resident memory allows. Ending them may not lower it, so below its ceiling those that are open keep some memory.
         growth = min(free - margin, max(unmapped - margin, budget.used_bytes / 6) if unmapped > 0 else unmapped)
         budget.max_bytes = int(min(self.limit_bytes * MEMORY_FRACTION, max(margin, budget.used_bytes + growth)))
         budget.enforce()
