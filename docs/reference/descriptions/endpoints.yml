@@ -134,7 +134,7 @@ PUT /v1/agent/service/deregister/{service}:
     curl -H "X-Consul-Token: $CONSUL_HTTP_TOKEN" -X PUT localhost:8500/v1/agent/service/deregister/web
 PUT /v1/agent/service/register:
   requires: service:write
-  note: A proxy also needs `service:write` for its destination, and `mesh:write` for raw Envoy settings.
+  note: A proxy also needs `service:write` for its destination. You need `mesh:write` for raw Envoy settings, `DialedDirectly`, a `virtual` tagged address in the mesh, or a mesh gateway if the token cannot write the service `mesh-gateway`.
   example: |
     curl -H "X-Consul-Token: $CONSUL_HTTP_TOKEN" -X PUT localhost:8500/v1/agent/service/register \
       -d '{"Name": "web", "Port": 8080, "Check": {"TTL": "30s"}}'
@@ -151,6 +151,7 @@ PUT /v1/catalog/deregister:
   note: You can use `node:write` instead, which a node or a node check always needs.
 PUT /v1/catalog/deregister-everywhere:
   requires: service:write
+  note: You can use `node:write` instead, which is required if the instance isn't in the catalog.
 GET /v1/catalog/gateway-services/{gateway}:
   requires: service:read
 GET /v1/catalog/node-services/{node}:
@@ -163,13 +164,13 @@ GET /v1/catalog/nodes:
     curl -H "X-Consul-Token: $CONSUL_HTTP_TOKEN" localhost:8500/v1/catalog/nodes
 PUT /v1/catalog/register:
   requires: node:write service:write
-  note: A registration without a service or service check needs only `node:write`.
+  note: &catalog-register You need `node:write` only to create or change the node or to register a node check, and `service:write` only for a service or service check. A proxy or gateway also needs the permissions listed for `PUT /v1/agent/service/register`, such as `mesh:write`.
   example: |
     curl -H "X-Consul-Token: $CONSUL_HTTP_TOKEN" -X PUT localhost:8500/v1/catalog/register \
       -d '{"Node": "db-1", "Address": "10.0.0.20", "Service": {"Service": "db", "Port": 5432}}'
 PUT /v1/catalog/register/bulk:
   requires: node:write service:write
-  note: A registration without a service or service check needs only `node:write`.
+  note: *catalog-register
 GET /v1/catalog/service/{service}:
   filters: node:read service:read
   example: |
@@ -180,7 +181,7 @@ GET /v1/catalog/services:
     curl -H "X-Consul-Token: $CONSUL_HTTP_TOKEN" localhost:8500/v1/catalog/services
 PUT /v1/config:
   requires: service:write
-  note: &entry-write That applies to the defaults, router, splitter and resolver of a service. Raw Envoy settings also need `mesh:write`, and references to other services need `service:read`. `service-intentions` needs `intentions:write`, rate limits need `operator:write`, and other kinds need `mesh:write`.
+  note: &entry-write That applies to the defaults, router, splitter and resolver of a service. Raw Envoy settings and a new `Destination` or `DialedDirectly` also need `mesh:write`, and references to other services need `service:read`. `service-intentions` needs `intentions:write`, rate limits need `operator:write`, and other kinds need `mesh:write`.
 GET /v1/config-entries:
   filters: service:read
   note: &entry-read That applies to the entries of a service or gateway. `service-intentions` needs `intentions:read`, `proxy-defaults` and `mesh` need no permission, rate limits need `operator:read`, and other kinds need `mesh:read`.
@@ -195,7 +196,7 @@ GET /v1/config/{kind}/{name}:
   note: *entry-read
 DELETE /v1/config/{kind}/{name}:
   requires: service:write
-  note: *entry-write
+  note: That applies to the defaults, router, splitter and resolver of a service. `service-intentions` needs `intentions:write`, rate limits need `operator:write`, and other kinds need `mesh:write`.
 GET /v1/connect/ca/configuration:
   requires: operator:write
 PUT /v1/connect/ca/configuration:
@@ -275,10 +276,10 @@ GET /v1/history/health:
   filters: node:read service:read
 GET /v1/history/kv:
   filters: key:read
-  note: With `key`, the request is denied instead.
+  note: With `key`, the request is denied instead. Without it, you need `key:list` if `acl.enable_key_list_policy` is set.
 GET /v1/history/objects:
   filters: acl:read
-  note: Config entries, intentions and named queries need the permission to read them instead, such as `service:read`.
+  note: Config entries and intentions need the permission to read them instead, such as `service:read`. For named queries, `query:read` also works.
 POST /v1/internal/acl/authorize:
   requires: none
   note: Checking another token needs `acl:read`.
@@ -409,7 +410,7 @@ GET /v1/query:
   note: Queries without a name are listed only with `acl:write`.
 POST /v1/query:
   requires: query:write
-  note: &unnamed-query A query without a name needs no permission.
+  note: &unnamed-query A query without a name needs no permission, unless it is a template.
 GET /v1/query/{query}:
   requires: query:read
   note: *unnamed-query

@@ -23,6 +23,7 @@ _EXPORTS = {"Kind": "exported-services", "Name": "default", "Services": [{"Name"
 _COORDINATE = {"Node": "n1", "Coord": {"Vec": [0] * 8, "Error": 1.5, "Height": 0.1}}
 _KEY = {"Key": "pUqJrVyVRj5jsiYEkM/tFQYfWyJIv4s3XkvDwy7Cu5s="}
 _PAIR = "?source=web&destination=api"
+_DIRECT = {"TransparentProxy": {"DialedDirectly": True}}
 _RAW = {"AccessLogs": {"Enabled": True, "Type": "file", "Path": "access.log"}}
 
 CREATED: dict[str, tuple[str, object, str]] = {
@@ -180,9 +181,12 @@ VARIANTS: list[tuple[str, Endpoint, str, object]] = [
         _PROXY | {"Name": "raw", "Proxy": {"DestinationServiceName": "web"} | _RAW},
     ),
     ("PUT /v1/catalog/register", _NODE_WRITE, "catalog/register", _NODE | {"Node": "n3"}),
+    ("PUT /v1/catalog/register", Endpoint("service:write"), "catalog/register", _NODE | {"Service": {"Service": "a"}}),
+    ("PUT /v1/catalog/deregister-everywhere", _NODE_WRITE, "catalog/deregister-everywhere", {"Node": "n2", "ServiceID": "none"}),
     ("PUT /v1/catalog/deregister", _NODE_WRITE, "catalog/deregister", {"Node": "n3"}),
     ("PUT /v1/config", Endpoint("intentions:write"), "config", _INTENTIONS),
     ("PUT /v1/config", Endpoint("mesh:write"), "config", _INGRESS),
+    ("PUT /v1/config", Endpoint("service:write mesh:write"), "config", {"Kind": "service-defaults", "Name": "direct"} | _DIRECT),
     ("GET /v1/config/{kind}/{name}", Endpoint("intentions:read"), "config/service-intentions/api", None),
     ("GET /v1/config/{kind}/{name}", Endpoint("mesh:read"), "config/exported-services/default", None),
     ("GET /v1/config/{kind}/{name}", Endpoint("none"), "config/mesh/mesh", None),
@@ -192,6 +196,7 @@ VARIANTS: list[tuple[str, Endpoint, str, object]] = [
     ("GET /v1/kv/{key}", Endpoint(filters="key:read"), "kv/app/?keys", None),
     ("GET /v1/query/{query}", Endpoint("none"), "query/{unnamed_query}", None),
     ("POST /v1/query", Endpoint("none"), "query", _UNNAMED_QUERY),
+    ("POST /v1/query", Endpoint("query:write"), "query", _UNNAMED_QUERY | {"Template": {"Type": "name_prefix_match"}}),
     ("GET /v1/query", Endpoint(filters="acl:write"), "query", None),
     ("PUT /v1/txn", Endpoint(filters="key:read"), "txn", [{"KV": {"Verb": "get", "Key": "app/color"}}]),
     ("PUT /v1/txn", _NODE_WRITE, "txn", [{"Node": {"Verb": "set", "Node": _NODE}}]),
