@@ -243,5 +243,8 @@ def list_reads() -> Iterator[Read]:
             values["filter"] = (*expressions, *INVALID_FILTERS)
         # These clusters have no peers, and Consul ignores `?peer` at most routes (tests/compatibility/differences.md).
         names = [each["name"] for each in operations["get"]["parameters"] if each["in"] == "query" and each["name"] != "peer"]
-        assert set(names) <= values.keys(), f"{template} has no values for {set(names) - values.keys()}: see VALUES and FILTERS"
+        assert set(names) <= values.keys(), (
+            f"{template} has no values for {set(names) - values.keys()}: add them to VALUES or FILTERS in {__file__}. "
+            "A new parameter may also belong in APPLIED_BY_CLIENT and DIFFERENCES in test_reads.py, in the same directory."
+        )
         yield Read(template, paths, {name: values[name] for name in names})

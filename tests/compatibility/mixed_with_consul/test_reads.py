@@ -219,9 +219,9 @@ def describe_fault(request: Request, name: str, result: Result, expected: Result
     return f"{request} at {name}:\n  got      {repr(result)[start:][:200]}\n  expected {repr(expected)[start:][:200]}"
 
 
-def check_no_faults(faults: Sequence[str]) -> None:
+def check_no_faults(faults: Sequence[str], *advice: str) -> None:
     if faults:
-        pytest.fail("\n".join([f"{len(faults)} results differ with READS_SEED={SEED}", *faults]), pytrace=False)
+        pytest.fail("\n".join([f"{len(faults)} results differ with READS_SEED={SEED}", *faults, *advice]), pytrace=False)
 
 
 LENGTHS: Final = pytest.mark.parametrize(
@@ -240,7 +240,8 @@ def test_reads_give_the_same_result_in_all_clusters(targets: dict[str, Target], 
     with ThreadPoolExecutor(len(targets)) as pool:
         columns = list(pool.map(lambda target: [target.read(request) for request in requests], targets.values()))
     rows = [dict(zip(targets, row, strict=True)) for row in zip(*columns, strict=True)]
-    check_no_faults([fault for request, row in zip(requests, rows, strict=True) for fault in find_faults(request, row)])
+    faults = [fault for request, row in zip(requests, rows, strict=True) for fault in find_faults(request, row)]
+    check_no_faults(faults, f"If a difference is intended, add it to DIFFERENCES in {__file__}")
 
 
 @needs("consul")
@@ -337,7 +338,7 @@ def create_newer_message(template: str, request: Request, ids: dict[str, str]) -
         "NodeMetaFilters": dict(pair.partition(":")[::2] for pair in meta) or None,
         "Source": {"Datacenter": "dc1", "Segment": "", "Node": params.pop("near", ""), "NodePartition": "", "Ip": ""},
     }
-    assert not params, f"{request}: add {list(params)} to the message, or to APPLIED_BY_CLIENT"
+    assert not params, f"{request}: add {list(params)} to the message, or to APPLIED_BY_CLIENT, in {__file__}"
     return message
 
 

@@ -37,7 +37,10 @@ OUTPUT_FIELDS = {"CreateIndex", "ModifyIndex", "StatusChangedAt", "ServiceTags",
 
 def test_each_key_with_an_effect_has_a_test_of_it() -> None:
     untested = [key for key in list_applied_keys() if key not in find_marked_tests()]
-    assert not untested, f"write a test with the mark effect_of, or list the key as one without effect: {' '.join(untested)}"
+    assert not untested, (
+        f"{' '.join(untested)}: add a test with the mark effect_of to the matching file in tests/agents/config_keys/, "
+        "or list the key as one without effect in src/discovery/config/schema.py"
+    )
 
 
 def test_marks_name_only_keys_with_an_effect() -> None:
@@ -59,7 +62,7 @@ def find_part(kind: Any) -> type[msgspec.Struct] | None:
 
 def test_each_field_of_a_registration_has_a_test_of_its_effect_or_warning() -> None:
     fields = {field for owner, kind in REGISTRATIONS.items() for field in list_registration_fields(kind, f"{owner}/")}
-    assert fields - find_marked_tests().keys() == set()
+    assert fields - find_marked_tests().keys() == set(), "add a test to tests/agents/config_keys/test_registrations.py"
 
 
 def test_files_can_set_each_field_of_a_definition() -> None:
