@@ -98,6 +98,8 @@ def agent(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
     with run_agent(tmp_path_factory.mktemp("permissions"), NAMES["node"], *flags) as agent:
         for request, body in OBJECTS:
             manage(agent, *fill_in(agent, request, body))
+        # Servers write coordinates in batches.
+        until(lambda: manage(agent, "GET /v1/coordinate/nodes"), "the node's coordinate")
         yield agent
 
 
