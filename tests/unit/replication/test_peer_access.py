@@ -68,7 +68,10 @@ def create_id(cluster: Cluster, cluster_id: str = "secret") -> None:
     [
         ({}, "10.0.0.2", ""),
         ({"server_id": "evil"}, "10.0.0.2", "neither the Raft configuration nor the gossip pool"),
-        ({"server_id": "client"}, f"{NETWORK}.250", "neither the Raft configuration nor the gossip pool"),
+        # The address differs between the processes of a parallel run, but the ID of a test must not.
+        pytest.param(
+            {"server_id": "client"}, f"{NETWORK}.250", "neither the Raft configuration nor the gossip pool", id="client"
+        ),
         ({"server_id": "s1"}, "10.0.0.1", "uses the id of this server"),
         ({}, "10.0.0.3", "must connect from 10.0.0.2"),
         ({"proof": "guessed"}, "10.0.0.3", "must connect from 10.0.0.2"),
