@@ -97,7 +97,7 @@ def test_missing_facts_are_not_shown_as_healthy(tab: Tab, cluster: Cluster) -> N
     tab.open(client, "dc1/overview/server-status")
     tab.expect_text("Without a zone for s1 and s2, it is unknown which zones may fail.")
     expect(find_section(tab, "Zones")).not_to_contain_text("May fail")
-    expect(tab.page.locator("p.warning")).to_contain_text(["No server that replies makes backups", "report of s1 is missing"])
+    expect(tab.page.locator("p.warning")).to_contain_text(["No server that replies makes backups", "s1 did not respond"])
 
 
 def test_load_names_the_client_and_endpoint_that_saturate_a_server(tab: Tab, cluster: Cluster) -> None:

@@ -82,7 +82,7 @@ def test_reads_and_writes_go_to_selected_datacenter(tab: Tab, agent: Agent, tmp_
         tab.expect_text("discovery range create -datacenter dc2 PREFIX")
         expect(tab.page.locator(".numbers")).to_have_text("1 of 1 servers healthy")
         tab.page.get_by_role("link", name="Members").click()
-        tab.expect_text("an agent knows at most the servers")
+        tab.expect_text("this list has only servers")
         expect(tab.page.get_by_role("link", name="a.dc2.b.dc2")).to_have_attribute("href", "/ui/dc2/nodes/a.dc2.b")
         tab.expected_failures = ["404"]
         tab.open(agent, "dc2/kv/empty/")
