@@ -38,7 +38,27 @@ _WATCHERS: Final = 8
 _RULES: Final = 'key_prefix "" { policy = "write" } service_prefix "" { policy = "read" } node_prefix "" { policy = "read" }'
 
 
-class ProtectedCluster(Cluster):
+class MeasuredCluster(Cluster):
+    """Cluster whose agents can report their heap. A subclass sets the credentials that `Activity` needs."""
+
+    token: str
+    tls: ssl.SSLContext
+    etcd_credentials: grpc.ChannelCredentials
+
+    def instrument(self, agent: Agent, *, keeps_garbage: bool = False) -> None:
+        """Let an agent answer `collect_garbage` from its next start on."""
+        agent.program = [sys.executable, "-m", "tests.framework.instrumented.garbage_agent"]
+        agent.prefix = ["env", f"HEAP_REPORT={agent.data_dir}.heap", f"KEEP_GARBAGE={'1' * keeps_garbage}"]
+
+    def collect_garbage(self, agent: Agent) -> HeapReport:
+        """Run a full collection in an agent."""
+        path = Path(f"{agent.data_dir}.heap")
+        path.unlink(missing_ok=True)
+        agent.signal(signal.SIGURG)
+        return msgspec.json.decode(until(path.read_bytes, f"the heap report of {agent.name}"), type=HeapReport)
+
+
+class ProtectedCluster(MeasuredCluster):
     """Cluster with mTLS, gossip encryption, ACLs and etcd's API, whose agents report their heap."""
 
     def __init__(self, directory: Path, size: int, *, clients: int, settings: str = "", keeps_garbage: bool = False) -> None:
@@ -61,18 +81,10 @@ class ProtectedCluster(Cluster):
             tls = f'tls {{ defaults {{ ca_file = "{ca.file}" {pair} }} internal_rpc {{ {verify} }} }}'
             etcd = f"etcd {{ enabled = true {pair} }}" if is_server else ""
             agent.flags = (*agent.flags, f"-hcl={common} {tls} {etcd}")
-            agent.program = [sys.executable, "-m", "tests.framework.instrumented.garbage_agent"]
-            agent.prefix = ["env", f"HEAP_REPORT={agent.data_dir}.heap", f"KEEP_GARBAGE={'1' * keeps_garbage}"]
+            self.instrument(agent, keeps_garbage=keeps_garbage)
         self.tls = ssl.create_default_context(cafile=ca.file)
         self.tls.verify_flags &= ~ssl.VERIFY_X509_STRICT
         self.etcd_credentials = grpc.ssl_channel_credentials(Path(ca.file).read_bytes())
-
-    def collect_garbage(self, agent: Agent) -> HeapReport:
-        """Run a full collection in an agent."""
-        path = Path(f"{agent.data_dir}.heap")
-        path.unlink(missing_ok=True)
-        agent.signal(signal.SIGURG)
-        return msgspec.json.decode(until(path.read_bytes, f"the heap report of {agent.name}"), type=HeapReport)
 
 
 class Activity:
@@ -81,7 +93,7 @@ class Activity:
     Objects of a failed step are removed by a later one.
     """
 
-    def __init__(self, cluster: ProtectedCluster) -> None:
+    def __init__(self, cluster: MeasuredCluster) -> None:
         self._cluster = cluster
         self._number = 0
         self._connections: dict[Agent, http.client.HTTPSConnection] = {}

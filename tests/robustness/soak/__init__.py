@@ -1,1 +1,1 @@
-"""Long run of a protected cluster under mixed activity, which fails if a resource keeps growing."""
+"""Long run of a fleet under faults, which fails if applications get wrong answers or a resource keeps growing."""

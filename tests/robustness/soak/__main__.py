@@ -1,8 +1,12 @@
-"""Runs three servers and two client agents with TLS, ACLs and etcd's API under mixed activity and leader changes.
+"""Runs a fleet with TLS, ACLs and etcd's API through a rolling upgrade and a seeded schedule of faults.
 
-Measures memory after a full garbage collection, descriptors, tasks and disk use of each agent. Fails if one of them keeps growing
-in the second half of the run, if an agent ends, or if a kind of activity fails too often. No agent is restarted. Buffers with a
-fixed size fill during a warm-up and the first 20 minutes, so a run of less than 40 minutes may fail without a leak.
+Fails if the applications see a violation of the rules in judge.py, if `doctor` or an alert reports a problem at the end, or if a
+kind of mixed activity fails too often between the faults. It also measures memory after a full garbage collection, descriptors,
+tasks and disk use of one server and one client that are never restarted, and fails if one of them keeps growing in the second
+half. Buffers with a fixed size fill during a warm-up and the first 20 minutes, so a run of less than 40 minutes may fail without
+a leak.
+
+Blocked gossip needs root and iptables, and alerts need Prometheus. The report says if either was left out.
 """
 
 import argparse
@@ -16,15 +20,25 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator
 from itertools import count
 from pathlib import Path
+from resource import RLIMIT_NOFILE, getrlimit, setrlimit
 from typing import Final
 
 from benchmarks.parts.loop_callbacks import registration
 
 from discovery.state import change_feed
-from tests.framework.agents import SHORT_TIMEOUTS, Agent, running
+from tests.compatibility.upgrade.releases import build_release
+from tests.framework.agents import Agent, running
+from tests.framework.installed_programs import find
 from tests.framework.instrumented.garbage_agent import HeapReport
-from tests.framework.workloads.mixed_activity import FAILURES, Activity, ProtectedCluster
+from tests.framework.namespaces import isolate_process
+from tests.framework.waiting import until
+from tests.framework.workloads.mixed_activity import FAILURES, Activity
+from tests.release import PREVIOUS_COMMIT
 
+from .applications import RULES, SERVICES, run_applications
+from .events import Events
+from .fleet import Fleet, list_firing_alerts
+from .judge import Judge
 from .report import draw_charts, format_tables
 from .trends import DESCRIPTORS, DISK, MEMORY, MIN_SAMPLES, RESOURCES, TASKS, Resource, find_trend
 
@@ -32,28 +46,29 @@ MIB: Final = 1 << 20
 ROUND_SECONDS: Final = 1.0
 """Time for all frequent steps at one agent. On a busy machine, there are fewer rounds."""
 RARE_ROUNDS: Final = 3
-"""Rounds for each rare step. It has no divisor in common with the number of agents, so that each gets every step."""
+"""Rounds for each rare step. It has no divisor in common with the number of steady agents, so that each gets every step."""
 FEED_BATCH: Final = 256
 WARM_UP_ROUNDS: Final = 1024
 """Rounds at each agent before a run of an hour or more. Caches and metrics keep about this many names or tokens."""
 SAMPLES: Final = 60
 MIN_SAMPLE_SECONDS: Final = 2.0
-SAMPLES_PER_LEADER: Final = 4
-STOPPED_SECONDS: Final = 4.0
-"""Time for which a leader is stopped. The followers start an election after at most two seconds."""
+MIN_EVENT_SECONDS: Final = 60.0
+"""Time that must remain of a run for a further event."""
+QUIET_FRACTION: Final = 0.25
+"""Maximum time in which the alerts must resolve after the last event, relative to the duration of the run."""
 MAX_FAILED: Final = 0.25
 """Fraction of the runs of a step that may fail."""
-SETTINGS: Final = 'raft_snapshot_threshold = 1024 raft_trailing_logs = 1024 raft_snapshot_interval = "10s"'
-"""The log reaches its full length within the first minutes."""
 
 
 class Soak:
     """Activity and measurements on a running cluster."""
 
-    def __init__(self, cluster: ProtectedCluster, activity: Activity) -> None:
+    def __init__(self, cluster: Fleet, activity: Activity, events: Events) -> None:
         self._cluster = cluster
+        self._events = events
         self._activity = activity
-        self._heaps: dict[str, list[HeapReport]] = {agent.name: [] for agent in cluster.agents}
+        self._heaps: dict[str, list[HeapReport]] = {agent.name: [] for agent in cluster.steady}
+        self._applied: Counter[str] = Counter()
         self._runs: Counter[str] = Counter()
         self._failures: Counter[str] = Counter()
         self.measurements: dict[Resource, dict[str, list[tuple[float, float]]]] = {resource: {} for resource in RESOURCES}
@@ -68,7 +83,7 @@ class Soak:
             activity.call(server, "PUT", "/v1/catalog/deregister", {"Node": "temporary"})
         reads = 2 * (activity.read_catalog, activity.query_dns)
         writes = (activity.use_keys, activity.use_token, activity.register_service)
-        for agent in rounds * self._cluster.agents:
+        for agent in rounds * self._cluster.steady:
             for step in (*reads, *writes) if agent in self._cluster.servers else reads:
                 self._attempt(step, agent)
         # The many runs of the warm-up must not hide failures of the later ones.
@@ -76,19 +91,21 @@ class Soak:
         self._failures.clear()
 
     def run(self, minutes: float) -> None:
-        agents, started = self._cluster.agents, time.monotonic()
-        samples = max(MIN_SAMPLES, min(SAMPLES, int(60 * minutes / MIN_SAMPLE_SECONDS)))
-        rounds = count()
-        for sample in range(1, samples + 1):
-            while True:
+        """Alternate between mixed activity with a sample, and an event."""
+        agents, started = self._cluster.steady, time.monotonic()
+        end, rounds = started + 60 * minutes, count()
+        for sample in count(1):
+            sample_end = time.monotonic() + max(MIN_SAMPLE_SECONDS, 60 * minutes / SAMPLES)
+            while time.monotonic() < sample_end:
                 number, round_end = next(rounds), time.monotonic() + ROUND_SECONDS
                 self._run_round(number, agents[number % len(agents)])
                 time.sleep(max(0.0, round_end - time.monotonic()))
-                if time.monotonic() >= started + 60 * minutes * sample / samples:
-                    break
             self._measure((time.monotonic() - started) / 60)
-            if sample % SAMPLES_PER_LEADER == 0:
-                self._attempt(self.transfer_leadership if sample // SAMPLES_PER_LEADER % 2 else self.stop_leader, agents[0])
+            if time.monotonic() + MIN_EVENT_SECONDS < end:
+                self._applied[self._events.apply_next()] += 1
+                self._activity.disconnect()
+            elif time.monotonic() >= end and sample >= MIN_SAMPLES:
+                return
 
     def _run_round(self, number: int, agent: Agent) -> None:
         for step in self._activity.frequent_steps:
@@ -105,33 +122,20 @@ class Soak:
             self._failures[step.__name__] += 1
             print(f"{step.__name__} failed at {agent.name}: {' '.join(str(error).split())[:200]}", flush=True)
 
-    def transfer_leadership(self, agent: Agent) -> None:
-        self._activity.call(agent, "POST", "/v1/operator/raft/transfer-leader")
-        self._cluster.leader()
-
-    def stop_leader(self, _agent: Agent) -> None:
-        leader = self._cluster.leader()
-        leader.signal(signal.SIGSTOP)
-        time.sleep(STOPPED_SECONDS)
-        leader.signal(signal.SIGCONT)
-        self._cluster.leader()
-
     def _measure(self, minute: float) -> None:
         totals: defaultdict[tuple[Resource, str], float] = defaultdict(float)
         for agent in self._cluster.agents:
             if agent.process is None or agent.process.poll() is not None:
                 sys.exit(f"FAILED: {agent.name} has ended. The end of its log:\n{agent.log()[-3000:]}")
-            heap = self._cluster.collect_garbage(agent)
-            self._heaps[agent.name].append(heap)
-            values = {
-                MEMORY: heap.memory_bytes / MIB,
-                DESCRIPTORS: len(os.listdir(f"/proc/{agent.process.pid}/fd")),
-                TASKS: heap.live.get("_asyncio.Task", 0),
-                DISK: sum(_list_file_sizes(agent.data_dir)) / MIB,
-            }
-            for resource, value in values.items():
+            if agent in self._cluster.servers or agent in self._cluster.steady:
+                heap = self._cluster.collect_garbage(agent)
                 # A client agent takes the tasks of its subscriptions with it to another server.
-                totals[resource, "servers" if resource is TASKS and agent in self._cluster.servers else agent.name] += value
+                totals[TASKS, "servers" if agent in self._cluster.servers else agent.name] += heap.live.get("_asyncio.Task", 0)
+            if agent in self._cluster.steady:
+                self._heaps[agent.name].append(heap)
+                totals[MEMORY, agent.name] = heap.memory_bytes / MIB
+                totals[DESCRIPTORS, agent.name] = len(os.listdir(f"/proc/{agent.process.pid}/fd"))
+                totals[DISK, agent.name] = sum(_list_file_sizes(agent.data_dir)) / MIB
         for (resource, name), value in totals.items():
             self.measurements[resource].setdefault(name, []).append((minute, value))
         sizes = "  ".join(f"{name} {series[-1][1]:.1f}" for name, series in self.measurements[MEMORY].items())
@@ -149,6 +153,8 @@ class Soak:
                 yield f"    {number:+} in {collection}"
         yield "\nsteps (failed)"
         yield from (f"  {step}: {runs} ({self._failures[step]})" for step, runs in self._runs.items())
+        yield "\nevents"
+        yield from (f"  {names}: {number}" for names, number in sorted(self._applied.items()))
 
     def list_problems(self) -> Iterator[str]:
         for resource, by_agent in self.measurements.items():
@@ -168,27 +174,75 @@ def _list_file_sizes(directory: Path) -> Iterator[int]:
                 yield Path(parent, name).stat().st_size
 
 
+def _enter_own_network() -> bool:
+    """Move into a new network namespace if possible, and return whether firewall rules can be added there."""
+    try:
+        isolate_process()
+    except PermissionError:
+        return False
+    return find("iptables") is not None
+
+
+def _wait_for_alerts(prometheus: str, seconds: float) -> list[str]:
+    """Return the alerts that still fire after at most `seconds`."""
+    deadline = time.monotonic() + seconds
+    while True:
+        # The watchdog always fires, and the services of the mixed activity fail on purpose.
+        alerts = [labels for labels in list_firing_alerts(prometheus) if labels["alertname"] != "DiscoveryWatchdog"]
+        alerts = [labels for labels in alerts if "service" not in labels or labels["service"] in SERVICES]
+        if not alerts or time.monotonic() >= deadline:
+            return [f"an alert still fires: {labels}" for labels in alerts]
+        time.sleep(5)
+
+
+def _run(fleet: Fleet, minutes: float, seed: int, output: Path) -> tuple[Soak, list[str], list[str]]:
+    """Return the finished soak, further lines for its report, and further problems."""
+    has_own_network, prometheus, judge = _enter_own_network(), find("prometheus"), Judge()
+    with contextlib.ExitStack() as stack:
+        stack.enter_context(running(fleet))
+        fleet.wait_until_healthy()
+        policy = fleet.manage(fleet.servers[0], "PUT", "/v1/acl/policy", {"Name": "applications", "Rules": RULES})["ID"]
+        token = fleet.manage(fleet.servers[0], "PUT", "/v1/acl/token", {"Policies": [{"ID": policy}]})["SecretID"]
+        url = prometheus and stack.enter_context(fleet.run_prometheus(prometheus, output / "prometheus.log"))
+        stack.enter_context(run_applications(fleet.clients, token, judge, seed))
+        until(lambda: judge.lock_handovers and judge.outcomes["watch"]["correct"], "the applications to start")
+        print(time.strftime("%H:%M:%S"), "upgrade", flush=True)
+        fleet.upgrade()
+        # These are about the settings that the mixed activity needs.
+        expected = {key for key in fleet.examine() if key[1] == "warning"}
+        activity = stack.enter_context(contextlib.closing(Activity(fleet)))
+        soak = Soak(fleet, activity, Events(fleet, judge, policy, seed, has_own_network=has_own_network))
+        soak.warm_up(int(WARM_UP_ROUNDS * min(1, minutes / 60)))
+        soak.run(minutes)
+        problems = _wait_for_alerts(url, QUIET_FRACTION * 60 * minutes) if url else []
+        problems += [f"doctor: {' '.join(key)}: {text}" for key, text in fleet.examine().items() if key not in expected]
+    offset = time.time() - time.monotonic()
+    problems += [
+        f"{text}, first at {time.strftime('%H:%M:%S', time.localtime(at + offset))}" for text, at in judge.problems.items()
+    ]
+    lines = [f"\napplications, with seed {seed}", *judge.describe()]
+    lines += [f"left out: {part}" for part, is_run in (("blocked gossip", has_own_network), ("alerts", prometheus)) if not is_run]
+    return soak, lines, problems
+
+
 def main() -> int:
     parser = argparse.ArgumentParser(prog="scripts/dev/soak", description=__doc__)
     parser.add_argument("minutes", type=float, nargs="?", default=60, help="Duration of the activity (default: 60).")
+    parser.add_argument("--seed", type=int, default=0, help="Seed of the events and the applications.")
     parser.add_argument("--output", type=Path, default=Path("build/soak"), help="Directory for report, picture and logs.")
     options = parser.parse_args()
     options.output.mkdir(parents=True, exist_ok=True)
     # Like an interrupt, this signal must stop the agents too.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
+    setrlimit(RLIMIT_NOFILE, (getrlimit(RLIMIT_NOFILE)[1],) * 2)
     with tempfile.TemporaryDirectory(prefix="discovery-soak-") as directory:
-        cluster = ProtectedCluster(Path(directory), 3, clients=2, settings=SETTINGS)
-        for server in cluster.servers:
-            server.flags += (SHORT_TIMEOUTS,)
-        for agent in cluster.agents:
+        fleet = Fleet(Path(directory), build_release(PREVIOUS_COMMIT))
+        for agent in fleet.agents:
             agent.log_file = options.output / agent.log_file.name
             agent.log_file.write_text("")
-        with running(cluster), contextlib.closing(Activity(cluster)) as activity:
-            soak = Soak(cluster, activity)
-            soak.warm_up(int(WARM_UP_ROUNDS * min(1, options.minutes / 60)))
-            soak.run(options.minutes)
-    verdict = [f"FAILED: {problem}" for problem in soak.list_problems()]
-    report = "\n".join([*soak.describe(), "", *(verdict or ["PASSED: nothing keeps growing"])])
+        soak, lines, problems = _run(fleet, options.minutes, options.seed, options.output)
+    verdict = [f"FAILED: {problem}" for problem in (*problems, *soak.list_problems())]
+    report = "\n".join([*soak.describe(), *lines, "", *(verdict or ["PASSED: no rule was violated, and nothing keeps growing"])])
     (options.output / "report.txt").write_text(report + "\n")
     (options.output / "report.svg").write_text(draw_charts(soak.measurements))
     print(f"{report}\nReport, picture and logs are in {options.output}.")

@@ -8,6 +8,8 @@ from xml.etree import ElementTree
 
 import pytest
 
+from tests.compatibility.upgrade.releases import build_release
+from tests.release import PREVIOUS_COMMIT
 from tests.robustness.soak.trends import DESCRIPTORS, DISK, MEMORY, RESOURCES, TASKS, Resource, find_trend
 
 
@@ -31,13 +33,18 @@ def test_verdict_tells_growth_from_noise(resource: Resource, value_at: Callable[
     assert find_trend([(minute, value_at(minute)) for minute in range(1, 61)]).exceeds(resource) == keeps_growing
 
 
+@pytest.mark.long
 def test_short_soak_writes_tables_and_picture(tmp_path: Path) -> None:
     """The agents still load modules during such a short run, so both verdicts are valid."""
+    # This skips the test in a clone without the previous release.
+    build_release(PREVIOUS_COMMIT)
     command = [sys.executable, "-m", "tests.robustness.soak", "0.05", "--output", str(tmp_path)]
     result = subprocess.run(command, capture_output=True, text=True)
     assert "Report, picture and logs are in" in result.stdout, result.stdout + result.stderr
     report = (tmp_path / "report.txt").read_text()
     assert all(resource.title in report for resource in RESOURCES)
+    assert all(f"{kind}: " in report for kind in ("DNS", "HTTP", "watch"))
+    assert "crashed" not in report
     assert result.returncode == ("FAILED" in report)
     lines = ElementTree.parse(tmp_path / "report.svg").findall(".//{*}polyline")
-    assert len(lines) == 5 * (len(RESOURCES) - 1) + 3, "servers share one for tasks"
+    assert len(lines) == 2 * len(RESOURCES)
