@@ -7,6 +7,7 @@ from collections.abc import Callable
 from typing import ClassVar, Final, cast
 
 from discovery.base.identifiers import join_host_port, remove_mapped_prefix
+from discovery.tasks.socket_state import is_closed_by_peer
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 
 from .tls_handshake import TlsFailure, describe_tls_error
@@ -102,6 +103,11 @@ class Connection(asyncio.Protocol):
     def closing(self) -> bool:
         """Whether the connection is closed or being closed, so that sending is no longer possible."""
         return self.closed.is_set() or self.transport.is_closing()
+
+    def is_abandoned(self) -> bool:
+        """Return whether the connection is closing, or the peer has closed it behind data that is still being read."""
+        sock = None if self.closing else self.transport.get_extra_info("socket")
+        return sock is None or is_closed_by_peer(sock)
 
     def _on_write_timeout(self) -> None:
         _limited_log.warning("closing connection, the peer does not read", peer=self.peer, timeout_seconds=self._write_timeout)

@@ -106,6 +106,23 @@ def test_writes_end_when_another_leader_is_known(fleet: Fleet, back_end: BackEnd
     assert follower.status_of("GET", "/v1/kv/lost/?keys")[0] == 404
 
 
+@pytest.mark.parametrize("role", ["leader", "follower"])
+def test_resumed_server_drops_the_writes_that_their_callers_have_given_up(fleet: Fleet, back_end: BackEnd, role: str) -> None:
+    """A late write would overwrite a newer one. In a soak test, it brought back the first, critical status of a check."""
+    paused, client = (fleet.leader, fleet.callers[1]) if role == "leader" else (fleet.follower, fleet.callers[2])
+    paused.signal(signal.SIGSTOP)
+    with background() as executor:
+        writes = [executor.submit(write) for write in list_writes(client)]
+        client.http("PUT", "/v1/agent/service/register", {"Name": "web", "Check": {"TTL": "1h"}})
+        client.http("PUT", "/v1/agent/check/pass/service:web")
+        assert {each.result().status for each in writes} == {500}
+    (before,) = until(lambda: client.http("GET", "/v1/health/service/web?passing"), "the sync through another server")
+    paused.signal(signal.SIGCONT)
+    back_end.sleep(5)
+    assert client.http("GET", "/v1/health/service/web?passing") == [before]
+    assert client.status_of("GET", "/v1/kv/lost/?keys")[0] == 404
+
+
 def test_transfer_fails_no_write_that_the_former_leader_answers_late(fleet: Fleet, back_end: BackEnd) -> None:
     cluster, leader, follower, callers = fleet
     (successor,) = (each for each in cluster.followers() if each is not follower)

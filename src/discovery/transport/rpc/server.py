@@ -3,6 +3,9 @@
 The reply to a failed call contains the text of the error. If the method is unknown or the request does not fit it, the server
 also closes the stream, as clients expect. When a stream is reset or the connection is lost, its current call is cancelled. When
 the client only closes its direction of the stream, it still gets the replies.
+
+A write does not start if its client has already closed the connection. A server that was suspended reads the request before the
+end of the connection, and would overwrite what the client has written through another server since then.
 """
 
 import asyncio
@@ -288,6 +291,8 @@ class RpcServer:
         def dispatch(method: Method[Any, Any], request: Any) -> Awaitable[object]:
             nonlocal has_effect
             go_msgpack.check_untyped((request,))
+            if method.write and (connection := caller.get()) is not None and connection.is_abandoned():
+                raise RequestFailed("the client has closed the connection")
             owner = Owner(address, endpoint, getattr(request, "token", ""))
             if getattr(request, "min_query_index", 0):
                 self.blocking_streams[output] = header.cluster_id
