@@ -54,6 +54,14 @@ function request()
   return wrk.format("GET", path)
 end
 """
+# wrk cannot follow the index of a key. So each request creates a new key, and every comparison succeeds.
+CHECK_AND_SET = """
+local body, count = string.rep("0123456789abcdef", 4), 0
+function request()
+  count = count + 1
+  return wrk.format("PUT", "/v1/kv/data/new-" .. count .. "?cas=0", nil, body)
+end
+"""
 TRANSACTION = """
 math.randomseed(10)
 function request()
@@ -182,6 +190,7 @@ def measure_servers(run: Run, settings: str) -> None:
             f"kv_get_spread_c{count}": create_job(leader, count, script=GET % ("/v1/kv/data/", keys - 1, "")),
             "kv_get_spread_follower_stale": create_job(follower, count, script=GET % ("/v1/kv/data/", keys - 1, "?stale")),
             f"kv_mixed_90_10_c{count}": create_job(leader, count, script=MIXED % (keys - 1)),
+            f"kv_cas_c{count}": create_job(leader, count, script=CHECK_AND_SET),
             f"txn_8_sets_c{count}": create_job(leader, count, script=TRANSACTION % (keys - 1)),
             f"health_spread_c{count}": create_job(
                 leader, count, script=GET % ("/v1/health/service/svc-", services - 1, "?passing")
