@@ -23,7 +23,7 @@ import msgspec
 from discovery.__main__ import main
 from discovery.base.bounded_map import BoundedMap
 from discovery.daemon.monitors.garbage_collection import CollectionSchedule
-from discovery.telemetry.process_memory import release_free_memory
+from discovery.telemetry.process_memory import measure_used_bytes, release_free_memory
 
 
 class HeapReport(msgspec.Struct):
@@ -35,6 +35,8 @@ class HeapReport(msgspec.Struct):
     """Total length of the collections in each attribute of the agent's classes, and in its caches of functions."""
     memory_bytes: int
     """Resident or swapped memory without the pages of files, which the kernel drops and reads again on a busy machine."""
+    allocated_bytes: int
+    """Part of that memory that is in use. The allocators keep the rest after a peak, to use it again."""
     blocks: int
 
 
@@ -69,8 +71,12 @@ def collect() -> HeapReport:
     gc.collect()
     live, entries = count_types(gc.get_objects()), count_entries(gc.get_objects())
     release_free_memory()
-    kibibytes = re.findall(r"(?:RssAnon|VmSwap):\s*(\d+)", Path("/proc/self/status").read_text())
-    return HeapReport(garbage, live, entries, sum(map(int, kibibytes)) << 10, sys.getallocatedblocks())
+    allocated_bytes = measure_used_bytes() - _read_status_bytes("RssFile|RssShmem")
+    return HeapReport(garbage, live, entries, _read_status_bytes("RssAnon|VmSwap"), allocated_bytes, sys.getallocatedblocks())
+
+
+def _read_status_bytes(names: str) -> int:
+    return sum(map(int, re.findall(rf"(?:{names}):\s*(\d+)", Path("/proc/self/status").read_text()))) << 10
 
 
 def report(path: Path) -> None:

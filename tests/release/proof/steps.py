@@ -108,13 +108,13 @@ def _list_fuzz_steps(seconds: dict[str, int], count: int) -> Iterator[Step]:
         targets = sorted(TARGETS[part::count], key=seconds.__getitem__, reverse=True)
         arguments = " ".join(f"{target} {seconds[target]}" for target in targets)
         minutes = sum(seconds[target] for target in targets) / 60 / 2
-        yield Step(f"fuzz-{part + 1}", minutes, f"echo {arguments} | nice xargs -n 2 -P 2 scripts/dev/fuzz")
+        yield Step(f"fuzz-{part + 1}", minutes, f"echo {arguments} | xargs -n 2 -P 2 scripts/dev/fuzz")
 
 
 def _simulate_fleets(seed: int, count: int, minutes: int) -> Iterator[Step]:
     for part in range(count):
         command = (
-            f"nice scripts/dev/simulate --all-scenarios --seed {seed + 1000 * part} --seeds 1000 --minutes {minutes} --jobs 2"
+            f"scripts/dev/simulate --all-scenarios --seed {seed + 1000 * part} --seeds 1000 --minutes {minutes} --jobs 2"
         )
         yield Step(f"simulate-{part + 1}", minutes + 1, command)
 
@@ -129,7 +129,7 @@ def _compare_with_previous_release(name: str, minutes: float, options: str) -> S
 
 
 def list_release_steps(version: str = VERSION, releases: Iterable[str] = RELEASES) -> Iterator[Step]:
-    """Yield the checks for the release `X.Y.Z`, which take about 3.5 hours on two cores."""
+    """Yield the checks for the release `X.Y.Z`, which take about 3 hours on two cores, and 2 more for the soak test."""
     seed = derive_seed(version)
     twins = f"--twins={len({*releases, version}) % _TWIN_SHARES + 1}/{_TWIN_SHARES}"
     yield Step("ci", 30, ".ci/run", needs_setup=False)
@@ -140,12 +140,12 @@ def list_release_steps(version: str = VERSION, releases: Iterable[str] = RELEASE
     scale = 3 if has_changed("src/discovery/features/ranges", "tests/features/ranges") else 1
     yield Step("ranges-faults", scale, f"{_RANGES}.faults --seed {seed} --seeds {scale} --seconds 45")
     yield _run_in_virtual_time("virtual-seed", seed)
-    # The soak test needs a third of a core. The steps after it run at a lower priority, and have no deadlines in real time.
-    yield Step("soak", 45, "scripts/dev/soak 40", is_background=True)
     yield from _simulate_fleets(seed, 2, 12)
-    yield Step("raft-simulation", 2, f"nice scripts/dev/simulate raft --seed {seed} --seeds 300 --jobs 2")
-    yield Step("ranges-simulation", scale, f"nice {_RANGES}.simulation --seed {seed} --seeds {300 * scale} --jobs 2")
+    yield Step("raft-simulation", 2, f"scripts/dev/simulate raft --seed {seed} --seeds 300 --jobs 2")
+    yield Step("ranges-simulation", scale, f"{_RANGES}.simulation --seed {seed} --seeds {300 * scale} --jobs 2")
     yield from _list_fuzz_steps(_divide_fuzz_seconds(), 2)
+    # It judges answers by their age in real time, so nothing may run alongside it.
+    yield Step("soak", 130, f"scripts/dev/soak 120 --seed {seed}")
 
 
 def list_exhaustive_steps(label: str) -> Iterator[Step]:

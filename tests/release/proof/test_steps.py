@@ -84,9 +84,9 @@ def test_steps_are_short_and_have_distinct_names(all_steps: list[Step]) -> None:
     assert all(step.is_background for step in all_steps if step.name == "long-machine")
 
 
-def test_release_checks_take_about_three_hours_even_if_everything_has_changed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_checks_before_the_soak_take_about_three_hours_even_if_all_has_changed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(definitions, "has_changed", lambda *_: True)
-    assert estimate_minutes(list_release_steps()) <= 1.15 * 180
+    assert estimate_minutes(step for step in list_release_steps() if step.name != "soak") <= 1.15 * 180
 
 
 def test_each_release_has_new_seeds() -> None:

@@ -40,7 +40,7 @@ from .events import Events
 from .fleet import Fleet, list_firing_alerts
 from .judge import Judge
 from .report import draw_charts, format_tables
-from .trends import DESCRIPTORS, DISK, MEMORY, MIN_SAMPLES, RESOURCES, TASKS, Resource, find_trend
+from .trends import DESCRIPTORS, DISK, MEMORY, MIN_SAMPLES, RESIDENT, RESOURCES, TASKS, Resource, find_trend
 
 MIB: Final = 1 << 20
 ROUND_SECONDS: Final = 1.0
@@ -133,7 +133,8 @@ class Soak:
                 totals[TASKS, "servers" if agent in self._cluster.servers else agent.name] += heap.live.get("_asyncio.Task", 0)
             if agent in self._cluster.steady:
                 self._heaps[agent.name].append(heap)
-                totals[MEMORY, agent.name] = heap.memory_bytes / MIB
+                totals[MEMORY, agent.name] = heap.allocated_bytes / MIB
+                totals[RESIDENT, agent.name] = heap.memory_bytes / MIB
                 totals[DESCRIPTORS, agent.name] = len(os.listdir(f"/proc/{agent.process.pid}/fd"))
                 totals[DISK, agent.name] = sum(_list_file_sizes(agent.data_dir)) / MIB
         for (resource, name), value in totals.items():

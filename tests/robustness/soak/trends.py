@@ -17,12 +17,14 @@ class Resource(NamedTuple):
     slack: float
 
 
-MEMORY: Final = Resource("memory (MiB)", 0.05, 0)
+MEMORY: Final = Resource("allocated memory (MiB)", 0.05, 0)
+# The first flood of watches that reaches a server adds about 100 MiB, which the allocators then keep for the next one.
+RESIDENT: Final = Resource("resident memory (MiB)", 0.05, 128)
 # The queries of client agents move between the servers, and the log on disk grows between two snapshots.
 DESCRIPTORS: Final = Resource("descriptors", 0.1, 10)
 TASKS: Final = Resource("tasks", 0.1, 40)
 DISK: Final = Resource("disk (MiB)", 0.25, 4)
-RESOURCES: Final = (MEMORY, DESCRIPTORS, TASKS, DISK)
+RESOURCES: Final = (MEMORY, RESIDENT, DESCRIPTORS, TASKS, DISK)
 
 Series = Sequence[tuple[float, float]]
 """Minutes since the start and value of each sample, in the order of time."""
