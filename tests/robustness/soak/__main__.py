@@ -38,9 +38,9 @@ from tests.release import PREVIOUS_COMMIT
 from .applications import RULES, SERVICES, run_applications
 from .events import Events
 from .fleet import Fleet, list_firing_alerts
-from .judge import Judge
+from .judge import Judge, format_time
 from .report import draw_charts, format_tables
-from .trends import DESCRIPTORS, DISK, MEMORY, MIN_SAMPLES, RESIDENT, RESOURCES, TASKS, Resource, find_trend
+from .trends import DESCRIPTORS, DISK, MEMORY, MIN_SAMPLES, RESIDENT, RESOURCES, TASKS, Resource, adjust_for_load, find_trend
 
 MIB: Final = 1 << 20
 ROUND_SECONDS: Final = 1.0
@@ -105,7 +105,9 @@ class Soak:
                 self._applied[self._events.apply_next()] += 1
                 self._activity.disconnect()
             elif time.monotonic() >= end and sample >= MIN_SAMPLES:
-                return
+                break
+        for name, series in self.measurements[MEMORY].items():
+            series[:] = adjust_for_load(series, list(map(_count_tasks, self._heaps[name])))
 
     def _run_round(self, number: int, agent: Agent) -> None:
         for step in self._activity.frequent_steps:
@@ -130,7 +132,7 @@ class Soak:
             if agent in self._cluster.servers or agent in self._cluster.steady:
                 heap = self._cluster.collect_garbage(agent)
                 # A client agent takes the tasks of its subscriptions with it to another server.
-                totals[TASKS, "servers" if agent in self._cluster.servers else agent.name] += heap.live.get("_asyncio.Task", 0)
+                totals[TASKS, "servers" if agent in self._cluster.servers else agent.name] += _count_tasks(heap)
             if agent in self._cluster.steady:
                 self._heaps[agent.name].append(heap)
                 totals[MEMORY, agent.name] = heap.allocated_bytes / MIB
@@ -139,8 +141,9 @@ class Soak:
                 totals[DISK, agent.name] = sum(_list_file_sizes(agent.data_dir)) / MIB
         for (resource, name), value in totals.items():
             self.measurements[resource].setdefault(name, []).append((minute, value))
-        sizes = "  ".join(f"{name} {series[-1][1]:.1f}" for name, series in self.measurements[MEMORY].items())
-        print(f"minute {minute:5.1f}, MiB: {sizes}", flush=True)
+        last = {name: heaps[-1] for name, heaps in self._heaps.items()}
+        sizes = (f"{name} {heap.allocated_bytes / MIB:.1f} MiB, {_count_tasks(heap)} tasks" for name, heap in last.items())
+        print(f"minute {minute:5.1f}: {'; '.join(sizes)}", flush=True)
 
     def describe(self) -> Iterator[str]:
         """Yield the lines of the report."""
@@ -165,6 +168,10 @@ class Soak:
         for step, failures in self._failures.items():
             if failures > MAX_FAILED * self._runs[step]:
                 yield f"{step} failed {failures} of {self._runs[step]} times"
+
+
+def _count_tasks(heap: HeapReport) -> int:
+    return heap.live.get("_asyncio.Task", 0)
 
 
 def _list_file_sizes(directory: Path) -> Iterator[int]:
@@ -217,10 +224,7 @@ def _run(fleet: Fleet, minutes: float, seed: int, output: Path) -> tuple[Soak, l
         soak.run(minutes)
         problems = _wait_for_alerts(url, QUIET_FRACTION * 60 * minutes) if url else []
         problems += [f"doctor: {' '.join(key)}: {text}" for key, text in fleet.examine().items() if key not in expected]
-    offset = time.time() - time.monotonic()
-    problems += [
-        f"{text}, first at {time.strftime('%H:%M:%S', time.localtime(at + offset))}" for text, at in judge.problems.items()
-    ]
+    problems += [f"{text}, first at {format_time(at)}" for text, at in judge.problems.items()]
     lines = [f"\napplications, with seed {seed}", *judge.describe()]
     lines += [f"left out: {part}" for part, is_run in (("blocked gossip", has_own_network), ("alerts", prometheus)) if not is_run]
     return soak, lines, problems

@@ -7,6 +7,7 @@
 An error is acceptable, but it does not count as a correct answer.
 """
 
+import time
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass, field
@@ -33,18 +34,24 @@ class Instance:
     seen_by: set[str] = field(default_factory=set)
 
 
+def format_time(moment: float) -> str:
+    """Return the time of day of a moment on the monotonic clock, to find it in the logs."""
+    return time.strftime("%H:%M:%S", time.localtime(moment + time.time() - time.monotonic()))
+
+
 class Judge:
     def __init__(self) -> None:
         self.outcomes: defaultdict[str, Counter[str]] = defaultdict(Counter)
         """Numbers of `correct`, `wrong` and `failed` answers, by kind of lookup."""
-        self.longest_wrong = (0.0, "")
-        """Largest age of a change that an answer did not have, and its description."""
+        self.longest_wrong = (0.0, "", 0.0)
+        """Longest time for which an application has missed a change, its description, and the time of that answer."""
         self.problems: dict[str, float] = {}
         """Time of the first occurrence of each violation."""
         self.lock_handovers = 0
         self._instances: defaultdict[str, dict[str, Instance]] = defaultdict(dict)
         self._by_node: defaultdict[str, list[Instance]] = defaultdict(list)
         self._exempt_until: dict[str, float] = {}
+        self._up_since: dict[str, float] = {}
         self._holder = ("", -inf)
 
     def add(self, instance: Instance) -> None:
@@ -70,6 +77,7 @@ class Judge:
 
     def on_node_up(self, node: str, now: float) -> None:
         self._exempt_until[node] = now + RECOVERY_SECONDS
+        self._up_since[node] = now
 
     def is_down(self, node: str) -> bool:
         return self._exempt_until.get(node) == inf
@@ -81,8 +89,10 @@ class Judge:
             return
         wrong = list(self._compare(f"{kind} at {node}", service, addresses, sent, now))
         self.outcomes[kind]["wrong" if wrong else "correct"] += 1
-        for seconds, text in wrong:
-            self.longest_wrong = max(self.longest_wrong, (seconds, text))
+        for age, text in wrong:
+            # An application sees no answers while its own machine is paused or lost.
+            seconds = min(age, now - self._up_since.get(node, -inf))
+            self.longest_wrong = max(self.longest_wrong, (seconds, text, now))
             if seconds > MAX_WRONG_SECONDS:
                 self.problems.setdefault(f"{text} for more than {MAX_WRONG_SECONDS:.0f} s", now)
 
@@ -121,5 +131,6 @@ class Judge:
         for kind, counts in self.outcomes.items():
             shares = ", ".join(f"{counts[outcome] / counts.total():.3%} {outcome}" for outcome in ("correct", "wrong", "failed"))
             yield f"  {kind}: {counts.total()} answers, {shares}"
-        yield "  longest wrong answer: {:.1f} s {}".format(*self.longest_wrong)
+        seconds, text, at = self.longest_wrong
+        yield f"  longest wrong answer: {seconds:.1f} s, {text} at {format_time(at)}"
         yield f"  handovers of the lock: {self.lock_handovers}"

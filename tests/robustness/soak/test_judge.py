@@ -46,6 +46,16 @@ def test_instance_of_a_paused_node_may_leave_and_that_of_a_lost_one_must(judge: 
     assert judge.problems == {}
 
 
+@pytest.mark.parametrize(("time", "wrong_seconds"), [(171, 1), (240, 70)])
+def test_time_in_which_the_observer_was_paused_does_not_count(judge: Judge, time: int, wrong_seconds: int) -> None:
+    judge.on_node_down("c2", 90, is_dead=False)
+    judge.on_node_up("c2", 170)
+    judge.on_answer("watch", "c2", "web", {"a"}, time, time)
+    assert judge.outcomes["watch"] == {"wrong": 1}
+    assert judge.longest_wrong[0] == wrong_seconds
+    assert bool(judge.problems) == (wrong_seconds > 60)
+
+
 @pytest.mark.parametrize(("time", "until", "problems"), [(5, 15, ["c1 and c2 both held the lock"]), (5, 4, []), (11, 21, [])])
 def test_lock(judge: Judge, time: int, until: int, problems: list[str]) -> None:
     judge.on_lock("c1", 0, 10)

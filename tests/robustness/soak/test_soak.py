@@ -10,7 +10,7 @@ import pytest
 
 from tests.compatibility.upgrade.releases import build_release
 from tests.release import PREVIOUS_COMMIT
-from tests.robustness.soak.trends import DESCRIPTORS, DISK, MEMORY, RESOURCES, TASKS, Resource, find_trend
+from tests.robustness.soak.trends import DESCRIPTORS, DISK, MEMORY, RESOURCES, TASKS, Resource, adjust_for_load, find_trend
 
 
 @pytest.mark.parametrize(
@@ -31,6 +31,16 @@ from tests.robustness.soak.trends import DESCRIPTORS, DISK, MEMORY, RESOURCES, T
 )
 def test_verdict_tells_growth_from_noise(resource: Resource, value_at: Callable[[int], float], keeps_growing: bool) -> None:
     assert find_trend([(minute, value_at(minute)) for minute in range(1, 61)]).exceeds(resource) == keeps_growing
+
+
+@pytest.mark.parametrize(("mib_per_minute", "keeps_growing"), [(0, False), (0.3, True)])
+@pytest.mark.parametrize(("before", "after"), [(400, 2000), (2000, 400)])
+def test_moving_clients_neither_look_like_a_leak_nor_hide_one(
+    mib_per_minute: float, keeps_growing: bool, before: int, after: int
+) -> None:
+    tasks = [before if minute < 45 else after for minute in range(60)]
+    memory = [(minute, 90 + mib_per_minute * minute + 0.013 * count) for minute, count in enumerate(tasks)]
+    assert find_trend(adjust_for_load(memory, tasks)).exceeds(MEMORY) == keeps_growing
 
 
 @pytest.mark.long

@@ -1,12 +1,14 @@
 """Measurements of a soak, and the decision whether one of them keeps growing."""
 
 from collections.abc import Sequence
-from itertools import combinations
+from itertools import combinations, pairwise
 from statistics import median
 from typing import Final, NamedTuple
 
 MIN_SAMPLES: Final = 5
 """Number of samples from which the second half of a run has a trend."""
+_MOVED_TASKS: Final = 200
+"""Change in an agent's tasks between two samples from which their memory outweighs the noise."""
 
 
 class Resource(NamedTuple):
@@ -17,7 +19,7 @@ class Resource(NamedTuple):
     slack: float
 
 
-MEMORY: Final = Resource("allocated memory (MiB)", 0.05, 0)
+MEMORY: Final = Resource("allocated memory at the median load (MiB)", 0.05, 0)
 # The first flood of watches that reaches a server adds about 100 MiB, which the allocators then keep for the next one.
 RESIDENT: Final = Resource("resident memory (MiB)", 0.05, 128)
 # The queries of client agents move between the servers, and the log on disk grows between two snapshots.
@@ -38,6 +40,18 @@ class Trend(NamedTuple):
 
     def exceeds(self, resource: Resource) -> bool:
         return self.growth >= max(resource.fraction * self.level, resource.slack)
+
+
+def adjust_for_load(memory: Series, tasks: Sequence[int]) -> Series:
+    """Return the memory that an agent would have used with its median number of tasks. `tasks` has one number for each sample.
+
+    Clients move between the servers with their subscriptions, which changes a server's memory by up to a third. The cost of a
+    task comes from the steps between consecutive samples, which a slow leak barely affects. `TASKS` finds leaked tasks.
+    """
+    samples = list(zip(memory, tasks, strict=True))
+    steps = [(after - before, new - old) for ((_, before), old), ((_, after), new) in pairwise(samples)]
+    cost = median([growth / moved for growth, moved in steps if abs(moved) >= _MOVED_TASKS] or [0.0])
+    return [(minute, value - cost * (count - median(tasks))) for (minute, value), count in samples]
 
 
 def find_trend(series: Series) -> Trend:
