@@ -113,9 +113,7 @@ def _list_fuzz_steps(seconds: dict[str, int], count: int) -> Iterator[Step]:
 
 def _simulate_fleets(seed: int, count: int, minutes: int) -> Iterator[Step]:
     for part in range(count):
-        command = (
-            f"scripts/dev/simulate --all-scenarios --seed {seed + 1000 * part} --seeds 1000 --minutes {minutes} --jobs 2"
-        )
+        command = f"scripts/dev/simulate --all-scenarios --seed {seed + 1000 * part} --seeds 1000 --minutes {minutes} --jobs 2"
         yield Step(f"simulate-{part + 1}", minutes + 1, command)
 
 
