@@ -281,8 +281,9 @@ def _without_caching_options(request: Any) -> Any:
 
 
 def _differs_at_same_index(reply: Any, other: Any) -> bool:
-    contact = {name: getattr(other, name) for name in ("last_contact", "known_leader", "consistency_level")}
-    return bool(reply.index == other.index and msgspec.structs.replace(reply, **contact) != other)
+    # Compare the fields, because a reply from a view has another class than the same reply from a server.
+    names = (name for name in reply.__struct_fields__ if name not in ("last_contact", "known_leader", "consistency_level"))
+    return reply.index == other.index and any(getattr(reply, name) != getattr(other, name) for name in names)
 
 
 def _cache_key(method: Method[Any, Any], request: Any) -> bytes:

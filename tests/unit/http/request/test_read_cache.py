@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from discovery.acl.identity import PermissionDenied
 from discovery.base.errors import NoLeader
+from discovery.client.service_views import ViewReply
 from discovery.http.options import HttpOptions
 from discovery.http.request.read_cache import MAX_ENTRIES, ReadCache
 from discovery.model.records import CheckServiceNode, Node, NodeService
@@ -141,6 +142,7 @@ class Source:
         self.replies: asyncio.Queue[Any] = asyncio.Queue()
         self.first: tuple[int, str] | None = None
         """Index and node for queries that do not wait. By default, the node has the name of their token."""
+        self.reply_type = r.IndexedCheckServiceNodes
         self.cache = ReadCache(self.delegate, self.identities, asyncio.get_running_loop().time, datacenter="dc1")
 
     async def _reply(self, request: Any) -> r.IndexedCheckServiceNodes:
@@ -148,7 +150,7 @@ class Source:
         index, name = await self.replies.get() if waits else self.first or (7, f"first for {request.token}")
         if isinstance(name, Exception):
             raise name
-        return r.IndexedCheckServiceNodes(index=index, nodes=list_instances(name), data_index=7 if name == RAISED else 0)
+        return self.reply_type(index=index, nodes=list_instances(name), data_index=7 if name == RAISED else 0)
 
     async def read(self, token: str = "a", **fields: Any) -> str:
         cached = await self.cache.get_refreshed(methods.HEALTH_SERVICE_NODES, r.ServiceSpecificRequest(token=token, **fields))
@@ -211,6 +213,17 @@ def test_other_data_at_the_same_index_is_read_again_with_the_own_token() -> None
         await source.send(7, "other data")
         assert waiting.done()
         assert waiting.result() == "first for b"
+
+    run_with_source(scenario)
+
+
+def test_same_data_from_another_backend_stays_cached_for_an_outage() -> None:
+    async def scenario(source: Source) -> None:
+        await source.read("a")
+        source.reply_type = ViewReply
+        await source.send(7, "first for a")
+        source.delegate.replies[methods.HEALTH_SERVICE_NODES] = NoLeader()
+        assert await source.read("a") == "first for a"
 
     run_with_source(scenario)
 
