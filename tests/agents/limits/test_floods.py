@@ -183,6 +183,16 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
         yield site
 
 
+@pytest.fixture(scope="module")
+def restarted_servers(site: Site) -> None:
+    """Undo the fragmentation from open requests, which differs between the servers.
+
+    The leader does not reject writes for a follower that it does not need for a quorum, so that one could reach its limit.
+    """
+    site.kill_servers()
+    site.start_servers()
+
+
 @pytest.mark.parametrize("token", ["", MANAGEMENT_TOKEN], ids=["anonymous", "token"])
 @pytest.mark.parametrize("length", [10, 60_000], ids=["small", "large"])
 @pytest.mark.parametrize("flood", held_floods.ALL, ids=lambda flood: flood.__name__)
@@ -203,6 +213,7 @@ def test_agents_survive_requests_that_stay_open(site: Site, flood: held_floods.F
         assert "Traceback" not in agent.log()
 
 
+@pytest.mark.usefixtures("restarted_servers")
 @pytest.mark.parametrize("kind", FLOODS, ids=lambda kind: kind.__name__)
 def test_servers_survive_a_flood_and_recover(site: Site, kind: type[floods.Flood]) -> None:
     with site.step("before"):
