@@ -61,6 +61,8 @@ class Fleet(MeasuredCluster):
         settings = f'node_meta {{ zone = "{zone}" }} tls {{ defaults {{ ca_file = "{files}/tls/ca.pem" {pair} }} }}'
         if agent in self.servers:
             settings += f' etcd {{ enabled = true {pair} }} backup {{ directory = "{agent.data_dir}.backups" }}'
+            # With the 30 days of `init`, the history would grow throughout the run and hide a leak on the disk.
+            settings += ' history { retention = "5m" }'
         return f"-config-dir={files}", f"-hcl={settings}"
 
     def manage(self, agent: Agent, method: str, path: str, body: object = None) -> Any:
