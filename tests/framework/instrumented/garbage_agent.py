@@ -72,6 +72,8 @@ def collect() -> HeapReport:
     live, entries = count_types(gc.get_objects()), count_entries(gc.get_objects())
     release_free_memory()
     allocated_bytes = measure_used_bytes() - _read_status_bytes("RssFile|RssShmem")
+    # That measurement creates ctypes classes, which the next report must not count as the agent's garbage.
+    gc.collect()
     return HeapReport(garbage, live, entries, _read_status_bytes("RssAnon|VmSwap"), allocated_bytes, sys.getallocatedblocks())
 
 
