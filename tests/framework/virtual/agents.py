@@ -62,6 +62,7 @@ _CHILD_START_SECONDS: Final = 0.3
 """Time in which a real child process imports its modules."""
 _MAX_PAUSE_SECONDS: Final = 0.5
 """Longest time between two probes of `until`."""
+_call_exception_handler = asyncio.BaseEventLoop.call_exception_handler
 
 
 class FixedMemory:
@@ -104,6 +105,14 @@ class _Globals(NamedTuple):
 def _is_enabled_for(logger: logging.Logger, level: int) -> bool:
     """Replace `Logger.isEnabledFor`, which has a cache. Each change of turn would have to empty it in hundreds of loggers."""
     return not logger.disabled and level > logger.manager.disable and level >= logger.getEffectiveLevel()
+
+
+def _report_loop_error(loop: asyncio.BaseEventLoop, context: dict[str, Any]) -> None:
+    """Replace `call_exception_handler`, so that the garbage of a closed loop is not blamed on the agent whose turn it is."""
+    if loop.is_closed():
+        print(f"garbage of a closed event loop: {context}", file=sys.__stderr__)
+    else:
+        _call_exception_handler(loop, context)
 
 
 @contextlib.contextmanager
@@ -669,6 +678,7 @@ def run_virtual_agents(seed: int) -> Iterator[VirtualBackEnd]:
         stack.enter_context(mock.patch.object(socket, "create_connection", back_end.connect))
         stack.enter_context(mock.patch.object(ssl.SSLContext, "sslsocket_class", _WaitingTlsSocket))
         stack.enter_context(mock.patch.object(logging.Logger, "isEnabledFor", _is_enabled_for))
+        stack.enter_context(mock.patch.object(asyncio.BaseEventLoop, "call_exception_handler", _report_loop_error))
         # Each agent would measure the process of the tests every few virtual seconds, at a cost that grows with their number.
         stack.enter_context(mock.patch.object(garbage_collection, "measure_heap", partial(garbage_collection.HeapSize, 1, 1)))
         stack.enter_context(mock.patch.object(memory, "process_memory", FixedMemory))

@@ -11,8 +11,10 @@ import subprocess
 import sys
 import threading
 import urllib.request
+from contextlib import closing
 from datetime import datetime
 from pathlib import Path
+from typing import Any, cast
 
 import pytest
 
@@ -242,3 +244,14 @@ def test_forgotten_agent_is_an_error_and_leaves_nothing_behind(tmp_path: Path) -
         Agent(tmp_path, "a", "-server", "-bootstrap").start().ready()
     assert read_globals() == before
     assert count_descriptors() <= descriptors
+
+
+def test_garbage_of_an_earlier_test_stays_out_of_the_log_of_an_agent(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
+    with closing(asyncio.new_event_loop()) as earlier:
+        garbage = [earlier.create_future()]
+    garbage[0].set_exception(ValueError("left behind"))
+    with run_virtual_agents(0), run_agent(tmp_path, "a", "-dev") as agent:
+        cast(Any, agent.process).loop.call_soon(garbage.clear)
+        until(lambda: agent.http("GET", "/v1/agent/self") and not garbage, "the agent's turn")
+        assert "left behind" not in agent.log()
+    assert "left behind" in capfd.readouterr().err

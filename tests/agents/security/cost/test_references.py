@@ -197,4 +197,5 @@ def test_lookups_in_a_catalog_with_cycles_stay_within_the_budget(agents: list[Ag
     run_within_budget([*list_lookups(client, name, has_proxy=True), *list_lookups(server, name, has_proxy=False), *pauses])
     removals = [f"agent/service/deregister/{service}-{number}" for service in _SERVICES for number in range(4)]
     run_within_budget([*(_request(client, "PUT", path) for path in removals), *pauses])
-    assert not any("Traceback" in agent.log() for agent in agents)
+    for agent in agents:
+        assert "Traceback" not in agent.log(), agent.log().partition("Traceback")[2][:3000]
