@@ -150,6 +150,24 @@ def test_pause_without_an_election_fails_no_write(fleet: Fleet, back_end: BackEn
             assert {each.result().status for each in writes} == {200}
 
 
+@pytest.mark.parametrize("count", [1, 2])
+def test_write_does_not_wait_for_a_connection_to_hosts_that_are_gone(tmp_path: Path, back_end: BackEnd, count: int) -> None:
+    """The address of a deleted pod or virtual machine neither accepts nor refuses a connection."""
+    with running(Cluster(tmp_path, 5, clients=1, flags=[SLOW_LAN])) as cluster:
+        (client,), followers = cluster.clients, cluster.followers()
+        for number, first in enumerate(followers):
+            gone = [first, followers[number - 1]][:count]
+            choose_server(client, first, cluster.servers)
+            current_links().cut(client, gone, both_ways=False)
+            current_links().silence(client, gone, both_ways=False)
+            started = back_end.now()
+            outcome = send(client, "PUT", "/v1/kv/key", b"1")
+            assert outcome.status == 200
+            assert outcome.ended_at - started < 1 + count * MAX_DELAY_SECONDS
+            current_links().heal_all()
+        assert "unknown outcome" not in client.log()
+
+
 def test_write_of_etcd_ends_before_its_timeout(tmp_path: Path, back_end: BackEnd) -> None:
     with running(Cluster(tmp_path, 3, flags=[SLOW_LAN, SHORT_TIMEOUTS, etcd_flag()])) as cluster:
         leader, follower = cluster.leader(), cluster.followers()[0]

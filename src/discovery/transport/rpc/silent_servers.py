@@ -15,6 +15,9 @@ as after any lost connection.
 
 It would be simpler to end the waiting writes whenever the leader changes. But after a planned transfer of leadership, the former
 leader still answers these writes, or passes them to its successor. The ping tells the two cases apart.
+
+A host that is gone does not even accept the connection. The writes that wait for it were never sent, so they are repeated at
+another server.
 """
 
 import asyncio
@@ -34,7 +37,7 @@ _CHECK_SECONDS: Final = 0.5
 _MAX_CHECK_SECONDS: Final = 2.5
 """Longest silence before a slow server is pinged again. It is longer than the time between two heartbeats of a subscription."""
 _LEADER_PING_SECONDS: Final = 1.0
-"""Maximum time for a former leader to answer the ping, in addition to a round trip."""
+"""Maximum time for a former leader to answer the ping, or for any host to accept a connection, in addition to a round trip."""
 _OTHER_PING_SECONDS: Final = 5.0
 """Maximum time for a server that was never seen as the leader to answer the ping, in addition to a round trip.
 
@@ -80,8 +83,10 @@ class SilentServers:
                 # A server that answers the ping is only slow, and all its clients are in the same situation.
                 seconds = min(seconds * 2, _MAX_CHECK_SECONDS)
                 if leader := await self._wait_for_successor(address, is_silent, has_led=is_leader):
+                    is_connected = pool.count_received_bytes(address) >= 0
+                    result = "end with an unknown outcome" if is_connected else "go to another server"
                     log.warning(
-                        "server is silent and another one leads, its writes end with an unknown outcome",
+                        f"server is silent and another one leads, its writes {result}",
                         extra=fields(server=address, leader=leader),
                     )
                     self._on_given_up(address)
@@ -110,6 +115,8 @@ class SilentServers:
             if not is_silent():
                 return ""
             has_led = has_led or leader == address
-            limit = (_LEADER_PING_SECONDS if has_led else _OTHER_PING_SECONDS) + self._pool.connect_seconds
+            # The kernel accepts connections even for a server that is busy or paused.
+            is_host_up = self._pool.count_received_bytes(address) >= 0 or self._pool.is_handshaking(address)
+            limit = (_OTHER_PING_SECONDS if is_host_up and not has_led else _LEADER_PING_SECONDS) + self._pool.connect_seconds
             if leader not in ("", address) and waited_seconds >= limit:
                 return leader
