@@ -169,6 +169,8 @@ class Syncer:
         self._late_updates_until = 0.0
         self._failed_at = 0
         """Raft index at which the servers last marked this node as failed (`serfHealth` critical), as seen by a full sync."""
+        self._replaced_id = ""
+        """ID of the last other node with this agent's name that a full sync has found."""
         self._pauses = 0
         self._backoff = Backoff(first_seconds=_FIRST_RETRY_SECONDS, max_seconds=_MAX_RETRY_SECONDS)
         self._synced_once = asyncio.Event()
@@ -397,6 +399,7 @@ class Syncer:
             self._failed_at = failed_at
             self._confirm_until = asyncio.get_running_loop().time() + _CONFIRMATION_SECONDS
         missing = FoldedDict((key, None) for key in self._local.service_entries if key not in view.services)
+        found_id = view.node.id if view.node else ""
         self._order.replace_view(view)
         if missing:
             await self._remove_deregistered_everywhere(missing)
@@ -404,8 +407,21 @@ class Syncer:
             await self._push()
         finally:
             self._order.rejected_syncs = self._order.rejected_syncs + 1 if self._errors else 0
+        self._confirm_replacement(found_id)
         if is_current:
             self._on_synced(failed_at)
+
+    def _confirm_replacement(self, found_id: str) -> None:
+        """Sync again soon if the view was read from an older node with this name, which the leader removes with its services.
+
+        If two live agents share a name, this happens only once, because neither replaces the other.
+        """
+        if found_id.lower() in ("", self._order.identity.id.lower()):
+            return
+        node = self._order.view.node
+        if found_id != self._replaced_id or (node and node.id != found_id):
+            self._replaced_id = found_id
+            self._confirm_until = asyncio.get_running_loop().time() + _CONFIRMATION_SECONDS
 
     def _report_foreign_records(self, view: CatalogView) -> None:
         """Warn about services and checks that another application has added to this node in the catalog.
