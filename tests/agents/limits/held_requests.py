@@ -110,7 +110,10 @@ class RpcCalls(ExitStack):
         while select.select([self._socket], [], [], 0)[0]:
             data = self._socket.recv(2**16)
             assert data, "the server has closed the connection"
-            self._session.receive_data(data)
+            for event in self._session.receive_data(data):
+                # An agent does this too. The server may disconnect a client that leaves thousands of rejected streams open.
+                if isinstance(event, yamux.StreamEnded):
+                    self._session.end_stream(event.stream_id)
             self._flush()
             received += data
         return REJECTED in received

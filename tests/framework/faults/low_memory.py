@@ -21,7 +21,8 @@ def add_limit_file(*servers: Agent) -> None:
 
 def set_level(percent: int, *servers: Agent, token: str = MANAGEMENT) -> None:
     """Make servers use this percentage of their limit, and wait until they have noticed."""
-    limit_kib = (FixedMemory.USED_BYTES * 100 // percent) >> 10
+    # The level leaves out open requests, such as the ones that this function sends, so it needs a margin.
+    limit_kib = int(FixedMemory.USED_BYTES * 100 / (percent + 0.1)) >> 10
 
     def has_noticed(server: Agent) -> bool:
         gauges = server.http("GET", f"/v1/agent/metrics?token={token}")["Gauges"]
