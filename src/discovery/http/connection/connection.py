@@ -665,6 +665,9 @@ class Connection(BaseConnection):
             assert answer is not None, "aiohttp processes the request already"
             audit = self._guard.audit
             response = await (answer() if audit is None else self._audit(audit, exchange, answer))
+            if self.exchange is not exchange:
+                # The request was refused meanwhile, and aiohttp cancels its handler only in the next loop iteration.
+                return False
             if not isinstance(response, EncodedResponse):
                 await response.write_eof()
             else:

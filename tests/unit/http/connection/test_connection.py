@@ -8,6 +8,7 @@ import ssl
 import sys
 from itertools import pairwise
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -374,3 +375,29 @@ async def test_disconnection_before_handler_starts_leaves_no_coroutine(api: ApiH
     await wait_until(lambda: not factory.connections and not factory.tasks, "the request to be cancelled")
     gc.collect()
     assert [str(each.message) for each in recwarn if "never awaited" in str(each.message)] == []
+
+
+@pytest.mark.parametrize("iterations", range(4))
+async def test_handler_that_ends_just_after_a_refusal_sends_no_second_response(
+    api: ApiHarness, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, iterations: int
+) -> None:
+    waiting: list[connection_module.Connection] = []
+    may_end = asyncio.Event()
+    respond = connection_module.Connection._respond
+
+    async def respond_later(connection: connection_module.Connection, *arguments: Any) -> bool:
+        waiting.append(connection)
+        await may_end.wait()
+        return await respond(connection, *arguments)
+
+    monkeypatch.setattr(connection_module.Connection, "_respond", respond_later)
+    client = await api.connect()
+    client.send(encode_request("PUT", "/v1/unknown", b"", {"Transfer-Encoding": "chunked"}) + b"30000\r\n" + bytes(0x30000))
+    await wait_until(lambda: waiting, "the handler to start")
+    may_end.set()
+    for _ in range(iterations):
+        await asyncio.sleep(0)
+    waiting[0]._refuse(429, "rejected")
+    assert (await client.receive()).status in (404, 429)
+    assert await client.is_closed()
+    assert [record for record in caplog.records if record.exc_info] == []
