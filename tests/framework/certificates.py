@@ -2,6 +2,7 @@
 
 import datetime
 import ipaddress
+import ssl
 from pathlib import Path
 
 from cryptography import x509
@@ -51,6 +52,12 @@ class Ca:
         key_file = self._directory / f"{name}.key"
         key_file.write_text(_to_pem(key))
         return self._write(f"{name}.pem", certificate.sign(self._key, hashes.SHA256())), str(key_file)
+
+    def create_context(self, purpose: ssl.Purpose = ssl.Purpose.SERVER_AUTH) -> ssl.SSLContext:
+        """Return a context that trusts this CA. By default, Python 3.13 would require key identifiers, unlike the agent."""
+        context = ssl.create_default_context(purpose, cafile=self.file)
+        context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+        return context
 
     def export_key(self) -> str:
         """Return the private key in PEM."""

@@ -21,7 +21,7 @@ def test_cancelled_handshake_closes_its_connection_without_an_error(tmp_path: Pa
     """On a busy machine, the server's reply and the timeout of a dial can arrive in the same iteration of the loop."""
     ca, errors = Ca(tmp_path), list[object]()
     (server_context := ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)).load_cert_chain(*ca.issue("server", "server"))
-    context = ssl.create_default_context(cafile=ca.file)
+    context = ca.create_context()
 
     def serve(sock: socket.socket) -> None:
         sock.settimeout(30)

@@ -351,7 +351,7 @@ async def test_https_connection_serves_all_kinds_of_requests(api: ApiHarness, tm
     ca = Ca(tmp_path)
     server_context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     server_context.load_cert_chain(*ca.issue("server"))
-    client_context = ssl.create_default_context(cafile=ca.file)
+    client_context = ca.create_context()
     await api.server.start([Listener(host="127.0.0.1", tls_context=lambda: server_context)])
     client = Client(*await asyncio.open_connection(*api.server.addresses[1], ssl=client_context))
     for _ in range(2):

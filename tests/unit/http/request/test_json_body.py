@@ -93,6 +93,7 @@ def test_data_after_json_value_is_ignored() -> None:
         (b'{"Name":', "unexpected EOF"),
         (b'{"Name"', "unexpected EOF"),
         (b'{"Name":"a",}', "invalid character '}' looking for beginning of object key string"),
+        (b'{"Tags":["a", ]}', "invalid character ']' looking for beginning of value"),
         (b"{'a':1}", "invalid character '\\'' looking for beginning of object key string"),
         (b'{"Name":"a" "b"}', "invalid character '\"' after object key:value pair"),
         (b"[]", "json: cannot unmarshal array into Go value of type ServiceSpec"),

@@ -135,7 +135,7 @@ async def test_https_check_uses_certificate_of_agent(tmp_path: Path) -> None:
         return web.Response(text="target")
 
     ca = Ca(tmp_path)
-    served = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH, cafile=ca.file)
+    served = ca.create_context(ssl.Purpose.CLIENT_AUTH)
     served.load_cert_chain(*ca.issue("server", "server.test"))
     served.verify_mode = ssl.CERT_REQUIRED
     runner = web.AppRunner(_app(handler))
@@ -211,7 +211,7 @@ async def test_tcp_check_verifies_tls_certificate(tmp_path: Path) -> None:
 
     server = await asyncio.start_server(handle, "127.0.0.1", 0, ssl=served)
     address = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
-    trusting = ssl.create_default_context(cafile=ca.file)
+    trusting = ca.create_context()
     try:
         assert (await TcpProbe(address, TIMEOUT, trusting, "server.test").run()).status == "passing"
         refused = await TcpProbe(address, TIMEOUT, ssl.create_default_context(), "server.test").run()

@@ -41,7 +41,7 @@ def contexts(tmp_path: Path) -> tuple[ssl.SSLContext, ssl.SSLContext]:
     """Return the TLS contexts of a server for `a.test` and 127.0.0.1, and of a client that trusts it."""
     ca, served = Ca(tmp_path), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     served.load_cert_chain(*ca.issue("server", "a.test"))
-    return served, ssl.create_default_context(cafile=ca.file)
+    return served, ca.create_context()
 
 
 # --- Generated inputs ------------------------------------------------------------------------------------------------

@@ -196,7 +196,7 @@ async def test_https_check_uses_a_tunnel(monkeypatch: pytest.MonkeyPatch, tmp_pa
         await writer.start_tls(served)
         await target.handle(reader, writer)
 
-    context = ssl.create_default_context(cafile=ca.file)
+    context = ca.create_context()
     async with tcp_server(handle) as address:
         monkeypatch.setenv("HTTPS_PROXY", f"http://u:p@{address}")
         result = await HttpProbe(CheckSpec(http="https://a.test/?%2F"), TIMEOUT, 10, context).run()

@@ -207,7 +207,7 @@ async def test_verify_incoming_holds_for_the_stream(tmp_path: Path) -> None:
     ca = Ca(tmp_path)
     certificate, key = ca.issue("server", "server.dc1.consul")
     tls = Tls(TlsOptions(ca_file=ca.file, cert_file=certificate, key_file=key, verify_incoming=True, verify_outgoing=True))
-    context = ssl.create_default_context(cafile=ca.file)
+    context = ca.create_context()
     context.check_hostname = False
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT
     async with start_cluster(tmp_path, 1, tls=tls) as cluster:
