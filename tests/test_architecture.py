@@ -320,6 +320,20 @@ def test_public_functions_of_the_core_say_what_they_raise() -> None:
     ] == []
 
 
+def test_no_field_hides_a_type_from_the_annotations_of_its_class() -> None:
+    """From Python 3.14 on, annotations are evaluated when they are read, so such a name means the field (PEP 649)."""
+    hidden = []
+    for module in MODULES:
+        for node in list_nodes(parse(module)):
+            if isinstance(node, ast.ClassDef):
+                fields = [each for each in node.body if isinstance(each, ast.AnnAssign)]
+                members = {ast.unparse(field.target) for field in fields}
+                members |= {each.name for each in node.body if isinstance(each, Function)}
+                used = {each.id for field in fields for each in ast.walk(field.annotation) if isinstance(each, ast.Name)}
+                hidden += [f"{module}.{node.name}.{name}" for name in members & used]
+    assert hidden == []
+
+
 def test_no_pattern_repeats_a_group_possessively() -> None:
     """Before Python 3.11.5, such a pattern can keep what a failed repetition has read (gh-106052). Debian 12 has 3.11.2.
 

@@ -29,6 +29,7 @@ from discovery.model.read_purposes import INSPECT, PURPOSE_HEADER
 
 from .endpoint import Endpoint, TlsFiles
 from .errors import EndpointError
+from .tls_context import create_client_context
 
 if TYPE_CHECKING:
     from _typeshed import WriteableBuffer
@@ -480,7 +481,7 @@ def _create_tls_context(files: TlsFiles) -> ssl.SSLContext:
             for certificates in (*([files.ca_file] if files.ca_file else ()), *list_certificates(files.ca_path)):
                 context.load_verify_locations(certificates)
         else:
-            context = ssl.create_default_context()
+            context = create_client_context()
         if files.cert:
             context.load_cert_chain(files.cert, files.key or None)
     except (OSError, ssl.SSLError) as error:

@@ -36,7 +36,7 @@ def server_and_callers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cal
     }
     callers: dict[str, ssl.SSLContext | None] = {"plain": None}
     for name, pair in pairs.items():
-        context = callers[name] = ssl.create_default_context(cafile=ca.file)
+        context = callers[name] = ca.create_context()
         context.check_hostname = False
         if pair is not None:
             context.load_cert_chain(*pair)

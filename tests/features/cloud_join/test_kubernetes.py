@@ -81,7 +81,7 @@ async def port(tmp_path: Path) -> AsyncIterator[int | None]:
     Ca(tmp_path, "other")
     (tmp_path / "ca.crt").symlink_to(ca.file)
     (tmp_path / "token").write_text(f"{TOKEN}\n")
-    tls = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH, cafile=ca.file)
+    tls = ca.create_context(ssl.Purpose.CLIENT_AUTH)
     tls.load_cert_chain(*ca.issue("api"))
     tls.verify_mode = ssl.CERT_OPTIONAL
     app = web.Application()

@@ -4,7 +4,6 @@ import asyncio
 import hashlib
 import json
 import shutil
-import ssl
 import subprocess
 import threading
 import uuid
@@ -20,6 +19,7 @@ import jwt
 import pytest
 from aiohttp import web
 
+from discovery.api_client.tls_context import create_client_context
 from tests.framework.agents import Agent
 from tests.framework.certificates import Ca
 from tests.framework.namespaces import package_registries
@@ -146,7 +146,7 @@ class RealProvider(NamedTuple):
 
     def log_in(self, url: str, person: str) -> str:
         """Log in like a browser, and return the URL to which the provider redirects at the end."""
-        with httpx.Client(verify=ssl.create_default_context(cadata=self.ca), trust_env=False) as browser:
+        with httpx.Client(verify=create_client_context(ca_pem=self.ca), trust_env=False) as browser:
             while url.startswith(self.issuer):
                 response = browser.get(f"{url}?person={person}" if "/interaction/" in url else url)
                 assert response.next_request is not None, response.text

@@ -69,7 +69,7 @@ class SecureCluster(RangeCluster):
 
     def connect(self, server: Agent, pair: tuple[str, str]) -> ssl.SSLSocket:
         """Return a TLS connection to the range process of a server."""
-        context = ssl.create_default_context(cafile=self.ca.file)
+        context = self.ca.create_context()
         context.load_cert_chain(*pair)
         with socket.create_connection((server.address, SERVER_PORT), timeout=TIMEOUT_SECONDS) as plain:
             plain.sendall(bytes([CHILD_PROCESS, 0]))

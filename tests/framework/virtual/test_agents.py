@@ -6,7 +6,6 @@ import os
 import re
 import signal
 import socket
-import ssl
 import subprocess
 import sys
 import threading
@@ -193,7 +192,7 @@ def test_https_works_with_a_client_certificate(tmp_path: Path) -> None:
     ca = Ca(tmp_path)
     certificate, key = ca.issue("https", "server.dc1.consul")
     files = f'ca_file = "{ca.file}" cert_file = "{certificate}" key_file = "{key}" verify_incoming = true'
-    context = ssl.create_default_context(cafile=ca.file)
+    context = ca.create_context()
     context.check_hostname = False
     with (
         run_virtual_agents(0),

@@ -82,8 +82,7 @@ class ProtectedCluster(MeasuredCluster):
             etcd = f"etcd {{ enabled = true {pair} }}" if is_server else ""
             agent.flags = (*agent.flags, f"-hcl={common} {tls} {etcd}")
             self.instrument(agent, keeps_garbage=keeps_garbage)
-        self.tls = ssl.create_default_context(cafile=ca.file)
-        self.tls.verify_flags &= ~ssl.VERIFY_X509_STRICT
+        self.tls = ca.create_context()
         self.etcd_credentials = grpc.ssl_channel_credentials(Path(ca.file).read_bytes())
 
 

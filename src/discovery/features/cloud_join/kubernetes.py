@@ -19,6 +19,7 @@ import yaml
 from kubernetes_asyncio.client import ApiClient, Configuration, CoreV1Api
 from kubernetes_asyncio.config import ConfigException, incluster_config, kube_config
 
+from discovery.api_client.tls_context import create_client_context
 from discovery.base.errors import RequestFailed
 from discovery.base.identifiers import join_host_port
 from discovery.base.limits import MAX_PORT
@@ -67,7 +68,7 @@ async def _load_client(kubeconfig: str) -> tuple[ApiClient, ssl.SSLContext]:
     """Return a client whose session is closed, and the TLS context for its next session. Blocks."""
     # Cancelling the caller does not reach this loop, so a plugin that hangs would occupy the thread forever.
     configuration = await asyncio.wait_for(_configure(kubeconfig), _CREDENTIALS_SECONDS)
-    context = ssl.create_default_context(cafile=configuration.ssl_ca_cert)
+    context = create_client_context(ca_file=configuration.ssl_ca_cert)
     if configuration.cert_file:
         context.load_cert_chain(configuration.cert_file, configuration.key_file, password="")
     if not configuration.verify_ssl:

@@ -42,7 +42,7 @@ def test_default_deny_admits_other_hosts_only_with_a_certificate(tmp_path: Path)
             subprocess.run([*agent.prefix, *etcdctl_command("127.0.0.1", "put", "a", "1")], check=True)
             for url in (f"http://{address}:2379/version", f"https://{address}:2479/version"):
                 with pytest.raises(OSError):
-                    request(url, context=ssl.create_default_context(cafile=ca.file))
+                    request(url, context=ca.create_context())
             until(lambda: "ACLs deny by default" in agent.log(), "the reason in the log")
 
             file.write_text(f'etcd {{ trusted_ca_file = "{ca.file}" }}')

@@ -246,7 +246,7 @@ def test_no_request_gets_around_an_unsupported_protection(mesh: Mesh) -> None:
 
 def test_missing_certificate_closes_only_its_listener(mesh: Mesh, tmp_path: Path) -> None:
     ca = Ca(tmp_path)
-    context = ssl.create_default_context(cafile=ca.file)
+    context = ca.create_context()
     # The client would accept these certificates for the closed listeners, so that only the gateway can reject those.
     texts, paths = (ca.issue(name, f"{name}.example", "late.example", "lost.example") for name in ("inline", "file"))
     mesh.write("inline-certificate", "inline", Certificate=Path(texts[0]).read_text(), PrivateKey=Path(texts[1]).read_text())

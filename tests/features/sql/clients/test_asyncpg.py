@@ -1,7 +1,6 @@
 """asyncpg, with TLS and ACLs. It uses only binary formats, and depends on the types that the server infers for parameters."""
 
 import asyncio
-import ssl
 from collections.abc import AsyncIterator
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
@@ -17,7 +16,7 @@ from .conftest import Account
 @pytest.fixture
 async def pool(account: Account) -> AsyncIterator[asyncpg.Pool]:
     assert account.agent.ca
-    context = ssl.create_default_context(cafile=account.agent.ca.file)
+    context = account.agent.ca.create_context()
     # asyncpg cannot connect to an address and verify a different name.
     context.check_hostname = False
     url = f"postgresql://test:{account.token}@{account.agent.address}:{SQL_PORT}/discovery"

@@ -1,7 +1,6 @@
 """Consul's health stream, with a real gRPC client behind a relay that sends the type bytes as Consul's agents do."""
 
 import asyncio
-import ssl
 import time
 from collections import defaultdict
 from pathlib import Path
@@ -209,7 +208,6 @@ async def test_verify_incoming_holds_for_the_stream(tmp_path: Path) -> None:
     tls = Tls(TlsOptions(ca_file=ca.file, cert_file=certificate, key_file=key, verify_incoming=True, verify_outgoing=True))
     context = ca.create_context()
     context.check_hostname = False
-    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
     async with start_cluster(tmp_path, 1, tls=tls) as cluster:
         await register(server := await cluster.leader(), "n")
         for refused in (None, context):

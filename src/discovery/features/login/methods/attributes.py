@@ -1,5 +1,6 @@
 """Attributes of a verified login, for the selectors and names of binding rules."""
 
+import builtins
 from collections.abc import Mapping, Sequence
 from typing import Final
 
@@ -14,7 +15,7 @@ class JwtFields(msgspec.Struct, frozen=True):
     """Mapped claims that a JWT has: single values and lists."""
 
     value: dict[str, str]
-    list: dict[str, list[str]]
+    list: dict[str, builtins.list[str]]
 
 
 class ServiceAccount(msgspec.Struct, frozen=True):

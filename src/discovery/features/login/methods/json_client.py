@@ -7,10 +7,12 @@ from typing import Any, Final
 import aiohttp
 import msgspec
 
+from discovery.api_client.tls_context import create_client_context
 from discovery.base.errors import DiscoveryError
 
 _TIMEOUT: Final = aiohttp.ClientTimeout(total=10)
 _MAX_BYTES: Final = 1 << 20
+_SYSTEM_CONTEXT: Final = create_client_context()
 _ERROR_CODE: Final = re.compile(rb'"error"\s*:\s*"((?:invalid|unauthorized|unsupported|access)_[a-z_]{1,20})"')
 """Error of OAuth. The rest of such a response may quote the request with its secrets."""
 
@@ -37,7 +39,7 @@ async def request_json(
     different host.
     """
     try:
-        context = ssl.create_default_context(cadata=ca_pem) if ca_pem else True
+        context = create_client_context(ca_pem=ca_pem) if ca_pem else _SYSTEM_CONTEXT
         headers = {"Authorization": authorization} if authorization else {}
         if form is not None:
             headers["Content-Type"] = "application/x-www-form-urlencoded"

@@ -2,13 +2,13 @@
 
 import getpass
 import os
-import ssl
 from collections.abc import Sequence
 from pathlib import Path
 
 import msgspec
 import yaml
 
+from discovery.api_client.tls_context import create_client_context
 from discovery.cli.errors import CommandError
 from discovery.cli.flags import Arguments
 from discovery.config.options import Etcd
@@ -66,9 +66,7 @@ def create_access(args: Arguments, etcd: Etcd) -> Access:
     if not endpoints:
         raise CommandError("the member has no client URL with a port: pass one with -endpoints")
     try:
-        tls = ssl.create_default_context(cafile=ca or None)
-        # Many etcd CAs omit extensions that Go does not require.
-        tls.verify_flags &= ~ssl.VERIFY_X509_STRICT
+        tls = create_client_context(ca_file=ca or None)
         tls.set_alpn_protocols(["h2"])
         if certificate:
             tls.load_cert_chain(certificate, key or None)
