@@ -368,7 +368,11 @@ def main() -> None:
     parser.add_argument("--changes", type=int, default=12, help="Number of changes in a round.")
     _, limit = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (limit, limit))
-    compare(parser.parse_args(), measure)
+    options = parser.parse_args()
+    # Open requests may use half of an agent's files.
+    if options.watchers >= limit // 2:
+        parser.error(f"the hard limit for open files is {limit}: raise it, or pass --watchers with less than half of it")
+    compare(options, measure)
 
 
 if __name__ == "__main__":

@@ -60,7 +60,7 @@ def draw_charts() -> dict[str, str]:
     fleet = [one for one in read_figures(FLEET_RESULTS) if one.unit in ("ms", "us")]
     delays = [one for run in ("failover", "watchers", "ui") for one in read_figures(RESULTS, run)]
     return {
-        "hardened.svg": _draw("Responses per second with TLS and ACLs (higher is better)", hardened[:5]),
+        "hardened.svg": _draw("Responses per second with TLS and ACLs (higher is better)", hardened[:6]),
         "varied-load.svg": _draw("Responses per second without TLS and ACLs (higher is better)", varied),
         "fleet.svg": _draw("CPU time with client agents (lower is better)", fleet),
         "delays.svg": _draw("Latency (lower is better)", delays),
