@@ -15,6 +15,8 @@ _FLEET_TESTS: Final = "tests/robustness/simulation/fleet/test_fleets.py"
 _BIT_TESTS: Final = "tests/unit/storage/test_salvage.py::test_no_bit_of_the_page_structure"
 _RELEASE_TESTS: Final = "tests/release/packaging/"
 _FIRST: Final = (
+    # These search the heap of their process, which takes minutes after thousands of other tests.
+    "tests/agents/security/cost/test_leaks.py",
     _RELEASE_TESTS,
     _BROWSER_TESTS,
     "tests/robustness/simulation/fleet/test_ci_seeds.py",
