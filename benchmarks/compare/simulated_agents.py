@@ -167,7 +167,7 @@ class SimulatedAgent:
     Its attributes are the part of `Agent` that `CommandReceiver` and the coordinate updates use.
     """
 
-    def __init__(self, fleet: "Fleet", number: int) -> None:
+    def __init__(self, fleet: Fleet, number: int) -> None:
         self.number, self.rng, self.tasks = number, random.Random(), BackgroundTasks()
         self._fleet, self._node_id = fleet, str(uuid.UUID(int=number + 1))
         address, metrics, pool = get_address(number), fleet.metrics, fleet.pool

@@ -151,7 +151,7 @@ class Watchers:
         while True:
             try:
                 await self._watch(number, self._agents[number % len(self._agents)])
-            except (OSError, EOFError, ValueError):
+            except OSError, EOFError, ValueError:
                 self.errors += 1
             await asyncio.sleep(1)
 

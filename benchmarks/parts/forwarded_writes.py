@@ -50,7 +50,7 @@ class Result(NamedTuple):
         return f"{self.per_second:8,.0f}/s  p99 {self.p99_ms:6.1f} ms  CPU {self.processor_us:6.1f} us"
 
 
-def read_processor_seconds(process: "subprocess.Popen[bytes] | None") -> float:
+def read_processor_seconds(process: subprocess.Popen[bytes] | None) -> float:
     assert process is not None
     return read_cpu_seconds(process.pid)
 

@@ -40,5 +40,5 @@ def read_proc_figure(pid: int, file: str, name: str) -> int:
     """Return a figure of /proc/PID/status or smaps_rollup in KiB, or of io in bytes. Return 0 if the process has ended."""
     try:
         return int(re.findall(rf"^{name}:\s+(\d+)", Path(f"/proc/{pid}/{file}").read_text(), re.MULTILINE)[0])
-    except (OSError, IndexError):
+    except OSError, IndexError:
         return 0

@@ -47,7 +47,7 @@ def until(what: str, probe: Callable[[], Any]) -> Any:
         try:
             if result := probe():
                 return result
-        except (OSError, ValueError):
+        except OSError, ValueError:
             pass
         time.sleep(0.05)
     sys.exit(f"==> timed out after {TIMEOUT:.0f} s waiting for {what}")

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
 
 @cache
-def load_schema() -> "Schema":
+def load_schema() -> Schema:
     """Return the schema, which combines the declarations of the core and of all features.
 
     The imports are in this function because commands such as `kv get` never need the schema.

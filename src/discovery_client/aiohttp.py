@@ -40,10 +40,10 @@ class Middleware:
                 request.url = url.with_host(host).with_port(port or url.port)
                 try:
                     return await handler(request)
-                except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError):
+                except aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError:
                     if not attempts.record_failure(was_sent=False):
                         raise
-                except (aiohttp.ClientOSError, aiohttp.ServerDisconnectedError, aiohttp.ClientConnectionResetError):
+                except aiohttp.ClientOSError, aiohttp.ServerDisconnectedError, aiohttp.ClientConnectionResetError:
                     # Only after the task that writes the body has ended is it known whether the body can be read again.
                     await request.close()
                     if getattr(request.body, "consumed", False) or not attempts.record_failure(was_sent=True):

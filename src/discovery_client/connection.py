@@ -111,7 +111,7 @@ class Connection:
         pool = {"ssl_context": tls, "uds": socket_path, "max_connections": None, "keepalive_expiry": _IDLE_SECONDS}
         self.runtime: Final = runtime(pool)
 
-    def copy_for_threads(self) -> "Connection":
+    def copy_for_threads(self) -> Connection:
         """Return a connection to the same agent that needs no event loop."""
         return Connection(ThreadRuntime, self.address, self._options)
 

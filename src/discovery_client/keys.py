@@ -99,7 +99,7 @@ class AsyncKeys:
 
     def watch(
         self, key: str, *, datacenter: str = "", on_error: ErrorHandler | None = None, timeout: float | None = None
-    ) -> AsyncGenerator[Entry | None, None]:
+    ) -> AsyncGenerator[Entry | None]:
         """Yield the result of `get_entry`, now and after each change, until the client is closed.
 
         `on_error` gets each error before a retry. Raises `TimeoutError` after `timeout` seconds without a new value.
@@ -108,7 +108,7 @@ class AsyncKeys:
 
     def watch_prefix(
         self, prefix: str, *, datacenter: str = "", on_error: ErrorHandler | None = None, timeout: float | None = None
-    ) -> AsyncGenerator[dict[str, Entry], None]:
+    ) -> AsyncGenerator[dict[str, Entry]]:
         """Yield the result of `list`, in the same way as `watch`."""
         path = _to_prefix_path(prefix)
         params = {"recurse": "true", "dc": datacenter}
@@ -117,7 +117,7 @@ class AsyncKeys:
 
     def watch_settings(
         self, folder: str, *, datacenter: str = "", on_error: ErrorHandler | None = None, timeout: float | None = None
-    ) -> AsyncGenerator[dict[str, str], None]:
+    ) -> AsyncGenerator[dict[str, str]]:
         """Yield the result of `get_settings`, in the same way as `watch`."""
         prefix = _to_folder(folder)
         path = _to_prefix_path(prefix)

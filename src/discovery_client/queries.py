@@ -28,7 +28,7 @@ class Selection(NamedTuple):
     is_nearest_first: bool = False
 
 
-def watch_query(connection: Connection, name: str, datacenter: str, on_error: ErrorHandler) -> AsyncGenerator[Selection, None]:
+def watch_query(connection: Connection, name: str, datacenter: str, on_error: ErrorHandler) -> AsyncGenerator[Selection]:
     """Yield each different result of the query with this name or ID. A query that does not exist has no instances."""
     path = f"/v1/query/{name}"
     params = {"dc": datacenter} if datacenter else {}

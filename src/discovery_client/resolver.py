@@ -71,7 +71,7 @@ class Resolver:
         self._mutexes: dict[int, threading.Lock] = {}
         """Mutex by process, because a fork may copy a locked one."""
 
-    def begin(self, method: str, host: str, port: int | None = None) -> "Attempts | None":
+    def begin(self, method: str, host: str, port: int | None = None) -> Attempts | None:
         """Begin a request, or return None if `host` names no service or query. `port` replaces the ports in the catalog."""
         name = self._parse(host)
         if name is None:
@@ -107,7 +107,7 @@ class Resolver:
     def _get_mutex(self) -> threading.Lock:
         return self._mutexes.setdefault(os.getpid(), threading.Lock())
 
-    def _run(self, host: str, service: "_Service") -> None:
+    def _run(self, host: str, service: _Service) -> None:
         idle_seconds = min(self._idle_seconds, _QUERY_IDLE_SECONDS) if service.name.is_query else self._idle_seconds
         timeout_at = time.monotonic() + self._timeout
         try:

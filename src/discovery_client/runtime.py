@@ -164,7 +164,7 @@ class ThreadRuntime:
     async def sleep(self, seconds: float) -> None:
         _sleep(seconds)
 
-    def start(self, work: Work) -> "ThreadJob":
+    def start(self, work: Work) -> ThreadJob:
         return ThreadJob(work)
 
     async def shield(self, work: Work) -> None:
@@ -229,9 +229,7 @@ class _Stream(httpcore.NetworkStream):
     def close(self) -> None:
         self._inner.close()
 
-    def start_tls(
-        self, ssl_context: ssl.SSLContext, server_hostname: str | None = None, timeout: float | None = None
-    ) -> "_Stream":
+    def start_tls(self, ssl_context: ssl.SSLContext, server_hostname: str | None = None, timeout: float | None = None) -> _Stream:
         return _Stream(self._inner.start_tls(ssl_context, server_hostname, timeout))
 
     def get_extra_info(self, info: str) -> Any:
@@ -295,11 +293,11 @@ def blocking(method: Callable[Concatenate[Owner, P], Coroutine[Any, Any, T]]) ->
 
 
 def blocking_iterator(
-    method: Callable[Concatenate[Owner, P], AsyncGenerator[T, None]],
-) -> Callable[Concatenate[Blocking[Owner], P], Generator[T, None, None]]:
+    method: Callable[Concatenate[Owner, P], AsyncGenerator[T]],
+) -> Callable[Concatenate[Blocking[Owner], P], Generator[T]]:
     """Return the synchronous form of a method that returns an asynchronous generator."""
 
-    def iterate(values: AsyncGenerator[T, None]) -> Generator[T, None, None]:
+    def iterate(values: AsyncGenerator[T]) -> Generator[T]:
         try:
             with suppress(StopAsyncIteration):
                 while True:
@@ -308,7 +306,7 @@ def blocking_iterator(
             run(values.aclose())
 
     @wraps(method)
-    def call(self: Blocking[Owner], /, *args: P.args, **kwargs: P.kwargs) -> Generator[T, None, None]:
+    def call(self: Blocking[Owner], /, *args: P.args, **kwargs: P.kwargs) -> Generator[T]:
         return iterate(method(self._inner, *args, **kwargs))
 
     return call

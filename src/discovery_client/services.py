@@ -75,7 +75,7 @@ class AsyncServices:
         prefer_zone: bool = False,
         on_error: ErrorHandler | None = None,
         timeout: float | None = None,
-    ) -> AsyncGenerator[list[Instance], None]:
+    ) -> AsyncGenerator[list[Instance]]:
         """Yield the healthy instances, now and after each change. `on_error` and `timeout` are as in `AsyncKeys.watch`.
 
         With `prefer_zone`, the agent prefers its zone if the service has opted in, as its DNS does.

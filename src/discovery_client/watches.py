@@ -54,7 +54,7 @@ def watch(
     verify: Callable[[Response], Awaitable[None]] | None = None,
     extract: Callable[[str, Response], list[Any]] = get_items,
     poll_seconds: float = 0,
-) -> AsyncGenerator[T, None]:
+) -> AsyncGenerator[T]:
     """Yield each different result of `parse`, until the client is closed. `verify` can reject a response with an `AgentError`.
 
     With `may_start_stale`, the first result may come from a server without a leader. Raises `TimeoutError` after `timeout`
@@ -64,7 +64,7 @@ def watch(
     runtime = connection.runtime
     closings = runtime.closings
 
-    async def follow() -> AsyncGenerator[T, None]:
+    async def follow() -> AsyncGenerator[T]:
         index = 0
         is_failing = False
         pause = _MIN_PAUSE_SECONDS
@@ -120,7 +120,7 @@ def watch(
                 await runtime.sleep(started_at + _MIN_PAUSE_SECONDS - time.monotonic())
             index = 0 if 0 < response.index < index else max(response.index, 1)
 
-    async def follow_within_limits() -> AsyncGenerator[T, None]:
+    async def follow_within_limits() -> AsyncGenerator[T]:
         async with aclosing(follow()) as values:
             while True:
                 try:

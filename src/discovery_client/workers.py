@@ -92,6 +92,6 @@ class WorkerGroup:
     def _try_lock(self, kind: int, position: int) -> bool:
         try:
             fcntl.lockf(self._file, kind | fcntl.LOCK_NB, 1, position)
-        except (BlockingIOError, PermissionError):
+        except BlockingIOError, PermissionError:
             return False
         return True

@@ -47,7 +47,7 @@ class BackEnd(Clock):
     process_starts = 0
     """Number of our agents that all instances have started as real processes, for `--slowest-files`."""
 
-    def start(self, agent: "Agent") -> subprocess.Popen[bytes]:
+    def start(self, agent: Agent) -> subprocess.Popen[bytes]:
         command = agent.command()
         if command[0] == sys.executable:
             BackEnd.process_starts += 1

@@ -23,7 +23,7 @@ class Ca:
     With a `parent` it is an intermediate one, and the files that it issues end with its chain.
     """
 
-    def __init__(self, directory: Path, name: str = "ca", parent: "Ca | None" = None) -> None:
+    def __init__(self, directory: Path, name: str = "ca", parent: Ca | None = None) -> None:
         self._directory = directory
         self._key = ec.generate_private_key(ec.SECP256R1())
         self._name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])

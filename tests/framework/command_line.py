@@ -40,7 +40,7 @@ def environment(address: str = "", variables: Mapping[str, str] | None = None) -
 
 def start(
     *arguments: str, address: str = "", variables: Mapping[str, str] | None = None, directory: Path | None = None
-) -> "subprocess.Popen[str]":
+) -> subprocess.Popen[str]:
     """Start a command without waiting for it."""
     return subprocess.Popen(
         [*PROGRAM, *arguments],

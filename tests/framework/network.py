@@ -22,7 +22,7 @@ def can_create_namespaces() -> bool:
     try:
         _ip("netns", "add", f"{_PREFIX}-probe")
         _ip("netns", "del", f"{_PREFIX}-probe")
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         return False
     return True
 

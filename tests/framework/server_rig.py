@@ -106,7 +106,7 @@ def node_id(number: int) -> str:
 class Node:
     """Server that can be stopped and started again, also at a new address. `server` is the instance of the last start."""
 
-    def __init__(self, cluster: "Cluster", name: str, number: int, directory: Path) -> None:
+    def __init__(self, cluster: Cluster, name: str, number: int, directory: Path) -> None:
         self.cluster = cluster
         self.name = name
         self.id = ServerId(node_id(number))
@@ -123,7 +123,7 @@ class Node:
     def address(self) -> str:
         return f"{self.host}:{PORT}"
 
-    async def start(self) -> "Node":
+    async def start(self) -> Node:
         options = ServerOptions(
             node_id=self.id,
             node_name=self.name,
@@ -183,7 +183,7 @@ class Node:
         if status != ALIVE:
             self.cluster.pool.set_status(self.name, status)
 
-    async def restart(self, host: str | None = None) -> "Node":
+    async def restart(self, host: str | None = None) -> Node:
         await self.stop(ALIVE)
         self.host = host or self.host
         return await self.start()

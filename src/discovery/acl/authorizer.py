@@ -217,7 +217,7 @@ class Authorizer:
         self._resources = _Resources(rules, Access.WRITE if allow_by_default else Access.DENY)
 
     @property
-    def actual(self) -> "Authorizer":
+    def actual(self) -> Authorizer:
         """Authorizer that gives the real decisions of the rules, which is normally this object.
 
         In report mode, a wrapper allows requests even if a permission is missing. That wrapper returns the authorizer that it

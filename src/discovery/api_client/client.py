@@ -99,7 +99,7 @@ class Advisor:
     no_failover = ""
     """Advice if a write to one agent has failed, and must not go to another server instead."""
 
-    def explain_status(self, _client: "Client", _path: str, _error: StatusError, /) -> str:
+    def explain_status(self, _client: Client, _path: str, _error: StatusError, /) -> str:
         """Return advice for a response with an unexpected status, or an empty string."""
         return ""
 
@@ -151,11 +151,11 @@ class Client(NamedTuple):
     """
     advisor: Advisor = Advisor()
 
-    def with_progress(self, count_bytes: Callable[[int], None]) -> "Client":
+    def with_progress(self, count_bytes: Callable[[int], None]) -> Client:
         """Return a client that reports the size of each chunk of the files that it sends and the responses that it receives."""
         return self._replace(count_bytes=count_bytes)
 
-    def with_token(self, token: str) -> "Client":
+    def with_token(self, token: str) -> Client:
         return self._replace(endpoint=self.endpoint._replace(token=token, token_source=None))
 
     def get(self, path: str, params: Params | None = None, *, accept: Sequence[int] = (200,)) -> Response:
@@ -221,7 +221,7 @@ class Client(NamedTuple):
             response.status, int(index) if index.isdecimal() else 0, data, date, list(map(str.lower, response.headers))
         )
 
-    def _record(self, method: str, params: Params, response: "ResponseReader", body: bytes) -> None:
+    def _record(self, method: str, params: Params, response: ResponseReader, body: bytes) -> None:
         if self.empty_results is None or self.endpoint.token_source is None:
             return
         # Status 404 is an empty list of keys. A single key is rejected instead of being hidden.
@@ -244,7 +244,7 @@ class Client(NamedTuple):
         return quote(path, safe=_PATH_SAFE, errors="surrogateescape") + (f"?{query}" if query else "")
 
     @contextlib.contextmanager
-    def _send(self, method: str, target: str, body: object) -> Iterator["ResponseReader"]:
+    def _send(self, method: str, target: str, body: object) -> Iterator[ResponseReader]:
         """Send a request, and yield the response. Raise `OSError`.
 
         A read follows one redirect within the API. So for the key `a//b`, the response has the key `a/b`.
@@ -258,7 +258,7 @@ class Client(NamedTuple):
             yield response
 
     @contextlib.contextmanager
-    def _send_once(self, method: str, target: str, body: object) -> Iterator["ResponseReader"]:
+    def _send_once(self, method: str, target: str, body: object) -> Iterator[ResponseReader]:
         encoded = _encode_body(body)
         length = len(encoded) if isinstance(encoded, bytes) else os.fstat(encoded.fileno()).st_size
         endpoint, connection = self._open(method, target)
@@ -410,7 +410,7 @@ class ResponseReader(io.RawIOBase):
     def readable(self) -> bool:
         return True
 
-    def readinto(self, buffer: "WriteableBuffer") -> int:
+    def readinto(self, buffer: WriteableBuffer) -> int:
         view = memoryview(buffer)
         try:
             data = self._response.read1(len(view))

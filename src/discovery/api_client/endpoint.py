@@ -45,7 +45,7 @@ class Endpoint(NamedTuple):
     def url(self) -> str:
         return f"{'https' if self.tls else 'http'}://{self.authority}"
 
-    def move_to(self, authority: str) -> "Endpoint":
+    def move_to(self, authority: str) -> Endpoint:
         """Return the endpoint of another agent, with the same credentials. Raises `EndpointError`."""
         host, port = _split_host_port(authority, 443 if self.tls else 80)
         return self._replace(host=host, port=port, authority=authority, servers=None)

@@ -146,7 +146,7 @@ class Group(NamedTuple):
     name: str
     """Full name of the group as it is typed on the command line, such as `operator raft`."""
     synopsis: str
-    commands: Mapping[str, "Action | Group | LazyCommand"]
+    commands: Mapping[str, Action | Group | LazyCommand]
     examples: Sequence[str] = ()
     """Example command lines for the help page, without the binary's name."""
     internal: Mapping[str, Action] = {}
@@ -178,12 +178,12 @@ class Group(NamedTuple):
         print(f'Unknown command "{name}".{hint}\n', file=sys.stderr)
         return bool(similar)
 
-    def find(self, name: str, load_schema: LoadSchema) -> "Handler | None":
+    def find(self, name: str, load_schema: LoadSchema) -> Handler | None:
         """Import and return the command `name`, or None. Features are loaded only if the group itself has no such command."""
         command = self.commands.get(name) or self.internal.get(name) or self.with_features(load_schema).commands.get(name)
         return command.load() if isinstance(command, LazyCommand) else command
 
-    def with_features(self, load_schema: LoadSchema) -> "Group":
+    def with_features(self, load_schema: LoadSchema) -> Group:
         """Return this group with the commands that features add to it. Raises `ValueError` if a name is declared twice."""
         commands = dict(self.commands)
         for feature in load_schema().features:

@@ -89,7 +89,7 @@ class Ca:
         """Return whether this CA itself signed a certificate, rather than another CA with the same root."""
         try:
             certificate.verify_directly_issued_by(self.certificate)
-        except (ValueError, TypeError, InvalidSignature):
+        except ValueError, TypeError, InvalidSignature:
             return False
         return True
 
@@ -146,7 +146,7 @@ def load_key(path: str, context: str = "Error reading the key") -> PrivateKey:
     """Read a private key. Raises `CommandError`."""
     try:
         key = serialization.load_pem_private_key(read_file(path, context), password=None)
-    except (ValueError, TypeError, UnsupportedAlgorithm):
+    except ValueError, TypeError, UnsupportedAlgorithm:
         raise CommandError(
             f'{path} is not a PEM private key without a password. Pass the CA key that "tls ca create" wrote.'
         ) from None
@@ -252,7 +252,7 @@ def _create_builder(subject: x509.Name, public_key: CertificatePublicKeyTypes, s
         end = now + datetime.timedelta(days=days)
         builder = x509.CertificateBuilder().subject_name(subject).public_key(public_key).serial_number(serial)
         return builder.not_valid_before(now - _BACKDATING).not_valid_after(end)
-    except (OverflowError, ValueError):
+    except OverflowError, ValueError:
         raise CommandError(f"-days={days} is too long") from None
 
 

@@ -126,7 +126,7 @@ class CommandHelp(NamedTuple):
 LoadSchema: TypeAlias = Callable[[], "Schema"]
 
 
-def raise_missing_schema() -> "Schema":
+def raise_missing_schema() -> Schema:
     """Raise `RuntimeError`, because no schema is available.
 
     This is the placeholder in `Arguments.load_schema`. An `Action` replaces it with the real function before the command runs.

@@ -93,7 +93,7 @@ class Guard:
         """Wait for the next report. If the guard itself was killed, kill the command."""
         try:
             name, value = self._connection.recv()
-        except (EOFError, OSError):
+        except EOFError, OSError:
             self._process.wait()
             while _signal_all(self._program_id, signal.SIGKILL):
                 time.sleep(_POLL_SECONDS)
@@ -141,7 +141,7 @@ def _supervise(connection: Connection, program_id: int, confirmed_at: float) -> 
             break
         try:
             message = connection.recv() if connection.poll(_POLL_SECONDS) else confirmed_at
-        except (EOFError, OSError):
+        except EOFError, OSError:
             message = None
         if message is None:
             break

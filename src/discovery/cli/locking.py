@@ -252,7 +252,7 @@ class Semaphore:
             value = json.loads(base64.b64decode(pair["Value"] or ""))
             limit = value["Limit"]
             holders = list(value["Holders"])
-        except (ValueError, KeyError, TypeError):
+        except ValueError, KeyError, TypeError:
             raise LockError("Existing key does not contain a semaphore") from None
         if limit != self._limit:
             raise LockError(f"semaphore limit conflict (lock: {limit}, local: {self._limit})")

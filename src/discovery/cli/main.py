@@ -105,7 +105,7 @@ def _repeat_discarded_interrupts() -> Iterator[None]:
     """
     previous_hook = sys.unraisablehook
 
-    def handle_discarded(discarded: "sys.UnraisableHookArgs") -> None:
+    def handle_discarded(discarded: sys.UnraisableHookArgs) -> None:
         if issubclass(discarded.exc_type, KeyboardInterrupt):
             # An exception of this hook would be discarded too. Python calls a profile function at the next call or return, and
             # removes it when it raises an exception.

@@ -19,7 +19,7 @@ def start(
     variables: Mapping[str, str],
     group: int = 0,
     prepare: Callable[[], None] | None = None,
-) -> "subprocess.Popen[bytes]":
+) -> subprocess.Popen[bytes]:
     """Start a command, through the shell in `SHELL` if `shell` is set. Raise `CommandError`.
 
     If `stdin` is None, the command inherits stdin. In a new process group (`group` 0), the command can be stopped together with
@@ -41,7 +41,7 @@ def describe_exit(code: int) -> str:
     return f"signal: {(signal.strsignal(-code) or str(-code)).lower()}"
 
 
-def send_signal(process: "subprocess.Popen[bytes]", number: signal.Signals) -> None:
+def send_signal(process: subprocess.Popen[bytes], number: signal.Signals) -> None:
     """Send a signal to the group of a command. Ignore a command that has just ended."""
     with contextlib.suppress(ProcessLookupError):
         os.killpg(process.pid, number)

@@ -132,7 +132,7 @@ Forward = Callable[[ServiceSpecificRequest], Awaitable[IndexedCheckServiceNodes]
 class Source(NamedTuple):
     """Access to the servers. See `Forwarder.subscribe`, `is_responding` and `connection_error`."""
 
-    subscribe: Callable[[ServiceSpecificRequest, str], AsyncGenerator[ServiceUpdate, None]]
+    subscribe: Callable[[ServiceSpecificRequest, str], AsyncGenerator[ServiceUpdate]]
     is_responding: Callable[[], bool]
     get_error: Callable[[], DiscoveryError | None]
 
@@ -239,7 +239,7 @@ class _View:
         is_shared = self.key == key and self.status.permissions == identity.authorizer.key
         return is_complete or is_shared or self.request.token == token
 
-    async def inherit(self, other: "_View", identity: Identity) -> None:
+    async def inherit(self, other: _View, identity: Identity) -> None:
         """Take over the instances of `other` that `identity` may read. Take none if none remains."""
         # The other view may receive updates meanwhile. They replace its attributes, but do not change the objects.
         other = copy(other)

@@ -644,7 +644,7 @@ class Agent:
             self.wants_restart = True
             self.finished.set_result(0)
 
-    def create_successor(self) -> "Agent":
+    def create_successor(self) -> Agent:
         """Return a new agent with the current configuration and tokens, to start in this process after this agent has stopped."""
         successor = Agent(self._schema, self._sources, self._loaded, self.logs, is_standby=self.is_standby)
         successor.systemd = self.systemd

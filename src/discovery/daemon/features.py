@@ -56,7 +56,7 @@ class AgentContext(Protocol):
     """Whether the agent has begun to leave or to stop. Its services may be missing from the catalog."""
     delegate: Delegate
     """Executes RPC methods for the agent itself."""
-    server: "ServerContext | None"
+    server: ServerContext | None
     """None on a client agent."""
     mode: AgentMode
     gossip: GossipPools

@@ -21,7 +21,7 @@ class AgentMode(Protocol):
     """Everything that differs between server agents and client agents."""
 
     @property
-    def server(self) -> "ServerContext | None":
+    def server(self) -> ServerContext | None:
         """What the server offers to features. None on a client."""
 
     @property

@@ -43,7 +43,7 @@ def pack_address(text: str) -> bytes:
         if ":" not in text:
             return socket.inet_pton(socket.AF_INET, text)
         address = socket.inet_pton(socket.AF_INET6, text)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return b""
     return address[12:] if address.startswith(_IPV4_MAPPED_PREFIX) else address
 

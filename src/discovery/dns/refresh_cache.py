@@ -147,7 +147,7 @@ class RefreshCache:
     async def _refresh(self, key: bytes, lookup: _RefreshedLookup, method: Method[QueryT, _QueryReply], request: QueryT) -> None:
         try:
             await follow(partial(self._await_change, lookup, method, request), _PACING, index=lookup.cached.reply.index or 1)
-        except (DiscoveryError, TimeoutError):
+        except DiscoveryError, TimeoutError:
             # The next lookup calls the server again, and its caller gets the error.
             pass
         finally:

@@ -697,7 +697,7 @@ class DnsServer:
         try:
             async with budget.spend_lookup():
                 response = await config.recursors.forward(packet, budget.client, tcp=tcp)
-        except (NoResponse, BudgetExhausted):
+        except NoResponse, BudgetExhausted:
             return self._encode(config.options, query, UNRESOLVED, tcp=tcp)
         if query.type not in (CNAME, ANY) and (alias := _find_alias_into_zones(response, config.zones)):
             result = await config.resolver.resolve(query, alias, budget)

@@ -27,7 +27,7 @@ class Connections:
     def __len__(self) -> int:
         return len(self._open)
 
-    def register(self, connection: "TcpConnection", client: str) -> bool:
+    def register(self, connection: TcpConnection, client: str) -> bool:
         """Add a connection. Return False if there are too many."""
         if not self._quota.acquire(client):
             self.handler.record_dropped(f"TCP connection of {client}: {self._quota.describe_refusal()}")
@@ -35,7 +35,7 @@ class Connections:
         self._open[connection] = client
         return True
 
-    def unregister(self, connection: "TcpConnection") -> None:
+    def unregister(self, connection: TcpConnection) -> None:
         if connection in self._open:
             self._quota.release(self._open.pop(connection))
 

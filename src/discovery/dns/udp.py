@@ -63,7 +63,7 @@ class UdpListener(Generic[_Client]):
         for _ in range(MAX_BATCH):
             try:
                 queries.append(self._receive(MAX_MESSAGE_BYTES + 1))
-            except (BlockingIOError, InterruptedError):
+            except BlockingIOError, InterruptedError:
                 break
             except OSError as error:
                 # The kernel reports with this error that an earlier response was not delivered.

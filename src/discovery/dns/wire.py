@@ -171,7 +171,7 @@ def _parse_plain_name(encoded: bytes) -> Name | None:
     return tuple(labels) if encoded == b"\0" else None
 
 
-def _parse_message(packet: bytes) -> "DNSRecord":
+def _parse_message(packet: bytes) -> DNSRecord:
     import dnslib
 
     if len(packet) > MAX_MESSAGE_BYTES:
@@ -182,7 +182,7 @@ def _parse_message(packet: bytes) -> "DNSRecord":
         raise MalformedMessage(f"{type(error).__name__}: {error}") from None
 
 
-def _parse_edns(message: "DNSRecord") -> Edns | None:
+def _parse_edns(message: DNSRecord) -> Edns | None:
     for record in message.ar:
         if record.rtype == OPT:
             options = record.rdata if isinstance(record.rdata, list) else []

@@ -45,12 +45,12 @@ class StreamLimits(msgspec.Struct, frozen=True):
     nodes: int = MAX_NODES
 
     @classmethod
-    def for_pool(cls, members: int) -> "StreamLimits":
+    def for_pool(cls, members: int) -> StreamLimits:
         """Return the limits for a push/pull of a pool in which this node knows `members` members."""
         return cls(min(max(_MIN_NODES, 4 * members), MAX_NODES))
 
     @classmethod
-    def for_unknown_pool(cls, members: int) -> "StreamLimits":
+    def for_unknown_pool(cls, members: int) -> StreamLimits:
         """Return the limits for the response to a join, which contains all members of the other cluster."""
         return cls(min(max(_MIN_NODES_OF_CLUSTER, 4 * members), MAX_NODES))
 
@@ -174,7 +174,7 @@ class StreamParser:
             kind = yield from self._read_kind()
         return (yield from self._read_message(kind))
 
-    def _decompress(self, compressed: Compressed) -> Generator[bool, None, None]:
+    def _decompress(self, compressed: Compressed) -> Generator[bool]:
         size = len(compressed.buf)
         limit = self._limits.compressed_bytes
         if size > limit:
@@ -238,7 +238,7 @@ class StreamParser:
         self._unpacker.feed(content)
         self._is_complete = True
 
-    def _wait_for_data(self) -> Generator[bool, None, None]:
+    def _wait_for_data(self) -> Generator[bool]:
         if self._is_complete:
             raise MalformedMessage("message is truncated")
         yield False

@@ -41,13 +41,13 @@ class Coordinate(WireStruct, frozen=True):
     def is_valid(self) -> bool:
         return len(self.vec) == DIMENSIONS and all(map(math.isfinite, (*self.vec, self.error, self.adjustment, self.height)))
 
-    def distance(self, other: "Coordinate") -> float:
+    def distance(self, other: Coordinate) -> float:
         """Return the estimated round-trip time to another coordinate in seconds."""
         raw = self.raw_distance(other)
         adjusted = raw + self.adjustment + other.adjustment
         return adjusted if adjusted > 0 else raw
 
-    def raw_distance(self, other: "Coordinate") -> float:
+    def raw_distance(self, other: Coordinate) -> float:
         return math.dist(self.vec, other.vec) + self.height + other.height
 
 

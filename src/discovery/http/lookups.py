@@ -167,5 +167,5 @@ async def _resolve_accessor(context: RequestContext) -> str | None:
     except TokenUnknown:
         # A token may be valid only in the datacenter of the request.
         return None if context.datacenter == context.api.agent.datacenter else ""
-    except (DiscoveryError, TimeoutError):
+    except DiscoveryError, TimeoutError:
         return ""

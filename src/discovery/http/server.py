@@ -1,7 +1,5 @@
 """HTTP server: listens, finds and calls the handler of each request, and encodes its reply."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import socket
@@ -366,7 +364,7 @@ class HttpServer:
             for long_reply in context.long_replies:
                 assert self._connections is not None
                 self._connections.tasks.spawn(release_in_steps(long_reply))
-        except (ConnectionError, asyncio.CancelledError):
+        except ConnectionError, asyncio.CancelledError:
             # A client often disconnects because its request is slow.
             if context is not None and (seconds := self.api.clock.perf_counter() - started) > SLOW_SECONDS:
                 self._log_slow(route, context, seconds)

@@ -33,11 +33,11 @@ class ServiceEntry(msgspec.Struct, frozen=True):
     token: str
     source: str
     sidecar: bool = False
-    unmerged: "ServiceEntry | None" = None
+    unmerged: ServiceEntry | None = None
     """Original registration, if central configuration is merged into `service`."""
 
     @property
-    def as_registered(self) -> "ServiceEntry":
+    def as_registered(self) -> ServiceEntry:
         return self.unmerged or self
 
 

@@ -246,7 +246,7 @@ def _find_path(spec: CheckSpec) -> ExposePath | None:
             port = split_address(spec.grpc.partition("/")[0])[1]
             protocol = "http2"
             has_tls = spec.grpc_use_tls
-    except (HttpError, DialError):
+    except HttpError, DialError:
         return None
     if has_tls or not 0 < port <= MAX_PORT:
         return None

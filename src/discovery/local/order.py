@@ -71,7 +71,7 @@ class Outcome(enum.Enum):
 class Batch(NamedTuple):
     """Group of independent parts of a push. The caller runs them concurrently, and sends back the list of their results."""
 
-    members: "list[Steps[Any]]"
+    members: list[Steps[Any]]
 
 
 class Withdrawn(NamedTuple):

@@ -197,7 +197,7 @@ class RecordStore(Generic[T]):
                 continue
             try:
                 target = path.with_name(file_name(key_of(self._decode(path.read_bytes()))))
-            except (OSError, msgspec.DecodeError, ValueError):
+            except OSError, msgspec.DecodeError, ValueError:
                 # `load_all` reports and replaces corrupt files.
                 continue
             if target.exists() and target.stat().st_mtime_ns > path.stat().st_mtime_ns:
@@ -250,7 +250,7 @@ class RecordStore(Generic[T]):
         return sorted(path for path in self._path.iterdir() if path.is_file() and not path.suffix) if self._path else []
 
     @cached_property
-    def _decoder(self) -> "msgspec.json.Decoder[T]":
+    def _decoder(self) -> msgspec.json.Decoder[T]:
         return msgspec.json.Decoder(self._record_type, dec_hook=decode_duration)
 
     def _decode(self, data: bytes) -> T:

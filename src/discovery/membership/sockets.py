@@ -113,7 +113,7 @@ class UdpSocket:
         while runtime.monotonic() < deadline:
             try:
                 data, source = self._udp.recvfrom(_MAX_DATAGRAM_BYTES)
-            except (BlockingIOError, InterruptedError):
+            except BlockingIOError, InterruptedError:
                 return
             except OSError as error:
                 # This error was caused by an earlier packet that we sent. More packets may be waiting.
@@ -132,7 +132,7 @@ class UdpSocket:
             host = _IPV4_MAPPED_PREFIX + host
         try:
             self._sent_bytes.inc(self._udp.sendto(packet.data, (host, port)))
-        except (BlockingIOError, InterruptedError):
+        except BlockingIOError, InterruptedError:
             self.dropped += 1
         except OSError as error:
             self.dropped += 1
@@ -156,7 +156,7 @@ class InboundConnection(asyncio.Protocol):
         self,
         accept_stream: Callable[[Address], InboundStream],
         on_received: Callable[[], None],
-        connections: "OrderedSet[InboundConnection]",
+        connections: OrderedSet[InboundConnection],
         worker: StreamWorker,
         *,
         quota: ClientQuota,

@@ -58,7 +58,7 @@ def is_maintenance(check_id: str) -> bool:
     return check_id == NODE_MAINTENANCE or check_id.startswith(SERVICE_MAINTENANCE_PREFIX)
 
 
-def refuse_imported(*rows: "Node | NodeService | HealthCheck | None") -> None:
+def refuse_imported(*rows: Node | NodeService | HealthCheck | None) -> None:
     """Raise `InvalidRequest` if a row of a registration or a transaction names a cluster peer."""
     for row in rows:
         if row is not None and row.peer_name:
@@ -69,7 +69,7 @@ def refuse_imported(*rows: "Node | NodeService | HealthCheck | None") -> None:
             raise InvalidRequest("cannot register a service with Connect.PeerMeta: only imported ones have it. Remove the field.")
 
 
-def without_peer_meta(service: "NodeService") -> "NodeService":
+def without_peer_meta(service: NodeService) -> NodeService:
     """Return `service` without the empty `PeerMeta` that `refuse_imported` accepts. Only imported services store it."""
     if service.connect.peer_meta is None:
         return service

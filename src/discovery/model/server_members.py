@@ -177,7 +177,7 @@ def parse_server(member: Member) -> ServerMember | None:
         port = int(tags["port"])
         expect = int(tags.get("expect", "0"))
         int(tags["vsn"])
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         return None
     return ServerMember(
         name=member.name,

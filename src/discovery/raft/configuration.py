@@ -6,8 +6,6 @@ and joint consensus would complicate every count of votes and entries. The disad
 through an even number of voters: add the new one first, then remove the old one.
 """
 
-from __future__ import annotations
-
 import enum
 
 import msgspec

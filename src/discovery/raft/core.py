@@ -36,8 +36,6 @@ again in that term, but its earlier vote can no longer elect a leader. To exclud
 servers.
 """
 
-from __future__ import annotations
-
 import enum
 import math
 import random

@@ -1,7 +1,5 @@
 """Timer that makes followers and candidates start an election (paper, 5.2)."""
 
-from __future__ import annotations
-
 import math
 import random
 from typing import Final

@@ -1,7 +1,5 @@
 """Errors of the Raft core."""
 
-from __future__ import annotations
-
 from discovery.base.identifiers import ServerId
 
 

@@ -25,8 +25,6 @@ The leader also has these tasks:
 - It rebuilds followers that have lost their log (see `core`).
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Callable, Iterator

@@ -15,8 +15,6 @@ Only the newest entries are in memory. Of older ones, which are all durable, onl
 gets nothing at first: the log requests a `LogRead`, and holds its result for that reader.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections import deque
 from collections.abc import Sequence

@@ -4,8 +4,6 @@ A configuration takes effect when its entry is appended, committed or not, and i
 (dissertation, 4.1). While the newest configuration is not committed, no other change may start.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from discovery.base.identifiers import ServerId

@@ -5,8 +5,6 @@ iteration. Every message contains its sender, its target and the sender's term. 
 planned election.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Iterable
 from typing import Annotated, Final, TypeAlias, TypeVar

@@ -1,7 +1,5 @@
 """Timeouts and size limits of a Raft server."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

@@ -1,7 +1,5 @@
 """Writes in progress, and the messages that must wait for them."""
 
-from __future__ import annotations
-
 from collections import deque
 
 from .errors import InvariantViolated

@@ -7,8 +7,6 @@
 Always 0 <= match < next. Entries up to `match` are durable on the follower and equal to the leader's; `next` is sent next.
 """
 
-from __future__ import annotations
-
 import enum
 from collections import deque
 from typing import NamedTuple

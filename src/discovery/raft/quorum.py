@@ -1,7 +1,5 @@
 """Majorities of voters."""
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Callable, Collection, Mapping
 from typing import TypeVar

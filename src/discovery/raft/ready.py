@@ -8,8 +8,6 @@
 * Apply `committed` entries at once: they are already durable on this server.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import msgspec

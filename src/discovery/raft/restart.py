@@ -1,7 +1,5 @@
 """Construction of the log in memory from the stored snapshot and log."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import deque
 from collections.abc import Iterable, Sequence

@@ -5,8 +5,6 @@ replied, no other server was leader when the round was sent. Reads that arrived 
 state committed by then, and the leader's lease starts at that time.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Iterator

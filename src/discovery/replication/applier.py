@@ -144,7 +144,7 @@ class Applier(Progress):
             try:
                 if not self._apply_entry(entry, deadline):
                     break
-            except (MemoryError, StateLost):
+            except MemoryError, StateLost:
                 raise
             except Exception as error:
                 self._steps = None

@@ -217,7 +217,7 @@ def encode_proposal(commands: Sequence[c.Command[object]]) -> tuple[list[bytes],
     return encoded, size
 
 
-def fail_future(future: "asyncio.Future[Any]", error: Exception) -> None:
+def fail_future(future: asyncio.Future[Any], error: Exception) -> None:
     """Set the exception of a future, unless it is done."""
     if not future.done():
         future.set_exception(error)

@@ -102,6 +102,6 @@ class QuorumMonitor:
         if voter != self._replica.server_id:
             try:
                 await self._ping(self._address_of(voter))
-            except (NoReply, RpcError):
+            except NoReply, RpcError:
                 return False
         return True

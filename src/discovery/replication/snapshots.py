@@ -270,7 +270,7 @@ class Snapshots:
                 await RAFT_THREADS.run(self._files.remove_older, self._replica.snapshot)
             chunks = self._throttle(pass_verified(self._store.schema, view.chunks()), drops)
             finished = await RAFT_THREADS.run(self._files.save, meta, self._replica.space.guard(chunks))
-        except (OSError, RequestFailed, _StateReplaced):
+        except OSError, RequestFailed, _StateReplaced:
             await run_in_steps(view.release())
             raise
         self._metrics.raft_fsm_snapshot.observe(captured - started)
@@ -315,7 +315,7 @@ class Snapshots:
 
     # --- Receive and install ---
 
-    async def receive(self, sender: str, meta: bytes) -> "_IncomingSnapshot":
+    async def receive(self, sender: str, meta: bytes) -> _IncomingSnapshot:
         """Begin to receive a snapshot from the leader. `meta` is an encoded `InstallSnapshot`.
 
         Raises `SnapshotRefused` or `MessageRefused` if this server does not accept the snapshot.

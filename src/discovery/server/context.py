@@ -215,7 +215,7 @@ class ServerContext(GroupContext):
 
     It does not check any token.
     """
-    load_feature: Callable[[Callable[["ServerContext"], T]], Awaitable[T]]
+    load_feature: Callable[[Callable[[ServerContext], T]], Awaitable[T]]
     """Takes a feature's `rpc.install`, calls it unless the feature is installed already, and returns its result."""
     members: Members
     memory: MemoryMonitor

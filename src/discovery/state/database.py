@@ -178,7 +178,7 @@ class Database:
         """Return whether `reap(index)` would remove anything."""
         return self.kv.graveyard.has_tombstones(index) or self.topics.has_tombstones(index)
 
-    def copy_small_tables(self, changes: Changes) -> "Database":
+    def copy_small_tables(self, changes: Changes) -> Database:
         """Return a database with no keys and an empty catalog, which shares all other tables with this database.
 
         The store uses the result while it frees the large tables of this database.

@@ -338,7 +338,7 @@ class _LongFrame:
                 ) from None
             if self.missing_bytes:
                 return
-        except (msgpack.UnpackException, ValueError):
+        except msgpack.UnpackException, ValueError:
             raise InvalidSnapshot(f"a frame of section {self.section} is not a list of rows") from None
         if self._missing_rows != 0 or self.missing_bytes or self._pending:
             raise InvalidSnapshot(f"a frame of section {self.section} does not end with its last row")

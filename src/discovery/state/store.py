@@ -615,7 +615,7 @@ class StateStore(CatalogState):
             self._restore = None
             raise
 
-    def _finish_restore(self, restore: "_PendingRestore", unix_seconds: float) -> Steps[None]:
+    def _finish_restore(self, restore: _PendingRestore, unix_seconds: float) -> Steps[None]:
         index = restore.verifier.finish()
         loader = SnapshotLoader(self.schema, self._changes)
         scopes = restore.verifier.scopes

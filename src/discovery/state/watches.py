@@ -49,7 +49,7 @@ class Watch:
 
     __slots__ = ("_armed", "_callbacks", "_signals")
 
-    def __init__(self, signals: Sequence[_Signal], armed: "set[Watch]") -> None:
+    def __init__(self, signals: Sequence[_Signal], armed: set[Watch]) -> None:
         self._signals = signals
         self._callbacks: list[Callable[[], object]] = []
         self._armed = armed
@@ -60,7 +60,7 @@ class Watch:
         signals = self._signals
         return signals[0].fired if len(signals) == 1 else any(signal.fired for signal in signals)
 
-    def copy(self) -> "Watch":
+    def copy(self) -> Watch:
         """Return a watch that fires together with this one, and has its own callbacks."""
         return Watch(self._signals, self._armed)
 

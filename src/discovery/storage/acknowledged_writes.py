@@ -9,8 +9,6 @@ without a valid count. If the count is missing, it may have disappeared together
 corrupt.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import struct

@@ -10,8 +10,6 @@ Source: https://www.sqlite.org/wal.html (passive checkpoints do not block writer
 Bug").
 """
 
-from __future__ import annotations
-
 import sqlite3
 import threading
 from pathlib import Path

@@ -26,8 +26,6 @@ Reading the files with SQLite would not work. SQLite ignores all frames after a 
 41 to 100. It also rejects a whole file for one wrong bit in its header.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterator
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Errors of a server's data directory."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from discovery.base.identifiers import ServerId

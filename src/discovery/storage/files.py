@@ -1,7 +1,5 @@
 """Crash-safe creation and replacement of files and directories."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import fcntl

@@ -5,8 +5,6 @@ far above any term that the lost servers may have used. The order of the survivi
 entries that only some of them have.
 """
 
-from __future__ import annotations
-
 from discovery.raft.configuration import check_configuration
 from discovery.raft.messages import (
     UNKNOWN_VOTE,

@@ -29,8 +29,6 @@ A checksum in each entry would not be enough: after step 3, all remaining entrie
 The database reuses the pages of deleted entries. Only `shrink` returns them to the file system.
 """
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import math

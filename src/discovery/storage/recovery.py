@@ -1,7 +1,5 @@
 """Recovery at server start: load the newest snapshot and the log, and make them consistent."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import msgspec

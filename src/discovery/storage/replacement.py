@@ -8,8 +8,6 @@
 All functions block, and raise `OSError` or `StorageError`. The log must be closed.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Callable, Iterator

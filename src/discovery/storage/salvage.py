@@ -24,8 +24,6 @@ overwritten on the others, and the mixture would be a log that has never existed
 All functions block, and raise `OSError` or `StorageError`. The logs must be closed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import closing, suppress
 from pathlib import Path

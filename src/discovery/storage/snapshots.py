@@ -6,8 +6,6 @@ A file gets its final name when it is complete and durable. Until then it has a 
 files that a crash left behind.
 """
 
-from __future__ import annotations
-
 import hashlib
 import itertools
 import logging

@@ -8,8 +8,6 @@ Format: https://www.sqlite.org/fileformat2.html#walformat. Checksums are cumulat
 up to this frame. The frames after an invalid one can therefore still be checked.
 """
 
-from __future__ import annotations
-
 import struct
 from pathlib import Path
 

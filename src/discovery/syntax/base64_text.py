@@ -20,7 +20,7 @@ def decode(text: str) -> bytes:
     try:
         if len(joined) % 4 == 0 and not joined.endswith("==="):
             return binascii.a2b_base64(joined, strict_mode=True)
-    except (binascii.Error, ValueError):
+    except binascii.Error, ValueError:
         pass
     raise InvalidBase64(_find_error(text))
 

@@ -46,7 +46,7 @@ class Duration(int):
     __slots__ = ()
 
     @classmethod
-    def parse(cls, text: str, *, with_days: bool = False) -> "Duration":
+    def parse(cls, text: str, *, with_days: bool = False) -> Duration:
         """Return the duration that `text` describes. `with_days` adds the unit `d`. Raises `InvalidDuration`."""
         if len(text) > MAX_DURATION_LENGTH:
             raise DurationTooLong(f"the duration has {len(text)} characters, and the limit is {MAX_DURATION_LENGTH}")
@@ -72,7 +72,7 @@ class Duration(int):
         return cls(sign * total)
 
     @classmethod
-    def from_seconds(cls, seconds: float) -> "Duration":
+    def from_seconds(cls, seconds: float) -> Duration:
         return cls(round(seconds * 10**9))
 
     @property

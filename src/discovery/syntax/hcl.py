@@ -43,14 +43,14 @@ class Scalar(msgspec.Struct, frozen=True):
 
 
 class Array(msgspec.Struct, frozen=True):
-    nodes: list["Node"]
+    nodes: list[Node]
     offset: int
 
 
 class Entry(msgspec.Struct, frozen=True):
     key: str
     offset: int
-    node: "Node"
+    node: Node
 
 
 class Table(msgspec.Struct, frozen=True):
@@ -195,7 +195,7 @@ def _read_escape(text: str, position: int) -> tuple[str, int]:
         raise SyntaxFault(position, f"unknown escape '\\{letter}'; write a backslash as '\\\\'")
     try:
         return clean_text(chr(int(digits, base))), start + length
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         raise SyntaxFault(position, f"'\\{letter}' needs a character code of {length} digits, not {digits!r}") from None
 
 

@@ -28,7 +28,7 @@ class Timestamp(int):
         return super().__new__(cls, min(max(nanoseconds, -(2**63)), 2**64 - 1))
 
     @classmethod
-    def parse(cls, text: str) -> "Timestamp":
+    def parse(cls, text: str) -> Timestamp:
         """Return the time that RFC 3339 text describes. Raises `ValueError`."""
         if text == _ZERO_TEXT:
             return cls(0)
@@ -40,7 +40,7 @@ class Timestamp(int):
         return cls((whole - _EPOCH) // timedelta(seconds=1) * 10**9 + nanoseconds)
 
     @classmethod
-    def from_go(cls, data: bytes) -> "Timestamp":
+    def from_go(cls, data: bytes) -> Timestamp:
         """Return the time in Go's binary format. Raises `ValueError`."""
         if len(data) != _BINARY.size or data[0] != _BINARY_VERSION:
             raise ValueError("invalid time")

@@ -110,7 +110,7 @@ class Share:
             self.memory.dequeue(self)
             self.release()
 
-    def _get_memory(self) -> "ResponseMemory":
+    def _get_memory(self) -> ResponseMemory:
         if self.memory is None:
             self.memory = get_response_memory()
         return self.memory

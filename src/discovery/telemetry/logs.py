@@ -308,7 +308,7 @@ class Logs(logging.Handler):
             self._warned_at[output] = now
             _log.warning("log output fails and may lose lines, will keep trying", extra=fields(output=output, error=error))
 
-    async def lines(self, level: str, *, as_json: bool) -> AsyncGenerator[str, None]:
+    async def lines(self, level: str, *, as_json: bool) -> AsyncGenerator[str]:
         """Yield new lines at `level` or above until the generator is closed. A slow reader loses the oldest lines."""
         subscriber = _Subscriber(parse_level(level), self._create_formatter(as_json=as_json), asyncio.get_running_loop())
         self._subscribers.add(subscriber)

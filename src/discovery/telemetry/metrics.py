@@ -86,7 +86,7 @@ class _Series(msgspec.Struct, frozen=True):
         for values, instrument in self.children():
             yield dict(zip(self.labels, values, strict=True)), instrument
 
-    def restrict(self, sees_service: SeesService | None) -> "_Series":
+    def restrict(self, sees_service: SeesService | None) -> _Series:
         """Return this series without the children whose label `service` names a hidden service."""
         if sees_service is None or "service" not in self.labels:
             return self

@@ -72,7 +72,7 @@ async def encode_gauges(gauges: Iterable[Series]) -> bytes:
 class _Collector(NamedTuple):
     series: Iterable[Series]
 
-    def collect(self) -> Iterator["Metric"]:
+    def collect(self) -> Iterator[Metric]:
         from prometheus_client import Metric
 
         for series in self.series:

@@ -79,7 +79,7 @@ class Dialer:
         """
         return max(self._fastest_seconds.values(), default=0.0)
 
-    def for_datacenter(self, datacenter: str) -> "Dialer":
+    def for_datacenter(self, datacenter: str) -> Dialer:
         """Return a dialer for the servers of another datacenter. It expects that datacenter's name in their certificates.
 
         The new dialer ignores `bind_address`, because the route to another datacenter may use a different network interface.

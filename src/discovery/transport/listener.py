@@ -494,6 +494,6 @@ async def _attach(create: CreateConnection, sock: socket.socket, context: ssl.SS
     return connection
 
 
-def _abort(attaching: "asyncio.Future[tuple[asyncio.Transport, Connection]]") -> None:
+def _abort(attaching: asyncio.Future[tuple[asyncio.Transport, Connection]]) -> None:
     if not attaching.cancelled() and attaching.exception() is None:
         attaching.result()[0].abort()

@@ -28,7 +28,7 @@ Problems = Iterable[Problem | None]
 """Output of rules. None stands for a slow step that has found nothing, after which the caller may pause."""
 
 
-def refuse_added_in_steps(after: Problems, before: Problems) -> Generator[None, None, None]:
+def refuse_added_in_steps(after: Problems, before: Problems) -> Generator[None]:
     """Raise the error of the first problem that a write adds. The data must not change between the steps.
 
     `before` is read only if `after` has a problem, so pass a generator if it is costly.

@@ -95,7 +95,7 @@ def measure_bytes(value: object) -> int:
     """Return the approximate size of a value in bytes, by encoding it. This is much faster than visiting each field in Python."""
     try:
         return len(_encoder.encode(value))
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return len(repr(value))
 
 
@@ -108,7 +108,7 @@ def _are_small(values: list[object]) -> bool:
     """Return whether `is_small` holds for all values. Every transaction needs this, so it avoids a Python call per value."""
     try:
         return max(map(len, map(_encoder.encode, values))) <= _SMALL_BYTES
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return False
 
 

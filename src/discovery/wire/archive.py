@@ -226,7 +226,7 @@ def _parse_checksums(text: bytes) -> dict[str, str]:
     return {name: checksum for checksum, _, name in lines}
 
 
-def _read_members(reader: "_GzipReader") -> Iterator[tuple[str, bytes]]:
+def _read_members(reader: _GzipReader) -> Iterator[tuple[str, bytes]]:
     """Yield (name, chunk) for the content of all files in the archive. The first chunk of each file is empty."""
     found: set[str] = set()
     while any(block := reader.read(tarfile.BLOCKSIZE)):
@@ -244,7 +244,7 @@ def _read_members(reader: "_GzipReader") -> Iterator[tuple[str, bytes]]:
     reader.finish()
 
 
-def _read_member_header(block: bytes, reader: "_GzipReader") -> tuple[str, int]:
+def _read_member_header(block: bytes, reader: _GzipReader) -> tuple[str, int]:
     """Return the name and the size of a member."""
     member = _parse_header(block)
     if member.type == tarfile.XHDTYPE and 0 < member.size <= tarfile.BLOCKSIZE:

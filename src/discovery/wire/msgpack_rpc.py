@@ -168,7 +168,7 @@ def _read_method(encoded: bytes) -> str | None:
     try:
         name = go_msgpack.unpack(encoded[len(_METHOD_KEY) :])
         return name.decode() if isinstance(name, bytes) else None
-    except (go_msgpack.DecodeError, UnicodeDecodeError):
+    except go_msgpack.DecodeError, UnicodeDecodeError:
         return None
 
 

@@ -35,7 +35,7 @@ class MessageTooLarge(InvalidMessage):
 
 
 class _Decodable(Protocol):
-    DESCRIPTOR: ClassVar["Descriptor"]
+    DESCRIPTOR: ClassVar[Descriptor]
 
     @classmethod
     def FromString(cls, data: bytes) -> Self: ...
@@ -60,11 +60,11 @@ def decode_trusted(kind: type[M], data: bytes) -> M:
 
     try:
         return kind.FromString(data)
-    except (DecodeError, UnicodeDecodeError):
+    except DecodeError, UnicodeDecodeError:
         raise InvalidMessage(f"it is not a valid {kind.__name__}, or one of its strings is not UTF-8") from None
 
 
-def _scan(descriptor: "Descriptor", data: memoryview, budget: int, depth: int) -> int:
+def _scan(descriptor: Descriptor, data: memoryview, budget: int, depth: int) -> int:
     """Subtract the fields of a message from `budget`, and return the rest. Stop as soon as it is negative."""
     if depth > _MAX_DEPTH:
         raise InvalidMessage(f"it is nested too deeply, expected at most {_MAX_DEPTH} levels")

@@ -176,7 +176,7 @@ def test_program_called_consul_uses_this_name(tmp_path: Path) -> None:
     link = tmp_path / "consul"
     link.symlink_to(installed)
 
-    def run_link(*arguments: str) -> "subprocess.CompletedProcess[str]":
+    def run_link(*arguments: str) -> subprocess.CompletedProcess[str]:
         return subprocess.run(
             [link, *arguments], capture_output=True, text=True, timeout=TIMEOUT_SECONDS, env=environment(), check=False
         )

@@ -67,7 +67,7 @@ class Resolver:
             try:
                 dns.query.udp(query, self.address, 0.5, self.port)
                 return
-            except (dns.exception.Timeout, OSError):
+            except dns.exception.Timeout, OSError:
                 time.sleep(0.05)
         raise AssertionError(f"{self.program} does not respond:\n{self.log()}")
 

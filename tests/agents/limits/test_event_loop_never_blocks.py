@@ -81,7 +81,7 @@ def trace_blocking_calls(agent: Agent, child_pid: int = 0) -> Iterator[list[str]
 def _is_shared(name_file: Path) -> bool:
     try:
         return name_file.read_text() == "shared-pool\n"
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         # Only the threads of other pools exit.
         return False
 

@@ -162,7 +162,7 @@ def test_burst_of_watches_exceeds_the_connection_limit(tmp_path: Path, port: int
                 connection.setblocking(False)
                 try:
                     response = connection.recv(4096)
-                except (BlockingIOError, ssl.SSLWantReadError):
+                except BlockingIOError, ssl.SSLWantReadError:
                     continue
                 assert response.endswith(b"old"), response
                 connection.sendall(b"GET /v1/kv/key?raw&index=%d HTTP/1.1\r\nHost: a\r\n\r\n" % index)

@@ -56,7 +56,7 @@ def exchange(agent: Agent, port: int, context: ssl.SSLContext | None, request: b
         with connect(agent, port, context) as connection:
             connection.sendall(request)
             return connection.recv(1024)
-    except (ssl.SSLError, ConnectionError):
+    except ssl.SSLError, ConnectionError:
         return b""
 
 

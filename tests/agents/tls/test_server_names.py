@@ -81,7 +81,7 @@ class Port:
                             if not data:
                                 return "refused", None, False
                         return reply[-6:].decode(), connection.session, connection.session_reused
-                except (ssl.SSLError, ConnectionError):
+                except ssl.SSLError, ConnectionError:
                     return "refused", None, False
 
         return await asyncio.to_thread(call)

@@ -39,7 +39,7 @@ def _output_of(*command: str) -> str:
     return done.stdout.strip()
 
 
-def compile_suite(package: str, scratch: Path) -> "GoSuite":
+def compile_suite(package: str, scratch: Path) -> GoSuite:
     """Compile the tests of a package that `MODULE` requires."""
     program = scratch / "package.test"
     _output_of("go", "test", "-c", "-vet=off", "-o", str(program), package)

@@ -17,7 +17,7 @@ TIMEOUT_SECONDS = 120.0
 pytestmark = pytest.mark.skipif(not (shutil.which("node") and shutil.which("npm")), reason="node or npm is not in PATH")
 
 
-def run(*command: str, directory: Path, variables: Mapping[str, str] | None = None) -> "subprocess.CompletedProcess[str]":
+def run(*command: str, directory: Path, variables: Mapping[str, str] | None = None) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
         command,
         cwd=directory,

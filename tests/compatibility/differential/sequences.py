@@ -44,7 +44,7 @@ class Step(msgspec.Struct, frozen=True, omit_defaults=True):
     """Agent that gets the request: `server` or `client` of `dc1`, or `remote`, the server of `dc2`."""
     saves: str = ""
     """Name for the ID in the response."""
-    watch: "Step | None" = None
+    watch: Step | None = None
     """Read that waits as a blocking query while this write is sent."""
     watches_directory: bool = False
     """Programs rely on whether `watch` returns, even if its result stays the same."""

@@ -61,7 +61,7 @@ def run_step(client: Agent, step: Step, ids: dict[str, str]) -> None:
 
     try:
         assert until(send, "the response", 30) if verb == "GET" else send()
-    except (AssertionError, TimeoutError):
+    except AssertionError, TimeoutError:
         pytest.fail(f"{step.methods}: {step.request} returned {responses[0][:1500]!r}, expected {step.expected}")
     if step.saves:
         created = json.loads(responses[0])

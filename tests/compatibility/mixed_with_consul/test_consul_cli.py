@@ -28,7 +28,7 @@ class CommandLine:
         self.directory = directory
         self._environment = {"CONSUL_HTTP_ADDR": f"{agent.address}:{HTTP_PORT}", "PATH": "/usr/bin:/bin"}
 
-    def start(self, *arguments: str, output: int | IO[bytes] = subprocess.PIPE) -> "subprocess.Popen[str]":
+    def start(self, *arguments: str, output: int | IO[bytes] = subprocess.PIPE) -> subprocess.Popen[str]:
         return subprocess.Popen(
             [str(CONSUL), *arguments],
             cwd=self.directory,

@@ -106,7 +106,7 @@ class Result(NamedTuple):
     consistency: str | None = None
     """Level in the header of our agents. Consul 1.8.7 sends that header for other routes."""
 
-    def agrees_with(self, other: "Result") -> bool:
+    def agrees_with(self, other: Result) -> bool:
         # An agent repeats a stale read at the leader if the reply may be older than an earlier one.
         levels = {self.consistency, other.consistency} - {None}
         return self[:2] == other[:2] and (len(levels) < 2 or (self.consistency, other.consistency) == ("leader", "stale"))

@@ -74,7 +74,7 @@ class Transfer:
         self.loads: list[s.Load] = []
         assert source.apply(s.Begin(move, attempt)).phase == s.COPYING
 
-    def copy(self, max_keys: int = 2) -> "Transfer":
+    def copy(self, max_keys: int = 2) -> Transfer:
         while True:
             cursor = self.loads[-1].chunk.end if self.loads else s.Cursor()
             chunk = self.source.state.read_chunk(self.move.id, self.attempt, cursor, max_keys)
@@ -84,7 +84,7 @@ class Transfer:
             if chunk.is_current:
                 return self
 
-    def freeze(self) -> "Transfer":
+    def freeze(self) -> Transfer:
         assert self.source.apply(s.Freeze(self.move.id, self.attempt)).phase == s.FROZEN
         return self
 

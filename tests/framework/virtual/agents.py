@@ -95,7 +95,7 @@ class _Globals(NamedTuple):
     on_thread_error: Callable[[threading.ExceptHookArgs], object]
 
     @staticmethod
-    def read() -> "_Globals":
+    def read() -> _Globals:
         return _Globals(logging.root.handlers, logging.root.level, sys.stdout, sys.stderr, threading.excepthook)
 
     def install(self) -> None:
@@ -153,7 +153,7 @@ class _VirtualProcess:
     _exit_status: int | None = None
     """Status with which the agent has called the replacement for `os._exit`."""
 
-    def __init__(self, back_end: "VirtualBackEnd", agent: Agent, seed: float) -> None:
+    def __init__(self, back_end: VirtualBackEnd, agent: Agent, seed: float) -> None:
         assert not agent.prefix, "a prefix of the command needs a real process"
         self._back_end = back_end
         self._name, self._data_dir = agent.name, agent.data_dir
@@ -448,7 +448,7 @@ class _Worker(threading.Thread):
 
 
 class _WaitingFuture(Future[Any]):
-    def __init__(self, back_end: "VirtualBackEnd") -> None:
+    def __init__(self, back_end: VirtualBackEnd) -> None:
         super().__init__()
         self._back_end = back_end
 
@@ -462,7 +462,7 @@ class _WaitingFuture(Future[Any]):
 
 
 class _VirtualExecutor(Executor):
-    def __init__(self, back_end: "VirtualBackEnd", workers: int) -> None:
+    def __init__(self, back_end: VirtualBackEnd, workers: int) -> None:
         self._back_end = back_end
         self._limit, self._running = workers, 0
         self._jobs: deque[tuple[Future[Any], Callable[[], object]]] = deque()

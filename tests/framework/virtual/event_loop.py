@@ -127,7 +127,7 @@ class ManualClock(VirtualClock):
 class _TimedWorker:
     """Worker whose jobs run on the loop, each after the duration of a write."""
 
-    def __init__(self, loop: "VirtualTimeLoop") -> None:
+    def __init__(self, loop: VirtualTimeLoop) -> None:
         self._loop = loop
         self._is_stopped = False
 

@@ -103,7 +103,7 @@ class KvLoad(Load[Operation]):
                 # The request was not sent, so it is not part of the history.
                 clock.sleep(PAUSE)
                 continue
-            except (OSError, http.client.HTTPException):
+            except OSError, http.client.HTTPException:
                 # The operation may have been executed, now or later, so it has no end time. Failed reads are left out.
                 operation.result = None
             if operation.known or kind != "read":

@@ -5,8 +5,6 @@ search follows Wing and Gong, with Lowe's set of visited (finished operations, v
 has no end: it may take effect at any later time, or never. Rejected operations are left out.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Hashable, Iterator, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The linearizability checker, tested with known histories and a second, slower algorithm."""
 
-from __future__ import annotations
-
 import itertools
 import math
 

@@ -92,7 +92,7 @@ class Kubernetes:
         return {"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": name}, "spec": spec}
 
     @contextmanager
-    def namespace(self, name: str, *, create: bool = True) -> Iterator["Namespace"]:
+    def namespace(self, name: str, *, create: bool = True) -> Iterator[Namespace]:
         """Yield a namespace, and delete it afterwards. Before that, print its state, which pytest shows after a failure."""
         self.provide_volumes()
         # An earlier test may have used the same name.

@@ -73,7 +73,7 @@ async def count_reads_of_read_cache(*tokens: str) -> int:
 
 
 async def count_views(*tokens: str) -> int:
-    async def subscribe(_request: r.ServiceSpecificRequest, _cursor: str) -> AsyncGenerator[r.ServiceUpdate, None]:
+    async def subscribe(_request: r.ServiceSpecificRequest, _cursor: str) -> AsyncGenerator[r.ServiceUpdate]:
         yield r.ServiceUpdate(index=5, is_snapshot=True, known_leader=True)
         await asyncio.Future()
 

@@ -503,7 +503,7 @@ class Scripted:
         self.subscriptions[-1].put_nowait(r.ServiceUpdate(index=index, nodes=instances, **defaults | fields))
         await run_ready_tasks()
 
-    async def read(self, **fields: Any) -> "asyncio.Task[WatchedReply[r.IndexedCheckServiceNodes]]":
+    async def read(self, **fields: Any) -> asyncio.Task[WatchedReply[r.IndexedCheckServiceNodes]]:
         forward = mock.AsyncMock(return_value=r.IndexedCheckServiceNodes(index=5))
         request = replace(WEB, **{"token": "a", "min_query_index": 1} | fields)
         task = asyncio.create_task(self.views.read(request, forward))

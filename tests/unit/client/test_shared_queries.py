@@ -49,7 +49,7 @@ class Server:
         self.changed.set()
         self.changed = asyncio.Event()
 
-    async def watch(self, wait: float = 0, **fields: Any) -> "asyncio.Task[IndexedDirEntries]":
+    async def watch(self, wait: float = 0, **fields: Any) -> asyncio.Task[IndexedDirEntries]:
         request = replace(KeyRequest(key="a/", min_query_index=5, max_query_time=Nanoseconds(int(wait * 1e9))), **fields)
         task = asyncio.create_task(self.shared.call(methods.KVS_LIST, request))
         await asyncio.sleep(0.001)

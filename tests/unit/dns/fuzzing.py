@@ -100,7 +100,7 @@ def check_response(packet: bytes, response: bytes, uncached: bytes) -> str:
 def _check_question(packet: bytes, reply: dns.message.Message) -> None:
     try:
         expected_question = dns.message.from_wire(packet, question_only=True).question[0]
-    except (dns.exception.DNSException, IndexError, ValueError):
+    except dns.exception.DNSException, IndexError, ValueError:
         return
     question = reply.question[0]
     # dnspython ignores the letter case when it compares names, but not in their text.

@@ -265,7 +265,7 @@ class Agent:
         self.local.start([], [])
         self.syncer: Syncer = create_syncer(self.local, catalog, **options)
 
-    async def __aenter__(self) -> "Agent":
+    async def __aenter__(self) -> Agent:
         self.syncer.start()
         await run_ready_tasks()
         self.catalog.clear_calls()

@@ -181,7 +181,7 @@ class Trial:
             raise PushAbandoned
         return [results[position] for position in sorted(results)]
 
-    def run_push(self) -> Generator[None, None, None]:
+    def run_push(self) -> Generator[None]:
         plan = yield from self.run(self.order.release_moved_checks(self.order.begin_push()))
         yield from self.run(self.order.execute(plan))
 

@@ -105,7 +105,7 @@ class MemberProcess:
 
     @classmethod
     @asynccontextmanager
-    async def run(cls, **options: Any) -> AsyncIterator["MemberProcess"]:
+    async def run(cls, **options: Any) -> AsyncIterator[MemberProcess]:
         """Start the process and wait until it has joined. Kill it at the end if it is still running."""
         process = await asyncio.create_subprocess_exec(
             sys.executable, "-m", "tests.unit.membership.pool_process", json.dumps(options),

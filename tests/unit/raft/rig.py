@@ -4,8 +4,6 @@
 which are free of faults by default. Time only advances when a test calls `advance_time`.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Callable, Iterable, Mapping, Sequence

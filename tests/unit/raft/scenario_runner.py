@@ -23,8 +23,6 @@ starts a comment. Time, disks and the network only advance when a command says s
     state [s1 ...] | progress s1 | lease s1 | show-log s1
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field

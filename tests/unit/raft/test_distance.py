@@ -1,7 +1,5 @@
 """Progress on slow networks: no step may depend on a reply that arrives before the next timer."""
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict, deque
 from typing import Any

@@ -1,7 +1,5 @@
 """Elections among several servers (paper, 5.2 and 5.4.1; dissertation, 4.2.2 and 9.6)."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """Flow control of replication: follower states and the window of appends in flight."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Messages that no correct server sends, from servers that are known: they neither end a server nor make its log unusable."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The log in memory: entries, base, and the indexes that track their processing."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

@@ -1,7 +1,5 @@
 """Membership changes, one server at a time (dissertation, 4.1 to 4.2)."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Quorum arithmetic, membership changes and message encoding."""
 
-from __future__ import annotations
-
 import itertools
 import random
 
@@ -202,7 +200,7 @@ def test_corrupt_frame_raises_only_decode_errors() -> None:
         corrupt[rng.randrange(len(corrupt))] ^= 1 << rng.randrange(8)
         try:
             m.decode(corrupt)
-        except (msgspec.DecodeError, UnicodeDecodeError):
+        except msgspec.DecodeError, UnicodeDecodeError:
             continue
 
 

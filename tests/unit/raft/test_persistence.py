@@ -1,7 +1,5 @@
 """Order of disk writes and messages (paper, figure 2: persistent state; dissertation, 10.2.1)."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 

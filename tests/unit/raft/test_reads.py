@@ -1,7 +1,5 @@
 """Linearizable reads with heartbeat rounds and leases (paper, 8; dissertation, 6.4)."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

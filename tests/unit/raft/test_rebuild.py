@@ -1,7 +1,5 @@
 """A server that returns with its ID but without its log: it has no vote and counts for nothing until a leader has rebuilt it."""
 
-from __future__ import annotations
-
 import pytest
 
 from discovery.raft.configuration import ChangeKind

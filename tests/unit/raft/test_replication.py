@@ -1,7 +1,5 @@
 """Log replication (paper, 5.3 and 5.4.2)."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 

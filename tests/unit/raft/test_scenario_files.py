@@ -3,8 +3,6 @@
 `REWRITE_SCENARIOS=1` replaces it with the current output. Review the difference as a change of the protocol.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Every requirement in `scenarios.md` has a test that names it, or an entry in tests/test-results.md."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Snapshots, compaction, and followers that need compacted entries (paper, 7)."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

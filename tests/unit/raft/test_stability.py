@@ -1,7 +1,5 @@
 """Leader stability: good leaders keep their leadership, and failed ones lose it (dissertation, 4.2.3, 6.2 and 9.6)."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

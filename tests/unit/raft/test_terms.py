@@ -1,7 +1,5 @@
 """Terms and roles (paper, 5.1 and figure 2, rules for all servers)."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 

@@ -39,11 +39,11 @@ class Server:
         self.greeted: list[str] = []
         self.access.send_hello = self.greeted.append
 
-    def connect(self, other: "Server", host: str = "") -> None:
+    def connect(self, other: Server, host: str = "") -> None:
         """Open a connection to `other`, from `host` or from the own address. Raises `PeerRefused`."""
         other.access.check_hello(self.hello(other), host or HOSTS[self.name])
 
-    def hello(self, other: "Server") -> Hello:
+    def hello(self, other: Server) -> Hello:
         return self.access.complete_hello(Hello(FORMAT, "dc1", self.name, False), Address(f"{HOSTS[other.name]}:8300"))
 
 

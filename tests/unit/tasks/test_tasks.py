@@ -28,7 +28,7 @@ def pause_after_each_step(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("discovery.tasks.scheduler.MAX_WORK_SECONDS", 0.0)
 
 
-async def count_iterations(work: "asyncio.Future[str]") -> int:
+async def count_iterations(work: asyncio.Future[str]) -> int:
     """Return the number of loop iterations until `work` is done."""
     count = 0
     while not work.done():

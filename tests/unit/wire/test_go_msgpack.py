@@ -128,7 +128,7 @@ class Everything(msgspec.Struct, rename="pascal", kw_only=True):
     table: dict[str, Inner]
     inner: Inner
     maybe: Inner | None
-    children: list["Everything"] | None
+    children: list[Everything] | None
     wait: Duration
     colour: Colour
     word: Literal["", "yes"]

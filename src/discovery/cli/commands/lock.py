@@ -194,7 +194,7 @@ def _monitor_lock(lock: DistributedLock, session: Session, retries: int, guard: 
         try:
             sent_at = read_clock()
             is_held, index = lock.check_held(index)
-        except (RequestError, LockError):
+        except RequestError, LockError:
             index = 0
             failures = failures + 1
             if failures <= retries:

@@ -137,7 +137,7 @@ def _is_reachable(address: str) -> bool:
     try:
         with socket.create_connection((host.strip("[]"), int(port)), timeout=_CONNECT_TIMEOUT):
             return True
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
 
 

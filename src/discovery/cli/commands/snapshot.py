@@ -77,7 +77,7 @@ class _CountingFile(io.FileIO):
         super().__init__(path)
         self._progress = progress
 
-    def readinto(self, buffer: "WriteableBuffer") -> int:
+    def readinto(self, buffer: WriteableBuffer) -> int:
         size = super().readinto(buffer)
         if self._progress is not None:
             self._progress.advance(size)

@@ -789,7 +789,7 @@ def _read_hosts(path: Path, key: str) -> tuple[str, ...]:
     found = re.search(rf"(?m)^{key} = (\[.*\])$".encode(), _read_existing([path]).get(path, b""))
     try:
         return msgspec.json.decode(found[1], type=tuple[str, ...]) if found else ()
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except msgspec.DecodeError, UnicodeDecodeError:
         return ()
 
 

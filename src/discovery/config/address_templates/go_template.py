@@ -54,8 +54,8 @@ class _Action(NamedTuple):
     keyword: str
     """Keyword of the action, such as `if` or `range`. It is empty for an action that prints or assigns a value."""
     pipeline: _Pipeline
-    body: Sequence["str | _Action"] = ()
-    otherwise: Sequence["str | _Action"] = ()
+    body: Sequence[str | _Action] = ()
+    otherwise: Sequence[str | _Action] = ()
 
 
 def render(text: str, data: object, functions: Functions, read_fields: _FieldReader, on_blank: Callable[[], object]) -> str:
@@ -171,7 +171,7 @@ class _Parser:
             if token[0] in '"`':
                 return _Operand(token[1:-1] if token[0] == "`" else ast.literal_eval(token))
             return _Operand(_CONSTANTS[token] if token in _CONSTANTS else parse_int(token))
-        except (ValueError, SyntaxError):
+        except ValueError, SyntaxError:
             raise TemplateError(f"invalid syntax at {token}") from None
 
 

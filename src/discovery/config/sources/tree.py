@@ -30,7 +30,7 @@ class Document(msgspec.Struct, frozen=True):
     warnings: tuple[str, ...] = ()
 
     @classmethod
-    def empty(cls, name: str) -> "Document":
+    def empty(cls, name: str) -> Document:
         return cls(name, "", Table([], 0))
 
     def location(self, offset: int) -> str:

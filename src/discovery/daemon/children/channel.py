@@ -27,7 +27,7 @@ class Channel:
         self._writer = writer
 
     @classmethod
-    async def open(cls, end: socket.socket) -> "Channel":
+    async def open(cls, end: socket.socket) -> Channel:
         return cls(*await asyncio.open_unix_connection(sock=end))
 
     def send(self, message: msgspec.Struct) -> None:
@@ -42,7 +42,7 @@ class Channel:
         while True:
             try:
                 data = await self._reader.readexactly(int.from_bytes(await self._reader.readexactly(_LENGTH_BYTES)))
-            except (asyncio.IncompleteReadError, ConnectionError):
+            except asyncio.IncompleteReadError, ConnectionError:
                 return
             yield decoder.decode(data)
 

@@ -116,6 +116,6 @@ def decode_event(data: bytes) -> UserEvent | None:
             version=msgspec.convert(document.get("v", 0), int),
         )
         compute_event_index(event.id)
-    except (ValueError, KeyError, AttributeError, msgpack.UnpackException, msgspec.ValidationError, DiscoveryError):
+    except ValueError, KeyError, AttributeError, msgpack.UnpackException, msgspec.ValidationError, DiscoveryError:
         return None
     return event

@@ -117,7 +117,7 @@ def compute_report_time(last: Attempt, *, has_lookups: bool, has_news: bool) -> 
 class Reporter:
     """Saves and reports the record of `counter`. `collector` is None on a client agent."""
 
-    def __init__(self, agent: AgentContext, counter: Counter, path: Path | None, collector: "Collector | None") -> None:
+    def __init__(self, agent: AgentContext, counter: Counter, path: Path | None, collector: Collector | None) -> None:
         self._agent = agent
         self._counter = counter
         self._path = path

@@ -25,7 +25,7 @@ async def run(agent: AgentContext) -> AsyncIterator[None]:
     limits = PortLimits(shared_limits, agent.options.limits.client_request_rate, is_server=lambda _: False)
     handlers: Handlers | None = None
 
-    def lazy(select: "Callable[[Handlers], Handler]") -> Handler:
+    def lazy(select: Callable[[Handlers], Handler]) -> Handler:
         """Return a handler that loads the real one on first use, so that an idle server does not import protobuf."""
 
         async def handle(request: bytes, call: Call) -> bytes | None:

@@ -35,7 +35,7 @@ class ForcedCluster:
         """Return the servers whose removal is still to be recorded, or None if nothing is left to do."""
         try:
             return msgspec.json.decode(self._file.read_bytes(), type=list[Server])
-        except (FileNotFoundError, msgspec.DecodeError):
+        except FileNotFoundError, msgspec.DecodeError:
             return None
 
     def finish(self) -> None:

@@ -43,7 +43,7 @@ class _Status(msgspec.Struct):
 
 
 @asynccontextmanager
-async def connect(kubeconfig: str) -> AsyncIterator["HttpApi"]:
+async def connect(kubeconfig: str) -> AsyncIterator[HttpApi]:
     """Read the credentials again, because they expire. Raises `RequestFailed`, whose text never contains them."""
     try:
         client = await create_client(kubeconfig)

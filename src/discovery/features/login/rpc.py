@@ -304,7 +304,7 @@ class _OidcLogins:
         person = (format_token_name(method, attributes) or clean_name(name))[:_MAX_PERSON_LENGTH]
         return await _create_token(service, method, attributes, f"token created via OIDC login of {person}", meta)
 
-    async def _prepare(self, service: AclService, name: str) -> tuple[AuthMethod, "CodeFlow"]:
+    async def _prepare(self, service: AclService, name: str) -> tuple[AuthMethod, CodeFlow]:
         method = await service.read(_require_method, service, name)
         if method.type != OIDC:
             raise InvalidRequest(f"auth method {quote(method.name)} does not have the type {OIDC}: use acl/login")

@@ -68,7 +68,7 @@ async def run(agent: AgentContext) -> AsyncIterator[None]:
 def _create_routes(server: ServerContext) -> dict[str, Route]:
     rate_limit = ClientRateLimit(CALLS_PER_SECOND)
 
-    async def admit(call: Call) -> "Streams":
+    async def admit(call: Call) -> Streams:
         """Return the server's `Streams`, when the rate limit allows the call."""
         if not await wait_for_client(rate_limit, call.client):
             raise GrpcError(Status.RESOURCE_EXHAUSTED, "too many calls from this address, try again later")

@@ -224,7 +224,7 @@ class Streams:
         try:
             async with asyncio.timeout(_OPEN_SECONDS):
                 message = wire.decode(await call.receive() or b"")
-        except (TimeoutError, InvalidMessage):
+        except TimeoutError, InvalidMessage:
             message = None
         if not isinstance(message, wire.Open):
             raise GrpcError(Status.INVALID_ARGUMENT, "first message when initiating a peering must be: Open")

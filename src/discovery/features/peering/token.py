@@ -47,7 +47,7 @@ def decode_token(text: str) -> Token:
     """Return the content of a token, which may have line breaks. Raises `InvalidRequest`."""
     try:
         token = msgspec.json.decode(base64.b64decode("".join(text.split()), validate=True), type=Token)
-    except (ValueError, RecursionError, msgspec.DecodeError):
+    except ValueError, RecursionError, msgspec.DecodeError:
         raise InvalidRequest("failed to decode token: expected the whole output of `peering generate-token`") from None
     addresses = [*(token.server_addresses or ()), *(token.manual_server_addresses or ())]
     parts = {"CA": token.ca, "server addresses": addresses, "server name": token.server_name, "peer ID": token.peer_id}

@@ -54,7 +54,7 @@ def _create_context(server_name: str, roots: Sequence[str]) -> ssl.SSLContext:
     context.set_alpn_protocols(["h2"])
     try:
         context.load_verify_locations(cadata="\n".join(roots))
-    except (ssl.SSLError, ValueError, TypeError):
+    except ssl.SSLError, ValueError, TypeError:
         raise DialError("the peer's roots are not certificates in PEM", needs_new_token=True) from None
     return context
 

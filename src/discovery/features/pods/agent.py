@@ -80,7 +80,7 @@ async def _explain_unready_client(agent: AgentContext) -> str:
     return "" if leader else "the servers have no leader"
 
 
-async def _remove_absent_servers(agent: AgentContext, server: "ServerContext") -> None:
+async def _remove_absent_servers(agent: AgentContext, server: ServerContext) -> None:
     """Mark failed servers as left a minute or two after their removal from Raft. That deregisters their nodes."""
     # Client agents load this module too.
     from discovery.server.leader.reconcile_members import has_ttl_session

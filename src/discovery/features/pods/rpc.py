@@ -74,7 +74,7 @@ class ServerPod:
         try:
             async with asyncio.timeout(_REPLY_SECONDS + server.dialer.connect_seconds):
                 status = await server.leader_link.call(address, POD_STATUS, Request(datacenter=server.options.datacenter))
-        except (DiscoveryError, TimeoutError):
+        except DiscoveryError, TimeoutError:
             return None
         # Another pod may have the address by now.
         return status if status.id == server_id else None

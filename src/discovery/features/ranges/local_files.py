@@ -67,6 +67,6 @@ def _list_replicas(root: Path) -> list[tuple[int, Path]]:
     """Return the range id and directory of each replica. Raises `OSError`, which `Path.glob` would hide."""
     try:
         matches = [(REPLICA_NAME.fullmatch(path.name), path) for path in root.iterdir()]
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return []
     return sorted((int(match[1]), path) for match, path in matches if match and path.is_dir())

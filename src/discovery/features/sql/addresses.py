@@ -21,7 +21,7 @@ class Address(NamedTuple):
         bits = "".join(f"{byte:08b}" for byte in self.packed)
         return f"{4 if len(self.packed) == 4 else 6}{bits[: self.prefix_length]}/{bits[self.prefix_length :]}"
 
-    def require_valid(self, *, is_network: bool) -> "Address":
+    def require_valid(self, *, is_network: bool) -> Address:
         """Return the address. Raise `ValueError` if its prefix is too long, or if a network has bits after it."""
         if self.prefix_length > 8 * len(self.packed) or (is_network and "1" in self.sort_key.partition("/")[2]):
             raise ValueError

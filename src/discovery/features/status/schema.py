@@ -112,7 +112,7 @@ class Burst(Record, frozen=True, kw_only=True):
     services: int = 0
     is_flapping: bool = False
     is_partial: bool = False
-    changes: "list[RecentChange]" = always(new_list)
+    changes: list[RecentChange] = always(new_list)
 
 
 class RecentChange(Record, frozen=True, kw_only=True):

@@ -151,7 +151,7 @@ async def _serve_directory(context: RequestContext) -> Reply:
             name, data = await _THREADS.run(_read_file, Path(context.api.options.ui_dir), context.subpath)
     except TimeoutError:
         return text_reply(503, f"ui_dir could not be read within {_READ_SECONDS:g} s; check its disk")
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return text_reply(404, f"ui_dir has neither this file nor a readable {_PAGE}")
     return _build_reply(context, name, data, _HEADERS)
 

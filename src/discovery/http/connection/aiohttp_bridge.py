@@ -8,8 +8,6 @@ aiohttp does not parse the client's headers. It gets a new head that only descri
 parsers cannot disagree about where a request ends.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING, Any, Final, Protocol
 

@@ -159,7 +159,7 @@ class ConnectionFactory:
         self.connections: OrderedSet[Connection] = OrderedSet()
         self.is_stopping = False
 
-    def __call__(self) -> "Connection":
+    def __call__(self) -> Connection:
         rate_limit = self.guard.client_rate
         return Connection(self) if rate_limit is None else ThrottledConnection(self, rate_limit)
 
@@ -792,7 +792,7 @@ class Connection(BaseConnection):
         self._aiohttp.feed(encode_start(exchange.request, has_complete_body=exchange.body is None))
         exchange.request.body = b""
 
-    async def respond_through_aiohttp(self, aiohttp_request: "BaseRequest") -> bool:
+    async def respond_through_aiohttp(self, aiohttp_request: BaseRequest) -> bool:
         """Run the handler of the current request and send the response. Return whether the connection remains open.
 
         aiohttp calls this method after `_pass_to_aiohttp`. There is only one request: `aiohttp_request` is aiohttp's object for

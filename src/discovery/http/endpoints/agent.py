@@ -1,7 +1,5 @@
 """`/v1/agent/`: the agent that processes the request, its services and its checks."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -9,8 +9,6 @@ since then, it sends the event `reset`, and the client must read the complete st
 Source of the format: HTML standard, "Server-sent events".
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any, Final

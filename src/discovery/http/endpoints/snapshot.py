@@ -1,7 +1,5 @@
 """`/v1/snapshot`: backup and restore of the whole state."""
 
-from __future__ import annotations
-
 import logging
 import socket
 import struct

@@ -92,7 +92,7 @@ class FastPath(msgspec.Struct):
     leader_contact: Callable[[], LeaderContact | None]
     wait_seconds: Callable[[int], float]
     permissions: RequestPermissions | None
-    repeated: BoundedMap[bytes, "RepeatedRequest"] = msgspec.field(default_factory=lambda: BoundedMap(_MAX_REPEATED))
+    repeated: BoundedMap[bytes, RepeatedRequest] = msgspec.field(default_factory=lambda: BoundedMap(_MAX_REPEATED))
     """Maps the raw bytes of recent requests to their token and cache key. Used only with ACLs.
 
     With ACLs, the bytes cannot lead directly to a response, because the token's permissions must be checked each time.
@@ -104,7 +104,7 @@ class FastPath(msgspec.Struct):
     blocking_queries: int = 0
     """Number of blocking queries that wait for a cached response to change."""
 
-    def find_key(self, query: "CachedQuery") -> str | None:
+    def find_key(self, query: CachedQuery) -> str | None:
         """Return the cache key for `query` and the current permissions of its token, or None if the cache must not be used."""
         if self.permissions is None:
             return query.cache_key
@@ -125,7 +125,7 @@ class FastPath(msgspec.Struct):
             return None
         return self.cache.get(repeated.key)
 
-    def remember(self, data: bytes, query: "CachedQuery", cached: CachedResponse) -> None:
+    def remember(self, data: bytes, query: CachedQuery, cached: CachedResponse) -> None:
         """Link the raw request bytes `data` to the response `cached`, so that the same request need not be parsed next time."""
         if self.permissions is None:
             if self.cache.admits(data):

@@ -398,7 +398,7 @@ class KeyRequests:
         try:
             request = RequestParser().parse(head, "")
             context = self._create_context(request)
-        except (MalformedRequest, DiscoveryError):
+        except MalformedRequest, DiscoveryError:
             return None
         if context.params.unclear_flags:
             return None

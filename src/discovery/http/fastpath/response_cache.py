@@ -37,9 +37,9 @@ class CachedResponse(msgspec.Struct, gc=False):
     sample: Sample | None = None
     uses: dict[Use, bool] | None = None
     """Services that each request for this response looks up, if lookups are counted (`http/lookups.py`)."""
-    subscribers: "Subscribers | None" = None
+    subscribers: Subscribers | None = None
 
-    def subscribe(self, subscriber: "Subscriber") -> "Subscribers":
+    def subscribe(self, subscriber: Subscriber) -> Subscribers:
         """Notify `subscriber` when the response has changed."""
         if self.subscribers is None:
             self.subscribers = Subscribers(self.policy.watch)
@@ -108,7 +108,7 @@ class ResponseCache:
 class Subscriber(Protocol):
     """Blocking query of a client."""
 
-    def repeat_query_for(self, subscribers: "Subscribers") -> None:
+    def repeat_query_for(self, subscribers: Subscribers) -> None:
         """Run the query again on behalf of all `subscribers`, and pass the response to `subscribers.publish`.
 
         If the response cannot be cached, call `subscribers.repeat_queries` instead, so that each subscriber runs its own query.

@@ -37,7 +37,7 @@ class Operation(msgspec.Struct, frozen=True):
     params: tuple[str, ...] = ()
     body: Any = None
     reply: Any = None
-    variants: Mapping[str, "Operation"] = {}
+    variants: Mapping[str, Operation] = {}
     former_modules: Mapping[str, str] = {}
 
     def __post_init__(self) -> None:

@@ -1,7 +1,5 @@
 """Context of one API request: its parameters and body, calls to the cluster, and the kinds of replies."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import sys

@@ -50,7 +50,7 @@ class HttpRequest(msgspec.Struct):
     head: Headers
     remote: str = ""
     body: bytes = b""
-    aiohttp: "BaseRequest | None" = None
+    aiohttp: BaseRequest | None = None
     cache_key: str | None = None
     streams_body: bool = False
     """Whether the handler passes the body on in parts, so that it does not accumulate in memory."""
@@ -65,7 +65,7 @@ class HttpRequest(msgspec.Struct):
     """For a configured watch: keeps the lookup open after the response, until the watch closes it."""
 
     @property
-    def content(self) -> "StreamReader":
+    def content(self) -> StreamReader:
         """Body that aiohttp receives."""
         assert self.aiohttp is not None
         return self.aiohttp.content

@@ -222,7 +222,7 @@ class RemoteAliases:
                 for task in self._groups.pop((node, token)).tasks:
                     cancel_task(task)
 
-    async def _run(self, group: "_Group") -> None:
+    async def _run(self, group: _Group) -> None:
         group.is_starting = False
         while True:
             with critical_on_failure(group.publish):
@@ -233,7 +233,7 @@ class RemoteAliases:
                 )
             await asyncio.sleep(RESTART_SECONDS)
 
-    async def _update(self, group: "_Group", index: int) -> int:
+    async def _update(self, group: _Group, index: int) -> int:
         """Wait until the catalog is newer than `index`, publish the statuses, and return the new index."""
         reply = await self._call(methods.HEALTH_NODE_CHECKS, group, index)
         found = (await self._call(methods.CATALOG_NODE_SERVICES, group, 0)).node_services
@@ -249,7 +249,7 @@ class RemoteAliases:
                 alias.publish(CRITICAL, f"Node {group.node} could not be found")
         return reply.index
 
-    async def _call(self, method: Method[NodeSpecificRequest, Reply], group: "_Group", index: int) -> Reply:
+    async def _call(self, method: Method[NodeSpecificRequest, Reply], group: _Group, index: int) -> Reply:
         request = NodeSpecificRequest(
             datacenter=self._datacenter,
             node=group.node,

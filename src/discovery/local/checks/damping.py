@@ -31,7 +31,7 @@ class Thresholds(msgspec.Struct):
     failures: int = 0
 
     @classmethod
-    def of(cls, spec: CheckSpec, status: str = "") -> "Thresholds":
+    def of(cls, spec: CheckSpec, status: str = "") -> Thresholds:
         """Return the thresholds for a check whose current status is `status`. An empty `status` means that it is unknown."""
         critical = spec.failures_before_critical
         thresholds = cls(spec.success_before_passing, spec.failures_before_warning or critical, critical)

@@ -48,7 +48,7 @@ class GrpcProbe:
             return critical(str(_RpcError("Internal", "the response is not a valid protobuf message")))
         except _RpcError as error:
             return critical(str(error))
-        except (TimeoutError, ConnectTimeout):
+        except TimeoutError, ConnectTimeout:
             return critical(str(_RpcError("DeadlineExceeded", "context deadline exceeded")))
         except DialError as error:
             text = f'connection error: desc = "transport: Error while dialing {error}"'

@@ -57,7 +57,7 @@ class Connection:
         self._flush()
 
     @classmethod
-    async def open(cls, address: str, timeout: float, context: tls.SSLContext | None, server_name: str) -> "Connection":
+    async def open(cls, address: str, timeout: float, context: tls.SSLContext | None, server_name: str) -> Connection:
         """Open a connection, over TLS if there is a `context`. The context must offer HTTP/2. Raises `DialError`."""
         transport, stream = await connect(_Stream, address, timeout, context, server_name)
         return cls(stream.reader, transport)
@@ -134,7 +134,7 @@ class H2PingProbe:
     async def run(self) -> Result:
         try:
             await self._ping()
-        except (TimeoutError, ConnectTimeout):
+        except TimeoutError, ConnectTimeout:
             return critical("HTTP2 ping failed: context deadline exceeded")
         except (DialError, ProtocolError, OSError, EOFError) as error:
             return critical(f"HTTP2 ping failed: {describe_error(error)}")

@@ -58,7 +58,7 @@ class Request(msgspec.Struct, frozen=True, dict=True):
             target = f"{self.url.scheme}://{headers['Host']}{target}"
         return _encode_head(self.method, target, headers, proxy) + self.body
 
-    def redirect(self, status: int, location: str, first: Url) -> "Request":
+    def redirect(self, status: int, location: str, first: Url) -> Request:
         """Return the request that follows a redirect. `first` is the configured URL. Raises `HttpError`."""
         old = self.url
         new = parse_url(location, self.url)

@@ -78,7 +78,7 @@ def _parse_port(port: str, network: str) -> int:
 def _look_up_port(name: str, network: str) -> int:
     try:
         return socket.getservbyname(name.lower(), network)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         require_free_descriptor()
         raise DialError(f"dial {network}: address {name}: invalid port") from None
 

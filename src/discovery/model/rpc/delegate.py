@@ -79,7 +79,7 @@ class SharedResult(Protocol):
 
     field: str
 
-    def create_variant(self) -> "SharedResult":
+    def create_variant(self) -> SharedResult:
         """Return a new, empty cache for a filtered version of the result."""
 
     def encode_once(self, key: Hashable, encode: Callable[[], bytes]) -> bytes:

@@ -49,7 +49,7 @@ class Method(str, Generic[Request, Reply]):
         batched: bool = False,
         servers_only: bool = False,
         crosses_datacenters: bool = False,
-    ) -> "Method[Request, Reply]":
+    ) -> Method[Request, Reply]:
         method = super().__new__(cls, name)
         method.request_type = request_type
         method.reply_type = reply_type

@@ -61,7 +61,7 @@ class Call(msgspec.Struct, Generic[Request_co], frozen=True):
     members: Callable[[], Iterable[Member]]
     """Returns the members of the LAN pool."""
 
-    def for_imports(self) -> "Call[Request_co]":
+    def for_imports(self) -> Call[Request_co]:
         """Return this call with the permissions that its token has for the data of cluster peers."""
         return replace(self, identity=replace(self.identity, authorizer=authorize_imports(self.identity.authorizer)))
 

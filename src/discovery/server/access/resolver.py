@@ -304,7 +304,7 @@ class _PermissionsWatch:
     find_key: Callable[[CatalogState], str | None]
     secret: str
     callback: Callable[[], None]
-    unstarted: "OrderedSet[_PermissionsWatch]"
+    unstarted: OrderedSet[_PermissionsWatch]
     _key: str | None = None
     _watch: Watch | None = None
 

@@ -58,7 +58,7 @@ class AclService:
     def add(
         self,
         method: Method[RequestT, Reply],
-        handler: Callable[["AclService", RequestT], Awaitable[Reply]],
+        handler: Callable[[AclService, RequestT], Awaitable[Reply]],
         *,
         allow_stale: bool = False,
         for_catalog: bool = False,
@@ -89,7 +89,7 @@ class AclService:
         self.add(method, handle, allow_stale=True)
 
     def add_write(
-        self, method: Method[RequestT, Reply], write: Callable[["AclService", RequestT], Awaitable[Reply]], *, in_primary: bool
+        self, method: Method[RequestT, Reply], write: Callable[[AclService, RequestT], Awaitable[Reply]], *, in_primary: bool
     ) -> None:
         """Add a method that needs `acl:write`. With `in_primary`, other datacenters forward it to the primary datacenter."""
 

@@ -143,7 +143,7 @@ class GroupComparer:
         try:
             async with asyncio.timeout(WAIT_SECONDS + election_timeout):
                 return await self._send(server_id, method, request)
-        except (NoLeader, TimeoutError):
+        except NoLeader, TimeoutError:
             raise RequestFailed("it does not reply to the leader") from None
 
     def _evaluate(self, raft_index: int, outcomes: Mapping[ServerId, Digests | str]) -> StateComparison:

@@ -106,7 +106,7 @@ class FollowerReads:
                 if replica.applied_index < index:
                     async with asyncio.timeout(_TIMEOUT_SECONDS + runtime.monotonic() - started):
                         await replica.barriers.wait_until_applied(index)
-            except (DiscoveryError, TimeoutError):
+            except DiscoveryError, TimeoutError:
                 # The forwarded read reports the error if it remains.
                 return False
             return True

@@ -48,7 +48,7 @@ class ClusterIdCreator:
         """
         try:
             await self._replica.changes.set_cluster_id(runtime.create_secret(16).hex())
-        except (NoLeader, OutcomeUnknown):
+        except NoLeader, OutcomeUnknown:
             raise
         except RequestFailed as error:
             self._log.debug("cluster id not written, will retry", extra=fields(error=error))

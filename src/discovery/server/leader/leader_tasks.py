@@ -83,7 +83,7 @@ class LeaderTasks:
         while True:
             try:
                 await task()
-            except (NoLeader, OutcomeUnknown):
+            except NoLeader, OutcomeUnknown:
                 self._log.debug("leader task ended, leadership lost")
             await asyncio.sleep(RETRY_PAUSE)
 

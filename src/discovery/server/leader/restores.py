@@ -101,7 +101,7 @@ class Restores:
                     proposed.append(self._propose(c.RestoreChunk(restore_id, chunk, last=False), term))
                 await _wait_for_results(proposed, remaining=0)
                 proposed.append(self._propose(c.RestoreChunk(restore_id, b"", last=True, unix_seconds=runtime.time()), term))
-            except (NoLeader, OutcomeUnknown):
+            except NoLeader, OutcomeUnknown:
                 # Only the last chunk changes the state, so the outcome is known.
                 reason = self._replica.space.describe() or "the leader changed"
                 raise RequestFailed(f"restore interrupted: {reason}; the state is unchanged, repeat the restore") from None

@@ -156,7 +156,7 @@ class OrderedMap(Generic[R]):
         parts = self.rows.parts
         return [parts[hash(key) >> HASH_SHIFT].pop(key) for key in keys]
 
-    def take_all(self, other: "OrderedMap[R]") -> Iterator[None]:
+    def take_all(self, other: OrderedMap[R]) -> Iterator[None]:
         """Move all rows of `other` into this map, in steps.
 
         This map must have no key between the first and the last key of `other`.

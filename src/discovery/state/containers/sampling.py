@@ -23,7 +23,7 @@ def estimate_texts(value: object) -> int:
     """
     try:
         encoded = _encode_json(value)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         encoded = repr(value).encode()
     return len(encoded) if encoded.isascii() else 5 * len(encoded)
 

@@ -16,5 +16,5 @@ def allocate_utf8_copies(value: object) -> None:
     """Allocate the UTF-8 copy of each string in `value`. This never fails, because it does not affect the state."""
     try:
         _encode(value, bytearray())
-    except (msgspec.MsgspecError, OverflowError, RecursionError, TypeError, ValueError):
+    except msgspec.MsgspecError, OverflowError, RecursionError, TypeError, ValueError:
         return

@@ -72,17 +72,17 @@ class Comparison(msgspec.Struct, frozen=True):
 
 
 class Not(msgspec.Struct, frozen=True):
-    part: "Expression"
+    part: Expression
     depth: int
 
 
 class And(msgspec.Struct, frozen=True):
-    parts: "tuple[Expression, ...]"
+    parts: tuple[Expression, ...]
     depth: int
 
 
 class Or(msgspec.Struct, frozen=True):
-    parts: "tuple[Expression, ...]"
+    parts: tuple[Expression, ...]
     depth: int
 
 
@@ -106,7 +106,7 @@ def parse_filter(text: str) -> Expression:
 
 
 @cache
-def get_parser() -> "Lark":
+def get_parser() -> Lark:
     """Return the parser. It is created on first use, because importing lark takes longer than most agents need to start."""
     from lark import Lark, Transformer
     from lark.lexer import PatternRE, TerminalDef
@@ -192,7 +192,7 @@ def _unquote(text: str) -> str:
     return text[1:-1] if text.startswith("`") else re.sub(r"\\(.)", r"\1", text[1:-1])
 
 
-def _format_syntax_error(text: str, error: "UnexpectedInput") -> str:
+def _format_syntax_error(text: str, error: UnexpectedInput) -> str:
     """Return line, column and offset of a syntax error, and the terminals that were expected there."""
     from lark import UnexpectedCharacters, UnexpectedToken
 

@@ -5,8 +5,6 @@ transport subclasses `Call`, and creates an instance for each call. It reports w
 `end_requests`, `notify_writable` and `cancel`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from abc import ABC, abstractmethod

@@ -1,7 +1,5 @@
 """Connection of one gRPC client: I/O, timers, and the limits against floods."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable

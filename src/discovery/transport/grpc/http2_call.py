@@ -1,7 +1,5 @@
 """One gRPC call: its messages, its deadline, and backpressure in both directions."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Listeners and connections of a port. The first bytes of a connection select gRPC or, if the port has it, HTTP/1.1."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from contextlib import suppress

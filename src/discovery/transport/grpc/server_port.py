@@ -3,8 +3,6 @@
 The port's listener checks TLS and limits the connections.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager

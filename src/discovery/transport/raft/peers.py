@@ -194,7 +194,7 @@ class RaftPeers:
         connection.close_callbacks.append(lambda: self._on_peer_disconnected(hello.server_id))
         return partial(self._on_messages, hello.server_id)
 
-    async def _dial(self, peer: "_Peer") -> None:
+    async def _dial(self, peer: _Peer) -> None:
         connection = _OutboundConnection()
         try:
             await self._dialer.dial(peer.address, RAFT, connection, timeout=self._dial_timeout)
@@ -209,7 +209,7 @@ class RaftPeers:
         connection.close_callbacks.append(lambda: self._on_failure(peer, "connection lost"))
         peer.flush()
 
-    def _on_failure(self, peer: "_Peer", reason: str) -> None:
+    def _on_failure(self, peer: _Peer, reason: str) -> None:
         """Drop the pending messages, and delay the next attempt to connect. The delay doubles with each failure."""
         now = asyncio.get_running_loop().time()
         if peer.connection is not None and now - peer.connected_at > _STABLE_SECONDS:

@@ -60,7 +60,7 @@ _STREAM_BYTES: Final = 3000
 _UNCOUNTED_STREAMS: Final = 8
 """Number of idle streams that are not worth counting. Their number changes with each call."""
 
-caller_backlog: Final[ContextVar["Backlog | None"]] = ContextVar("caller_backlog", default=None)
+caller_backlog: Final[ContextVar[Backlog | None]] = ContextVar("caller_backlog", default=None)
 """Backlog of the connection whose call is being executed, or None if the request is from this agent."""
 
 
@@ -123,7 +123,7 @@ class Backlog:
         recorded, shared = self._shared.pop(asyncio.current_task(), (None, None))
         return shared if recorded is reply else None
 
-    async def encode(self, reply: object) -> AsyncGenerator[list[bytes], None]:
+    async def encode(self, reply: object) -> AsyncGenerator[list[bytes]]:
         """Yield the encoded reply in parts, each when the client has read most of the previous ones."""
         size = _cap(self._forwarded_bytes.pop(asyncio.current_task(), 0) or _count_rows(reply) * _ROW_BYTES)
         shared = self.take_shared(reply)

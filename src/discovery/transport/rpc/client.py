@@ -85,7 +85,7 @@ class RpcError(Exception):
         self.sent_kind = sent_kind
         self.kind = read_kind(sent_kind, text, status)
 
-    def copy(self) -> "RpcError":
+    def copy(self) -> RpcError:
         """Return a copy of the error without the traceback.
 
         A stored error with a traceback would form a reference cycle with the object that stores it.
@@ -105,7 +105,7 @@ class NoReply(Exception):
         self.sent = sent
         self.reason = reason
 
-    def copy(self) -> "NoReply":
+    def copy(self) -> NoReply:
         """Return an equal error without a traceback."""
         return NoReply(self.address, self.sent, self.reason)
 
@@ -113,7 +113,7 @@ class NoReply(Exception):
 class _Dial:
     """Attempt to connect to a server."""
 
-    def __init__(self, task: "asyncio.Task[ServerConnection]") -> None:
+    def __init__(self, task: asyncio.Task[ServerConnection]) -> None:
         self.task = task
         self.callers = 0
         self.is_overtaken = False
@@ -289,7 +289,7 @@ class RpcPool:
         """Return whether the server at `ip:port` is Consul. Raises `NoReply`."""
         return await self._is_consul(await self.get_connection(address))
 
-    async def get_connection(self, address: str) -> "ServerConnection":
+    async def get_connection(self, address: str) -> ServerConnection:
         """Return the connection to the server at `ip:port`, and open it if necessary. Raises `NoReply`."""
         return self._connections.get(address) or await self._connect(address)
 
@@ -321,7 +321,7 @@ class RpcPool:
             dial.is_overtaken = True
         self._cancel_needless_dials()
 
-    async def _is_consul(self, connection: "ServerConnection") -> bool:
+    async def _is_consul(self, connection: ServerConnection) -> bool:
         """Return whether the server is Consul.
 
         Each new connection is tested again, because a different application may have taken over the address.
@@ -337,7 +337,7 @@ class RpcPool:
                     raise NoReply(error.address, sent=False, reason=error.reason) from None
             return connection.is_consul
 
-    async def _call_consul(self, connection: "ServerConnection", method: Method[Request, Reply], body: bytes) -> Reply:
+    async def _call_consul(self, connection: ServerConnection, method: Method[Request, Reply], body: bytes) -> Reply:
         async def send(name: str, request: object) -> bytes | memoryview:
             return await connection.call(next(self._sequence_numbers), name, go_msgpack.encode(request))
 
@@ -403,7 +403,7 @@ class RpcPool:
         await asyncio.gather(*(connection.closed.wait() for connection in connections))
         await self.tasks.cancel_all()
 
-    async def _connect(self, address: str) -> "ServerConnection":
+    async def _connect(self, address: str) -> ServerConnection:
         """Return a new connection. Share the attempt if another caller is connecting to this server."""
         if self._closed:
             raise NoReply(address, sent=False, reason="the pool is closed")
@@ -426,7 +426,7 @@ class RpcPool:
             dial.callers -= 1
             self._cancel_needless_dials()
 
-    def _on_dial_done(self, task: "asyncio.Task[ServerConnection]") -> None:
+    def _on_dial_done(self, task: asyncio.Task[ServerConnection]) -> None:
         if (dial := self._dials.get(task.get_name())) and dial.task is task:
             del self._dials[task.get_name()]
         if not task.cancelled() and task.exception() is None:
@@ -439,7 +439,7 @@ class RpcPool:
                 del self._dials[address]
                 cancel_task(dial.task)
 
-    async def _dial(self, address: str) -> "ServerConnection":
+    async def _dial(self, address: str) -> ServerConnection:
         connection = ServerConnection(address, self._keep_alive, self._remove, self._dialer.choose_cluster_id)
         connection.on_rejected = self._dialer.record_rejection
         await self._dialer.dial(address, RPC_MULTIPLEXED, connection)
@@ -448,7 +448,7 @@ class RpcPool:
             self._remove(connection)
         return connection
 
-    def _remove(self, connection: "ServerConnection") -> None:
+    def _remove(self, connection: ServerConnection) -> None:
         """Stop using a connection that is closed or accepts no more streams. The next call opens a new one."""
         if self._connections.get(connection.address) is connection:
             del self._connections[connection.address]
@@ -481,7 +481,7 @@ class ReplyReader(Generic[Reply]):
     The server may send more replies only as the earlier ones are read. `close` ends the call.
     """
 
-    def __init__(self, connection: "ServerConnection", stream_id: int, reply_type: type[Reply]) -> None:
+    def __init__(self, connection: ServerConnection, stream_id: int, reply_type: type[Reply]) -> None:
         self._connection = connection
         self._stream_id = stream_id
         self._reply_type = reply_type
@@ -540,7 +540,7 @@ class ServerConnection(MultiplexedConnection):
         self,
         address: str,
         keep_alive: float,
-        on_unusable: Callable[["ServerConnection"], None],
+        on_unusable: Callable[[ServerConnection], None],
         choose_cluster_id: Callable[[str], str],
     ) -> None:
         super().__init__(yamux.Session(client=True, max_streams=0, max_window=yamux.LARGE_WINDOW), keep_alive=keep_alive)

@@ -110,13 +110,13 @@ class DatacenterForwarder:
     async def close(self) -> None:
         await asyncio.gather(*(route.close() for route in self._routes.values()))
 
-    def _get_route(self, datacenter: str) -> "_Route":
+    def _get_route(self, datacenter: str) -> _Route:
         route = self._routes.get(datacenter)
         if route is None or not len(route.servers):
             raise NoPathToDatacenter
         return route
 
-    async def _try_servers(self, route: "_Route", call: Callable[[str], Awaitable[T]], *, repeatable: bool) -> T:
+    async def _try_servers(self, route: _Route, call: Callable[[str], Awaitable[T]], *, repeatable: bool) -> T:
         """Call the servers one by one until one replies. Pass `repeatable` if the request may be executed more than once."""
         tried: set[str] = set()
         while True:

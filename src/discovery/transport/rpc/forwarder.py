@@ -249,7 +249,7 @@ class Forwarder(_Sender):
                     # Servers that have just started reject all stale queries at once, and need their CPU for the election.
                     pause_seconds = min(2 * pause_seconds, self._hold_time / 4)
 
-    async def subscribe(self, request: ServiceSpecificRequest, cursor: str = "") -> AsyncGenerator[ServiceUpdate, None]:
+    async def subscribe(self, request: ServiceSpecificRequest, cursor: str = "") -> AsyncGenerator[ServiceUpdate]:
         """Yield the instances of a service, and then their changes. Close the generator to end the subscription.
 
         Of `request`, only `datacenter`, `token`, `service_name`, `connect` and `min_query_index` are used. To resume without a
@@ -399,7 +399,7 @@ def _limit_wait(request: Any) -> Any:
     return msgspec.structs.replace(request, max_query_time=min(request.max_query_time or RECOVERY_WAIT_NS, RECOVERY_WAIT_NS))
 
 
-def _convert_failure(error: RpcError | NoReply, method: Method[Any, Any]) -> "DiscoveryError | _Retry":
+def _convert_failure(error: RpcError | NoReply, method: Method[Any, Any]) -> DiscoveryError | _Retry:
     """Return the error for the caller, or `_Retry` if the request may be sent again."""
     if isinstance(error, RpcError):
         if error.kind is ErrorKind.NO_LEADER:

@@ -15,7 +15,7 @@ _PART_BYTES: Final = 256 * 1024
 """Approximate size of the parts of a long message."""
 
 
-async def encode_in_parts(message: object, shared: SharedResult | None = None) -> AsyncGenerator[list[bytes], None]:
+async def encode_in_parts(message: object, shared: SharedResult | None = None) -> AsyncGenerator[list[bytes]]:
     """Yield the encoded body of a message in one or more parts, each a list of chunks.
 
     The chunks are not joined, because many messages may share the same chunks.

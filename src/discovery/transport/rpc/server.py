@@ -393,7 +393,7 @@ class _CallQueue:
     def __init__(
         self,
         server: RpcServer,
-        connection: "_CallsConnection",
+        connection: _CallsConnection,
         backlog: Backlog,
         context: Context,
         *,

@@ -153,14 +153,14 @@ async def restore_snapshot(
         connection.transport.abort()
 
 
-async def _dial(dialer: Dialer, address: str) -> "_ClientConnection":
+async def _dial(dialer: Dialer, address: str) -> _ClientConnection:
     try:
         return await dialer.dial(address, SNAPSHOT, _ClientConnection())
     except OSError as error:
         raise NoReply(address, sent=False, reason=describe_network_error(error) or "dial timed out") from error
 
 
-async def _read_reply(connection: "_ClientConnection", address: str, timeout: float) -> QueryMeta:
+async def _read_reply(connection: _ClientConnection, address: str, timeout: float) -> QueryMeta:
     """Return the reply, and leave the data after it in the connection. Raises `RpcError` if it contains an error."""
     received = b""
     try:

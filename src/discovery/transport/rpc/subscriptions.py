@@ -103,7 +103,7 @@ class SubscriptionClient:
         self._pool = pool
         self._heartbeats: dict[ServerConnection, Heartbeat] = {}
 
-    async def subscribe(self, address: str, request: SubscribeRequest) -> AsyncGenerator[ServiceUpdate, None]:
+    async def subscribe(self, address: str, request: SubscribeRequest) -> AsyncGenerator[ServiceUpdate]:
         """Yield the updates from the server at `ip:port`, and one without changes for each heartbeat.
 
         Raises `RpcError` and `NoReply`.

@@ -73,7 +73,7 @@ class HeaderDecoder(Generic[Request]):
         self._has_table_changed = False
         try:
             headers, key = self._read_fields(block, self._read_table_sizes(block))
-        except (HPACKError, IndexError):
+        except HPACKError, IndexError:
             raise Http2Error("invalid header compression", ErrorCode.COMPRESSION_ERROR) from None
         timeout = headers.pop(_TIMEOUT, None)
         request = self._interpret(headers)
@@ -134,7 +134,7 @@ def decode_string(encoded: bytes) -> bytes | None:
     """Decode a string that begins with its length. Returns None if it is invalid."""
     try:
         return _read_string(encoded, 0)[0]
-    except (HPACKError, IndexError):
+    except HPACKError, IndexError:
         return None
 
 

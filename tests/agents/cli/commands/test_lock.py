@@ -39,7 +39,7 @@ def is_clean(agent: Agent, prefix: str) -> bool:
 
 
 @contextlib.contextmanager
-def hold_lock(agent: Agent, address: str, prefix: str, directory: Path, *flags: str) -> Iterator["subprocess.Popen[str]"]:
+def hold_lock(agent: Agent, address: str, prefix: str, directory: Path, *flags: str) -> Iterator[subprocess.Popen[str]]:
     """Hold a lock until the file `<prefix>.go` exists."""
     script = f"touch {prefix}.in; while [ ! -e {prefix}.go ]; do sleep 0.05; done"
     process = start("lock", *flags, prefix, script, address=address, directory=directory)
@@ -335,7 +335,7 @@ def test_lock_excludes_consuls_lock_command(flags: tuple[str, ...], agent: Agent
     consul = find("consul")
     assert consul is not None
 
-    def theirs(*arguments: str) -> "subprocess.CompletedProcess[str]":
+    def theirs(*arguments: str) -> subprocess.CompletedProcess[str]:
         command = [consul, "lock", *flags, *arguments]
         env = environment(address)
         return subprocess.run(command, capture_output=True, text=True, env=env, timeout=TIMEOUT_SECONDS, check=False)

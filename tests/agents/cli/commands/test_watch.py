@@ -56,12 +56,12 @@ def test_watch_prints_null_for_missing_keys(fake_agent: FakeAgent) -> None:
     assert fake_agent.run("watch", "-type=keyprefix", "-prefix=a") == (0, "null\n", "")
 
 
-def read_lines(process: "subprocess.Popen[str]", count: int) -> list[str]:
+def read_lines(process: subprocess.Popen[str], count: int) -> list[str]:
     assert process.stdout is not None
     return [process.stdout.readline().rstrip("\n") for _ in range(count)]
 
 
-def interrupt(process: "subprocess.Popen[str]", number: signal.Signals = signal.SIGINT) -> tuple[int, str, str]:
+def interrupt(process: subprocess.Popen[str], number: signal.Signals = signal.SIGINT) -> tuple[int, str, str]:
     process.send_signal(number)
     out, err = process.communicate(timeout=TIMEOUT_SECONDS)
     return process.returncode, out, err
@@ -159,7 +159,7 @@ def test_monitor_streams_the_log_until_interrupted(agent: Agent, address: str) -
     assert interrupt(process)[0::2] == (0, "")
 
 
-def _wait_for_log_line(agent: Agent, process: "subprocess.Popen[str]") -> str:
+def _wait_for_log_line(agent: Agent, process: subprocess.Popen[str]) -> str:
     """Reload the agent, which writes log lines, until one is printed."""
 
     def line() -> str:

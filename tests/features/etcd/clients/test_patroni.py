@@ -58,7 +58,7 @@ class Node:
         }
         self._file.write_text(json.dumps(configuration))
 
-    def running(self) -> AbstractContextManager["subprocess.Popen[bytes]"]:
+    def running(self) -> AbstractContextManager[subprocess.Popen[bytes]]:
         return run_in_background(self._file.with_suffix(".log"), *ISOLATED, self._python.with_name("patroni"), self._file)
 
     def wait_for_role(self, role: str) -> None:

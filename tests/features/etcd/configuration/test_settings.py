@@ -58,7 +58,7 @@ class Connection:
         opened.sendall(HANDSHAKE)
         opened.setblocking(False)
 
-    def read(self) -> "Connection":
+    def read(self) -> Connection:
         with suppress(BlockingIOError):
             data = self.socket.recv(1 << 16)
             self.received += data

@@ -93,7 +93,7 @@ class Host:
         flags += [f"--{kind}-timeout={TIMEOUT_SECONDS}s" for kind in ("dial", "command")]
         return run(*self.prefix, require("etcdctl"), "--endpoints=https://127.0.0.1:2379", *flags, *words)
 
-    def add_member(self, host: "Host") -> None:
+    def add_member(self, host: Host) -> None:
         def is_added() -> bool:
             # etcd rejects this until its members have been connected for five seconds.
             with contextlib.suppress(AssertionError):

@@ -59,7 +59,7 @@ class Member(Agent):
         """Return the members by name."""
         return {each.get("name", ""): each for each in self.wait_for("cluster/member/list", linearizable=True)["members"]}
 
-    def wait_for_members(self, members: Sequence["Member"]) -> None:
+    def wait_for_members(self, members: Sequence[Member]) -> None:
         """Wait until exactly these members are listed, and each has started."""
 
         def are_listed() -> bool:

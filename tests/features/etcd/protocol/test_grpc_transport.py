@@ -54,7 +54,7 @@ class RawClient:
 
 
 class Server(EchoService):
-    async def start(self, stack: AsyncExitStack, options: EtcdOptions) -> "Server":
+    async def start(self, stack: AsyncExitStack, options: EtcdOptions) -> Server:
         self._stack = stack
         self.connections = Connections(
             self.router, options.for_grpc(), options.create_quota(), EchoProtocol, find_refusal=lambda _: None

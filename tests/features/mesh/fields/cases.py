@@ -22,7 +22,7 @@ class Situation(NamedTuple):
     documents: Mapping[str, dict[str, Any]]
     observe: Callable[[Agent], list[str]] = read_resources
 
-    def extend(self, name: str, **documents: dict[str, Any]) -> "Situation":
+    def extend(self, name: str, **documents: dict[str, Any]) -> Situation:
         """Return a situation with further or other documents. A keyword has `_` for the `-` of its kind."""
         return Situation(name, {**self.documents, **{key.replace("_", "-"): each for key, each in documents.items()}})
 

@@ -31,7 +31,7 @@ def register_sidecar(
 class Dataplane:
     """Stream that subscribes to all resources, and accepts all responses. It continues with the resources of `previous`."""
 
-    def __init__(self, agent: Agent, proxy_id: str, token: str, node: str = NODE, previous: "Dataplane | None" = None) -> None:
+    def __init__(self, agent: Agent, proxy_id: str, token: str, node: str = NODE, previous: Dataplane | None = None) -> None:
         self.resources: dict[tuple[str, str], Any] = dict(previous.resources) if previous else {}
         """Resources by type and name."""
         self.removed: list[str] = []
@@ -73,7 +73,7 @@ class Dataplane:
         resources = self.resources.values()
         return any(text in line for each in resources for line in decode_lines(each.name, each.resource.SerializeToString()))
 
-    def expect(self, text: str = "public_listener") -> "Dataplane":
+    def expect(self, text: str = "public_listener") -> Dataplane:
         until(lambda: self.has(text), f"a resource with {text}")
         return self
 

@@ -169,7 +169,7 @@ class HostedMesh(Mesh):
                 if tls:
                     connection.sock = tls[0].wrap_socket(connection.sock, server_hostname=tls[1] or None)
                 return request(connection, path, "GET", **headers)
-            except (ConnectionError, ssl.SSLError, http.client.BadStatusLine):
+            except ConnectionError, ssl.SSLError, http.client.BadStatusLine:
                 return REFUSED
 
     def read_admin(self, proxy: str, path: str) -> str:

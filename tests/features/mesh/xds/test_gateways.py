@@ -86,7 +86,7 @@ def get_with_tls(mesh: Mesh, port: int, context: ssl.SSLContext, server_name: st
             connection.connect()
             connection.sock = context.wrap_socket(connection.sock, server_hostname=server_name)
             return request(connection, path, **headers)
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             return REFUSED
 
 

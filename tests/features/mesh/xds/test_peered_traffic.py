@@ -105,7 +105,7 @@ class Site(Mesh):
                 connection.connect()
                 connection.sock = context.wrap_socket(connection.sock, server_hostname=server_name)
                 return request(connection, "/", "GET", **headers)
-            except (ConnectionError, ssl.SSLError):
+            except ConnectionError, ssl.SSLError:
                 return REFUSED
 
     def call_export(self, service: str, identity: str, **headers: str) -> str:

@@ -540,7 +540,7 @@ def disturb(model: Model) -> None:
                 model.remove(name)
             case _:
                 model.servers[name] = model.servers[name]._replace(is_leaving=not model.servers[name].is_leaving)
-    except (InvalidRequest, NotFound):
+    except InvalidRequest, NotFound:
         # The request does not fit the current state.
         return
 

@@ -84,7 +84,7 @@ def open_replica(root: Path, key: Key) -> RecoveredState | None:
     try:
         directory, log = Directories(root).require(*key), logging.getLogger(__name__)
         storage = open_storage(SCHEMA, directory, raft_id(key[1]), log, can_rebuild=False, create_store=create_range_store)
-    except (CorruptLog, FileNotFoundError):
+    except CorruptLog, FileNotFoundError:
         return None
     storage.log_store.close()
     return storage.recovered

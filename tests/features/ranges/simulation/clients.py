@@ -95,7 +95,7 @@ class DataClient(Client):
         except NoLeader:
             # Agents repeat such a write, so it must not have been executed.
             return
-        except (OutcomeUnknown, RequestFailed):
+        except OutcomeUnknown, RequestFailed:
             self._environment.counters["writes with unknown outcome"] += 1
         self._histories.add(operation)
 

@@ -33,7 +33,7 @@ class FaultPlan:
     """Number of deleted keys above which a tree leaves a single tombstone."""
 
     @classmethod
-    def draw(cls, rng: random.Random) -> "FaultPlan":
+    def draw(cls, rng: random.Random) -> FaultPlan:
         return cls(
             latency_seconds=rng.choice((0.005, 0.02, 0.05)),
             loss_rate=rng.choice((0, 0.01, 0.05)),

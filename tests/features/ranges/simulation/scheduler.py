@@ -11,7 +11,7 @@ class Future:
 
     __slots__ = ("_scheduler", "is_done", "outcome", "task")
 
-    def __init__(self, scheduler: "Scheduler") -> None:
+    def __init__(self, scheduler: Scheduler) -> None:
         self._scheduler = scheduler
         self.is_done = False
         self.outcome: Any = None
@@ -23,7 +23,7 @@ class Future:
             if self.task is not None:
                 self._scheduler.call_later(0, self.task.resume)
 
-    def __await__(self) -> Generator["Future", None, Any]:
+    def __await__(self) -> Generator[Future, None, Any]:
         if not self.is_done:
             yield self
         if isinstance(self.outcome, Exception):
@@ -37,14 +37,14 @@ class Sleep:
     def __init__(self, seconds: float) -> None:
         self.seconds = seconds
 
-    def __await__(self) -> Generator["Sleep", None, None]:
+    def __await__(self) -> Generator[Sleep]:
         yield self
 
 
 class Task:
     """Running coroutine. An exception that it does not catch ends the simulation."""
 
-    def __init__(self, scheduler: "Scheduler", coroutine: Coroutine[Any, Any, Any]) -> None:
+    def __init__(self, scheduler: Scheduler, coroutine: Coroutine[Any, Any, Any]) -> None:
         self._scheduler, self._coroutine = scheduler, coroutine
         self.is_done = False
 

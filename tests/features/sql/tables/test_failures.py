@@ -39,7 +39,7 @@ class State(NamedTuple):
     instances: dict[tuple[str, str], str]
     checks: dict[tuple[str, str], tuple[str, str, str]]
 
-    def copy(self) -> "State":
+    def copy(self) -> State:
         return State(dict(self.instances), dict(self.checks))
 
     def list_statuses(self, is_readable: IsReadable) -> dict[tuple[str, str, str], str]:

@@ -40,7 +40,7 @@ def install_python_client(name: str, locks: Path = PYTHON_CLIENTS) -> Path:
 
 
 @contextlib.contextmanager
-def run_in_background(log_file: Path, *command: str | Path) -> Iterator["subprocess.Popen[bytes]"]:
+def run_in_background(log_file: Path, *command: str | Path) -> Iterator[subprocess.Popen[bytes]]:
     """Start a program, and kill its process group afterwards. Add the end of its log to an exception of the block."""
     with log_file.open("ab") as log:
         process = subprocess.Popen(command, cwd=log_file.parent, stdout=log, stderr=log, start_new_session=True)

@@ -25,7 +25,7 @@ def encode(text: str) -> str:
 
 class Server(NamedTuple):
     address: str
-    process: "subprocess.Popen[bytes]"
+    process: subprocess.Popen[bytes]
 
     @property
     def endpoint(self) -> str:

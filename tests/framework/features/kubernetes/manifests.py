@@ -108,7 +108,7 @@ class FakeApi:
         self._silent_before = self._watches
 
     @contextlib.asynccontextmanager
-    async def connect(self, _kubeconfig: str = "") -> AsyncIterator["FakeApi"]:
+    async def connect(self, _kubeconfig: str = "") -> AsyncIterator[FakeApi]:
         yield self
 
     def _check(self, kind: type[Object]) -> None:

@@ -40,7 +40,7 @@ def _check(packet: bytes) -> None:
         return
     try:
         reference = dns.message.from_wire(packet, ignore_trailing=True, one_rr_per_rrset=True)
-    except (dns.exception.DNSException, ValueError):
+    except dns.exception.DNSException, ValueError:
         reference = None
     records = _check_response(packet, reference)
     _check_query(packet, reference, records)

@@ -66,7 +66,7 @@ def _make_snapshot(section: int, body: bytes) -> bytes:
         rows = msgpack.Unpacker(None, max_buffer_size=len(body) + 1)
         rows.feed(body)
         count = rows.read_array_header()
-    except (ValueError, msgpack.UnpackException):
+    except ValueError, msgpack.UnpackException:
         count = 0
     header, footer = msgspec.msgpack.encode({"format": 1, "index": 9}), msgspec.msgpack.encode({"rows": count})
     return _frame(0, header) + _frame(section, body) + _frame(255, footer)

@@ -135,7 +135,7 @@ class Part:
     if the seeds of CI together miss one.
     """
 
-    def __init__(self, fleet: "Fleet") -> None:
+    def __init__(self, fleet: Fleet) -> None:
         self.fleet = fleet
 
     def count(self, situation: str, number: int = 1) -> None:

@@ -15,7 +15,7 @@ from tests.framework.features.etcd.helpers import ETCD_PORT, find_method
 
 
 class Stream:
-    def __init__(self, connection: "_Connection", name: str) -> None:
+    def __init__(self, connection: _Connection, name: str) -> None:
         self._connection, self._method = connection, find_method(name)
         self.id = connection.http2.get_next_available_stream_id()
         self.received: asyncio.Queue[Any] = asyncio.Queue()

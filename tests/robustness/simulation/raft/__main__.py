@@ -1,7 +1,5 @@
 """Simulate clusters and print which seeds fail. The same seed and steps repeat a run exactly."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 import tempfile

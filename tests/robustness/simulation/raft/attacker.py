@@ -4,8 +4,6 @@ It knows the ids and the terms of all servers, because they publish them. It can
 what it has recorded there.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from discovery.base.identifiers import Address, ServerId

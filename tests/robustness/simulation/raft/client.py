@@ -1,7 +1,5 @@
 """Simulated clients that read, write, delete and compare-and-set, and record the times and results of their operations."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from discovery.model import commands as c

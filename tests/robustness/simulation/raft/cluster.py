@@ -6,8 +6,6 @@ time. Then it must serve a write and a read, and remain stable. At the end, the 
 linearizability.
 """
 
-from __future__ import annotations
-
 import heapq
 import itertools
 import random

@@ -4,8 +4,6 @@ A write only starts when the previous one is durable. A crash can therefore inte
 be on disk or not.
 """
 
-from __future__ import annotations
-
 import math
 import random
 import struct

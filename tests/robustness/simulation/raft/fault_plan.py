@@ -3,8 +3,6 @@
 Small limits make rare code paths frequent.
 """
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass
 

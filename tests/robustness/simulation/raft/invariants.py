@@ -1,7 +1,5 @@
 """Invariants of Raft, checked after every event. They are stored outside the servers, so that no crash affects them."""
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Iterable
 from typing import TYPE_CHECKING

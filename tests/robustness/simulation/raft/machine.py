@@ -1,7 +1,5 @@
 """Replicated state machine of the simulation: the real state store and the real encoding of commands."""
 
-from __future__ import annotations
-
 import zlib
 
 import msgspec

@@ -4,8 +4,6 @@ A mutant replaces functions of the tested code during a run, or makes the simula
 mutants restrict the fault plan to clusters in which the bug has an effect.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager

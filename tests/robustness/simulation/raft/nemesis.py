@@ -1,7 +1,5 @@
 """Fault injection for a simulated cluster, as far as its fault plan allows."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING

@@ -3,8 +3,6 @@
 A frame contains all messages of one loop iteration to one server.
 """
 
-from __future__ import annotations
-
 import itertools
 import zlib
 from collections.abc import Iterable

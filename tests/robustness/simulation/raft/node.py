@@ -3,8 +3,6 @@
 It executes the actions of the Raft core like a real one, but with events instead of sockets, threads and files.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from collections import deque
@@ -224,7 +222,7 @@ class Node:
             if not self.cluster.has_complete_majority(change_configuration(self.raft.configuration, change)):
                 return
             self.raft.propose_configuration(change)
-        except (NotLeader, ProposalRefused, ConfigurationRefused):
+        except NotLeader, ProposalRefused, ConfigurationRefused:
             return
         self.cluster.counters["member changes"] += 1
         self.process_ready()
@@ -232,7 +230,7 @@ class Node:
     def transfer(self, target: ServerId | None) -> None:
         try:
             self.raft.transfer_leadership(target, self.now())
-        except (NotLeader, TransferRefused):
+        except NotLeader, TransferRefused:
             return
         self.cluster.counters["transfers"] += 1
         self.process_ready()
@@ -289,7 +287,7 @@ class Node:
             return
         try:
             index, term = self.raft.propose(c.encode_block([command for command, _ in requests]))
-        except (NotLeader, ProposalRefused):
+        except NotLeader, ProposalRefused:
             for _, respond in requests:
                 respond(REFUSED)
         else:

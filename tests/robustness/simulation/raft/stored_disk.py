@@ -4,8 +4,6 @@ A crash closes nothing. The restarted server gets a copy of the files. The inter
 the end of the write-ahead log. The content of the store is compared with the image of the durable data.
 """
 
-from __future__ import annotations
-
 import math
 import random
 import shutil

@@ -1,7 +1,5 @@
 """The simulated disk keeps all synced data, and a prefix of the remaining writes."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 

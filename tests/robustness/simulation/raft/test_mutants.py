@@ -1,7 +1,5 @@
 """The simulation finds every planted bug within a limited number of seeds."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.robustness.simulation.raft.mutants import MUTANTS, Mutant

@@ -1,7 +1,5 @@
 """Simulation of 50 clusters, and of 500 in the long tests. `scripts/dev/simulate raft` runs more, and repeats single ones."""
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Simulated clusters on the real log store: SQLite files, reopened after every crash with an interrupted last write."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import pytest

@@ -402,7 +402,7 @@ async def _wait_until_ended(pid: int) -> None:
     def has_ended() -> bool:
         try:
             return _state(pid) in "ZX"
-        except (FileNotFoundError, ProcessLookupError):
+        except FileNotFoundError, ProcessLookupError:
             return True
 
     await wait_until(has_ended, f"process {pid} to exit", TIMEOUT)

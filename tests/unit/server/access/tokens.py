@@ -27,7 +27,7 @@ session_prefix "" { policy = "write" }
 @asynccontextmanager
 async def start_protected_cluster(
     directory: Path, size: int = 1, *, access: AccessOptions | None = None, **options: Any
-) -> AsyncIterator[tuple[Cluster, "Tokens"]]:
+) -> AsyncIterator[tuple[Cluster, Tokens]]:
     """Start servers that reject everything by default, with the token `ROOT`."""
     access = access or AccessOptions(enabled=True, allow_by_default=False)
     async with start_cluster(directory, size, access=access, **options) as cluster:

@@ -42,7 +42,7 @@ def queries(store: StateStore, progress: Progress | None = None, seed: int = 3) 
     return BlockingQueries(reader, random.Random(seed), catch_up=AsyncMock(return_value=True), is_frozen=lambda: False)
 
 
-async def start_waiting(query: Awaitable[Any]) -> "asyncio.Task[Any]":
+async def start_waiting(query: Awaitable[Any]) -> asyncio.Task[Any]:
     """Start a query that must wait, and return its task."""
     task = asyncio.ensure_future(query)
     for _ in range(5):
@@ -170,7 +170,7 @@ async def test_leadership_is_confirmed_before_each_repetition(store: StateStore)
 # --- On servers ---
 
 
-async def start_blocking_read(node: Node, index: int, **options: Any) -> "asyncio.Task[r.IndexedDirEntries]":
+async def start_blocking_read(node: Node, index: int, **options: Any) -> asyncio.Task[r.IndexedDirEntries]:
     request = r.KeyRequest(key="a", min_query_index=index, max_query_time=Nanoseconds(60 * 10**9), **options)
     before = sum(each.server.blocking_queries.waiting for each in node.cluster.running())
     task = asyncio.create_task(node.call(methods.KVS_GET, request))

@@ -92,7 +92,7 @@ async def test_lease_expired_during_read_requires_quorum(tmp_path: Path, monkeyp
         barriers = []
         read_barrier = replica.barriers.confirm_leadership
 
-        def count_read_barrier(**options: bool) -> "asyncio.Future[None]":
+        def count_read_barrier(**options: bool) -> asyncio.Future[None]:
             barriers.append(1)
             return read_barrier(**options)
 

@@ -50,10 +50,10 @@ class Log:
     async def finish_entry(self) -> None:
         return
 
-    def propose(self, command: c.Command, _mark: object = None) -> "asyncio.Future[Any]":
+    def propose(self, command: c.Command, _mark: object = None) -> asyncio.Future[Any]:
         return resolve(self.propose_group([command]).result()[0])
 
-    def propose_group(self, commands: Sequence[c.Command], _mark: object = None) -> "asyncio.Future[Any]":
+    def propose_group(self, commands: Sequence[c.Command], _mark: object = None) -> asyncio.Future[Any]:
         if self.limit == 0:
             raise NoLeader
         if not all(map(self.has_space, commands)):
@@ -66,7 +66,7 @@ class Log:
         return resolve(self.store.apply(SCHEMA.decode_block(self.blocks[-1])))
 
 
-def resolve(value: object) -> "asyncio.Future[Any]":
+def resolve(value: object) -> asyncio.Future[Any]:
     future = asyncio.get_running_loop().create_future()
     future.set_result(value)
     return future

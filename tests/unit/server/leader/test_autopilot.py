@@ -356,7 +356,7 @@ async def test_removed_leader_returns_results_of_committed_writes(tmp_path: Path
         assert await (await cluster.leader(other_than=old)).get("a") == b"v"
 
 
-async def _start_proposal(leader: Node, request: Coroutine[Any, Any, Any]) -> "asyncio.Task[Any]":
+async def _start_proposal(leader: Node, request: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
     """Start a request, and return its task when the command is in the leader's log."""
     before = leader.server.replica.last_index
     task = asyncio.create_task(request)

@@ -118,7 +118,7 @@ class Datacenters:
             self._requests.popitem()[1].set_result(None)
         await self._wait_for_requests(self._task)
 
-    async def _wait_for_requests(self, task: "asyncio.Task[None]") -> None:
+    async def _wait_for_requests(self, task: asyncio.Task[None]) -> None:
         while len(self._requests) < 3 and not task.done():
             self._request_made = asyncio.get_running_loop().create_future()
             await asyncio.wait([self._request_made, task], return_when=asyncio.FIRST_COMPLETED)

@@ -58,7 +58,7 @@ class View:
         self.instances: dict[tuple[str, str], CheckServiceNode] = {}
         self.last = r.ServiceUpdate()
         self.snapshots = 0
-        self.updates: AsyncGenerator[r.ServiceUpdate, None]
+        self.updates: AsyncGenerator[r.ServiceUpdate]
 
     async def subscribe(self, client: Client) -> r.ServiceUpdate:
         request = r.ServiceSpecificRequest(min_query_index=self.last.index, **self.options)

@@ -43,7 +43,7 @@ class CatalogModel(msgspec.Struct):
     checks: dict[Key, m.HealthCheck] = {}
     sessions: dict[str, m.Session] = {}
 
-    def copy(self) -> "CatalogModel":
+    def copy(self) -> CatalogModel:
         return CatalogModel(self.nodes.copy(), self.services.copy(), self.checks.copy(), self.sessions.copy())
 
     # --- Changes ------------------------------------------------------------------------------------------------------

@@ -89,7 +89,7 @@ class RawConnection:
 
     @classmethod
     @asynccontextmanager
-    async def open(cls, address: str, first: bytes = b"") -> AsyncIterator["RawConnection"]:
+    async def open(cls, address: str, first: bytes = b"") -> AsyncIterator[RawConnection]:
         """Connect, and send `first`."""
         host, _, port = address.rpartition(":")
         reader, writer = await asyncio.open_connection(host, int(port))

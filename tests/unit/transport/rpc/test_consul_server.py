@@ -72,7 +72,7 @@ async def wait_until_registered(pool: RpcPool, address: str) -> None:
     async def is_registered() -> bool:
         try:
             return bool((await pool.call(address, helpers.CATALOG_LIST_NODES, query, timeout=5)).nodes)
-        except (RpcError, NoReply):
+        except RpcError, NoReply:
             return False
 
     await wait_until(is_registered, "the server to register itself", 30, pause_seconds=0.1)

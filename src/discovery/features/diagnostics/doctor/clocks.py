@@ -72,7 +72,7 @@ def _read_server_time(target: Target, server: Member) -> float | None:
 def _read_http_time(client: Client) -> float | None:
     try:
         return parsedate_to_datetime(client.get("/v1/agent/version", accept=range(200, 600)).date).timestamp()
-    except (RequestError, ValueError):
+    except RequestError, ValueError:
         return None
 
 

@@ -197,7 +197,7 @@ def read_ack(target: Target, member: Member) -> Ack | None:
         return None
     try:
         codec = _create_codec(target.options, _read_keys(target, target.options, wan=False))
-    except (keyring.KeyringError, OSError):
+    except keyring.KeyringError, OSError:
         # `check_gossip` reports the file.
         return None
     messages = codec.decode(_ping((member.addr, member.port), codec)).messages

@@ -44,7 +44,7 @@ class LeaseTimers:
         self._by_tick: dict[int, set[int]] = {}
         self._next_tick = _tick_of(clock())
 
-    def start_all(self) -> Generator[None, None, None]:
+    def start_all(self) -> Generator[None]:
         """Give all leases their full TTL, or the time of their last checkpoint, in steps."""
         for lease_id in list(self.leases):
             if lease_id not in self._deadlines and (lease := self.leases.get(lease_id)):
@@ -127,7 +127,7 @@ class EtcdLeader:
             raise NoLeader
         try:
             decoded = list(map(o.decode_request, requests))
-        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
             return [errors.MALFORMED_OPERATION] * len(requests)
         estimates = self._estimate(decoded)
         # An expiry must not wait, because a keep-alive would succeed meanwhile.

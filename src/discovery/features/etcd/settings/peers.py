@@ -182,5 +182,5 @@ def _resolve(host: str) -> str:
     """Return an IP address of `host`, preferably IPv4, or empty text."""
     try:
         return host if is_ip(host) else str(min(socket.getaddrinfo(host, None, type=socket.SOCK_STREAM))[4][0])
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return ""

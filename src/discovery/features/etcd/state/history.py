@@ -33,7 +33,7 @@ class History:
             self._chunks.append(tuple(self._newest))
             self._newest = []
 
-    def copy(self) -> "History":
+    def copy(self) -> History:
         copied = History()
         copied.size = self.size
         copied._chunks = self._chunks.copy()

@@ -33,7 +33,7 @@ def import_auth(auth: AuthState, operation: o.ImportAuth) -> None:
     """Replace all users and roles. Raises `EtcdError`."""
     try:
         accounts = msgspec.msgpack.decode(operation.accounts, type=_Accounts)
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except msgspec.DecodeError, UnicodeDecodeError:
         raise EtcdError(errors.MALFORMED_OPERATION) from None
     auth.is_enabled = accounts.is_enabled
     auth.token_key = accounts.token_key

@@ -74,8 +74,8 @@ class Compare(Record, frozen=True):
 
 class Txn(Record, tag=4, frozen=True):
     compare: list[Compare] = []
-    success: "list[KeyOperation]" = []
-    failure: "list[KeyOperation]" = []
+    success: list[KeyOperation] = []
+    failure: list[KeyOperation] = []
 
 
 class Compact(Record, tag=5, frozen=True):
@@ -322,7 +322,7 @@ class RangeResult(Record, tag=3, frozen=True):
 class TxnResult(Record, tag=4, frozen=True):
     revision: int
     succeeded: bool
-    responses: "list[KeyResult]" = []
+    responses: list[KeyResult] = []
 
 
 class Done(Record, tag=5, frozen=True):

@@ -121,7 +121,7 @@ class EtcdStore:
         """Execute an encoded `Request` with the state index `index`. Return its result, or steps that end with the result."""
         try:
             request = o.decode_request(encoded)
-        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
             return errors.MALFORMED_OPERATION
         operation = request.operation
         keyspace = self.keyspace
@@ -251,7 +251,7 @@ class EtcdStore:
 
     # --- Restores -----------------------------------------------------------------------------------------------------
 
-    def take_over(self, replaced: "EtcdStore | None", unix_seconds: float) -> Steps[None]:
+    def take_over(self, replaced: EtcdStore | None, unix_seconds: float) -> Steps[None]:
         """Prepare a store from a backup to follow `replaced`. `unix_seconds` is the leader's time.
 
         Members and alarms in the backup are dropped, because they may be those of another cluster.

@@ -73,7 +73,7 @@ class LoginVerifier:
         check_claims(claims, config, runtime.time(), keys.issuer)
         return claims
 
-    async def _load_keys(self, config: JwtConfig, key_id: str, algorithm: str) -> "KeySet":
+    async def _load_keys(self, config: JwtConfig, key_id: str, algorithm: str) -> KeySet:
         await load_module("discovery.features.login.methods.signing_keys")
         from discovery.features.login.methods.signing_keys import KeySet, load_public_key
 
@@ -81,7 +81,7 @@ class LoginVerifier:
             return KeySet(tuple(("", load_public_key(pem.encode())) for pem in config.public_keys))
         return await (await self.find_remote_keys(config)).get(key_id, algorithm)
 
-    async def find_remote_keys(self, config: JwtConfig) -> "RemoteKeys":
+    async def find_remote_keys(self, config: JwtConfig) -> RemoteKeys:
         """Return the cache for the keys at the URL of `config`."""
         await load_module("discovery.features.login.methods.signing_keys")
         from discovery.features.login.methods.signing_keys import RemoteKeys
@@ -105,11 +105,11 @@ def _read_header(bearer: str) -> dict[str, Any]:
 
     try:
         return jwt.get_unverified_header(bearer)
-    except (jwt.PyJWTError, ValueError, RecursionError):
+    except jwt.PyJWTError, ValueError, RecursionError:
         raise InvalidClaim("the bearer token is not a JWT") from None
 
 
-def _check_signature(bearer: str, keys: list["PublicKey"], algorithm: str) -> dict[str, Any]:
+def _check_signature(bearer: str, keys: list[PublicKey], algorithm: str) -> dict[str, Any]:
     """Return the claims of a JWT if one of the keys has signed it."""
     import jwt
 

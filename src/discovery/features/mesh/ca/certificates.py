@@ -82,7 +82,7 @@ def _load_key(text: str) -> PrivateKey:
     """Read a private key. The error does not contain it."""
     try:
         key = serialization.load_pem_private_key(text.encode(), password=None)
-    except (ValueError, TypeError, UnsupportedAlgorithm):
+    except ValueError, TypeError, UnsupportedAlgorithm:
         raise InvalidSettings("PrivateKey is not a private key in PEM without a password") from None
     if not isinstance(key, ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey):
         raise InvalidSettings("PrivateKey must be an EC or an RSA key")
@@ -128,7 +128,7 @@ def describe_root(root_cert: str, private_key: str, cluster_id: str) -> CaRoot:
     try:
         certificate = x509.load_pem_x509_certificate(root_cert.encode())
         is_ca = certificate.extensions.get_extension_for_class(x509.BasicConstraints).value.ca
-    except (ValueError, x509.ExtensionNotFound):
+    except ValueError, x509.ExtensionNotFound:
         raise InvalidSettings("RootCert is not a CA certificate in PEM format") from None
     key = _load_key(private_key)
     if not is_ca or _key_id(certificate.public_key()) != _key_id(key.public_key()):
@@ -201,7 +201,7 @@ def is_issued_by(certificate: str, issuer: str) -> bool:
     try:
         signed = x509.load_pem_x509_certificate(certificate.encode())
         signed.verify_directly_issued_by(x509.load_pem_x509_certificate(issuer.encode()))
-    except (ValueError, TypeError, InvalidSignature):
+    except ValueError, TypeError, InvalidSignature:
         return False
     return True
 
@@ -298,7 +298,7 @@ def _load_signing_request(text: str) -> tuple[CertificatePublicKeyTypes, x509.Su
         public_key = request.public_key()
     except x509.ExtensionNotFound:
         raise InvalidRequest("URI must be either service or agent") from None
-    except (ValueError, InvalidSignature, UnsupportedAlgorithm, x509.DuplicateExtension):
+    except ValueError, InvalidSignature, UnsupportedAlgorithm, x509.DuplicateExtension:
         raise InvalidRequest("the certificate signing request is corrupt") from None
     if not is_valid:
         raise InvalidRequest("the certificate signing request has a wrong signature")

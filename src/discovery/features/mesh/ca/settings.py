@@ -330,7 +330,7 @@ def _read_text(name: str, value: Any) -> str:
 def _read_number(name: str, value: Any) -> float:
     try:
         number = float(value)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         number = float("nan")
     if not abs(number) < 2**63:
         raise InvalidSettings(f"{name} must be a number")

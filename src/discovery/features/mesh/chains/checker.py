@@ -98,7 +98,7 @@ class _Part:
     """Number of targets for each resolver: its own target plus its failover targets. The key is its own target."""
     target_bytes: dict[Target, int] = field(default_factory=dict)
 
-    def add_resolvers(self, other: "_Part") -> None:
+    def add_resolvers(self, other: _Part) -> None:
         self.targets |= other.targets
         self.target_bytes |= other.target_bytes
 

@@ -98,7 +98,7 @@ class Target(msgspec.Struct, frozen=True):
         name = ".".join(filter(None, (self.subset, self.service)))
         return f"{name}.{self.scope}.{location}"
 
-    def with_changes(self, changes: ConfigEntry) -> "Target":
+    def with_changes(self, changes: ConfigEntry) -> Target:
         """Return the target that results when the redirect or failover `changes` is applied to this target.
 
         If `changes` names a different service, the result does not inherit this target's subset.

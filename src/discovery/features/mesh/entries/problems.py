@@ -192,7 +192,7 @@ def _check_certificate(entry: ConfigEntry) -> _Problems:
 
     try:
         key = x509.load_pem_x509_certificate(entry.get("Certificate", "").encode()).public_key()
-    except (ValueError, x509.InvalidVersion, exceptions.UnsupportedAlgorithm):
+    except ValueError, x509.InvalidVersion, exceptions.UnsupportedAlgorithm:
         yield "Certificate is not a PEM certificate"
         return
     if isinstance(key, RSAPublicKey) and key.key_size < _MIN_RSA_BITS:

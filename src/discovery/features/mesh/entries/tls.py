@@ -59,11 +59,11 @@ class InlineCertificate(NewerEntry, frozen=True, kw_only=True):
 
         try:
             public_key = x509.load_pem_x509_certificate(self.certificate.encode()).public_key()
-        except (ValueError, x509.InvalidVersion, exceptions.UnsupportedAlgorithm):
+        except ValueError, x509.InvalidVersion, exceptions.UnsupportedAlgorithm:
             raise InvalidRequest("Certificate is not a PEM certificate") from None
         try:
             # The key is only compared. The check of its primes would stop all threads for longer than Raft allows.
             key = load_pem_private_key(self.private_key.encode(), None, unsafe_skip_rsa_key_validation=True)
-        except (ValueError, TypeError, exceptions.UnsupportedAlgorithm):
+        except ValueError, TypeError, exceptions.UnsupportedAlgorithm:
             raise InvalidRequest("PrivateKey is not an unencrypted PEM key. Each write must contain the key.") from None
         require(key.public_key() == public_key, "PrivateKey does not belong to Certificate")

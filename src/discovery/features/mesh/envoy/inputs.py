@@ -188,7 +188,7 @@ class Resources(msgspec.Struct):
     routes: dict[str, Json] = msgspec.field(default_factory=dict)
     problems: list[str] = msgspec.field(default_factory=list)
 
-    def add(self, other: "Resources") -> None:
+    def add(self, other: Resources) -> None:
         self.clusters |= other.clusters
         self.endpoints |= other.endpoints
         self.secrets |= other.secrets

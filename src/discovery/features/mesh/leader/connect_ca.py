@@ -199,7 +199,7 @@ class MeshCa:
             await self._wait_for_request()
             try:
                 await self._create_first_root()
-            except (NoLeader, OutcomeUnknown):
+            except NoLeader, OutcomeUnknown:
                 raise
             except RequestFailed as error:
                 self._log.error(
@@ -318,7 +318,7 @@ class MeshCa:
 
     # --- Vault --------------------------------------------------------------------------------------------------------
 
-    async def _connect(self, ca: schema.StoredCa) -> "Vault":
+    async def _connect(self, ca: schema.StoredCa) -> Vault:
         """Return the client for these settings. Raises `VaultRefused` if its library is missing."""
         settings = _parse_stored(ca)
         if self._vault is None or self._vault.settings != settings:
@@ -377,7 +377,7 @@ class MeshCa:
         signer = next((row for row in rows if row.active and row.root_cert == signer.root_cert), signer)
         return merge(rows, [root], signer, runtime.time_ns())
 
-    async def _sign_with_vault(self, request: "SigningRequest", index: int) -> schema.IssuedCertificate:
+    async def _sign_with_vault(self, request: SigningRequest, index: int) -> schema.IssuedCertificate:
         ca, rows = await self._reader.read(_read_ca)
         vault = await self._connect(ca)
         return await vault.run(vault.sign, request, to_public(rows), _find_active(rows), index, seconds=_VAULT_SIGN_SECONDS)
@@ -573,7 +573,7 @@ class MeshCa:
 
     # --- Signatures ---------------------------------------------------------------------------------------------------
 
-    async def sign(self, request: "SigningRequest") -> schema.IssuedCertificate:
+    async def sign(self, request: SigningRequest) -> schema.IssuedCertificate:
         """Sign a certificate for a checked request. Raises `CertificateRateExceeded`, and `RequestFailed` for Vault."""
         await load_module("discovery.features.mesh.ca.certificates")
         from discovery.features.mesh.ca.certificates import sign

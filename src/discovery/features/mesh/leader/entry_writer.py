@@ -123,7 +123,7 @@ def _try_change(store: StateStore, command: ConfigEntryChange) -> None:
     store.try_change(partial(store.feature(MeshState).writes.apply_entry, command.request))
 
 
-def _apply_rules(rules: Iterable["Rule"], postponed: list["Rule"] | None = None) -> Iterator[None]:
+def _apply_rules(rules: Iterable[Rule], postponed: list[Rule] | None = None) -> Iterator[None]:
     """Raise the error of the first problem that a change adds. `postponed`, if given, gets the rules that read intentions."""
     for rule in rules:
         if rule.reads_intentions and postponed is not None:

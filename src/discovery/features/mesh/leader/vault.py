@@ -152,14 +152,14 @@ class Vault:
             data = dict(document.get("auth") or document.get("data") or {})
             if all(isinstance(data[name], str) for name in needed):
                 return data
-        except (ValueError, TypeError, KeyError, AttributeError):
+        except ValueError, TypeError, KeyError, AttributeError:
             pass
         raise VaultRefused(f"the response for {path} is not one of Vault: check Address")
 
     def _describe(self, response: requests.Response) -> str:
         try:
             text = " ".join(" ".join(response.json()["errors"]).split())
-        except (ValueError, TypeError, KeyError):
+        except ValueError, TypeError, KeyError:
             text = response.reason
         return f"{self._redact(text):.300} (status {response.status_code})"
 

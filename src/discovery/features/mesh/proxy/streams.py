@@ -35,7 +35,7 @@ class Stream(asyncio.Protocol):
         """Whether the remote side has finished sending."""
         self._group: set[Stream] = set()
 
-    def join(self, group: set["Stream"], limit: int | None) -> bool:
+    def join(self, group: set[Stream], limit: int | None) -> bool:
         """Add this connection to `group` until it closes, and return True.
 
         Return False if `group` already has `limit` members.
@@ -63,7 +63,7 @@ class Stream(asyncio.Protocol):
         except (ValueError, OverflowError) as error:
             raise OSError(f"invalid address: {error}") from None
 
-    def link(self, peer: "Stream") -> None:
+    def link(self, peer: Stream) -> None:
         """Forward data in both directions, until both have ended or one connection fails."""
         self._peer = peer
         peer._peer = self
@@ -151,7 +151,7 @@ class TlsStream(Stream):
     def __init__(
         self,
         context: ssl.SSLContext,
-        on_connected: Callable[["TlsStream"], object] | None = None,
+        on_connected: Callable[[TlsStream], object] | None = None,
         server_name: bytes | None = None,
     ) -> None:
         super().__init__(on_connected)

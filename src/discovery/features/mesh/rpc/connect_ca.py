@@ -217,7 +217,7 @@ def _check_agent_names(names: Iterable[str]) -> None:
             raise InvalidRequest(f"auto_encrypt.dns_san: {name!r:.100} is reserved for servers, choose a different name")
 
 
-async def read_signing_request(text: str) -> "SigningRequest":
+async def read_signing_request(text: str) -> SigningRequest:
     await load_module("discovery.features.mesh.ca.certificates")
     from discovery.features.mesh.ca.certificates import parse_signing_request
 

@@ -421,7 +421,7 @@ async def _count_mesh_gateways(server: ServerContext, token: str, authorizer: Au
     try:
         async with asyncio.timeout(_GATEWAY_READ_SECONDS):
             reply = await server.dispatcher.call(methods.INTERNAL_SERVICE_DUMP, request)
-    except (DiscoveryError, TimeoutError):
+    except DiscoveryError, TimeoutError:
         return None
     count = sum(all(check.status != CRITICAL for check in each.checks) for each in reply.nodes)
     return count if count or (_sees_all(authorizer, SERVICE, NODE) and not reply.results_filtered_by_acls) else None

@@ -18,7 +18,7 @@ _MAX_DATACENTER_LENGTH: Final = 256
 def _list_related(key: tuple[str, str], entry: ConfigEntry) -> set[str]:
     try:
         return related_services(entry) if key[0] in CHAIN_KINDS else set()
-    except (AttributeError, TypeError):
+    except AttributeError, TypeError:
         # A snapshot may have a malformed entry.
         return set()
 

@@ -72,7 +72,7 @@ class VirtualIps:
             "virtual_ip_cursor": table_section(self._cursor, lambda _row: _CURSOR_KEY),
         }
 
-    def take_over(self, replaced: "VirtualIps") -> None:
+    def take_over(self, replaced: VirtualIps) -> None:
         """Advance the restored cursor past the addresses that were issued since the backup. Clients may still use them."""
         # The table gets a new version, because a change that was planned before the restore must not apply to it.
         version = self._core.changes.index if self.cursor.version else 0
@@ -144,7 +144,7 @@ class VirtualIps:
     def plan(self, rows: list[VirtualIp], released: list[str], issued: int) -> VirtualIpChange:
         return VirtualIpChange(self.cursor.version, issued, rows, released)
 
-    def compare_with(self, intentions: Intentions) -> "Comparison":
+    def compare_with(self, intentions: Intentions) -> Comparison:
         return Comparison(self, self._core, intentions)
 
 

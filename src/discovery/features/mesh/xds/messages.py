@@ -66,7 +66,7 @@ class Resource(NamedTuple):
     version: str
     data: bytes
     needs: tuple[str, ...] = ()
-    fallback: "Resource | None" = None
+    fallback: Resource | None = None
     """Simpler version of the resource, which is sent if the proxy rejects this one."""
 
 

@@ -116,7 +116,7 @@ Acquire: TypeAlias = Callable[[], Callable[[], None]]
 class _DerivedQuery(Query[T]):
     """Query whose value `compute` derives from other queries. It is computed again whenever one of them changes."""
 
-    def __init__(self, inputs: "QuerySet", compute: Callable[["QuerySet", T | None], Awaitable[T | None]]) -> None:
+    def __init__(self, inputs: QuerySet, compute: Callable[[QuerySet, T | None], Awaitable[T | None]]) -> None:
         self._inputs = inputs
         super().__init__(partial(self._compute, compute))
 
@@ -124,7 +124,7 @@ class _DerivedQuery(Query[T]):
         super().stop()
         self._inputs.close()
 
-    async def _compute(self, compute: Callable[["QuerySet", T | None], Awaitable[T | None]], index: int) -> tuple[int, T]:
+    async def _compute(self, compute: Callable[[QuerySet, T | None], Awaitable[T | None]], index: int) -> tuple[int, T]:
         while True:
             if index:
                 await self._inputs.changed.wait()
@@ -163,7 +163,7 @@ class QuerySet:
         return (read, args) in self._shared
 
     def derive(
-        self, compute: Callable[Concatenate["QuerySet", T | None, P], Awaitable[T | None]], *args: P.args, **kwargs: P.kwargs
+        self, compute: Callable[Concatenate[QuerySet, T | None, P], Awaitable[T | None]], *args: P.args, **kwargs: P.kwargs
     ) -> Query[T]:
         """Return a shared query whose value `compute` derives from other queries.
 

@@ -90,7 +90,7 @@ class XdsServer(NamedTuple):
     stream_counts: Counter[Hashable]
     """Number of authorized streams, by the node and ID of their proxy."""
     lookups: LookupCounter | None
-    shedder: "StreamShedder | None"
+    shedder: StreamShedder | None
     """None on a client agent."""
 
 

@@ -131,7 +131,7 @@ class CatalogStreams:
 
     def __init__(
         self,
-        server: "ServerContext",
+        server: ServerContext,
         get_limit: Callable[[], int],
         is_leaving: Callable[[], bool],
         start_task: Callable[[Callable[[], Awaitable[None]]], None],

@@ -71,7 +71,7 @@ class ConsulAgent:
             # The next copy is compared with these keys.
             return Conversion(archive, previous, holds_keys=True, is_secondary=options.primary_datacenter != options.datacenter)
 
-    def connect_to(self, server: RaftServer) -> "ConsulAgent":
+    def connect_to(self, server: RaftServer) -> ConsulAgent:
         """Return a client of `server`, which is this agent or has the same HTTP port. Raises `CommandError`."""
         if self.config["NodeID"] == server.id:
             return self

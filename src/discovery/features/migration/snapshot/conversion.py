@@ -63,7 +63,7 @@ class Conversion:
     """
 
     def __init__(
-        self, file: BinaryIO, previous: "Conversion | None" = None, *, holds_keys: bool = False, is_secondary: bool = False
+        self, file: BinaryIO, previous: Conversion | None = None, *, holds_keys: bool = False, is_secondary: bool = False
     ) -> None:
         file.seek(0)
         self.meta = archive.verify(file)

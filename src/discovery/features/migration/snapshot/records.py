@@ -75,7 +75,7 @@ def identify_record(record: bytes) -> bytes:
         return record
     try:
         parts = _registration_decoder.decode(record[1:])
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return record
     is_node = len(parts.service) == len(parts.check) == 1
     return record if is_node else b"".join((record[:1], *msgspec.structs.astuple(parts)))

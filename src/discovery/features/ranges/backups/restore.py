@@ -114,7 +114,7 @@ class Restorer:
                 self._require_row(row)
                 try:
                     return await self._propose(row.id, command)
-                except (NoLeader, OutcomeUnknown):
+                except NoLeader, OutcomeUnknown:
                     await asyncio.sleep(_POLL_SECONDS)
 
     # --- Leader task ---

@@ -50,7 +50,7 @@ async def attach(server: ServerContext, groups: GroupClient, state: Snapshot) ->
             view.close()
 
 
-async def _read_in_turn(views: Sequence["_RemoteView"]) -> AsyncIterator[bytes]:
+async def _read_in_turn(views: Sequence[_RemoteView]) -> AsyncIterator[bytes]:
     for view in views:
         remaining = view.size
         while remaining > 0:

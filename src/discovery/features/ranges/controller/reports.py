@@ -65,7 +65,7 @@ class Reports:
         try:
             async with asyncio.timeout(max(_MIN_TIMEOUT_SECONDS, server.replica.timings.election_timeout)):
                 return await server.leader_link.call(server.members.address_of(peer.id), RANGE_REPORT, request)
-        except (DiscoveryError, TimeoutError):
+        except DiscoveryError, TimeoutError:
             return None
 
     def _update_servers(self, replies: dict[str, ServerReport | None]) -> None:

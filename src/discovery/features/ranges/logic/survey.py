@@ -54,7 +54,7 @@ class Survey:
         """Return whether all replicas must move away from a server."""
         return server_id in self.table.draining or self.get_server(server_id).is_leaving
 
-    def list_ranges(self, prefix: str | None = None) -> list["RangeView"]:
+    def list_ranges(self, prefix: str | None = None) -> list[RangeView]:
         """Return the ranges of one ranged prefix or of all, except those that a restore has replaced."""
         return [RangeView(self, row) for row in self.table.ranges if prefix in (None, row.prefix) and row.phase != "retired"]
 

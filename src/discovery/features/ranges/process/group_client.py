@@ -144,7 +144,7 @@ class GroupClient:
     def _send_batched(self, address: Address, method: Method[Any, Any], request: Any) -> Awaitable[Any]:
         return self._batches.call(address, method, request)
 
-    def _get_target(self, range_id: int, method: Method[Any, Any], request: Any) -> "_Target":
+    def _get_target(self, range_id: int, method: Method[Any, Any], request: Any) -> _Target:
         key = range_id, not method.write and getattr(request, "allow_stale", False)
         target = self._targets.get(key)
         if target is None:

@@ -25,13 +25,13 @@ class Span(Record, frozen=True, order=True):
     def __str__(self) -> str:
         return f'from "{self.start}" to "{self.end}"'
 
-    def intersect(self, other: "Span") -> "Span | None":
+    def intersect(self, other: Span) -> Span | None:
         """Return the overlap of the two spans, or None if they do not overlap."""
         start = max(self.start, other.start)
         end = min(self.end, other.end)
         return Span(start, end) if start < end else None
 
-    def under(self, prefix: str) -> "Span | None":
+    def under(self, prefix: str) -> Span | None:
         """Return the part of the span whose keys start with `prefix`, or None. `prefix` can be any string."""
         return self.intersect(Span(prefix, prefix_end(prefix) or self.end))
 
@@ -118,14 +118,14 @@ class Ownership(Record, frozen=True):
         """Return whether the group owns no key of `span`."""
         return Ownership(not self.is_main, self.spans).owns_span(span)
 
-    def under(self, prefix: str) -> "Ownership":
+    def under(self, prefix: str) -> Ownership:
         """Return this ownership with its spans clipped to the keys that start with `prefix`."""
         return replace(self, spans=tuple(part for span in self.spans if (part := span.under(prefix))))
 
-    def add(self, span: Span) -> "Ownership":
+    def add(self, span: Span) -> Ownership:
         """Return a copy that also owns `span`."""
         return replace(self, spans=subtract_span(self.spans, span) if self.is_main else join_spans((*self.spans, span)))
 
-    def remove(self, span: Span) -> "Ownership":
+    def remove(self, span: Span) -> Ownership:
         """Return a copy that does not own `span`."""
         return replace(self, spans=join_spans((*self.spans, span)) if self.is_main else subtract_span(self.spans, span))

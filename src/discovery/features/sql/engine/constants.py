@@ -90,7 +90,7 @@ def read_constant(text: str, type_name: str) -> Value:
         return _read_relative_time(word, type_name)
     try:
         return make_constant(_read(text, type_name), type_name)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         is_time = type_name.startswith(("date", "time", "interval"))
         state = State.INVALID_DATETIME_FORMAT if is_time else State.INVALID_TEXT_REPRESENTATION
         raise SqlError(state, f'invalid input syntax for type {type_name}: "{text}"') from None

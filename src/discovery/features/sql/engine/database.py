@@ -66,7 +66,7 @@ class Database:
         self._root = duckdb.connect(config={**_CONFIGURATION, "memory_limit": f"{max_memory_bytes}B"})
         self._root.execute(f"{MACROS}; SET GLOBAL TimeZone = 'UTC'; SET GLOBAL lock_configuration = true")
 
-    def connect(self) -> "Connection":
+    def connect(self) -> Connection:
         return Connection(self._root.cursor(), self._tables)
 
     def close(self) -> None:

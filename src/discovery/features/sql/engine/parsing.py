@@ -90,7 +90,7 @@ def parse_tree(text: str) -> exp.Expr:
             raise _TOO_DEEP() from None
         near = error.errors[0].get("highlight") if error.errors else None
         raise SqlError(State.SYNTAX_ERROR, f'syntax error at or near "{near}"' if near else "syntax error") from None
-    except (SqlglotError, ValueError, LookupError, AttributeError, TypeError):
+    except SqlglotError, ValueError, LookupError, AttributeError, TypeError:
         # sqlglot raises built-in errors for some incomplete statements.
         raise SqlError(State.SYNTAX_ERROR, "syntax error") from None
     trees = [tree for tree in trees if not isinstance(tree, exp.Semicolon)]

@@ -49,10 +49,10 @@ class Context:
     """Types by the number of the parameter. The translation adds those that it infers."""
     parameters: Sequence[object] | None
     """`None` while the statement is described."""
-    translate_query: Callable[[exp.Expr, "Scope"], Query]
+    translate_query: Callable[[exp.Expr, Scope], Query]
     ctes: dict[int, Query] = field(default_factory=dict)
     """Name and columns of the entries of `WITH`, by the identity of their nodes."""
-    _numbers: "count[int]" = field(default_factory=count)
+    _numbers: count[int] = field(default_factory=count)
 
     def make_alias(self) -> str:
         return f"r{next(self._numbers)}"
@@ -72,7 +72,7 @@ class Scope:
     """Names of one `SELECT`."""
 
     context: Context
-    outer: "Scope | None" = None
+    outer: Scope | None = None
     relations: dict[str, Relation] = field(default_factory=dict)
     fields: list[Field] = field(default_factory=list)
     """Columns in the order of `*`."""

@@ -67,7 +67,7 @@ class Value:
     """Value of a constant, as in `SqlType`. Parameters are constants; they are NULL while a statement is described."""
     on_type: Callable[[str], None] | None = None
     """Receiver of the type that a parameter without one gets."""
-    items: tuple["Value", ...] | None = None
+    items: tuple[Value, ...] | None = None
     """Fields of a record, or elements of an array if they are listed."""
     names: tuple[str, ...] = ()
     """Names of the fields of a record."""
@@ -76,7 +76,7 @@ class Value:
     part_of: tuple[str, str] | None = None
     """For a part of a JSON document: the document, and the part without its white space."""
 
-    def refer(self, sql: str) -> "Value":
+    def refer(self, sql: str) -> Value:
         """Return another expression of the same type."""
         return Value(sql, self.type, self.scale, self.digits)
 

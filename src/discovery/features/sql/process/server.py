@@ -78,7 +78,7 @@ class _Connection(NamedTuple):
     token: str
     key: BackendKey
     worker: Worker
-    task: "asyncio.Task[None]"
+    task: asyncio.Task[None]
     place: Place
     activity: Activity
 
@@ -216,7 +216,7 @@ class Server:
                 client.close(error)
             except HandshakeRefused as refusal:
                 _limited_log.warning("rejected TLS connection", port="SQL", client=host, reason=refusal, setting=refusal.setting)
-            except (OSError, asyncio.IncompleteReadError):
+            except OSError, asyncio.IncompleteReadError:
                 # The client has left, or was too slow. psql also leaves to ask its user for the password.
                 return
 

@@ -39,14 +39,14 @@ class Threads:
         self._pool = ThreadPoolExecutor(sys.maxsize, "statement")
         self.running = 0
 
-    def start(self, function: Callable[[], T]) -> "asyncio.Future[T]":
+    def start(self, function: Callable[[], T]) -> asyncio.Future[T]:
         self._memory.adjust()
         future = asyncio.get_running_loop().run_in_executor(self._pool, function)
         self.running += 1
         future.add_done_callback(self._count_end)
         return future
 
-    def _count_end(self, future: "asyncio.Future[T]") -> None:
+    def _count_end(self, future: asyncio.Future[T]) -> None:
         self.running -= 1
         # The connection may have ended meanwhile. Then asyncio would report the exception as unhandled.
         future.exception()

@@ -19,10 +19,10 @@ class Bounds(NamedTuple):
     keys: frozenset[str] = frozenset()
     prefixes: frozenset[str] = frozenset()
 
-    def join(self, other: "Bounds") -> "Bounds":
+    def join(self, other: Bounds) -> Bounds:
         return Bounds(self.keys | other.keys, self.prefixes | other.prefixes)
 
-    def restrict(self, prefix: str) -> "Bounds":
+    def restrict(self, prefix: str) -> Bounds:
         """Return the part of these bounds whose keys begin with `prefix`."""
         nested = (max(own, prefix, key=len) for own in self.prefixes if own.startswith(prefix) or prefix.startswith(own))
         return Bounds(frozenset(key for key in self.keys if key.startswith(prefix)), frozenset(nested))

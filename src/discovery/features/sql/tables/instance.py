@@ -217,7 +217,7 @@ class Instance:
             check_interruption()
         try:
             threading.Thread(target=call, name="sql-read", daemon=True).start()
-        except (RuntimeError, MemoryError):
+        except RuntimeError, MemoryError:
             self._reads.release()
             raise SqlError(State.OUT_OF_MEMORY, "out of memory: no thread can be started", "Try again later.") from None
         while not wait([future], _INTERRUPTION_POLL_SECONDS).done:

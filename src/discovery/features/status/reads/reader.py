@@ -167,7 +167,7 @@ class StatusReader:
         try:
             async with asyncio.timeout(_RANGE_REPLY_SECONDS):
                 return await self._call(schema.INTERNAL_RECENT_CHANGES, part)
-        except (DiscoveryError, TimeoutError):
+        except DiscoveryError, TimeoutError:
             return schema.RecentChanges(unavailable=[prefix])
 
     async def _list_own_changes(self, request: schema.RecentChangesRequest) -> schema.RecentChanges:

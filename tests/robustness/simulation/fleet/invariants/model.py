@@ -69,7 +69,7 @@ class Check:
     statuses: set[str] = field(default_factory=set)
     is_reported: bool = False
 
-    def inherit(self, old: "Check | None") -> None:
+    def inherit(self, old: Check | None) -> None:
         """Set the first status. `old` is the check that this one replaces."""
         self.statuses = {self.definition.status or CRITICAL}
         if old is None or old.service != self.service:

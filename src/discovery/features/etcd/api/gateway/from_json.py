@@ -66,7 +66,7 @@ def _convert_message(descriptor: Descriptor, document: object, depth: int) -> di
         convert = field.convert or functools.partial(_convert_message, field.message, depth=depth + 1)
         try:
             arguments[field.name] = [*map(convert, _require(list, value))] if field.is_repeated else convert(value)
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             raise _invalid(f"invalid value for field {key}, expected {field.expected}") from None
     for names in oneofs:
         if len(present := names.intersection(arguments)) > 1:

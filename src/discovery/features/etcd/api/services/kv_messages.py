@@ -121,7 +121,7 @@ def encode_result(result: o.KeyResult, header: bytes) -> Generator[None, None, l
     return parts
 
 
-def _add_pairs(parts: list[bytes], field: int, pairs: list[bytes]) -> Generator[None, None, None]:
+def _add_pairs(parts: list[bytes], field: int, pairs: list[bytes]) -> Generator[None]:
     for start in range(0, len(pairs), _PAIRS_PER_STEP):
         for pair in pairs[start : start + _PAIRS_PER_STEP]:
             parts += (field_prefix(field, len(pair)), pair)

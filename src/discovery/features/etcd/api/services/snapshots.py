@@ -101,7 +101,7 @@ class SnapshotService:
         try:
             async with asyncio.timeout(_CATCH_UP_SECONDS):
                 await self._backend.barrier()
-        except (TimeoutError, EtcdError):
+        except TimeoutError, EtcdError:
             _log.warning(
                 "no leader has confirmed the state of this server, its etcd snapshot or hash may be missing recent writes"
             )

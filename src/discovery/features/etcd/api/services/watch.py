@@ -1,7 +1,5 @@
 """The Watch service. Every server serves it from its own store. `etcd.watching` finds the events."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from typing import Final

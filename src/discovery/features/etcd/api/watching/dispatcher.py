@@ -1,7 +1,5 @@
 """Delivery of new changes to live watchers, and of the history to lagging watchers."""
 
-from __future__ import annotations
-
 import asyncio
 from abc import ABC, abstractmethod
 from collections import deque

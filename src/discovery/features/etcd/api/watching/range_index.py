@@ -1,7 +1,5 @@
 """Index that finds the key ranges which contain a key."""
 
-from __future__ import annotations
-
 from typing import Final, Generic, TypeVar
 
 from discovery.features.etcd.state.operations import NO_END

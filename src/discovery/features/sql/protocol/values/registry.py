@@ -76,7 +76,7 @@ def decode_parameter(number: int, data: bytes | None, is_binary: bool) -> object
     except ArithmeticError:
         state = State.DATETIME_FIELD_OVERFLOW if sql_type in _TIME_TYPES else State.NUMERIC_VALUE_OUT_OF_RANGE
         raise SqlError(state, f"a parameter is out of range for type {codec.name}") from None
-    except (ValueError, struct.error, RecursionError):
+    except ValueError, struct.error, RecursionError:
         if is_binary:
             raise SqlError(State.INVALID_BINARY_REPRESENTATION, f"incorrect binary data format for type {codec.name}") from None
         shown = data[:200].decode(errors="ignore")
