@@ -38,7 +38,7 @@ from collections import Counter
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from tests.framework.agents import Agent
 from tests.framework.waiting import until
@@ -55,7 +55,6 @@ from .varied_load import ADMIN_TOKEN, create_certificates
 from .witnesses import RARE_SERVICES, Observations, Witnesses
 from .writers import start_loop
 
-T = TypeVar("T")
 Condition = Callable[[], bool]
 Trigger = Callable[[], Condition | None]
 """Function that disturbs the fleet. It may return a further condition for the recovery."""
@@ -191,7 +190,7 @@ class Storms:
         for figure, value in (figures | self._summarize(name, samples) | self._figures).items():
             self._add(f"{name}: {figure}", value)
 
-    def _run(self, work: Coroutine[Any, Any, T]) -> T:
+    def _run[T](self, work: Coroutine[Any, Any, T]) -> T:
         return asyncio.run_coroutine_threadsafe(work, self._loop).result(SETUP_SECONDS)
 
     def _sum_mebibytes(self) -> float:

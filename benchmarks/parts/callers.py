@@ -16,7 +16,6 @@ import time
 from collections.abc import Coroutine
 from contextlib import ExitStack
 from pathlib import Path
-from typing import TypeVar
 
 import uvloop
 
@@ -26,8 +25,6 @@ from benchmarks.compare.simulated_rpc import RpcConnection
 from benchmarks.compare.writers import start_loop
 from discovery.features.callers import record as r
 from discovery.model.server_members import CAPABILITIES_TAG
-
-T = TypeVar("T")
 
 REPORT_SECONDS = 60
 FIRST_REPORT_SECONDS = 15
@@ -88,7 +85,7 @@ def measure_answers(servers: Servers, fleet: Fleet) -> None:
 def measure(directory: Path, args: argparse.Namespace, *, is_enabled: bool) -> None:
     loop, label = start_loop(uvloop.new_event_loop), "on" if is_enabled else "off"
 
-    def run(work: Coroutine[object, None, T]) -> T:
+    def run[T](work: Coroutine[object, None, T]) -> T:
         return asyncio.run_coroutine_threadsafe(work, loop).result()
 
     settings = f"callers {{ enabled = {str(is_enabled).lower()} }}"

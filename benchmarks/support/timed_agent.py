@@ -17,13 +17,11 @@ import sys
 import time
 from collections.abc import Coroutine
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import uvloop
 
 from discovery.__main__ import main
-
-T = TypeVar("T")
 
 _INTERVAL_SECONDS: Final = 0.01
 
@@ -49,7 +47,7 @@ class _Recorder:
         asyncio.get_running_loop().call_later(_INTERVAL_SECONDS, self.record)
 
 
-async def _run_timed(work: Coroutine[Any, Any, T]) -> T:
+async def _run_timed[T](work: Coroutine[Any, Any, T]) -> T:
     directory = next(word for word in sys.argv if word.startswith("-data-dir=")).partition("=")[2]
     _Recorder(Path(f"{directory}.pauses")).record()
     asyncio.get_running_loop().add_signal_handler(signal.SIGRTMIN, gc.collect)

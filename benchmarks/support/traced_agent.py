@@ -22,7 +22,7 @@ from collections import Counter
 from collections.abc import Coroutine
 from pathlib import Path
 from types import FrameType
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import uvloop
 from tests.framework.paths import ROOT
@@ -32,8 +32,6 @@ from discovery.daemon.children.supervisor import Supervisor
 from discovery.http.connection.connection import Answer
 from discovery.http.request.http_request import HttpRequest
 from discovery.http.server import HttpServer
-
-T = TypeVar("T")
 
 MIN_SECONDS: Final = 0.005
 _SAMPLE_PAUSE: Final = 0.003
@@ -170,7 +168,7 @@ def _free_closed_transports() -> None:
     transport_class._call_connection_lost = close_and_free
 
 
-def _run_on_asyncio(work: Coroutine[Any, Any, T], **_: Any) -> T:
+def _run_on_asyncio[T](work: Coroutine[Any, Any, T], **_: Any) -> T:
     trace = CallbackTrace(Path(os.environ["CALLBACK_TRACE"]), with_stacks="CALLBACK_STACKS" in os.environ)
     trace.install()
     _label_requests()

@@ -2,20 +2,18 @@
 
 import os
 from collections.abc import Callable
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 import httpx
 
 from .resolver import Attempts, Resolver, get_default_resolver
 from .services import NoInstance
 
-T = TypeVar("T")
-
 _NOT_SENT: Final = (httpx.ConnectError, httpx.ConnectTimeout)
 _CLOSED: Final = (httpx.ReadError, httpx.WriteError, httpx.RemoteProtocolError)
 
 
-class _Pools(Generic[T]):
+class _Pools[T]:
     """Connection pools by process and TLS name.
 
     httpx reuses a connection to an address whichever name it has verified, and also in a forked process.

@@ -5,14 +5,12 @@ from base64 import b64decode
 from collections.abc import AsyncGenerator, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Final, TypeVar, overload
+from typing import Any, Final, overload
 
 from .connection import Connection, Response, clean_path
 from .errors import ApiError, PermissionDenied, is_temporary
 from .runtime import Blocking, blocking, blocking_iterator, run
 from .watches import ErrorHandler, get_items, read, watch
-
-T = TypeVar("T")
 
 _ANY_KEY: Final = "_"
 """Key that stands for the top directory, which cannot be read as a key."""
@@ -59,7 +57,7 @@ class AsyncKeys:
     @overload
     async def get(self, key: str, *, datacenter: str = "") -> str | None: ...
     @overload
-    async def get(self, key: str, default: T, *, datacenter: str = "") -> str | T: ...
+    async def get[T](self, key: str, default: T, *, datacenter: str = "") -> str | T: ...
     async def get(self, key: str, default: object = None, *, datacenter: str = "") -> object:
         """Return the value as text, or `default` if the key does not exist."""
         entry = await self.get_entry(key, datacenter=datacenter)
@@ -168,7 +166,7 @@ class Keys(Blocking[AsyncKeys]):
     @overload
     def get(self, key: str, *, datacenter: str = "") -> str | None: ...
     @overload
-    def get(self, key: str, default: T, *, datacenter: str = "") -> str | T: ...
+    def get[T](self, key: str, default: T, *, datacenter: str = "") -> str | T: ...
     def get(self, key: str, default: object = None, *, datacenter: str = "") -> object:
         """Return the value as text, or `default` if the key does not exist."""
         return run(self._inner.get(key, default, datacenter=datacenter))

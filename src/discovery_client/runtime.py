@@ -18,16 +18,13 @@ from contextlib import AbstractAsyncContextManager, AbstractContextManager, asyn
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import wraps
-from typing import Any, Concatenate, Final, Generic, ParamSpec, TypeVar
+from typing import Any, Concatenate, Final
 from weakref import WeakKeyDictionary
 
 import httpcore
 
 from .errors import ClientClosed
 
-T = TypeVar("T")
-Owner = TypeVar("Owner")
-P = ParamSpec("P")
 Work = Coroutine[Any, Any, None]
 
 _CLOSED: Final = "the client was closed"
@@ -119,7 +116,7 @@ class ThreadRuntime:
     """Threads, and one connection pool for each process. `options` are those of the pools."""
 
     def __init__(self, options: dict[str, Any]) -> None:
-        self._options = options | {"network_backend": _Backend()}
+        self._options = {**options, "network_backend": _Backend()}
         self._pools: dict[int, httpcore.ConnectionPool] = {}
         self.closings = 0
 
@@ -265,7 +262,7 @@ class ThreadJob:
             run(work)
 
 
-def run(work: Coroutine[Any, Any, T]) -> T:
+def run[T](work: Coroutine[Any, Any, T]) -> T:
     """Return the result of a coroutine that uses a `ThreadRuntime`. Raises its exception."""
     try:
         work.send(None)
@@ -276,13 +273,15 @@ def run(work: Coroutine[Any, Any, T]) -> T:
 
 
 @dataclass(frozen=True)
-class Blocking(Generic[T]):
+class Blocking[T]:
     """Synchronous form of a class. `_inner` must use a `ThreadRuntime`."""
 
     _inner: T
 
 
-def blocking(method: Callable[Concatenate[Owner, P], Coroutine[Any, Any, T]]) -> Callable[Concatenate[Blocking[Owner], P], T]:
+def blocking[Owner, **P, T](
+    method: Callable[Concatenate[Owner, P], Coroutine[Any, Any, T]],
+) -> Callable[Concatenate[Blocking[Owner], P], T]:
     """Return the synchronous form of a coroutine method."""
 
     @wraps(method)
@@ -292,7 +291,7 @@ def blocking(method: Callable[Concatenate[Owner, P], Coroutine[Any, Any, T]]) ->
     return call
 
 
-def blocking_iterator(
+def blocking_iterator[Owner, **P, T](
     method: Callable[Concatenate[Owner, P], AsyncGenerator[T]],
 ) -> Callable[Concatenate[Blocking[Owner], P], Generator[T]]:
     """Return the synchronous form of a method that returns an asynchronous generator."""
@@ -312,7 +311,7 @@ def blocking_iterator(
     return call
 
 
-class BlockingContext(Blocking[AbstractAsyncContextManager[T]]):
+class BlockingContext[T](Blocking[AbstractAsyncContextManager[T]]):
     """Synchronous form of a context manager."""
 
     def __enter__(self) -> T:

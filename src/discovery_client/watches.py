@@ -12,13 +12,12 @@ import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from contextlib import aclosing
 from copy import copy
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from .connection import Connection, Response, log
 from .errors import AgentError, ApiError, ClientClosed, is_temporary
 from .runtime import LimitReached
 
-T = TypeVar("T")
 ErrorHandler = Callable[[AgentError], object]
 
 _WAIT_SECONDS: Final = 60
@@ -42,7 +41,7 @@ def get_items(path: str, response: Response) -> list[Any]:
     return [] if response.status == 404 else response.body or []
 
 
-def watch(
+def watch[T](
     connection: Connection,
     path: str,
     params: Mapping[str, str],

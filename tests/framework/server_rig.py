@@ -23,7 +23,7 @@ from discovery.config import options as config
 from discovery.model.records import DirEntry, HealthCheck, NodeService
 from discovery.model.rpc import methods
 from discovery.model.rpc import requests as r
-from discovery.model.rpc.methods import Method, Reply, Request
+from discovery.model.rpc.methods import Method
 from discovery.model.server_members import ALIVE, CAPABILITIES_TAG, FAILED, LEFT
 from discovery.raft.core import Options
 from discovery.replication.raft_node import open_storage
@@ -197,7 +197,7 @@ class Node:
 
     # --- Requests of clients ---
 
-    async def call(self, method: Method[Request, Reply], request: Request) -> Reply:
+    async def call[Request: msgspec.Struct, Reply](self, method: Method[Request, Reply], request: Request) -> Reply:
         # Not `wait_for`: in Python 3.11 it may swallow a cancellation.
         async with asyncio.timeout(TIMEOUT):
             return await asyncio.create_task(self.server.call(method, request))

@@ -6,12 +6,10 @@ import inspect
 import time
 import urllib.error
 from collections.abc import Callable, Iterator
-from typing import Final, TypeVar
+from typing import Final
 
 TIMEOUT_SECONDS: Final = 30.0
 _MIN_PAUSE_SECONDS: Final = 0.05
-
-T = TypeVar("T")
 
 
 class Clock:
@@ -43,7 +41,7 @@ def use_clock(clock: Clock) -> Iterator[None]:
         _clock = previous
 
 
-def until(probe: Callable[[], T], what: str, timeout: float = TIMEOUT_SECONDS) -> T:
+def until[T](probe: Callable[[], T], what: str, timeout: float = TIMEOUT_SECONDS) -> T:
     """Call `probe` until its result is true, and return the result. Ignore connection and HTTP errors.
 
     `what` completes the error message "waited 30 s for ...". `timeout` is in seconds.

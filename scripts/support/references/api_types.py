@@ -2,7 +2,7 @@
 
 import re
 from functools import cache
-from typing import Any, TypeAlias
+from typing import Any
 
 from discovery.__main__ import load_schema
 from discovery.http.openapi.document import build_document
@@ -10,7 +10,7 @@ from discovery.http.router import list_routes
 
 from .descriptions import Problems, load_descriptions, require_description
 
-JsonObject: TypeAlias = dict[str, Any]
+type JsonObject = dict[str, Any]
 
 _FILE = "fields.yml"
 _ANY_TYPE = "Any type"

@@ -3,13 +3,13 @@
 import re
 from collections.abc import Collection, Mapping
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
 
 import yaml
 
 REFERENCE = Path(__file__).parents[3] / "docs/reference"
 
-Problems: TypeAlias = list[str]
+type Problems = list[str]
 """Messages about missing and obsolete descriptions. Generators append to it and continue, so that one run reports them all."""
 
 _POINTER_TO_CONSUL = re.compile(r"(?i)\b(?:(?:works |the )?(?:same )?(?:as|like)(?: in)?|see) Consul\b")

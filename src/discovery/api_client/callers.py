@@ -5,13 +5,13 @@ A text that says that a service has no callers must continue with `describe_cove
 
 from collections.abc import Iterable, Sequence
 from datetime import datetime
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from discovery.base.identifiers import fold
 
 from .wording import format_names, format_seconds
 
-Json: TypeAlias = dict[str, Any]
+type Json = dict[str, Any]
 PATH: Final = "/v1/callers"
 _REASONS: Final = {
     "down": "agent is down",

@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from http.client import BadStatusLine, HTTPConnection, HTTPException, HTTPResponse, IncompleteRead
 from pathlib import Path
 from types import MappingProxyType
-from typing import IO, TYPE_CHECKING, Any, Final, NamedTuple, Protocol, TypeAlias, TypedDict, cast
+from typing import IO, TYPE_CHECKING, Any, Final, NamedTuple, Protocol, TypedDict, cast
 from urllib.parse import quote, urlencode
 
 from discovery.base.error_texts import find_kind
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from _typeshed import WriteableBuffer
 
 
-Params: TypeAlias = Mapping[str, str | bool | int | Sequence[str] | None]
+type Params = Mapping[str, str | bool | int | Sequence[str] | None]
 """Query parameters. True becomes a name without a value. False, None and empty text are omitted."""
 _CONNECT_SECONDS: Final = 30.0
 _NEXT_SERVER_SECONDS: Final = 3.0

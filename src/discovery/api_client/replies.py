@@ -4,7 +4,7 @@ As in Go, unknown fields are ignored, and `null` means the default value. Use `R
 back, because a record loses the unknown fields.
 """
 
-from typing import Any, TypeVar, get_origin
+from typing import Any, get_origin
 
 import msgspec
 
@@ -13,10 +13,8 @@ from discovery.syntax.timestamp import Timestamp
 
 from .client import RequestError, Response
 
-T = TypeVar("T")
 
-
-def decode_reply(response: Response, reply_type: type[T]) -> T:
+def decode_reply[T](response: Response, reply_type: type[T]) -> T:
     """Decode a record, or a list or dict of records. Raises `RequestError`."""
     value = response.json(object_hook=lambda item: {name: field for name, field in item.items() if field is not None})
     if value is None:

@@ -2,16 +2,13 @@
 
 import sys
 from collections import OrderedDict
-from typing import Final, Generic, TypeVar
-
-K = TypeVar("K")
-V = TypeVar("V")
+from typing import Final
 
 _MIN_KEY_BYTES: Final = 1 << 20
 _BYTES_PER_KEY: Final = 1024
 
 
-class BoundedMap(Generic[K, V]):
+class BoundedMap[K, V]:
     """Map that evicts the entry that was least recently stored or passed to `touch`.
 
     `get`, `touch`, `keys`, `values` and `items` are methods of an `OrderedDict`, so that hot paths call no Python function.

@@ -2,7 +2,7 @@
 
 from collections.abc import ItemsView, Iterable, Iterator, MutableMapping, Sequence, ValuesView
 from ipaddress import IPv6Address
-from typing import Final, NewType, TypeVar, overload
+from typing import Final, NewType, overload
 
 from .errors import DiscoveryError
 
@@ -12,9 +12,6 @@ Address = NewType("Address", str)
 """`host:port` of a server; an IPv6 host is in brackets."""
 RaftIndex = NewType("RaftIndex", int)
 """Position of an entry in the Raft log. One entry contains many commands."""
-
-T = TypeVar("T")
-V = TypeVar("V")
 
 
 def fold(name: str) -> str:
@@ -27,7 +24,7 @@ def fold(name: str) -> str:
     return name if folded == name else folded
 
 
-class FoldedDict(MutableMapping[str, V]):
+class FoldedDict[V](MutableMapping[str, V]):
     """Dictionary with case-insensitive keys (see `fold`). Iteration returns each key as it was spelled when last set."""
 
     __slots__ = ("_spellings", "_values")
@@ -51,7 +48,7 @@ class FoldedDict(MutableMapping[str, V]):
     @overload
     def get(self, key: str, /) -> V | None: ...
     @overload
-    def get(self, key: str, default: V | T, /) -> V | T: ...
+    def get[T](self, key: str, default: V | T, /) -> V | T: ...
     def get(self, key: str, default: object = None, /) -> object:
         return self._values.get(key if key in self._values else self.spelling(key), default)
 

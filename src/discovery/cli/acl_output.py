@@ -2,14 +2,14 @@
 
 import base64
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from .output import escape_unprintable
 
-AclObject: TypeAlias = Mapping[str, Any]
+type AclObject = Mapping[str, Any]
 """Object from a response of `/v1/acl/`."""
 
-Formatter: TypeAlias = Callable[[AclObject, bool], list[str]]
+type Formatter = Callable[[AclObject, bool], list[str]]
 """Function that returns the lines for one ACL object. Its second argument says whether to include the hash and the indexes."""
 
 _INDENT: Final = "   "

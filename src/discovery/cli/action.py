@@ -7,7 +7,7 @@ start of each command a quarter slower.
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from importlib import import_module
-from typing import NamedTuple, TypeAlias, cast
+from typing import NamedTuple, cast
 
 from discovery.api_client.errors import EndpointError
 
@@ -29,7 +29,7 @@ from .flags import (
 )
 from .output import validate_format
 
-Handler: TypeAlias = "Action | Group"
+type Handler = Action | Group
 """Command that is called with the arguments after its name, and returns the exit code."""
 
 

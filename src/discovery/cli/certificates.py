@@ -13,7 +13,7 @@ import functools
 import ipaddress
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
-from typing import Final, TypeAlias
+from typing import Final
 
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
@@ -52,7 +52,7 @@ It is not a secret: the file's permissions protect the key, as they do for the P
 _BACKDATING: Final = datetime.timedelta(minutes=1)
 """Time before its creation from which a certificate is valid. Even on the same machine, OpenSSL's clock can lag behind ours."""
 
-PrivateKey: TypeAlias = ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey
+PrivateKey = ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey
 
 
 class Ca:

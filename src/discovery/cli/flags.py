@@ -10,7 +10,7 @@ import sys
 from collections.abc import Callable, Mapping, Sequence
 from enum import StrEnum
 from pathlib import PurePath
-from typing import TYPE_CHECKING, Final, NamedTuple, NoReturn, TypeAlias
+from typing import TYPE_CHECKING, Final, NamedTuple, NoReturn
 
 from discovery.syntax.duration import Duration, InvalidDuration
 from discovery.syntax.go_text import parse_bool
@@ -123,7 +123,7 @@ class CommandHelp(NamedTuple):
     """Example command lines for the help page, without the binary's name."""
 
 
-LoadSchema: TypeAlias = Callable[[], "Schema"]
+type LoadSchema = Callable[[], Schema]
 
 
 def raise_missing_schema() -> Schema:

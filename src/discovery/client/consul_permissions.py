@@ -6,6 +6,8 @@ Consul's servers cannot report changes of permissions either. So the agent asks 
 from collections.abc import Iterable
 from typing import Final, Protocol
 
+import msgspec
+
 from discovery.acl.identities import IdentityHolder, identity_rules
 from discovery.model.acl import (
     AclLink,
@@ -20,14 +22,14 @@ from discovery.model.acl import (
     TokenReadRequest,
 )
 from discovery.model.rpc import methods
-from discovery.model.rpc.methods import Method, Reply, Request
+from discovery.model.rpc.methods import Method
 from discovery.model.rpc.requests import QueryArguments
 
 _ANONYMOUS_SECRET: Final = "anonymous"
 
 
 class Call(Protocol):
-    async def __call__(self, method: Method[Request, Reply], request: Request) -> Reply: ...
+    async def __call__[Request: msgspec.Struct, Reply](self, method: Method[Request, Reply], request: Request) -> Reply: ...
 
 
 async def read_permissions(call: Call, request: PermissionsRequest) -> Permissions:

@@ -6,6 +6,8 @@ from collections.abc import AsyncIterable, Awaitable, Callable, Coroutine, Itera
 from functools import partial
 from itertools import takewhile
 
+import msgspec
+
 from discovery.acl.permissions import ACL, Access
 from discovery.acl.settings import AccessOptions
 from discovery.base.error_kinds import OUTAGE_KINDS
@@ -16,7 +18,7 @@ from discovery.dns.lookup_limits import limit_silence, limit_wait, track_cluster
 from discovery.model.acl import Permissions, PermissionsRequest
 from discovery.model.rpc import methods
 from discovery.model.rpc.delegate import ArchiveSink, KeyOutcome, KeyRouter, WatchedReply
-from discovery.model.rpc.methods import Method, Reply, Request
+from discovery.model.rpc.methods import Method
 from discovery.model.rpc.requests import (
     IndexedCheckServiceNodes,
     KeyRequest,
@@ -40,7 +42,7 @@ from .service_views import Source, Views
 from .shared_queries import SharedQueries
 from .token_cache import ClientIdentityResolver
 
-_Forward = Callable[[Method[Request, Reply], Request], Awaitable[Reply]]
+type _Forward[Request: msgspec.Struct, Reply] = Callable[[Method[Request, Reply], Request], Awaitable[Reply]]
 
 
 class ClientDelegate:
@@ -108,10 +110,12 @@ class ClientDelegate:
         for question in self._questions.values():
             question.cancel()
 
-    async def call(self, method: Method[Request, Reply], request: Request) -> Reply:
+    async def call[Request: msgspec.Struct, Reply](self, method: Method[Request, Reply], request: Request) -> Reply:
         return (await self.call_watched(method, request)).reply
 
-    def call_watched(self, method: Method[Request, Reply], request: Request) -> Coroutine[object, None, WatchedReply[Reply]]:
+    def call_watched[Request: msgspec.Struct, Reply](
+        self, method: Method[Request, Reply], request: Request
+    ) -> Coroutine[object, None, WatchedReply[Reply]]:
         if method == methods.HEALTH_SERVICE_NODES:
             # The method determines both types, which mypy cannot infer. A `cast` would add a call to every lookup.
             return self._read_health(request)  # type: ignore[arg-type, return-value]
@@ -137,7 +141,7 @@ class ClientDelegate:
         await self.recovery.check(request, watched.reply)
         return watched
 
-    async def _call_server(
+    async def _call_server[Request: msgspec.Struct, Reply](
         self, forward: _Forward[Request, Reply], method: Method[Request, Reply], request: Request
     ) -> WatchedReply[Reply]:
         reply = await forward(method, request)
@@ -146,7 +150,7 @@ class ClientDelegate:
             await self.recovery.check(request, reply)  # type: ignore[arg-type]
         return WatchedReply(reply)
 
-    async def _forward(self, method: Method[Request, Reply], request: Request) -> Reply:
+    async def _forward[Request: msgspec.Struct, Reply](self, method: Method[Request, Reply], request: Request) -> Reply:
         if isinstance(request, QueryOptions) and request.min_query_index and not method.write:
             # mypy narrows the type of the request, but not that of its method.
             return await self._shared_queries.call(method, request)  # type: ignore[type-var]
@@ -156,7 +160,7 @@ class ClientDelegate:
             if method.write:
                 self._shared_queries.on_write()
 
-    def _send(self, method: Method[Request, Reply], request: Request) -> Awaitable[Reply]:
+    def _send[Request: msgspec.Struct, Reply](self, method: Method[Request, Reply], request: Request) -> Awaitable[Reply]:
         """Send a request to a server.
 
         A request for keys that a separate Raft group (a range) stores goes straight to that group.
@@ -167,7 +171,7 @@ class ClientDelegate:
             return router.call(method, request)
         return self._forwarder.call(method, request)
 
-    async def call_unmetered(self, method: Method[Request, Reply], request: Request) -> Reply:
+    async def call_unmetered[Request: msgspec.Struct, Reply](self, method: Method[Request, Reply], request: Request) -> Reply:
         """Execute an RPC method like `call`, but bypass the rate limit and the metrics for RPC calls."""
         try:
             return await self._forwarder.call(method, request)
@@ -175,7 +179,9 @@ class ClientDelegate:
             if method.write:
                 self._shared_queries.on_write()
 
-    async def look_up(self, method: Method[Request, Reply], request: Request) -> WatchedReply[Reply]:
+    async def look_up[Request: msgspec.Struct, Reply](
+        self, method: Method[Request, Reply], request: Request
+    ) -> WatchedReply[Reply]:
         """Execute a read like `call_watched`, but do not wait for servers that cannot be reached."""
         if method == methods.STATUS_RAFT_STATS:
             # DNS identifies the cluster right after a read, which may have used up the rate limit.
@@ -222,7 +228,9 @@ class ClientDelegate:
             await asyncio.sleep(request.max_query_time / 1e9)
         return await consul_permissions.read_permissions(self._forwarder.call, request)
 
-    async def _execute(self, forward: _Forward[Request, Reply], method: Method[Request, Reply], request: Request) -> Reply:
+    async def _execute[Request: msgspec.Struct, Reply](
+        self, forward: _Forward[Request, Reply], method: Method[Request, Reply], request: Request
+    ) -> Reply:
         if not self._admit_one():
             raise RateExceeded
         try:
@@ -249,7 +257,7 @@ class ClientDelegate:
         """Return nothing: a client has no data."""
         return ()
 
-    def _admit(self, requests: Sequence[Request]) -> tuple[list[Request], list[Exception]]:
+    def _admit[Request: msgspec.Struct](self, requests: Sequence[Request]) -> tuple[list[Request], list[Exception]]:
         """Apply the rate limit to a batch. Return the leading requests that it allows, and an error for each later one."""
         now = runtime.monotonic()
         admitted = list(takewhile(lambda _: self._rate_limit.try_acquire(now), requests))
@@ -282,11 +290,13 @@ class ClientDelegate:
         self._shared_queries.on_write()
         return self._count_failures(outcomes) + refusals
 
-    def _count_failures(self, outcomes: list[Reply | Exception]) -> list[Reply | Exception]:
+    def _count_failures[Reply](self, outcomes: list[Reply | Exception]) -> list[Reply | Exception]:
         self._metrics.client_rpc_failed.inc_many(1.0, sum(isinstance(outcome, Exception) for outcome in outcomes))
         return outcomes
 
-    def read_now(self, method: Method[Request, Reply], request: Request, *, watched: bool) -> None:
+    def read_now[Request: msgspec.Struct, Reply](
+        self, method: Method[Request, Reply], request: Request, *, watched: bool
+    ) -> None:
         """Return None: a client has no data."""
 
     def holds_lease(self) -> bool:

@@ -7,11 +7,13 @@ import asyncio
 from collections.abc import Callable, Iterable
 from typing import Protocol
 
+import msgspec
+
 from discovery.acl.settings import AccessOptions
 from discovery.config.options import Options
 from discovery.model.feature import Feature
 from discovery.model.rpc.delegate import KeyRouter
-from discovery.model.rpc.methods import Method, Reply, Request
+from discovery.model.rpc.methods import Method
 from discovery.model.server_members import ALIVE, Member
 from discovery.tasks import BackgroundTasks, cancel_task, keep_running, load_module
 from discovery.transport.dialer import Dialer
@@ -29,7 +31,7 @@ class ClientContext(Protocol):
     members: Callable[[], Iterable[Member]]
     key_router: KeyRouter | None
 
-    async def call_unmetered(self, method: Method[Request, Reply], request: Request) -> Reply:
+    async def call_unmetered[Request: msgspec.Struct, Reply](self, method: Method[Request, Reply], request: Request) -> Reply:
         """Execute an RPC method on a server, bypassing the agent's rate limit and RPC metrics. Raises `DiscoveryError`."""
 
 

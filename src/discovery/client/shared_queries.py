@@ -16,8 +16,8 @@ import msgspec
 from msgspec.structs import replace
 
 from discovery.model.blocking_waits import MAX_JITTER_FACTOR
-from discovery.model.rpc.methods import Method, Reply
-from discovery.model.rpc.requests import QueryMeta, QueryT, replace_options
+from discovery.model.rpc.methods import Method
+from discovery.model.rpc.requests import QueryMeta, QueryOptions, replace_options
 from discovery.syntax.duration import Nanoseconds
 from discovery.tasks import cancel_task, start_task
 
@@ -26,7 +26,7 @@ _encoder: Final = msgspec.msgpack.Encoder(enc_hook=int)
 
 
 class Send(Protocol):
-    def __call__(self, method: Method[QueryT, Reply], request: QueryT, /) -> Awaitable[Reply]: ...
+    def __call__[QueryT: QueryOptions, Reply](self, method: Method[QueryT, Reply], request: QueryT, /) -> Awaitable[Reply]: ...
 
 
 class _Call:
@@ -34,13 +34,13 @@ class _Call:
 
     __slots__ = ("callers", "is_sent", "task")
 
-    def __init__(self, send: Send, method: Method[QueryT, Reply], request: QueryT) -> None:
+    def __init__[QueryT: QueryOptions, Reply](self, send: Send, method: Method[QueryT, Reply], request: QueryT) -> None:
         self.callers = 0
         self.is_sent = False
         # The callers receive the errors.
         self.task: asyncio.Task[object] = start_task(self._run(send, method, request), expected=(Exception,))
 
-    async def _run(self, send: Send, method: Method[QueryT, Reply], request: QueryT) -> object:
+    async def _run[QueryT: QueryOptions, Reply](self, send: Send, method: Method[QueryT, Reply], request: QueryT) -> object:
         self.is_sent = True
         return await send(method, request)
 
@@ -62,7 +62,7 @@ class SharedQueries:
         """Keep later queries from joining the calls that are open now. Call this after each write, even if it failed."""
         self._calls.clear()
 
-    async def call(self, method: Method[QueryT, Reply], request: QueryT) -> Reply:
+    async def call[QueryT: QueryOptions, Reply](self, method: Method[QueryT, Reply], request: QueryT) -> Reply:
         """Return the reply when the data has changed, or the wait time of `request` is over. Raises `DiscoveryError`."""
         key = method.encode() + _encoder.encode(replace_options(request, max_query_time=Nanoseconds(0)))
         clock = asyncio.get_running_loop().time
@@ -96,7 +96,7 @@ class SharedQueries:
                 cancel_task(call.task)
 
 
-def _take_reply(call: _Call, _method: Method[QueryT, Reply]) -> Reply:
+def _take_reply[QueryT: QueryOptions, Reply](call: _Call, _method: Method[QueryT, Reply]) -> Reply:
     """Return the reply of a shared call to one of its callers.
 
     A caller may empty the reply's lists (`release_in_steps`). So each caller except the last one gets copies of these lists.

@@ -7,7 +7,7 @@ was expected there.
 import difflib
 import math
 from collections.abc import Callable, Iterable
-from typing import Final, TypeAlias
+from typing import Final
 
 import msgspec
 
@@ -39,7 +39,7 @@ class Setting(msgspec.Struct, frozen=True):
     """Position of each item, if the value is a list of blocks."""
 
 
-Settings: TypeAlias = dict[str, Setting]
+type Settings = dict[str, Setting]
 """Settings by the path of their key."""
 
 

@@ -6,7 +6,7 @@ Source: Consul documentation (agent configuration: defaults of each key).
 import ipaddress
 import socket
 from collections.abc import Sequence
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 
@@ -22,8 +22,6 @@ from .features import find_functions
 from .options import ListenAddresses, Options, Ports
 from .schema import known_keys
 from .tls import complete_tls, protect_grpc_port
-
-S = TypeVar("S", bound=Section)
 
 _IPV4 = 4
 _IPV6 = 6
@@ -96,7 +94,7 @@ def _is_connect_enabled(raw: Options, settings: Settings) -> bool:
     return raw.auto_encrypt.allow_tls or raw.connect.enabled or "connect.enabled" not in settings
 
 
-def _apply_settings(section: S, settings: Settings, prefix: str) -> S:
+def _apply_settings[S: Section](section: S, settings: Settings, prefix: str) -> S:
     """Return `section` with the configured values."""
     values: dict[str, Any] = {}
     for name in section.__struct_fields__:

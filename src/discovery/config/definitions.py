@@ -8,7 +8,7 @@ Source: Consul documentation (service and check definitions).
 
 from collections.abc import Mapping
 from enum import StrEnum
-from typing import Final, TypeAlias
+from typing import Final
 
 import msgspec
 
@@ -33,8 +33,8 @@ class Nested(msgspec.Struct, frozen=True):
     repetition: Repetition = Repetition.ONE
 
 
-FieldType: TypeAlias = ValueType | Nested
-Shape: TypeAlias = Mapping[str, FieldType]
+type FieldType = ValueType | Nested
+type Shape = Mapping[str, FieldType]
 
 
 def _fields(names: str, value_type: ValueType) -> dict[str, FieldType]:

@@ -13,22 +13,22 @@ Source: Consul documentation (agent configuration reference).
 
 # ruff: noqa: RUF012  msgspec copies empty defaults, but ruff does not see that an imported `Section` is a Struct.
 
-from typing import Annotated, NamedTuple, TypeAlias
+from typing import Annotated, NamedTuple
 
 import msgspec
 
 from discovery.model.settings.sections import DnsConfig, HttpConfig, Limits, Seconds, Section
 from discovery.model.settings.value_types import ValueType
 
-Secret: TypeAlias = Annotated[str, ValueType.SECRET]
+Secret = Annotated[str, ValueType.SECRET]
 """Text that is never shown or logged."""
-Address: TypeAlias = Annotated[str, ValueType.ADDRESS]
+Address = Annotated[str, ValueType.ADDRESS]
 """One IP address, or a template that returns one."""
-Addresses: TypeAlias = Annotated[tuple[str, ...], ValueType.ADDRESSES]
+Addresses = Annotated[tuple[str, ...], ValueType.ADDRESSES]
 """IP addresses, configured as one text with spaces between them. It may contain templates."""
-Hosts: TypeAlias = Annotated[tuple[str, ...], ValueType.HOSTS]
+Hosts = Annotated[tuple[str, ...], ValueType.HOSTS]
 """A list of hosts, each with an optional port. It may contain templates."""
-Definitions: TypeAlias = tuple[dict[str, object], ...]
+type Definitions = tuple[dict[str, object], ...]
 """Services or checks as bodies of the HTTP API. Durations remain text."""
 
 

@@ -8,7 +8,7 @@ import re
 from collections.abc import Iterator, Sequence
 from operator import attrgetter
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -36,8 +36,6 @@ EXPECTED_SERVERS_NOTICE: Final = "bootstrap_expect > 0:"
 """First words of the warning about `bootstrap_expect`. As in Consul, it is printed even if the configuration is correct."""
 LAN_KEYRING: Final = "serf/local.keyring"
 """File in `data_dir` with the keys of the LAN pool. If it exists, `encrypt` is ignored."""
-
-_Spec = TypeVar("_Spec", CheckSpec, ServiceSpec)
 
 
 def find_warnings(features: Sequence[Feature], options: Options, settings: Settings) -> Iterator[str]:
@@ -79,7 +77,7 @@ def _check_checks_of_service(definition: object, output_limit: int) -> Iterator[
             yield from _check_checks_of_service({**sidecar, "ID": f"{service.id or service.name}-sidecar-proxy"}, output_limit)
 
 
-def _convert_if_valid(definition: object, kind: type[_Spec]) -> _Spec | None:
+def _convert_if_valid[Spec: (CheckSpec, ServiceSpec)](definition: object, kind: type[Spec]) -> Spec | None:
     """Return a definition as a record, or None if it has an error, which `daemon/preflight.py` reports."""
     try:
         return msgspec.convert(definition, kind, dec_hook=decode_duration)

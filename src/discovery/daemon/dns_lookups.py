@@ -12,8 +12,8 @@ from discovery.dns.stale_cache import LocalAgent
 from discovery.local.services import LocalState
 from discovery.model.records import CONSUL_SERVICE, CheckServiceNode
 from discovery.model.rpc.delegate import WatchedReply
-from discovery.model.rpc.methods import Method, Reply
-from discovery.model.rpc.requests import QueryT
+from discovery.model.rpc.methods import Method
+from discovery.model.rpc.requests import QueryOptions
 from discovery.tasks import runtime
 from discovery.telemetry.delays import SLOW_SECONDS, ReportSlowRequest, SlowRequest
 
@@ -27,7 +27,9 @@ class LookupDelegate:
         self._mode = mode
         self._report_slow = report_slow
 
-    async def call_watched(self, method: Method[QueryT, Reply], request: QueryT) -> WatchedReply[Reply]:
+    async def call_watched[QueryT: QueryOptions, Reply](
+        self, method: Method[QueryT, Reply], request: QueryT
+    ) -> WatchedReply[Reply]:
         if request.min_query_index:
             return await self._mode.delegate.call_watched(method, request)
         reply = self._mode.delegate.read_now(method, request, watched=True)

@@ -6,11 +6,13 @@ An agent runs in server mode (`ServerMode`) or in client mode (`ClientMode`). Th
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Protocol
 
+import msgspec
+
 from discovery.acl.resolver import Identities
 from discovery.config.options import Options
 from discovery.dns.cluster_tracker import ClusterTracker
 from discovery.model.rpc.delegate import Delegate, DirectKeys, RequestLimit, WatchedReply
-from discovery.model.rpc.methods import Method, Reply, Request
+from discovery.model.rpc.methods import Method
 from discovery.model.server_members import Member
 
 if TYPE_CHECKING:
@@ -32,10 +34,12 @@ class AgentMode(Protocol):
     def client_delegate(self) -> Delegate:
         """Executor of RPC methods for clients of the HTTP interface."""
 
-    async def call_unmetered(self, method: Method[Request, Reply], request: Request) -> Reply:
+    async def call_unmetered[Request: msgspec.Struct, Reply](self, method: Method[Request, Reply], request: Request) -> Reply:
         """Execute an RPC method like `delegate`, but bypass a client agent's rate limit and its metrics for RPC calls."""
 
-    async def look_up(self, method: Method[Request, Reply], request: Request) -> WatchedReply[Reply]:
+    async def look_up[Request: msgspec.Struct, Reply](
+        self, method: Method[Request, Reply], request: Request
+    ) -> WatchedReply[Reply]:
         """Execute a read like `delegate`, but do not wait for servers that cannot be reached. Raises `DiscoveryError`."""
 
     @property

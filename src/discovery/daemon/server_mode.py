@@ -10,6 +10,8 @@ from collections.abc import Awaitable, Callable, Mapping
 from functools import cached_property, partial
 from pathlib import Path
 
+import msgspec
+
 from discovery.acl.resolver import Identities
 from discovery.acl.settings import AccessOptions
 from discovery.base.identifiers import ServerId, join_host_port
@@ -18,7 +20,7 @@ from discovery.dns.cluster_tracker import ClusterTracker
 from discovery.dns.lookup_limits import track_cluster
 from discovery.model.feature import Schema
 from discovery.model.rpc.delegate import Delegate, DirectKeys, RequestLimit, WatchedReply
-from discovery.model.rpc.methods import Method, Reply, Request
+from discovery.model.rpc.methods import Method
 from discovery.model.server_members import ALIVE, Member, find_servers
 from discovery.replication.raft_node import Storage, open_storage
 from discovery.server.execution.datacenters import WanPool
@@ -176,10 +178,12 @@ class ServerMode:
     def direct_keys(self) -> DirectKeys:
         return self._server.direct_keys
 
-    async def call_unmetered(self, method: Method[Request, Reply], request: Request) -> Reply:
+    async def call_unmetered[Request: msgspec.Struct, Reply](self, method: Method[Request, Reply], request: Request) -> Reply:
         return await self.delegate.call(method, request)
 
-    async def look_up(self, method: Method[Request, Reply], request: Request) -> WatchedReply[Reply]:
+    async def look_up[Request: msgspec.Struct, Reply](
+        self, method: Method[Request, Reply], request: Request
+    ) -> WatchedReply[Reply]:
         return await self._server.call_watched(method, request)
 
     def has_found_servers(self) -> bool:

@@ -52,7 +52,8 @@ def server_options(options: Options, node_id: str, directory: Path, access: Acce
 def autopilot_config(options: Options) -> AutopilotConfig:
     values = msgspec.structs.asdict(options.autopilot)
     durations = {key: Duration.from_seconds(values[key]) for key in ("last_contact_threshold", "server_stabilization_time")}
-    return AutopilotConfig(**values | durations)
+    values |= durations
+    return AutopilotConfig(**values)
 
 
 def snapshot_policy(options: Options) -> SnapshotPolicy:

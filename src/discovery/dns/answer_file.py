@@ -9,13 +9,12 @@ import logging
 import zlib
 from collections.abc import Callable
 from pathlib import Path
-from typing import Final, Generic
+from typing import Final
 
 import msgspec
 from msgspec.structs import replace
 
 from discovery.model.records import MAINTENANCE, OVERALL_CHECK, CheckServiceNode, HealthCheck, NodeService, shows_maintenance
-from discovery.model.rpc.methods import Reply
 from discovery.model.rpc.requests import IndexedCheckServiceNodes, IndexedNodeServices, NodeServices, PreparedQueryExecuteResponse
 from discovery.model.selection.instances import PANIC_KEY, ZONE_KEY, find_locality, prefers_zone
 from discovery.storage.pending_files import PendingFiles
@@ -38,7 +37,7 @@ _REPLY_TYPES: Final[tuple[type[StoredReply], ...]] = (IndexedCheckServiceNodes, 
 """Types of stored replies. The file refers to them by position."""
 
 
-class Answer(msgspec.Struct, Generic[Reply], frozen=True):
+class Answer[Reply](msgspec.Struct, frozen=True):
     """Stored reply, with the Unix time at which it was read. `stale_cache.py` explains the other fields."""
 
     key: bytes

@@ -7,15 +7,13 @@ server creates one `Budget` for a query, and each lookup of a further name uses 
 import asyncio
 from collections.abc import AsyncIterator, Coroutine
 from contextlib import asynccontextmanager
-from typing import Final, TypeVar
+from typing import Final
 
 from discovery.base.errors import DiscoveryError
 from discovery.tasks import Pauses, finish_by
 
 from .options import DnsOptions
 from .uses import Uses
-
-T = TypeVar("T")
 
 MAX_LOOKUPS: Final = 128
 """Maximum number of further lookups. It is enough for both address families of 16 SRV targets that have three aliases each."""
@@ -48,7 +46,7 @@ class Budget:
         self._instances = 0
         self._pauses = Pauses()
 
-    async def limit_query(self, work: Coroutine[object, None, T]) -> T:
+    async def limit_query[T](self, work: Coroutine[object, None, T]) -> T:
         """Await all work for the query, and raise `BudgetExhausted` when the response is due.
 
         That is slightly after the end of the further lookups, so that a response can have the records that were found in time.

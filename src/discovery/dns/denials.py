@@ -4,8 +4,8 @@ from collections.abc import Callable
 
 from discovery.acl.identity import Identity, PermissionDenied
 from discovery.acl.permissions import NODE, SERVICE, Access
-from discovery.model.rpc.methods import Method, Reply
-from discovery.model.rpc.requests import IndexedCheckServiceNodes, IndexedNodeServices, PreparedQueryExecuteResponse, QueryT
+from discovery.model.rpc.methods import Method
+from discovery.model.rpc.requests import IndexedCheckServiceNodes, IndexedNodeServices, PreparedQueryExecuteResponse, QueryOptions
 from discovery.telemetry import Metrics
 
 from .interfaces import Catalog, CatalogReply
@@ -30,7 +30,9 @@ class DenialDetector:
         self._get_identity = get_identity
         self._metrics = metrics
 
-    async def call_watched(self, method: Method[QueryT, Reply], request: QueryT) -> CatalogReply[Reply]:
+    async def call_watched[QueryT: QueryOptions, Reply](
+        self, method: Method[QueryT, Reply], request: QueryT
+    ) -> CatalogReply[Reply]:
         result = await self._catalog.call_watched(method, request)
         identity = self._get_identity()
         if identity is not None and not has_content(result.reply) and _is_hidden(result.reply, identity):

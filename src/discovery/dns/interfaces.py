@@ -1,26 +1,26 @@
 """Interfaces through which lookups read the catalog, and through which the listeners pass queries to the server."""
 
 from collections.abc import Callable
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from discovery.model.rpc.delegate import Watch
-from discovery.model.rpc.methods import Method, Reply
-from discovery.model.rpc.requests import QueryT
-
-ReplyT_co = TypeVar("ReplyT_co", covariant=True)
+from discovery.model.rpc.methods import Method
+from discovery.model.rpc.requests import QueryOptions
 
 
-class CatalogReply(Protocol[ReplyT_co]):
+class CatalogReply[Reply](Protocol):
     """Reply, and a watch that tells how long it is valid. Without a watch the reply must not be cached."""
 
     @property
-    def reply(self) -> ReplyT_co: ...
+    def reply(self) -> Reply: ...
     @property
     def watch(self) -> Watch | None: ...
 
 
 class Catalog(Protocol):
-    async def call_watched(self, method: Method[QueryT, Reply], request: QueryT) -> CatalogReply[Reply]:
+    async def call_watched[QueryT: QueryOptions, Reply](
+        self, method: Method[QueryT, Reply], request: QueryT
+    ) -> CatalogReply[Reply]:
         """Execute a read. Raises `DiscoveryError`."""
 
 

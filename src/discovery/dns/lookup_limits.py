@@ -9,11 +9,13 @@ from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Final, Protocol
 
+import msgspec
+
 from discovery.base.error_kinds import ErrorKind
 from discovery.base.errors import RequestFailed
 from discovery.model.rpc import methods
 from discovery.model.rpc.delegate import LatestContact, NotifyingWatch, WatchedReply
-from discovery.model.rpc.methods import Method, Reply, Request
+from discovery.model.rpc.methods import Method
 from discovery.model.rpc.requests import Empty, RaftStatsReply
 from discovery.tasks import finish_by, runtime
 
@@ -42,7 +44,9 @@ class Servers(Protocol):
     def connect_seconds(self) -> float:
         """Time that it takes to connect to the most distant server."""
 
-    async def look_up(self, method: Method[Request, Reply], request: Request) -> WatchedReply[Reply]:
+    async def look_up[Request: msgspec.Struct, Reply](
+        self, method: Method[Request, Reply], request: Request
+    ) -> WatchedReply[Reply]:
         """Execute a read, but do not wait for servers that cannot be reached. Raises `DiscoveryError`."""
 
 
@@ -50,7 +54,7 @@ def _find_timeout(servers: Servers) -> float:
     return min(TIMEOUT_SECONDS + _CONNECTIONS_PER_LOOKUP * servers.connect_seconds, _MAX_TIMEOUT_SECONDS)
 
 
-async def limit_wait(servers: Servers, call: Coroutine[object, None, Reply]) -> Reply:
+async def limit_wait[Reply](servers: Servers, call: Coroutine[object, None, Reply]) -> Reply:
     """Await a server call with the short timeout of lookups. Raises `RequestFailed` when it expires."""
     seconds = _find_timeout(servers)
     try:
@@ -78,7 +82,7 @@ class _ExpiringWatch:
         self._watch.cancel()
 
 
-def limit_silence(watched: WatchedReply[Reply]) -> WatchedReply[Reply]:
+def limit_silence[Reply](watched: WatchedReply[Reply]) -> WatchedReply[Reply]:
     """Return the reply with a watch that also fires `MAX_SILENCE_SECONDS` after the last contact with the leader.
 
     A view cannot tell cached responses when it may no longer answer, because that depends on the contact with all servers.

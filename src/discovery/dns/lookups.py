@@ -40,7 +40,7 @@ from collections.abc import Container, Iterable, Sequence
 from dataclasses import KW_ONLY, dataclass
 from functools import partial
 from itertools import islice
-from typing import Final, TypeVar, Unpack
+from typing import Final, Unpack
 
 import msgspec
 from msgspec.structs import replace
@@ -61,8 +61,8 @@ from discovery.model.rpc.requests import (
     PreparedQueryExecuteResponse,
     QueryArguments,
     QueryMeta,
+    QueryOptions,
     QuerySource,
-    QueryT,
     ServiceSpecificRequest,
 )
 from discovery.model.selection.instances import Policy, Selection, select_instances
@@ -148,8 +148,6 @@ _PANIC_CACHE_SECONDS: Final = 1.0
 
 It is short because cache hits do not increment the panic metric, which must keep rising while the condition lasts.
 """
-
-MetaT = TypeVar("MetaT", bound=QueryMeta)
 
 
 class LookupResult(msgspec.Struct, frozen=True):
@@ -276,7 +274,9 @@ class Resolver:
 
     # --- Catalog reads -----------------------------------------------------------------------------------------------
 
-    async def _read(self, method: Method[QueryT, MetaT], request: QueryT) -> tuple[MetaT, Watch | None, float]:
+    async def _read[QueryT: QueryOptions, MetaT: QueryMeta](
+        self, method: Method[QueryT, MetaT], request: QueryT
+    ) -> tuple[MetaT, Watch | None, float]:
         """Call `method`. Return the reply, its watch, and the number of seconds for which `max_stale` allows its use."""
         result = await self.catalog.call_watched(method, request)
         last_contact = result.reply.last_contact

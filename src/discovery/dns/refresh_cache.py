@@ -12,7 +12,7 @@ stale reads (Consul's default for DNS) are cached, because their replies may be 
 import asyncio
 from collections.abc import Callable
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -21,8 +21,8 @@ from discovery.base.errors import DiscoveryError
 from discovery.model.blocking_waits import MAX_JITTER_FACTOR
 from discovery.model.mesh.virtual_ips import INTERNAL_VIRTUAL_IP
 from discovery.model.rpc import methods
-from discovery.model.rpc.methods import Method, Reply
-from discovery.model.rpc.requests import DCSpecificRequest, QueryMeta, QueryT, replace_options
+from discovery.model.rpc.methods import Method
+from discovery.model.rpc.requests import DCSpecificRequest, QueryMeta, QueryOptions, replace_options
 from discovery.syntax.duration import Nanoseconds
 from discovery.tasks import Pacing, cancel_task, follow, start_task
 
@@ -46,10 +46,8 @@ _MAX_RECENT_LOOKUPS: Final = 2048
 _encoder: Final = msgspec.msgpack.Encoder(enc_hook=int)
 """Encoder that writes `Duration` fields as integers."""
 
-_QueryReply = TypeVar("_QueryReply", bound=QueryMeta)
 
-
-def lookup_key(method: Method[QueryT, Reply], request: QueryT) -> bytes:
+def lookup_key[QueryT: QueryOptions, Reply](method: Method[QueryT, Reply], request: QueryT) -> bytes:
     """Return a key that is equal for equal lookups."""
     return method.encode() + _encoder.encode(request)
 
@@ -101,7 +99,9 @@ class RefreshCache:
     def __len__(self) -> int:
         return len(self._lookups)
 
-    async def call_watched(self, method: Method[QueryT, Reply], request: QueryT) -> CatalogReply[Reply]:
+    async def call_watched[QueryT: QueryOptions, Reply](
+        self, method: Method[QueryT, Reply], request: QueryT
+    ) -> CatalogReply[Reply]:
         """Return a cached reply, or call the delegate. Raises `DiscoveryError`."""
         is_short_list = isinstance(request, DCSpecificRequest) and request.node_suffix
         if not (method in CACHED_METHODS or is_short_list) or not request.allow_stale or request.min_query_index:
@@ -137,14 +137,16 @@ class RefreshCache:
         self._recent_lookups.put(key, now)
         return now - previous < REPEAT_SECONDS
 
-    def _start_refresh(
-        self, key: bytes, method: Method[QueryT, _QueryReply], request: QueryT, reply: _QueryReply
+    def _start_refresh[QueryT: QueryOptions, QueryReply: QueryMeta](
+        self, key: bytes, method: Method[QueryT, QueryReply], request: QueryT, reply: QueryReply
     ) -> CatalogReply[QueryMeta]:
         lookup = self._lookups[key] = _RefreshedLookup(reply, self._clock())
         lookup.task = start_task(self._refresh(key, lookup, method, request))
         return lookup.cached
 
-    async def _refresh(self, key: bytes, lookup: _RefreshedLookup, method: Method[QueryT, _QueryReply], request: QueryT) -> None:
+    async def _refresh[QueryT: QueryOptions, QueryReply: QueryMeta](
+        self, key: bytes, lookup: _RefreshedLookup, method: Method[QueryT, QueryReply], request: QueryT
+    ) -> None:
         try:
             await follow(partial(self._await_change, lookup, method, request), _PACING, index=lookup.cached.reply.index or 1)
         except DiscoveryError, TimeoutError:
@@ -154,8 +156,8 @@ class RefreshCache:
             del self._lookups[key]
             lookup.cached.watch.fired = True
 
-    async def _await_change(
-        self, lookup: _RefreshedLookup, method: Method[QueryT, _QueryReply], request: QueryT, index: int
+    async def _await_change[QueryT: QueryOptions, QueryReply: QueryMeta](
+        self, lookup: _RefreshedLookup, method: Method[QueryT, QueryReply], request: QueryT, index: int
     ) -> int | None:
         """Refresh a cached reply with one blocking query, and return the new index.
 

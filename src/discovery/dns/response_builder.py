@@ -10,7 +10,7 @@ import math
 import random
 from collections.abc import Callable, Sequence
 from functools import cache
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -27,8 +27,6 @@ _MAX_TCP_ANSWERS: Final = 4096
 _MAX_TCP_SRV: Final = 1024
 _MIN_RECORD_BYTES: Final = 16
 """Size of an A record whose owner name is a compression pointer."""
-
-T = TypeVar("T")
 
 
 class Limits(msgspec.Struct, frozen=True):
@@ -88,7 +86,7 @@ def is_truncation_reported(record_set: RecordSet, options: DnsOptions, limits: L
     return options.enable_truncate or limits.reduced or not record_set.allow_partial
 
 
-def sample(items: Sequence[T], count: int, rng: random.Random) -> list[T]:
+def sample[T](items: Sequence[T], count: int, rng: random.Random) -> list[T]:
     """Return `count` of `items`, chosen and ordered at random.
 
     `Random.sample` is not used, because it takes longer than all other work for a cached response.

@@ -24,7 +24,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from itertools import compress
 from pathlib import Path
-from typing import Final, Generic, Protocol, TypeGuard
+from typing import Final, Protocol, TypeGuard
 
 import msgspec
 from msgspec.structs import replace
@@ -38,7 +38,7 @@ from discovery.base.errors import DiscoveryError, NotFound, is_no_path_error
 from discovery.base.identifiers import fold
 from discovery.model.records import CONSUL_SERVICE, CRITICAL, CheckServiceNode
 from discovery.model.rpc import methods
-from discovery.model.rpc.methods import Method, Reply
+from discovery.model.rpc.methods import Method
 from discovery.model.rpc.requests import (
     IndexedCheckServiceNodes,
     IndexedNodeServices,
@@ -47,7 +47,6 @@ from discovery.model.rpc.requests import (
     PreparedQueryExecuteResponse,
     QueryOptions,
     QuerySource,
-    QueryT,
     ServiceSpecificRequest,
     replace_options,
 )
@@ -101,7 +100,7 @@ class NotCached(DiscoveryError):
     """The cache has no reply to this lookup that is recent enough."""
 
 
-class StaleReply(msgspec.Struct, Generic[Reply], gc=False):
+class StaleReply[Reply](msgspec.Struct, gc=False):
     """Implementation of `CatalogReply`, without a watch."""
 
     reply: Reply
@@ -253,7 +252,9 @@ class StaleCache:
 
     # --- Reads -------------------------------------------------------------------------------------------------------
 
-    async def call_watched(self, method: Method[QueryT, Reply], request: QueryT) -> CatalogReply[Reply]:
+    async def call_watched[QueryT: QueryOptions, Reply](
+        self, method: Method[QueryT, Reply], request: QueryT
+    ) -> CatalogReply[Reply]:
         """Call the catalog, and store its reply for use during an outage. Raise `DiscoveryError`.
 
         If the servers reject the token or report that the object does not exist, drop the stored reply.
@@ -275,7 +276,9 @@ class StaleCache:
                 result = StaleReply(await self._correct(request, entry.reply))
         return result  # type: ignore[return-value]
 
-    async def _read(self, key: bytes, method: Method[QueryT, StoredReply], request: QueryT) -> CatalogReply[StoredReply]:
+    async def _read[QueryT: QueryOptions](
+        self, key: bytes, method: Method[QueryT, StoredReply], request: QueryT
+    ) -> CatalogReply[StoredReply]:
         # A restore may happen between the reply and the check of the cluster.
         was_new = self._cluster.is_new
         try:
@@ -317,7 +320,9 @@ class StaleCache:
             if self._file is not None:
                 self._file.save_now()
 
-    def _store(self, key: bytes, method: Method[QueryT, StoredReply], request: QueryT, reply: StoredReply) -> None:
+    def _store[QueryT: QueryOptions](
+        self, key: bytes, method: Method[QueryT, StoredReply], request: QueryT, reply: StoredReply
+    ) -> None:
         """Store a reply, with the instances that it inherits. Raise `UnknownToNewCluster` if it may be falsely empty."""
         now = self._clock()
         entry = self._entries.get(key)
@@ -345,7 +350,7 @@ class StaleCache:
             entry.saved_at = now
             self._save()
 
-    async def _follow(self, entry: _Entry, method: Method[QueryT, StoredReply], request: QueryT) -> None:
+    async def _follow[QueryT: QueryOptions](self, entry: _Entry, method: Method[QueryT, StoredReply], request: QueryT) -> None:
         """Keep a reply up to date while it is in use and the servers accept the token."""
         key = _key(method, request)
 
@@ -361,7 +366,7 @@ class StaleCache:
             await follow(read, _PACING, lambda *_: None, index=entry.reply.index, is_fatal=is_refusal)
         entry.task = None
 
-    async def _get(self, method: Method[QueryT, Reply], request: QueryT) -> Reply:
+    async def _get[QueryT: QueryOptions, Reply](self, method: Method[QueryT, Reply], request: QueryT) -> Reply:
         entry = self._entries.get(_key(method, request))
         now = self._clock()
         if entry is None or not has_content(entry.reply) or now - entry.read_at > self._find_max_age(method):
@@ -392,7 +397,7 @@ class StaleCache:
             instances += split_by_health(found, Policy())[0] if needs_filter else found
         return replace(reply, nodes=instances)
 
-    def _find_max_age(self, method: Method[QueryT, Reply]) -> float:
+    def _find_max_age[QueryT: QueryOptions, Reply](self, method: Method[QueryT, Reply]) -> float:
         options = self._options
         if not options.use_cache:
             return options.serve_stale_for
@@ -447,19 +452,21 @@ class StaleCache:
 
 
 class _Get(Protocol):
-    async def __call__(self, method: Method[QueryT, Reply], request: QueryT) -> Reply: ...
+    async def __call__[QueryT: QueryOptions, Reply](self, method: Method[QueryT, Reply], request: QueryT) -> Reply: ...
 
 
 class _CachedReplies:
     def __init__(self, get: _Get) -> None:
         self._get = get
 
-    async def call_watched(self, method: Method[QueryT, Reply], request: QueryT) -> CatalogReply[Reply]:
+    async def call_watched[QueryT: QueryOptions, Reply](
+        self, method: Method[QueryT, Reply], request: QueryT
+    ) -> CatalogReply[Reply]:
         """Return a stored reply. Raises `NotCached`."""
         return StaleReply(await self._get(method, request))
 
 
-def _key(method: Method[QueryT, Reply], request: QueryT) -> bytes:
+def _key[QueryT: QueryOptions, Reply](method: Method[QueryT, Reply], request: QueryT) -> bytes:
     """Return the cache key of a request.
 
     It ignores the consistency mode, and the client's address, which only affects the order.

@@ -11,7 +11,7 @@ import struct
 import sys
 from collections.abc import Callable
 from functools import partial
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from .interfaces import QueryHandler
 from .wire import MAX_MESSAGE_BYTES
@@ -27,17 +27,16 @@ _ANCILLARY_BYTES: Final = socket.CMSG_SPACE(_PACKET_INFO_6.size)
 _Address = tuple[str, *tuple[object, ...]]
 """Tuple that identifies a client, and begins with its IP address."""
 _WildcardClient = tuple[str, _Address, list[tuple[int, int, bytes]]]
-_Client = TypeVar("_Client", bound=_Address)
 
 
-class UdpListener(Generic[_Client]):
+class UdpListener[Client: _Address]:
     """Listener on a bound, non-blocking datagram socket."""
 
     def __init__(self, udp: socket.socket, handler: QueryHandler) -> None:
         self._socket = udp
         self._handler = handler
-        self._receive: Callable[[int], tuple[bytes, _Client]] = udp.recvfrom
-        self._send: Callable[[bytes, _Client], object] = udp.sendto
+        self._receive: Callable[[int], tuple[bytes, Client]] = udp.recvfrom
+        self._send: Callable[[bytes, Client], object] = udp.sendto
         self._loop = asyncio.get_running_loop()
         self._loop.add_reader(udp, self._on_readable)
 
@@ -57,7 +56,7 @@ class UdpListener(Generic[_Client]):
             else:
                 handler.handle_query(packet, client[0], partial(self._send_to, client), tcp=False)
 
-    def _receive_batch(self) -> list[tuple[bytes, _Client]]:
+    def _receive_batch(self) -> list[tuple[bytes, Client]]:
         """Return the waiting packets, each with its client."""
         queries = []
         for _ in range(MAX_BATCH):
@@ -70,7 +69,7 @@ class UdpListener(Generic[_Client]):
                 self._handler.record_dropped(str(error))
         return queries
 
-    def _send_to(self, client: _Client, response: bytes) -> None:
+    def _send_to(self, client: Client, response: bytes) -> None:
         if not response:
             return
         try:

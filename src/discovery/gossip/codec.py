@@ -10,7 +10,7 @@ All but the last are optional.
 import types
 from collections.abc import Callable, Generator, Sequence
 from functools import cache
-from typing import Annotated, Any, Final, NamedTuple, TypeVar, cast, get_args, get_origin, get_type_hints
+from typing import Annotated, Any, Final, NamedTuple, cast, get_args, get_origin, get_type_hints
 from zlib import crc32
 
 import msgpack
@@ -18,8 +18,6 @@ import msgspec
 
 from .lzw import CorruptLzw, compress, decompress_in_steps
 from .messages import KINDS, Compressed, Kind, Message, WireStruct
-
-T = TypeVar("T", bound=WireStruct)
 
 MAX_DECOMPRESSED_PACKET_BYTES: Final = 65_536
 MAX_STREAM_BYTES: Final = 40 << 20
@@ -71,7 +69,7 @@ def _to_map(message: WireStruct) -> dict[str, object]:
     return fields
 
 
-def unpack(data: bytes, struct_type: type[T], max_items: int = MAX_ITEMS) -> T:
+def unpack[T: WireStruct](data: bytes, struct_type: type[T], max_items: int = MAX_ITEMS) -> T:
     """Decode one struct. Ignore trailing bytes, as Go's decoder does. Raises `MalformedMessage`."""
     return to_struct(unpack_value(data, max_items), struct_type)
 
@@ -116,7 +114,7 @@ def unpack_value(data: bytes, max_items: int = MAX_ITEMS) -> Any:
         raise MalformedMessage(f"invalid msgpack: {str(error) or type(error).__name__}") from error
 
 
-def unpack_leading(data: bytes, struct_type: type[T]) -> tuple[T, bytes]:
+def unpack_leading[T: WireStruct](data: bytes, struct_type: type[T]) -> tuple[T, bytes]:
     """Decode one struct and return it with the bytes after it. Raises `MalformedMessage`."""
     try:
         msgpack.unpackb(data, raw=True, strict_map_key=False, max_array_len=MAX_ITEMS, max_map_len=MAX_ITEMS)
@@ -127,7 +125,7 @@ def unpack_leading(data: bytes, struct_type: type[T]) -> tuple[T, bytes]:
     raise MalformedMessage(f"no data after {struct_type.__name__}")
 
 
-def to_struct(value: Any, struct_type: type[T]) -> T:
+def to_struct[T: WireStruct](value: Any, struct_type: type[T]) -> T:
     """Convert an unpacked map to a struct. Raises `MalformedMessage`."""
     return cast(T, _make_struct_converter(struct_type)(value))
 

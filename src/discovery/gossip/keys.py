@@ -5,7 +5,7 @@ A query carries the operation. Each member changes its own keyring and responds 
 
 import base64
 from collections.abc import Callable
-from typing import Final, TypeAlias
+from typing import Final
 
 from .codec import MalformedMessage, unpack
 from .security import KeyRefused, Protection
@@ -17,7 +17,7 @@ REMOVE: Final = "_serf_remove-key"
 LIST: Final = "_serf_list-keys"
 OPERATIONS: Final = (INSTALL, USE, REMOVE, LIST)
 
-AfterStored: TypeAlias = Callable[[Callable[[str], None]], object]
+type AfterStored = Callable[[Callable[[str], None]], object]
 """Function that calls its argument once the keyring is on disk: with an empty string, or with an error message if it is not."""
 
 _NOT_ENCRYPTED: Final = {

@@ -1,8 +1,6 @@
 """Lamport clocks (Lamport, 1978), and buffers of recent messages that detect duplicates."""
 
-from typing import Final, Generic, TypeVar
-
-T = TypeVar("T")
+from typing import Final
 
 RING_SIZE: Final = 512
 _MAX_ITEMS_PER_TIME: Final = 1024
@@ -34,7 +32,7 @@ class LamportClock:
         self.time = max(self.time, time + 1)
 
 
-class LamportRing(Generic[T]):
+class LamportRing[T]:
     """Ring buffer that detects duplicate messages.
 
     It stores the items of the last `RING_SIZE` Lamport times, and ignores items older than `min_time`.

@@ -31,7 +31,7 @@ import random
 from collections import deque
 from collections.abc import Callable, Sequence
 from itertools import accumulate
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -82,8 +82,6 @@ from .swim import GossipWarning, InboundStream, OutboundStream, Swim
 from .timers import Timer, Timers
 from .timing import LAN, Timing
 from .vivaldi import Coordinate, Vivaldi, decode_payload, encode_payload
-
-_Timed = TypeVar("_Timed", LeaveIntent, JoinIntent, UserEventMessage, Query)
 
 VSN: Final = bytes((1, 5, 2, 2, 5, 4))
 """Versions that Consul uses: memberlist's protocol 1 to 5, currently 2; Serf's protocol 2 to 5, currently 4."""
@@ -691,7 +689,9 @@ class Serf:
         else:
             raise MalformedMessage(f"unknown Serf message type {kind}")
 
-    def _unpack_timed(self, body: bytes, message_type: type[_Timed], now: float) -> _Timed:
+    def _unpack_timed[Timed: (LeaveIntent, JoinIntent, UserEventMessage, Query)](
+        self, body: bytes, message_type: type[Timed], now: float
+    ) -> Timed:
         """Decode a message that has a Lamport time. Raises `MalformedMessage` if it is invalid or the time is too high."""
         message = unpack(body, message_type)
         if not self._admit_time(message.l_time, now):

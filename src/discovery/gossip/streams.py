@@ -5,7 +5,7 @@ of a header, the announced number of node maps, and the user state as raw bytes.
 """
 
 from collections.abc import Generator, Iterator
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgpack
 import msgspec
@@ -22,8 +22,6 @@ from .codec import (
 )
 from .messages import Ack, Compressed, ErrorResponse, Kind, NodeRecord, Ping, PushPullHeader, UserMessageHeader, WireStruct
 from .security import MAX_STREAM_PAYLOAD_BYTES, STREAM_HEADER_BYTES, CannotDecrypt, Protection, encode_stream_header
-
-W = TypeVar("W", bound=WireStruct)
 
 MAX_NODES: Final = 1 << 20
 MAX_COMPRESSED_BYTES: Final = 4 << 20
@@ -256,7 +254,7 @@ class StreamParser:
                 return b"".join(parts)
             yield from self._wait_for_data()
 
-    def _read_struct(self, struct_type: type[W]) -> Generator[bool, None, W]:
+    def _read_struct[W: WireStruct](self, struct_type: type[W]) -> Generator[bool, None, W]:
         self._container_limit.found = 0
         while True:
             try:

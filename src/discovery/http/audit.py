@@ -5,7 +5,7 @@ import re
 import uuid
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 from urllib.parse import parse_qsl, quote, unquote, urlencode
 
 import msgspec
@@ -28,9 +28,9 @@ _is_plain: Final = re.compile(r"(?!.*/acl/)/[\w./~-]*(\?(?!.*(?i:token|code=))[\
 """Function that matches a request target (path and query string) that has no secret, and can be logged without escaping."""
 _NOT_CHECKED: Final = {"accessor_id": "", "description": "token was not checked"}
 
-PendingRecord: TypeAlias = asyncio.Future[None] | None
+type PendingRecord = asyncio.Future[None] | None
 """Future that a response must wait for, or None if it need not wait. The future never fails, and is done within a second."""
-WriteRecord: TypeAlias = Callable[[str], PendingRecord]
+type WriteRecord = Callable[[str], PendingRecord]
 """Function that writes one line of JSON to the audit log."""
 
 

@@ -13,7 +13,7 @@ import asyncio
 import re
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import ExitStack
-from typing import Final, TypeVar
+from typing import Final
 from urllib.parse import unquote
 
 from discovery.acl.identity import TokenUnknown, is_lasting_refusal
@@ -26,8 +26,6 @@ from discovery.model.lookups import LookupCounter, Use, list_query_uses
 from discovery.model.read_purposes import INSPECT, PURPOSE_HEADER, UPSTREAM, WATCH
 from discovery.syntax.filters.syntax import MAX_LENGTH
 from discovery.syntax.go_text import clean_text
-
-T = TypeVar("T")
 
 _TOKEN_SECONDS: Final = 1.0
 """Longest wait for the accessor of a token that this agent does not know yet. The lookup then counts without it."""
@@ -88,7 +86,7 @@ def _list_uses(context: RequestContext, names: Sequence[str]) -> dict[Use, bool]
     return {Use(name, "http", tag, "", datacenter, peer): name in found for name in map(fold, names) if name}
 
 
-async def count_lookup(
+async def count_lookup[T](
     counter: LookupCounter, context: RequestContext, list_uses: ListUses, run: Callable[[], Awaitable[T]], *, waits: bool
 ) -> T:
     """Return the result of `run`, which calls the handler of a request, and count the request.

@@ -34,7 +34,7 @@ import math
 import random
 from collections.abc import Callable, Container, Iterable, Sequence
 from contextlib import closing, suppress
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 import msgspec
 
@@ -101,9 +101,6 @@ Without this limit, each of thousands of registrations in a row would need its o
 """
 _SCALE_FROM_NODES: Final = 128
 _MAX_STALE_NS: Final = 2 * 10**9
-
-T = TypeVar("T")
-_Update = TypeVar("_Update", RegisterRequest, DeregisterRequest)
 
 
 def scale_factor(nodes: int) -> int:
@@ -563,7 +560,7 @@ class Syncer:
         if not self._order.is_dirty:
             self._local.switches.clear()
 
-    async def _run_steps(self, steps: Steps[T]) -> T:
+    async def _run_steps[T](self, steps: Steps[T]) -> T:
         """Run a generator from `order.py`: send each update that it yields, and pass the outcome back.
 
         Return its final result.
@@ -618,7 +615,7 @@ class Syncer:
             return "Check", checks[0].check_id, self._metrics.acl_blocked_check_registration
         return "Node", update.node, self._metrics.acl_blocked_node_registration
 
-    def _add_author(self, request: _Update) -> _Update:
+    def _add_author[Change: (RegisterRequest, DeregisterRequest)](self, request: Change) -> Change:
         """If `request` begins or ends maintenance mode, return a copy that names who asked for that.
 
         Return any other request unchanged.

@@ -37,7 +37,7 @@ import enum
 from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from itertools import islice
-from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
+from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -84,9 +84,8 @@ class PushAbandoned(Exception):
     """Exception that ends a push early, because an update may or may not have taken effect and it is not safe to continue."""
 
 
-T = TypeVar("T")
-Update: TypeAlias = RegisterRequest | DeregisterRequest
-Steps: TypeAlias = Generator[Update | Batch | Withdrawn, Any, T]
+type Update = RegisterRequest | DeregisterRequest
+type Steps[T] = Generator[Update | Batch | Withdrawn, Any, T]
 """Generator that yields the catalog updates for one part of a push.
 
 The caller sends each update to the servers, passes the outcome to `SyncOrder.record`, and sends the outcome into the generator.

@@ -22,7 +22,7 @@ from contextlib import suppress
 from functools import cached_property, partial
 from operator import attrgetter
 from pathlib import Path
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 import msgspec
 
@@ -126,9 +126,6 @@ class SavedPort(Record, frozen=True, kw_only=True):
     port: int = always(int)
 
 
-T = TypeVar("T", SavedService, SavedCheck, SavedState, SavedHeartbeat, SavedDrain, SavedTags, SavedDefaults, SavedPort)
-
-
 class RegistrationStore:
     """Registrations in a data directory. Without one (`-dev`), the store is always empty."""
 
@@ -169,7 +166,7 @@ class RegistrationStore:
                 self.unsynced.remove(path)
 
 
-class RecordStore(Generic[T]):
+class RecordStore[T: (SavedService, SavedCheck, SavedState, SavedHeartbeat, SavedDrain, SavedTags, SavedDefaults, SavedPort)]:
     """Records of one type, each in its own file.
 
     `save` and `remove` queue their change in `pending`. All other methods block, so use them only while the agent starts.

@@ -4,14 +4,14 @@ Only a repeated rejection shows that a problem lasts. The age of the first one d
 several minutes before it tries again. Each record is timed separately, so that the short rejections of a rollout do not add up.
 """
 
-from typing import Final, TypeAlias
+from typing import Final
 
 from discovery.base.error_kinds import OUTAGE_KINDS, ErrorKind
 from discovery.base.errors import DiscoveryError
 
 from .diff import SyncPlan
 
-Subject: TypeAlias = tuple[str, str]
+type Subject = tuple[str, str]
 """Kind (`Node`, `Service` or `Check`) and ID of a record."""
 CATALOG_READ: Final[Subject] = ("Read", "")
 """Subject for the reads of a full sync."""

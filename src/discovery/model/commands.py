@@ -24,7 +24,6 @@ from .rpc import requests as r
 from .rpc.datacenter_replication import Origin
 
 AclRow = TokenRow | AclPolicy | AclRole | AuthMethod | BindingRule
-R = TypeVar("R", covariant=True)
 Handler = NewType("Handler", tuple[type, Callable[[Any], object]])
 """Type of a command, and the function that executes it. Create it with `Command.handled_by`, so that mypy compares the two."""
 
@@ -39,7 +38,10 @@ class UnknownCommand(msgspec.ValidationError):
     """Error for a command in the log that only a later release knows, and that this server must not skip."""
 
 
-class Command(msgspec.Struct, Generic[R], array_like=True, frozen=True):
+R = TypeVar("R", covariant=True)
+
+
+class Command(msgspec.Struct, Generic[R], array_like=True, frozen=True):  # noqa: UP046 - mypy would not infer covariance
     """Base of the commands of the core and of features. Each has its own tag. `R` is the type of its result."""
 
     @classmethod

@@ -20,7 +20,7 @@ from collections.abc import Callable, Iterable, Mapping
 from functools import reduce
 from operator import or_
 from types import GenericAlias
-from typing import Any, Final, Literal, NamedTuple, TypeVar
+from typing import Any, Final, Literal, NamedTuple
 
 import msgspec
 
@@ -35,9 +35,6 @@ from .snapshot_rows import CORE_SECTIONS
 
 START_BYTES: Final = 64
 """Number of bytes at the start of a snapshot that are read to recognize its format."""
-
-_K = TypeVar("_K")
-_V = TypeVar("_V")
 
 
 class SnapshotFormat(NamedTuple):
@@ -257,8 +254,8 @@ _CORE = Feature(
 )
 
 
-def _unique(kind: str, pairs: Iterable[tuple[_K, _V]]) -> dict[_K, _V]:
-    found: dict[_K, _V] = {}
+def _unique[K, V](kind: str, pairs: Iterable[tuple[K, V]]) -> dict[K, V]:
+    found: dict[K, V] = {}
     for key, value in pairs:
         if key in found:
             raise ValueError(f"{kind} {key} is declared twice")

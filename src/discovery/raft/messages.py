@@ -7,13 +7,13 @@ planned election.
 
 import enum
 from collections.abc import Iterable
-from typing import Annotated, Final, TypeAlias, TypeVar
+from typing import Annotated, Final
 
 import msgspec
 
 from discovery.base.identifiers import Address, ServerId
 
-Number: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=1 << 62)]
+Number = Annotated[int, msgspec.Meta(ge=0, le=1 << 62)]
 """Index, term or sequence number. The maximum is well below the largest signed 64-bit number, which the log can store."""
 
 
@@ -217,7 +217,6 @@ PeerMessage = AppendEntries | AppendReply | Heartbeat | HeartbeatReply | Request
 Message = PeerMessage | InstallSnapshot | SnapshotProgress
 """Message that the core processes."""
 
-T = TypeVar("T")
 
 _encoder = msgspec.msgpack.Encoder()
 _frame_decoder = msgspec.msgpack.Decoder(list[PeerMessage])
@@ -243,7 +242,7 @@ def decode_configuration(data: bytes) -> Configuration:
     return _decode(_configuration_decoder, data)
 
 
-def _decode(decoder: msgspec.msgpack.Decoder[T], data: bytes | bytearray | memoryview) -> T:
+def _decode[T](decoder: msgspec.msgpack.Decoder[T], data: bytes | bytearray | memoryview) -> T:
     try:
         return decoder.decode(data)
     except (UnicodeDecodeError, RecursionError) as error:

@@ -2,11 +2,8 @@
 
 import enum
 from collections.abc import Callable, Collection, Mapping
-from typing import TypeVar
 
 from discovery.base.identifiers import ServerId
-
-T = TypeVar("T", int, float)
 
 
 class VoteResult(enum.Enum):
@@ -19,7 +16,7 @@ def majority(voter_count: int) -> int:
     return voter_count // 2 + 1
 
 
-def reached_by_majority(voters: Collection[ServerId], value_of: Callable[[ServerId], T], default: T) -> T:
+def reached_by_majority[T: (int, float)](voters: Collection[ServerId], value_of: Callable[[ServerId], T], default: T) -> T:
     """Return the highest value that a majority of `voters` has reached, or `default` if there are no voters."""
     if not voters:
         return default

@@ -3,14 +3,11 @@
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 from discovery.base.errors import NoLeader
 from discovery.raft.core import Raft, Role
 from discovery.tasks import OrderedSet, runtime
 from discovery.telemetry import Metrics, fields
-
-T = TypeVar("T")
 
 
 class Leadership:
@@ -61,7 +58,7 @@ class Leadership:
             if future.cancel():
                 self._waiters.remove(future)
 
-    async def wait_for_leader_reply(self, call: Awaitable[T]) -> T:
+    async def wait_for_leader_reply[T](self, call: Awaitable[T]) -> T:
         """Await a call to the leader that may be repeated. Cancel it and raise `NoLeader` when the known leader changes.
 
         A fixed time limit would be too short for a distant leader, or too long for one that has failed.

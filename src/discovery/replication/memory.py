@@ -32,7 +32,7 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 from discovery.base.errors import LowMemory, NoLeader
-from discovery.model.commands import Command, R
+from discovery.model.commands import Command
 from discovery.raft.core import Raft
 from discovery.raft.quorum import majority
 from discovery.state.growth import Watermark, find_watermark, shorten_outputs
@@ -340,7 +340,7 @@ class MemoryAdmission:
     def allows(self, watermark: Watermark) -> bool:
         return self.percent < watermark
 
-    def admit(self, command: Command[R], watermark: Watermark | None = None) -> Command[R]:
+    def admit[R](self, command: Command[R], watermark: Watermark | None = None) -> Command[R]:
         """Return the command to propose. `watermark` replaces the one that `find_watermark` would choose.
 
         Raises `LowMemory`, or `NoLeader` if another server is about to take over and can execute the command.

@@ -94,14 +94,14 @@ class Proposals:
         """Whether there are commands to propose."""
         return bool(self._waiting) and not self._is_paused
 
-    def add(self, command: c.Command[c.R]) -> asyncio.Future[c.R | RequestFailed]:
+    def add[R](self, command: c.Command[R]) -> asyncio.Future[R | RequestFailed]:
         """Queue a command, and return a future of its result. Raises `RequestFailed` if it cannot be encoded, or is too large.
 
         The future fails with `NoLeader` if the command was certainly not executed, and with `OutcomeUnknown` if it may still be.
         """
         return self._add((command,), is_group=False)
 
-    def add_group(self, commands: Sequence[c.Command[c.R]]) -> asyncio.Future[list[c.R | RequestFailed]]:
+    def add_group[R](self, commands: Sequence[c.Command[R]]) -> asyncio.Future[list[R | RequestFailed]]:
         """Queue several commands, either all or none, and return a future of their results. Errors are as for `add`.
 
         The commands go into one log entry, so the caller must keep them within the limits of a block.

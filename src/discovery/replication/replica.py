@@ -318,7 +318,7 @@ class Replica:
 
     # --- Writes and reads ---
 
-    def propose(self, command: c.Command[c.R], watermark: Watermark | None = None) -> asyncio.Future[c.R | RequestFailed]:
+    def propose[R](self, command: c.Command[R], watermark: Watermark | None = None) -> asyncio.Future[R | RequestFailed]:
         """Append a command to the log, and return a future of its result.
 
         The call or the future raises `NoLeader` if the command was certainly not executed. The future raises `OutcomeUnknown` if
@@ -337,9 +337,9 @@ class Replica:
         self._schedule()
         return waiter
 
-    def propose_group(
-        self, commands: Sequence[c.Command[c.R]], watermark: Watermark | None = None
-    ) -> asyncio.Future[list[c.R | RequestFailed]]:
+    def propose_group[R](
+        self, commands: Sequence[c.Command[R]], watermark: Watermark | None = None
+    ) -> asyncio.Future[list[R | RequestFailed]]:
         """Propose several commands together in one log entry. If the call raises, no command was proposed.
 
         The commands must not need a capability, because this method does not check capabilities.
@@ -348,7 +348,7 @@ class Replica:
         self._schedule()
         return waiter
 
-    def propose_keys(self, commands: Sequence[c.Command[c.R]]) -> asyncio.Future[list[c.R | RequestFailed]]:
+    def propose_keys[R](self, commands: Sequence[c.Command[R]]) -> asyncio.Future[list[R | RequestFailed]]:
         """Propose several commands in one log entry, like `propose_group`. If the call raises, no command was proposed.
 
         A single command on an idle leader is proposed at once instead of in the next loop iteration, which reduces its latency.
@@ -361,9 +361,9 @@ class Replica:
             self._schedule()
         return waiter
 
-    def _add_group(
-        self, commands: Sequence[c.Command[c.R]], watermark: Watermark | None = None
-    ) -> asyncio.Future[list[c.R | RequestFailed]]:
+    def _add_group[R](
+        self, commands: Sequence[c.Command[R]], watermark: Watermark | None = None
+    ) -> asyncio.Future[list[R | RequestFailed]]:
         if not self.is_leader:
             raise NoLeader
         if self.space.is_low or self.space.is_full:

@@ -21,7 +21,7 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
 from types import CoroutineType, GeneratorType
-from typing import Final, Generic, Protocol, TypeVar, TypeVarTuple
+from typing import Final, Protocol
 
 from discovery.model.query_results import Topic
 from discovery.state.catalog_state import CatalogState
@@ -29,10 +29,6 @@ from discovery.state.containers.tables import Steps
 from discovery.state.store import StateStore
 from discovery.state.watches import Watch
 from discovery.tasks import STEP_SECONDS, Pauses, runtime
-
-T = TypeVar("T")
-State_co = TypeVar("State_co", bound=CatalogState, covariant=True)
-Arguments = TypeVarTuple("Arguments")
 
 _LIVE_RESULTS: Final = frozenset({CoroutineType, GeneratorType, StateStore, CatalogState})
 """Types of results through which the caller would read the store later."""
@@ -47,15 +43,15 @@ class ApplyProgress(Protocol):
         """Wait until `is_applying` is false."""
 
 
-class Reader(Generic[State_co]):
+class Reader[State: CatalogState]:
     """Reader of a store or a part of it. Methods that wait raise `DiscoveryError` if the replica stops during an entry."""
 
-    def __init__(self, store: State_co, progress: ApplyProgress) -> None:
+    def __init__(self, store: State, progress: ApplyProgress) -> None:
         self._store = store
         self._progress = progress
         self.watches = store.watches
 
-    async def read(self, function: Callable[[State_co, *Arguments], T], *arguments: *Arguments) -> T:
+    async def read[*Arguments, T](self, function: Callable[[State, *Arguments], T], *arguments: *Arguments) -> T:
         """Return `function(store, *arguments)`. The result is current until the caller's next `await`."""
         if self._progress.is_applying:
             await self._progress.finish_entry()
@@ -64,7 +60,7 @@ class Reader(Generic[State_co]):
             raise TypeError(f"a read must return data, not a {type(result).__name__}; use read_in_steps for a long read")
         return result
 
-    def try_read(self, function: Callable[[State_co, *Arguments], T], *arguments: *Arguments) -> T | None:
+    def try_read[*Arguments, T](self, function: Callable[[State, *Arguments], T], *arguments: *Arguments) -> T | None:
         """Read without waiting, for code that cannot await. Return None if an entry is half applied.
 
         None means "unknown", so never treat it as an empty result.
@@ -84,7 +80,7 @@ class Reader(Generic[State_co]):
             watch.cancel()
         return changed.is_set()
 
-    def read_on_change(self, topics: Iterable[Topic], function: Callable[[State_co], None]) -> Watch:
+    def read_on_change(self, topics: Iterable[Topic], function: Callable[[State], None]) -> Watch:
         """Call `function` once when one of the topics changes: after the entry's commands, and before any waiting read.
 
         Unlike with `follow`, the replica pauses between such calls, so there can be thousands of them. All watches also fire when
@@ -94,7 +90,7 @@ class Reader(Generic[State_co]):
         watch.on_fire(partial(function, self._store))
         return watch
 
-    async def read_in_steps(self, function: Callable[[State_co, *Arguments], Steps[T]], *arguments: *Arguments) -> T:
+    async def read_in_steps[*Arguments, T](self, function: Callable[[State, *Arguments], Steps[T]], *arguments: *Arguments) -> T:
         """Run the generator `function(store, *arguments)` with pauses, and return its result.
 
         Whole entries may be applied at each `yield`, so iterate over a view or a copy of a table. The read starts again if a
@@ -135,7 +131,7 @@ class StoreReader(Reader[StateStore]):
         """Counter that rises when a restore begins to free the state. Release any captured view then, to free its memory."""
         return self._store.drops
 
-    def poll(self, function: Callable[[StateStore], T], initial: T) -> Callable[[], T]:
+    def poll[T](self, function: Callable[[StateStore], T], initial: T) -> Callable[[], T]:
         """Return a function that reads without waiting, and repeats its last result during an entry. It suits gauges."""
         last = initial
 

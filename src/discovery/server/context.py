@@ -5,8 +5,9 @@ import random
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, ParamSpec, TypeVar
+from typing import Any, TypeVar
 
+import msgspec
 from msgspec.structs import replace
 
 from discovery.acl.resolver import Identities
@@ -14,11 +15,11 @@ from discovery.acl.settings import AccessOptions
 from discovery.base.errors import DiscoveryError
 from discovery.base.structs import name_field
 from discovery.config.options import Options
-from discovery.model.commands import Command, R
+from discovery.model.commands import Command
 from discovery.model.query_results import QueryResult
 from discovery.model.rpc.delegate import ArchiveSink
-from discovery.model.rpc.methods import Method, Reply, Request
-from discovery.model.rpc.requests import QueryOptions
+from discovery.model.rpc.methods import Method
+from discovery.model.rpc.requests import QueryMeta, QueryOptions
 from discovery.replication.memory import MemoryMonitor
 from discovery.replication.replica import Replica
 from discovery.replication.store_reader import StoreReader
@@ -31,7 +32,7 @@ from discovery.telemetry.instruments import Sample
 from discovery.transport.dialer import Dialer
 from discovery.transport.tls import Tls
 
-from .access.call import CatalogRule, ReplyT, Rule
+from .access.call import CatalogRule, Rule
 from .access.port import Protections
 from .access.resolver import ServerIdentityResolver
 from .comparisons import Comparisons
@@ -51,7 +52,6 @@ from .members import Members
 from .options import ServerOptions
 
 T = TypeVar("T")
-Fields = ParamSpec("Fields")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -74,7 +74,7 @@ class GroupContext:
     hooks: FeatureHooks = field(default_factory=FeatureHooks)
     repeated_data: RepeatedData = field(default_factory=RepeatedData)
 
-    def add_read(
+    def add_read[Request: msgspec.Struct, Reply](
         self,
         method: Method[Request, Reply],
         get_field: Callable[[Reply], object],
@@ -93,7 +93,7 @@ class GroupContext:
         read = StoreRead(field, long=query) if isinstance(query, LongRead) else StoreRead(field, query, long)
         self.dispatcher.add(method, Endpoint(rule, read=replace(read, selection=selection), allow_stale=True))
 
-    def add_catalog_read(
+    def add_catalog_read[Request: msgspec.Struct, Reply](
         self,
         method: Method[Request, Reply],
         get_field: Callable[[Reply], object],
@@ -107,7 +107,7 @@ class GroupContext:
         self.add_read(method, get_field, query, rule=rule, long=long, selection=selection)
         self.dispatcher.endpoints[method] = replace(self.dispatcher.endpoints[method], for_catalog=True)
 
-    def add_write(
+    def add_write[Request: msgspec.Struct, R](
         self,
         method: Method[Request, R],
         validate: Callable[[Request], Command[R]],
@@ -126,7 +126,7 @@ class GroupContext:
 
         self.add_endpoint(method, write, rule=rule, is_write=True)
 
-    def add_endpoint(
+    def add_endpoint[Request: msgspec.Struct, Reply](
         self,
         method: Method[Request, Reply],
         handler: Callable[[Request], Awaitable[Reply]],
@@ -151,7 +151,7 @@ class GroupContext:
         )
         self.dispatcher.add(method, endpoint)
 
-    async def propose(self, command: Command[R], duration: Sample | None = None, *, watermark: Watermark | None = None) -> R:
+    async def propose[R](self, command: Command[R], duration: Sample | None = None, *, watermark: Watermark | None = None) -> R:
         """Execute a command on the leader, and return its result. Raises `NoLeader`, `OutcomeUnknown` and the command's error."""
         started = runtime.monotonic()
         result = await self.replica.propose(self.add_author(command), watermark)
@@ -162,13 +162,13 @@ class GroupContext:
         return result
 
     @staticmethod
-    def add_author(command: Command[R]) -> Command[R]:
+    def add_author[R](command: Command[R]) -> Command[R]:
         """Return the command with its author set to that of the current request, if the command has a field for the author."""
         if hasattr(command, "author") and command.author is None and (author := authors.get_author()):
             return replace(command, author=author)
         return command
 
-    def build_reply(
+    def build_reply[ReplyT: QueryMeta, **Fields](
         self,
         reply_type: Callable[Fields, ReplyT],
         request: QueryOptions,
@@ -223,7 +223,7 @@ class ServerContext(GroupContext):
     comparisons: Comparisons
 
 
-def answer(get: Callable[[], T]) -> Callable[[Any], Awaitable[T]]:
+def answer[T](get: Callable[[], T]) -> Callable[[Any], Awaitable[T]]:
     """Return a handler whose reply does not depend on the request."""
 
     async def handle(_request: object) -> T:
@@ -232,7 +232,7 @@ def answer(get: Callable[[], T]) -> Callable[[Any], Awaitable[T]]:
     return handle
 
 
-async def _measure(handler: Callable[[Any], Awaitable[T]], duration: Sample, request: Any) -> T:
+async def _measure[T](handler: Callable[[Any], Awaitable[T]], duration: Sample, request: Any) -> T:
     started = runtime.monotonic()
     reply = await handler(request)
     duration.observe(runtime.monotonic() - started)

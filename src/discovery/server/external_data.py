@@ -6,7 +6,7 @@ Such a feature sets `Feature.has_external_data`. The object that its `install` r
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator
 from contextlib import AbstractAsyncContextManager
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from discovery.state.snapshot import Snapshot
 
@@ -38,5 +38,5 @@ class ExternalData(NamedTuple):
     """
 
 
-FindExternalData: TypeAlias = Callable[[Collection[str]], Awaitable[ExternalData | None]]
+type FindExternalData = Callable[[Collection[str]], Awaitable[ExternalData | None]]
 """Returns the backup functions of the feature that stores data outside a state with these capabilities, or None."""

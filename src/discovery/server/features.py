@@ -7,15 +7,13 @@ so, and otherwise with the first call of one of its methods, or when the state f
 import asyncio
 from collections.abc import Callable, Collection
 from contextvars import Context
-from typing import Any, TypeVar
+from typing import Any
 
 from discovery.replication.store_reader import StoreReader
 from discovery.state.store import StateStore
 from discovery.tasks import load_module
 
 from .external_data import ExternalData
-
-T = TypeVar("T")
 
 
 class ServerFeatures:
@@ -36,14 +34,14 @@ class ServerFeatures:
         """Names of the features that are not installed yet, by the names of their capabilities."""
         self._is_needed = asyncio.Event()
 
-    async def install(self, install: Callable[[Any], T]) -> T:
+    async def install[T](self, install: Callable[[Any], T]) -> T:
         """Call a feature's `rpc.install` once, and return its result."""
         if install not in self._installed:
             # Install it between two log entries, so that `install` can get its first values from `follow`.
             await self._get_reader().read(lambda _store: None)
         return self._install_now(install)
 
-    def _install_now(self, install: Callable[[Any], T]) -> T:
+    def _install_now[T](self, install: Callable[[Any], T]) -> T:
         if install not in self._installed:
             # The feature's tasks must not inherit the context, such as the caller, of the request that first needed the feature.
             self._installed[install] = Context().run(install, self._get_context())

@@ -9,13 +9,15 @@ import random
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Protocol
+
+import msgspec
 
 from discovery.acl.resolver import Identities
 from discovery.base.errors import DiscoveryError
 from discovery.base.identifiers import Address, ServerId
 from discovery.model.rpc import methods
-from discovery.model.rpc.methods import Method, Reply, Request
+from discovery.model.rpc.methods import Method
 from discovery.model.server_members import Member
 from discovery.replication.memory import MemoryMonitor
 from discovery.replication.raft_node import RaftNode, Storage
@@ -38,14 +40,12 @@ from .leader.leader_tasks import LeaderTasks
 from .options import GroupOptions
 from .request_limits import PortLimits
 
-IdentitiesT = TypeVar("IdentitiesT", bound=Identities)
-
 
 class _Link(LeaderLink, BatchLink, Protocol):
     """Connection of a follower to its leader, for single requests and batches."""
 
 
-class Group(Generic[IdentitiesT]):
+class Group[IdentitiesT: Identities]:
     """One replica of a Raft group, with the parts that execute its requests. Its `storage` was opened in `directory`.
 
     To use it, create a `GroupContext` from its parts, add the endpoints, and call `attach` and `start`. The owner itself must
@@ -164,7 +164,7 @@ class Group(Generic[IdentitiesT]):
 
     # --- Requests at the server port, which have passed `PortGate` ---
 
-    async def execute(self, method: Method[Request, Reply], request: Request) -> Reply:
+    async def execute[Request: msgspec.Struct, Reply](self, method: Method[Request, Reply], request: Request) -> Reply:
         """Execute a request from the server port, subject to the rate limits. Raises `DiscoveryError`."""
         self._metrics.rpc_request.inc()
         try:

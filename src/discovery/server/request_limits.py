@@ -13,10 +13,12 @@ import logging
 from collections.abc import AsyncIterable, Callable
 from typing import Any, Final
 
+import msgspec
+
 from discovery.base.errors import DiscoveryError, RequestLimitExceeded
 from discovery.base.rate_limit import ClientRateLimit, TokenBucket
 from discovery.model.rpc.delegate import ArchiveSink, Delegate, LeaderContact, WatchedReply
-from discovery.model.rpc.methods import Method, Reply, Request
+from discovery.model.rpc.methods import Method
 from discovery.model.settings import sections
 from discovery.tasks import client_address, is_request_counted, runtime
 from discovery.telemetry import Counter
@@ -181,15 +183,19 @@ class LimitedDelegate:
         if self._limits.is_enabled and not is_request_counted.get():
             self._limits.check(method, is_leader=self._server.holds_lease())
 
-    async def call(self, method: Method[Request, Reply], request: Request) -> Reply:
+    async def call[Request: msgspec.Struct, Reply](self, method: Method[Request, Reply], request: Request) -> Reply:
         self._check(method)
         return await self._server.call(method, request)
 
-    async def call_watched(self, method: Method[Request, Reply], request: Request) -> WatchedReply[Reply]:
+    async def call_watched[Request: msgspec.Struct, Reply](
+        self, method: Method[Request, Reply], request: Request
+    ) -> WatchedReply[Reply]:
         self._check(method)
         return await self._server.call_watched(method, request)
 
-    def read_now(self, method: Method[Request, Reply], request: Request, *, watched: bool) -> None:
+    def read_now[Request: msgspec.Struct, Reply](
+        self, method: Method[Request, Reply], request: Request, *, watched: bool
+    ) -> None:
         """Return None, so that the caller uses the normal path, on which the rate limits can reject the request."""
 
     def leader_contact(self) -> LeaderContact | None:

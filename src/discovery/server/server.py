@@ -20,7 +20,7 @@ from discovery.model.feature import Schema
 from discovery.model.mesh.peers import INTERNAL_MESH_PEERS, IndexedMeshPeers, MeshPeersRequest
 from discovery.model.rpc import methods
 from discovery.model.rpc.delegate import ArchiveSink, WatchedReply
-from discovery.model.rpc.methods import Method, Reply, Request
+from discovery.model.rpc.methods import Method
 from discovery.model.rpc.requests import (
     BootstrapReply,
     BootstrapRequest,
@@ -694,12 +694,16 @@ class Server:
 
     # --- Requests ---
 
-    def call(self, method: Method[Request, Reply], request: Request) -> Coroutine[Any, Any, Reply]:
+    def call[Request: msgspec.Struct, Reply](
+        self, method: Method[Request, Reply], request: Request
+    ) -> Coroutine[Any, Any, Reply]:
         """Execute a request of this server's own agent. As in Consul, it counts as a client's RPC."""
         self._metrics.client_rpc.inc()
         return self.dispatcher.call(method, request)
 
-    def call_watched(self, method: Method[Request, Reply], request: Request) -> Coroutine[Any, Any, WatchedReply[Reply]]:
+    def call_watched[Request: msgspec.Struct, Reply](
+        self, method: Method[Request, Reply], request: Request
+    ) -> Coroutine[Any, Any, WatchedReply[Reply]]:
         self._metrics.client_rpc.inc()
         return self.dispatcher.call_watched(method, request)
 

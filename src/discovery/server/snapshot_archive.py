@@ -5,7 +5,7 @@ import os
 from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
-from typing import BinaryIO, Final, ParamSpec, TypeVar
+from typing import BinaryIO, Final
 
 from discovery.acl.permissions import ACL, Access
 from discovery.base.errors import Moved, NoLeader, RequestFailed
@@ -33,8 +33,6 @@ _QUEUE_SECONDS: Final = 60.0
 _MOVE_WAIT_SECONDS: Final = 120.0
 """Maximum time for which a save is retried while data is moving between Raft groups."""
 _MOVE_RETRY_SECONDS: Final = 0.2
-P = ParamSpec("P")
-T = TypeVar("T")
 
 _MAX_CONCURRENT: Final = 4
 
@@ -94,7 +92,7 @@ class ArchiveReceiver:
         finally:
             writer.path.unlink()
 
-    async def _run(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+    async def _run[**P, T](self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
         """Run an operation on the file in a thread. Raises `RequestFailed`."""
         try:
             return await RAFT_THREADS.run(function, *args, **kwargs)

@@ -10,7 +10,7 @@ import hashlib
 import weakref
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 from msgspec.structs import replace
@@ -54,9 +54,6 @@ TOKEN, POLICY, ROLE, AUTH_METHOD, BINDING_RULE = OBJECT_KINDS
 
 BOOTSTRAP: Final = "bootstrap"
 _STEP_MASK: Final = 0xFF
-
-Row = TypeVar("Row", bound=Indexed)
-Linked = TypeVar("Linked", AclPolicy, AclRole)
 
 
 def token_topic(accessor: str) -> Topic:
@@ -156,7 +153,7 @@ class AccessControl:
                 yield
         return tuple(stored)
 
-    def _put(self, table: Table[str, Row], key: str, row: Row, topic: Topic) -> Row:
+    def _put[Row: Indexed](self, table: Table[str, Row], key: str, row: Row, topic: Topic) -> Row:
         """Store a row with the current state index as its modify index. An existing row keeps its create index."""
         existing = table.rows.get(key)
         index = self._changes.index
@@ -271,7 +268,7 @@ class AccessControl:
         """Return `value` with the state index of the last change to `topics`."""
         return self._topics.read(value, *topics)
 
-    def linked(self, ids: Iterable[str], table: Table[str, Linked]) -> list[Linked]:
+    def linked[Linked: (AclPolicy, AclRole)](self, ids: Iterable[str], table: Table[str, Linked]) -> list[Linked]:
         """Return the policies or roles with these ids. Skip the ids of those that were deleted."""
         return [row for row_id in ids if (row := table.rows.get(row_id)) is not None]
 
@@ -362,7 +359,7 @@ class AccessControl:
         }
 
 
-def _shared_id(row_id: str, table: Table[str, Linked]) -> str:
+def _shared_id[Linked: (AclPolicy, AclRole)](row_id: str, table: Table[str, Linked]) -> str:
     row = table.rows.get(row_id)
     return row_id if row is None else row.id
 
@@ -372,7 +369,7 @@ def _links(ids: Sequence[str], rows: Table[str, Any]) -> list[AclLink] | None:
     return [AclLink(row_id, rows.rows[row_id].name) for row_id in ids if row_id in rows.rows] or None
 
 
-def with_hash(row: Linked) -> Linked:
+def with_hash[Linked: (AclPolicy, AclRole)](row: Linked) -> Linked:
     """Return a copy of a policy or role whose field `hash` is computed from its content."""
     return replace(row, hash=content_hash(row))
 

@@ -5,7 +5,7 @@ import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import cached_property, partial
 from itertools import chain, starmap
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 from msgspec.structs import replace
 
@@ -34,8 +34,6 @@ from .prepared_queries import PreparedQueries
 from .session import Sessions, SessionTable
 from .snapshot import InvalidSnapshot, Releasable, Snapshot, SnapshotReader, SortedCopy
 from .watches import PREFIX
-
-S = TypeVar("S", bound=FeatureState)
 
 ALL_KEYS: Final = (PREFIX, "")
 """Topic of all KV keys. A snapshot stores `KVStore.latest_index` as the index of this topic."""
@@ -118,7 +116,7 @@ class Database:
             changes, self.topics, self.config_entries, self.used_capabilities, self.kv, self.sessions, self.catalog
         )
 
-    def feature(self, kind: type[S]) -> S:
+    def feature[S: FeatureState](self, kind: type[S]) -> S:
         """Return the state of a feature. The first call creates it."""
         if kind not in self.features:
             self.features[kind] = kind(self._core)

@@ -10,7 +10,7 @@ These functions only look up single rows, so they may run while an entry is half
 import sys
 from collections.abc import Iterable, Iterator
 from enum import IntEnum
-from typing import Final, TypeVar, cast
+from typing import Final, cast
 
 from msgspec.structs import replace
 
@@ -40,8 +40,6 @@ from .catalog.services import with_defaults
 from .catalog_state import LONG_LIST
 from .containers.tables import with_indexes
 from .store import StateStore
-
-_Row = TypeVar("_Row", Node, NodeService, HealthCheck)
 
 _GROWING_OPERATIONS: Final = ("set", "cas", "lock")
 """Operations on keys, nodes, services and checks that add data, or replace it by other data of any size."""
@@ -138,7 +136,7 @@ def estimate_undo_bytes(store: StateStore, ops: Iterable[TxnOp]) -> int:
     return keys * _UNDO_BYTES_PER_KEY + rows * _UNDO_BYTES_PER_ROW if keys + rows >= LONG_LIST else 0
 
 
-def shorten_outputs(store: StateStore, command: c.Command[c.R]) -> c.Command[c.R]:
+def shorten_outputs[R](store: StateStore, command: c.Command[R]) -> c.Command[R]:
     """Return the command with each check output cut short that would use more memory than the stored one.
 
     Above the last watermark, a change of health must still succeed, but must not add data.
@@ -157,10 +155,10 @@ def shorten_outputs(store: StateStore, command: c.Command[c.R]) -> c.Command[c.R
 
     if isinstance(command, c.Register) and (request := command.request).checks:
         checks = [shorten(request.node, check) for check in request.checks]
-        return cast(c.Command[c.R], replace(command, request=replace(request, checks=checks)))
+        return cast(c.Command[R], replace(command, request=replace(request, checks=checks)))
     if isinstance(command, c.Txn):
         ops = list(map(shorten_operation, command.request.ops))
-        return cast(c.Command[c.R], replace(command, request=replace(command.request, ops=ops)))
+        return cast(c.Command[R], replace(command, request=replace(command.request, ops=ops)))
     return command
 
 
@@ -225,12 +223,12 @@ def _extract_definition(check: HealthCheck) -> HealthCheck:
     )
 
 
-def _compare_rows(stored: _Row | None, new: _Row) -> Watermark:
+def _compare_rows[Row: (Node, NodeService, HealthCheck)](stored: Row | None, new: Row) -> Watermark:
     is_same = stored is not None and with_indexes(stored, 0, 0) == with_indexes(new, 0, 0)
     return Watermark.NEVER if is_same else _compare_sizes(stored, new)
 
 
-def _compare_sizes(stored: _Row | None, new: _Row) -> Watermark:
+def _compare_sizes[Row: (Node, NodeService, HealthCheck)](stored: Row | None, new: Row) -> Watermark:
     """Return the watermark for a changed row. It is never `NEVER`, because text of one size can use four times the memory."""
     grows = stored is None or measure_bytes(with_indexes(new, 0, 0)) > measure_bytes(with_indexes(stored, 0, 0))
     return Watermark.DATA if grows else Watermark.LAST

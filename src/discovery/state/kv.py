@@ -9,7 +9,7 @@ from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import islice
 from operator import attrgetter
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
 from msgspec.structs import replace
 
@@ -25,8 +25,6 @@ from .containers.tables import MIN_INDEX, Changes, KeyChange, Steps, with_shared
 from .kv_tombstones import LARGE_TREE, Graveyard
 from .lookup import PrefixLengths, error_context
 from .watches import KEY, PREFIX
-
-T = TypeVar("T")
 
 _modify_index: Final = attrgetter("modify_index")
 _UNKNOWN_INDEX: Final = 0
@@ -443,7 +441,7 @@ class KVStore:
         keys = list(_cut_keys(self.ordered, prefix, separator) if separator else self.ordered.keys_under(prefix))
         return self._build_list(prefix, keys)
 
-    def _build_list(self, prefix: str, value: T, entries: Iterable[DirEntry] | None = None) -> QueryResult[T]:
+    def _build_list[T](self, prefix: str, value: T, entries: Iterable[DirEntry] | None = None) -> QueryResult[T]:
         """Return `value`, which lists `prefix`, with its index and topic. `entries` are its entries, if the caller has them.
 
         As in Consul, a prefix without keys has the index of all keys, and watches its longest beginning that has keys.

@@ -41,7 +41,7 @@ The store is not thread-safe, except where a method says so. Where to find what:
 from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Sequence
 from contextlib import closing
 from types import GeneratorType
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 import msgspec
 
@@ -73,9 +73,6 @@ from .kv_tombstones import MAX_OUTDATED_BYTES
 from .snapshot import InvalidSnapshot, Snapshot, limit_frames, split_snapshots
 from .txn import Txn, apply_txn
 from .watches import Watches
-
-S = TypeVar("S", bound=FeatureState)
-T = TypeVar("T")
 
 Result = object
 """Result of a command: the value that its handler returns, or the `RequestFailed` that the handler raises."""
@@ -243,7 +240,7 @@ class StateStore(CatalogState):
             c.OriginChange.handled_by(lambda command: database.origin.set(command.origin)),
         ]
 
-    def feature(self, kind: type[S]) -> S:
+    def feature[S: FeatureState](self, kind: type[S]) -> S:
         """Return the state of a feature by its class `State`. Do not keep the object: a restore replaces it."""
         return self._database.feature(kind)
 
@@ -342,7 +339,7 @@ class StateStore(CatalogState):
         self._add_keys_to_feed(keys_in_feed)
         yield from self._fire_watches()
 
-    def _free_meanwhile(self, deletion: Steps[T]) -> Steps[T]:
+    def _free_meanwhile[T](self, deletion: Steps[T]) -> Steps[T]:
         """Run steps that cannot be rejected any more. If they delete many rows, give up the undo, and free the rows meanwhile.
 
         Otherwise a deletion could need more memory than its rows did, on a server that is already short of it.

@@ -6,7 +6,7 @@ results and errors are those of Consul 1.8.7.
 
 from collections.abc import Sequence
 from itertools import chain
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 from msgspec.structs import replace
@@ -31,9 +31,6 @@ from .containers.chunks import Chunks
 from .containers.tables import Changes, Steps
 from .kv import KVStore
 from .lookup import validate_node_id
-
-R = TypeVar("R", Node, NodeService, HealthCheck)
-T = TypeVar("T")
 
 _KV_READS: Final = frozenset({"get", "get-or-empty", "get-tree", "check-index", "check-session", "check-not-exists"})
 _WITH_VALUE: Final = ("get", "get-or-empty")
@@ -251,7 +248,9 @@ def apply_txn(kv: KVStore, catalog: Catalog, changes: Changes, request: TxnReque
     return outcome
 
 
-def _check_catalog_verb(verb: str, noun: str, given: R, existing: R | None, name: str) -> None:
+def _check_catalog_verb[R: (Node, NodeService, HealthCheck)](
+    verb: str, noun: str, given: R, existing: R | None, name: str
+) -> None:
     """Raise `InvalidRequest` for an unknown verb, or if the index of a check-and-set does not match. `name` describes the row."""
     index = existing.modify_index if existing is not None else 0
     if verb == "cas":
@@ -287,7 +286,7 @@ def _require(condition: bool, problem: str) -> None:
         raise InvalidRequest(problem)
 
 
-def _require_found(row: T | None, problem: str) -> T:
+def _require_found[T](row: T | None, problem: str) -> T:
     if row is None:
         raise InvalidRequest(problem)
     return row

@@ -14,7 +14,7 @@ import logging
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final, TypeAlias
+from typing import Final
 
 from discovery.tasks import DATA_THREADS, start_task
 from discovery.telemetry.rate_limited_log import RateLimitedLog
@@ -29,7 +29,7 @@ CLOSE_SECONDS: Final = 3.0
 """Replacement for `FLUSH_SECONDS` during a shutdown."""
 _LAZY_SECONDS: Final = 1.0
 
-Owner: TypeAlias = tuple[str, str]
+type Owner = tuple[str, str]
 """Kind and ID of an object that a file belongs to, such as a service."""
 
 

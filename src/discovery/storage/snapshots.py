@@ -15,7 +15,6 @@ import zlib
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
-from typing import TypeAlias
 
 import msgspec
 
@@ -35,7 +34,7 @@ TEMPORARY = ".partial"
 TRAILER = struct.Struct(">II8s")
 MAGIC = b"dscsnap1"
 
-Load: TypeAlias = Callable[[Iterator[bytes]], object]
+type Load = Callable[[Iterator[bytes]], object]
 """Function that reads all chunks of a snapshot. Raises `RequestFailed` if they are not a valid state."""
 
 

@@ -7,14 +7,12 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 from discovery.base.errors import NEWER_FORMAT_ADVICE, NewerFormat
 from discovery.tasks import ThreadPool
 
 from .pending_files import CLOSE_SECONDS
-
-T = TypeVar("T")
 
 _LOG_BYTES: Final = 4 << 20
 """Size to which SQLite's write-ahead log returns after a large transaction."""
@@ -37,7 +35,7 @@ class SqliteFile(ABC):
     def prepare(self, connection: sqlite3.Connection, *, is_new: bool) -> None:
         """Complete the opening of the file. In a new one, create the tables and set `user_version`."""
 
-    async def run(self, function: Callable[[sqlite3.Connection], T]) -> T:
+    async def run[T](self, function: Callable[[sqlite3.Connection], T]) -> T:
         """Open the file if necessary, and call `function` in a thread. Raises `sqlite3.Error`, `OSError` and `NewerFormat`."""
         return await self._thread.run(self._run, function)
 
@@ -51,7 +49,7 @@ class SqliteFile(ABC):
         with suppress(TimeoutError):
             await asyncio.wait_for(self.close(), CLOSE_SECONDS)
 
-    def _run(self, function: Callable[[sqlite3.Connection], T]) -> T:
+    def _run[T](self, function: Callable[[sqlite3.Connection], T]) -> T:
         self._connection = self._connection or self._open()
         return function(self._connection)
 

@@ -17,7 +17,7 @@ from collections.abc import Iterator
 from copy import copy
 from functools import cache, partial
 from types import SimpleNamespace
-from typing import Any, ClassVar, Final, NoReturn, TypeAlias
+from typing import Any, ClassVar, Final, NoReturn
 
 import msgspec
 from hcl.lexer import Lexer as PyhclLexer
@@ -58,7 +58,7 @@ class Table(msgspec.Struct, frozen=True):
     offset: int
 
 
-Node: TypeAlias = Scalar | Array | Table
+type Node = Scalar | Array | Table
 
 
 class SyntaxFault(Exception):

@@ -7,13 +7,11 @@ The dispatcher calls `track_author`, which records the agent that received the r
 import asyncio
 from collections.abc import Awaitable
 from contextvars import ContextVar
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
 from discovery.model.authors import MAX_TEXT_LENGTH, Author, build_author
-
-T = TypeVar("T")
 
 
 class _Write(msgspec.Struct):
@@ -26,7 +24,7 @@ class _Write(msgspec.Struct):
 _write: Final[ContextVar[_Write | None]] = ContextVar("write", default=None)
 
 
-async def track_author(execution: Awaitable[T], request: object, datacenter: str) -> T:
+async def track_author[T](execution: Awaitable[T], request: object, datacenter: str) -> T:
     """Await `execution`, which executes the write `request` in `datacenter`, and track its author.
 
     Until it ends, `set_token`, `set_author` and `get_author` refer to this write when the same task calls them.

@@ -2,14 +2,12 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Sized
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 from weakref import WeakMethod
 
 from . import runtime
 from .scheduler import MAX_WORK_SECONDS
 from .supervision import BackgroundTasks
-
-T = TypeVar("T")
 
 MAX_GROUP: Final = 128
 """Maximum number of requests that are executed together, and then answered without a pause."""
@@ -37,7 +35,7 @@ async def wait_while_growing(items: Sized, limit: int) -> None:
         await asyncio.sleep(0)
 
 
-class GroupCommit(Generic[T]):
+class GroupCommit[T]:
     """Collector that combines requests which arrive together into groups, so that each group is executed at once.
 
     Each group gets a task that calls `execute` with the list of its requests. `execute` must first await `close`, because the

@@ -1,11 +1,7 @@
 """Set with a repeatable order."""
 
-from typing import TypeVar
 
-T = TypeVar("T")
-
-
-class OrderedSet(dict[T, None]):
+class OrderedSet[T](dict[T, None]):
     """Set that iterates in the order of insertion.
 
     A `set` orders most objects by their memory addresses, so a simulation would differ between two runs with the same seed.

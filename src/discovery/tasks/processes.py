@@ -13,8 +13,6 @@ import errno
 import os
 import shutil
 import signal
-import subprocess
-import sys
 import threading
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, closing, suppress
@@ -34,10 +32,6 @@ _KILL_TIMEOUT_SECONDS: Final = 1.0
 _MAX_POLL_SECONDS: Final = 1.0
 _READ_BYTES: Final = 64 * 1024
 _shares: Final[WeakValueDictionary[object, asyncio.Semaphore]] = WeakValueDictionary()
-
-if sys.version_info < (3, 11, 5):
-    # These releases hold the GIL during `vfork`, which lasts until the executable is loaded (gh-104372).
-    vars(subprocess)["_USE_VFORK"] = False
 
 
 class Process(asyncio.ReadTransport):

@@ -18,12 +18,10 @@ import time as system_time
 import uuid
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
-from typing import Any, Final, Generic, Protocol, TypeVar
+from typing import Any, Final, Protocol
 from weakref import WeakKeyDictionary
 
 from .processes import create_process
-
-T = TypeVar("T")
 
 
 class Clock(Protocol):
@@ -153,7 +151,7 @@ def current() -> Runtime:
     return _thread.runtime
 
 
-class PerRuntime(Generic[T]):
+class PerRuntime[T]:
     """Module-level variable that has a separate value for each `Runtime`, so that simulated agents do not share it."""
 
     def __init__(self, create: Callable[[], T]) -> None:

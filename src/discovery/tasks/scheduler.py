@@ -42,13 +42,11 @@ import itertools
 from collections import Counter, deque
 from collections.abc import Coroutine, Generator
 from operator import itemgetter
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 from weakref import WeakKeyDictionary
 
 from . import runtime
 from .request_context import client_address
-
-T = TypeVar("T")
 
 MAX_WORK_SECONDS: Final = 0.005
 """Maximum time for which requests or long work run before other callbacks get to run. Raft shares the event loop."""
@@ -308,7 +306,7 @@ def get_scheduler() -> WorkScheduler:
     return scheduler
 
 
-class _Charged(Coroutine[Any, Any, T], Generator[Any, Any, T]):
+class _Charged[T](Coroutine[Any, Any, T], Generator[Any, Any, T]):
     """Wrapper of a coroutine that adds the time for which the coroutine runs, but not the time it waits, to an account."""
 
     __slots__ = ("_account", "_charge_to", "_work")
@@ -347,7 +345,7 @@ class _Charged(Coroutine[Any, Any, T], Generator[Any, Any, T]):
         return getattr(self._work, name)
 
 
-def charge(client: str, endpoint: str, work: Coroutine[Any, Any, T]) -> Coroutine[Any, Any, T]:
+def charge[T](client: str, endpoint: str, work: Coroutine[Any, Any, T]) -> Coroutine[Any, Any, T]:
     """Wrap `work`, so that the scheduler counts its running time against this client and endpoint.
 
     `endpoint` must come from a small fixed set of texts. `work` must not call `charge` again.

@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Generator, Iterable, Iterator, Sequence
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from msgspec import Struct
 from msgspec.structs import astuple
@@ -10,14 +10,11 @@ from msgspec.structs import astuple
 from .scheduler import Pauses
 from .threads import ThreadPool
 
-T = TypeVar("T")
-U = TypeVar("U")
-
 _ITEMS_PER_BATCH: Final = 64
 _LONG_LIST: Final = 1000
 
 
-async def run_in_steps(steps: Generator[object, None, T]) -> T:
+async def run_in_steps[T](steps: Generator[object, None, T]) -> T:
     """Run a generator with pauses between its steps, and return its result."""
     pauses = Pauses()
     while True:
@@ -64,7 +61,7 @@ class ReadAhead:
             await pauses.pause_if_due()
 
 
-async def join_in_steps(chunks: Iterable[Iterable[T]]) -> list[T]:
+async def join_in_steps[T](chunks: Iterable[Iterable[T]]) -> list[T]:
     """Concatenate the chunks into one list, and let other tasks run between the chunks."""
     pauses = Pauses()
     items: list[T] = []
@@ -74,7 +71,7 @@ async def join_in_steps(chunks: Iterable[Iterable[T]]) -> list[T]:
     return items
 
 
-async def in_batches(items: Sequence[T]) -> AsyncIterator[Sequence[T]]:
+async def in_batches[T](items: Sequence[T]) -> AsyncIterator[Sequence[T]]:
     """Yield `items` in batches, with pauses between them."""
     pauses = Pauses()
     for start in range(0, len(items), _ITEMS_PER_BATCH):
@@ -82,14 +79,14 @@ async def in_batches(items: Sequence[T]) -> AsyncIterator[Sequence[T]]:
         await pauses.pause_if_due()
 
 
-async def map_in_batches(convert: Callable[[Sequence[T]], list[U]], items: Sequence[T]) -> list[U]:
+async def map_in_batches[T, U](convert: Callable[[Sequence[T]], list[U]], items: Sequence[T]) -> list[U]:
     """Call `convert` for each batch of `items`, with pauses between the batches, and concatenate the results."""
     if len(items) <= _ITEMS_PER_BATCH:
         return convert(items)
     return [item async for batch in in_batches(items) for item in convert(batch)]
 
 
-async def sort_in_steps(items: Sequence[T], key: Callable[[T], float]) -> list[T]:
+async def sort_in_steps[T](items: Sequence[T], key: Callable[[T], float]) -> list[T]:
     """Return the items sorted by `key`, and let other tasks run during the sort. The sort is stable."""
     by_key: dict[float, list[T]] = {}
     async for batch in in_batches(items):

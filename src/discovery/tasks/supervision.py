@@ -8,15 +8,13 @@ from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from contextvars import Context
 from functools import partial
-from typing import Any, Final, ParamSpec, Self, TypeVar
+from typing import Any, Final, Self
 
 from . import runtime
 from .ordered_set import OrderedSet
 
 _log = logging.getLogger(__package__)
 
-T = TypeVar("T")
-P = ParamSpec("P")
 Errors = tuple[type[Exception], ...]
 
 RESTART_SECONDS: Final = 1.0
@@ -110,7 +108,7 @@ def _is_foreign_cancellation(error: BaseException) -> bool:
     return task is not None and not task.cancelling()
 
 
-async def keep_running(work: Callable[P, Awaitable[object]], *args: P.args, **kwargs: P.kwargs) -> None:
+async def keep_running[**P](work: Callable[P, Awaitable[object]], *args: P.args, **kwargs: P.kwargs) -> None:
     """Run `work` until it returns. If it raises an unexpected exception, report the exception and restart `work`."""
     while True:
         with Guard(f"task {_get_name(work)} failed, will restart"):
@@ -119,7 +117,7 @@ async def keep_running(work: Callable[P, Awaitable[object]], *args: P.args, **kw
         await asyncio.sleep(RESTART_SECONDS)
 
 
-async def stop_agent_on_failure(work: Callable[P, Awaitable[object]], *args: P.args, **kwargs: P.kwargs) -> None:
+async def stop_agent_on_failure[**P](work: Callable[P, Awaitable[object]], *args: P.args, **kwargs: P.kwargs) -> None:
     """Run `work`. If it raises an unexpected exception, report the exception and stop the agent."""
     with Guard(f"task {_get_name(work)} failed, the agent stops"):
         await work(*args, **kwargs)
@@ -131,7 +129,7 @@ def _get_name(work: object) -> str:
     return getattr(work, "__qualname__", type(work).__name__)
 
 
-def start_task(
+def start_task[T](
     work: Coroutine[Any, Any, T], *, expected: Errors = (), name: str | None = None, context: Context | None = None
 ) -> asyncio.Task[T]:
     """Run `work` in a new task, and log and count its exception unless the type is in `expected`.

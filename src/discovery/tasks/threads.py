@@ -15,10 +15,7 @@ from collections import OrderedDict
 from collections.abc import Callable
 from concurrent.futures import Executor, Future
 from functools import partial
-from typing import Any, Final, ParamSpec, TypeVar
-
-P = ParamSpec("P")
-T = TypeVar("T")
+from typing import Any, Final
 
 _IDLE_SECONDS: Final = 60.0
 """Time after which a thread without work exits."""
@@ -40,12 +37,12 @@ class ThreadPool(Executor):
         self._threads = 0
         self._running = 0
 
-    async def run(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+    async def run[**P, T](self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Call `function` in a thread and return its result. Cancellation drops the call only if it has not started."""
         call = partial(function, *args, **kwargs)
         return await asyncio.get_running_loop().run_in_executor(self, contextvars.copy_context().run, call)
 
-    def submit(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+    def submit[**P, T](self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         """Queue a call. Raises `RuntimeError` if the pool has no thread and the operating system cannot start one."""
         future: Future[T] = Future()
         future.add_done_callback(self._forget)

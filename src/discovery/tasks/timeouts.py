@@ -4,11 +4,9 @@ import asyncio
 import types
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator
 from contextlib import asynccontextmanager
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from . import runtime
-
-T = TypeVar("T")
 
 
 class MinimumRate:
@@ -37,7 +35,7 @@ class MinimumRate:
         return True
 
 
-async def finish_by(deadline: float, work: Coroutine[Any, Any, T]) -> T:
+async def finish_by[T](deadline: float, work: Coroutine[Any, Any, T]) -> T:
     """Await `work`, and raise `TimeoutError` if it is still waiting at `deadline`, a time of the event loop's clock.
 
     Unlike `asyncio.timeout_at`, this starts no timer if `work` finishes without waiting, as a read of the local store does.
@@ -52,7 +50,7 @@ async def finish_by(deadline: float, work: Coroutine[Any, Any, T]) -> T:
 
 
 @types.coroutine
-def _resume(work: Coroutine[Any, Any, T], awaited: list[object]) -> Generator[object, None, T]:
+def _resume[T](work: Coroutine[Any, Any, T], awaited: list[object]) -> Generator[object, None, T]:
     """Continue a coroutine that is waiting for the only item of `awaited`. `await` would resume it too early.
 
     No frame may keep that future in a variable: its exception refers to the frames, which would form a reference cycle.

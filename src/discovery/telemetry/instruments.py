@@ -8,7 +8,7 @@ from bisect import bisect_left
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from itertools import accumulate
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -201,10 +201,9 @@ class Gauge:
 
 
 Instrument = Counter | Gauge
-T = TypeVar("T", Counter, Sample)
 
 
-class Family(Generic[T]):
+class Family[T: (Counter, Sample)]:
     """Set of instruments for one metric, with one instrument (a child) for each combination of label values.
 
     If a label value is too long, or the family already has `_MAX_CHILDREN` children, a new combination gets no child of its own.

@@ -14,7 +14,7 @@ import sys
 import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
-from typing import Final, TypeAlias
+from typing import Final
 
 import msgspec
 
@@ -29,13 +29,13 @@ from .prometheus import Kind, Series, encode_gauges, encode_series, unlabelled
 _COMMIT_BUCKETS: Final = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
 _UNFIT: Final = re.compile(r"[ .\-=/]")
 
-Declaration: TypeAlias = tuple[str, str, str, float | None, tuple[str, ...]]
+type Declaration = tuple[str, str, str, float | None, tuple[str, ...]]
 """Declaration of a metric of a feature. It has the fields of `Metric` in `model/feature.py`."""
-ReadGauges: TypeAlias = Callable[[], Iterable[tuple[tuple[str, ...], float]]]
+type ReadGauges = Callable[[], Iterable[tuple[tuple[str, ...], float]]]
 """Returns the values of the labels and the value of each gauge of a series."""
-SeesService: TypeAlias = Callable[[str], bool]
+type SeesService = Callable[[str], bool]
 """Returns whether the reader of the metrics may read a service."""
-SeesInstance: TypeAlias = Callable[[str, str], bool]
+type SeesInstance = Callable[[str, str], bool]
 """Returns whether the reader of the metrics may read an instance, given the names of its node and its service."""
 
 

@@ -7,7 +7,7 @@ import socket
 import ssl
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Final, TypeVar
+from typing import Final
 
 from discovery.base.backoff import Backoff
 from discovery.base.bounded_map import BoundedMap
@@ -18,8 +18,6 @@ from .connection import WRITE_TIMEOUT_SECONDS, Connection, log_tls_failure
 from .connection_types import CHILD_PROCESS, TLS, TLS_INSECURE
 from .tls import Tls
 from .tls_handshake import connect_tls, describe_tls_error
-
-ConnectionT = TypeVar("ConnectionT", bound=Connection)
 
 _KEEPALIVE_IDLE_SECONDS: Final = 45
 """Longer than the interval of yamux pings, so that RPC connections need no further packets."""
@@ -86,7 +84,9 @@ class Dialer:
         """
         return Dialer(self._tls, timeout=self._timeout, datacenter=datacenter)
 
-    async def dial(self, address: str, type_byte: int, connection: ConnectionT, *, timeout: float | None = None) -> ConnectionT:
+    async def dial[ConnectionT: Connection](
+        self, address: str, type_byte: int, connection: ConnectionT, *, timeout: float | None = None
+    ) -> ConnectionT:
         """Connect to `ip:port`, with `connection` as the protocol, and send the type byte. Raises `OSError`."""
         until, context, text = self._rejections.get(address) or (0.0, None, "")
         if text and self._tls and context is self._tls.outgoing and runtime.monotonic() < until:
@@ -99,7 +99,7 @@ class Dialer:
         connection.transport.write(bytes([type_byte]))
         return connection
 
-    async def dial_without_certificate(self, address: str, connection: ConnectionT) -> ConnectionT:
+    async def dial_without_certificate[ConnectionT: Connection](self, address: str, connection: ConnectionT) -> ConnectionT:
         """Open a connection for the RPC methods that a server offers to clients without a certificate. Raises `OSError`."""
         await self._pause_if_busy(address)
         return await self._open(address, TLS_INSECURE, connection, self._timeout)
@@ -120,7 +120,9 @@ class Dialer:
             backoff = busy[1] if busy else Backoff(first_seconds=2.0, max_seconds=8.0)
             self._busy.put(address, (runtime.monotonic() + backoff.advance(jitter=self._back_off), backoff))
 
-    async def _open(self, address: str, tls_type: int, connection: ConnectionT, timeout: float) -> ConnectionT:
+    async def _open[ConnectionT: Connection](
+        self, address: str, tls_type: int, connection: ConnectionT, timeout: float
+    ) -> ConnectionT:
         """Connect, and complete the TLS handshake if TLS is configured. `tls_type` is the type byte before the handshake."""
         loop = asyncio.get_running_loop()
         context, name = (self._tls.outgoing, self._tls.expected_name(address, self._datacenter)) if self._tls else (None, "")

@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -22,8 +22,6 @@ from discovery.syntax.filters.evaluation import compile_filter
 from discovery.syntax.filters.syntax import get_parser
 from discovery.tasks import in_batches
 
-T = TypeVar("T")
-
 
 async def load_parser() -> None:
     """Create the parser in a thread, unless this has been done. Call it before `compile_filter` on the event loop."""
@@ -31,7 +29,7 @@ async def load_parser() -> None:
         await asyncio.to_thread(get_parser)
 
 
-async def apply_filter(expression: str, record_type: type, items: Sequence[T]) -> list[T]:
+async def apply_filter[T](expression: str, record_type: type, items: Sequence[T]) -> list[T]:
     """Return the items that match `expression`, or all items if it is empty.
 
     Other tasks can run while a long list is filtered.
@@ -61,7 +59,7 @@ async def filter_node_service_list(expression: str, reply: IndexedNodeServiceLis
 
 def request_all_instances(request: DCSpecificRequest) -> tuple[Method[Any, Any], ServiceDumpRequest]:
     """Return the method and request whose reply `filter_services` needs to answer a filtered `Catalog.ListServices`."""
-    options = {name: getattr(request, name) for name in QueryOptions.__struct_fields__} | {"filter": ""}
+    options = {name: getattr(request, name) for name in QueryOptions.__struct_fields__ if name != "filter"}
     return INTERNAL_SERVICE_DUMP, ServiceDumpRequest(peer_name=request.peer_name, **options)
 
 

@@ -12,7 +12,6 @@ import os
 import re
 import socket
 import ssl
-import sys
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
 from contextvars import ContextVar
@@ -228,12 +227,7 @@ def is_from_added_ca(session: ssl.SSLObject) -> bool:
     context = session.context
     if not (isinstance(context, AlertingContext) and context.added_ca_certificates):
         return False
-    if sys.version_info >= (3, 13):
-        chain = session.get_verified_chain()
-    else:
-        # Python 3.11 and 3.12 have the method only on the inner object.
-        unpublished = session._sslobj.get_verified_chain() or ()  # type: ignore[attr-defined]
-        chain = [ssl.PEM_cert_to_DER_cert(certificate.public_bytes()) for certificate in unpublished]
+    chain = session.get_verified_chain()
     return not chain or chain[-1] in context.added_ca_certificates
 
 

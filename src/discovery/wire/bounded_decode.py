@@ -6,15 +6,13 @@ registrations of a bulk request, in chunks. The caller lets other tasks run betw
 """
 
 from collections.abc import Generator, Hashable
-from typing import Any, Final, NamedTuple, NoReturn, TypeVar, cast
+from typing import Any, Final, NamedTuple, NoReturn, cast
 
 import msgspec
 
 from discovery.base.limits import MAX_ELEMENTS, MAX_NESTING
 
 from . import go_msgpack
-
-T = TypeVar("T")
 
 
 class Limits(NamedTuple):
@@ -72,7 +70,7 @@ def is_simple(data: bytes) -> bool:
     return len(data) <= _SMALL_BYTES and data.translate(_IS_CONTAINER_START).count(1) <= _MAX_DEPTH
 
 
-def decode_in_steps(data: bytes, value_type: type[T], limits: Limits = REQUEST) -> Generator[None, None, T]:
+def decode_in_steps[T](data: bytes, value_type: type[T], limits: Limits = REQUEST) -> Generator[None, None, T]:
     """Decode one object of the given type, and return it. Other tasks may run between the steps.
 
     Raises `go_msgpack.DecodeError` if the object is invalid, exceeds `limits` or is nested too deeply.

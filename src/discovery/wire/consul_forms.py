@@ -10,7 +10,7 @@ Source: the messages of Consul 1.8.7 and 1.16.4.
 import re
 from collections.abc import Callable, Iterator
 from functools import cache
-from typing import Any, Final, TypeAlias, TypeVar, get_args, get_origin
+from typing import Any, Final, get_args, get_origin
 
 import msgpack
 import msgspec
@@ -24,8 +24,7 @@ from discovery.syntax.timestamp import Timestamp
 from . import go_msgpack
 from .go_msgpack import Buffer, DecodeError
 
-T = TypeVar("T")
-Document: TypeAlias = dict[str, Any]
+type Document = dict[str, Any]
 
 SUBSCRIBE_PATH: Final = "/subscribe.StateChangeSubscription/Subscribe"
 TRANSFER_LEADER_PATH: Final = "/hashicorp.consul.internal.operator.OperatorService/TransferLeader"
@@ -150,7 +149,7 @@ def to_document(record: object) -> Any:
     return msgspec.msgpack.decode(go_msgpack.encode(record))
 
 
-def to_record(document: object, record_type: type[T]) -> T:
+def to_record[T](document: object, record_type: type[T]) -> T:
     """Convert a document, a dict with Go's field names and values in our form, to a record. Raises `DecodeError`."""
     return go_msgpack.decode(go_msgpack.encode(document), record_type)
 

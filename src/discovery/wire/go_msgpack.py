@@ -12,7 +12,7 @@ path. All other messages are unpacked and then converted by functions that are b
 from collections.abc import Callable, Generator, Hashable, Iterable, Iterator, Sequence
 from functools import cache, partial
 from types import UnionType
-from typing import Any, Final, NoReturn, TypeVar, Union, cast, get_args, get_origin
+from typing import Any, Final, NoReturn, Union, cast, get_args, get_origin
 
 import msgpack
 import msgspec
@@ -21,7 +21,6 @@ from msgspec import inspect
 from discovery.model.rpc.delegate import SharedResult
 from discovery.syntax.timestamp import Timestamp
 
-T = TypeVar("T")
 Buffer = bytes | bytearray | memoryview
 
 Converter = Callable[[Any], Any]
@@ -115,12 +114,12 @@ _ENCODED_PLACEHOLDER: Final = _encoder.encode(_PLACEHOLDER)
 # --- Decoders --------------------------------------------------------------------------------------------------------
 
 
-def decode(data: Buffer, value_type: type[T]) -> T:
+def decode[T](data: Buffer, value_type: type[T]) -> T:
     """Decode one object of the given type. Raises `DecodeError`."""
     return cast(T, make_decoder(cast(Hashable, value_type))(data))
 
 
-def decode_each(objects: Sequence[Buffer], value_type: type[T]) -> list[T]:
+def decode_each[T](objects: Sequence[Buffer], value_type: type[T]) -> list[T]:
     """Decode several objects like `decode`, but faster."""
     try:
         return list(map(_make_fast_decoder(cast(Hashable, value_type)).decode, objects))
@@ -192,7 +191,7 @@ def _from_builtin(value_type: type, value: Any) -> Any:
     return value if value_type is object else value_type(value)
 
 
-def decode_in_steps(data: Buffer, value_type: type[T]) -> Generator[None, None, T]:
+def decode_in_steps[T](data: Buffer, value_type: type[T]) -> Generator[None, None, T]:
     """Decode one Struct like `decode`, but in steps, so that the caller can let other tasks run in between.
 
     The generator yields after each batch of items of a list field. All other fields are decoded together in the last step.

@@ -11,7 +11,7 @@ Message classes are generated from `.proto` files. Their modules import the libr
 """
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, ClassVar, Final, Protocol, Self, TypeVar
+from typing import TYPE_CHECKING, ClassVar, Final, Protocol, Self
 
 from discovery.syntax.varint import read_varint
 
@@ -41,10 +41,7 @@ class _Decodable(Protocol):
     def FromString(cls, data: bytes) -> Self: ...
 
 
-M = TypeVar("M", bound=_Decodable)
-
-
-def decode(kind: type[M], data: bytes, *, max_fields: int = 256, max_bytes: int = 8 * 2**20) -> M:
+def decode[M: _Decodable](kind: type[M], data: bytes, *, max_fields: int = 256, max_bytes: int = 8 * 2**20) -> M:
     """Decode a message. `max_fields` includes nested fields and each item of a list. Raises `InvalidMessage`."""
     if len(data) > max_bytes:
         raise MessageTooLarge(f"it has {len(data)} bytes, expected at most {max_bytes}")
@@ -54,7 +51,7 @@ def decode(kind: type[M], data: bytes, *, max_fields: int = 256, max_bytes: int 
     return decode_trusted(kind, data)
 
 
-def decode_trusted(kind: type[M], data: bytes) -> M:
+def decode_trusted[M: _Decodable](kind: type[M], data: bytes) -> M:
     """Decode a message without limits, for example from a local file. Raises `InvalidMessage`."""
     from google.protobuf.message import DecodeError
 

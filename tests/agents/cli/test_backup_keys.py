@@ -6,7 +6,7 @@ import sys
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
 
 import pytest
 
@@ -14,7 +14,7 @@ from tests.framework.agents import HTTP_PORT, Agent
 from tests.framework.command_line import Result, run_in_process
 from tests.framework.consul import run_agent
 
-Run: TypeAlias = Callable[..., Result]
+type Run = Callable[..., Result]
 
 
 @pytest.fixture

@@ -5,7 +5,7 @@ import contextlib
 import socket
 from collections.abc import Coroutine, Iterator
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import pytest
 
@@ -17,7 +17,6 @@ from tests.framework.operations.tls import files
 from tests.framework.virtual.agents import current_links, run_virtual_agents
 from tests.framework.waiting import until
 
-T = TypeVar("T")
 PORT = 7000
 TOKEN = "5a1d2f6e-7b3c-4d58-9e21-0c4b8f7a6d13"
 
@@ -35,13 +34,13 @@ def back_end(request: pytest.FixtureRequest) -> Iterator[BackEnd]:
 class Host(Agent):
     """Idle agent on whose loop a test uses sockets."""
 
-    def begin(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+    def begin[T](self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         process: Any = self.process
         process.loop.due = 0
         task: asyncio.Task[T] = process.loop.create_task(work)
         return task
 
-    def run(self, work: Coroutine[Any, Any, T], timeout: float = 5) -> T:
+    def run[T](self, work: Coroutine[Any, Any, T], timeout: float = 5) -> T:
         """Return the result of `work`. Raises `TimeoutError`."""
         task, back_end = self.begin(asyncio.wait_for(work, timeout)), current_back_end()
         while not task.done():

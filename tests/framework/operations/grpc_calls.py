@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from contextlib import closing
 from functools import wraps
-from typing import Any, ParamSpec
+from typing import Any
 
 import grpc
 from grpc_health.v1 import health_pb2, health_pb2_grpc
@@ -17,7 +17,6 @@ from discovery.transport.grpc.server import Connections
 from tests.framework.virtual.event_loop import VirtualTimeLoop
 
 NO_PROXY = ("grpc.enable_http_proxy", 0)
-P = ParamSpec("P")
 PATH = "/test/Method"
 
 
@@ -26,7 +25,7 @@ def is_serving(channel: grpc.Channel, service: str = "") -> bool:
     return response.status == health_pb2.HealthCheckResponse.SERVING
 
 
-def in_virtual_time(test: Callable[P, Coroutine[Any, Any, None]]) -> Callable[P, None]:
+def in_virtual_time[**P](test: Callable[P, Coroutine[Any, Any, None]]) -> Callable[P, None]:
     @wraps(test)
     def run(*arguments: P.args, **options: P.kwargs) -> None:
         with closing(VirtualTimeLoop(0)) as loop:

@@ -3,7 +3,7 @@
 import math
 import struct
 from collections.abc import Mapping, Sequence
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from discovery.syntax.varint import encode_varint, read_varint
 from discovery.wire.protobuf import InvalidMessage
@@ -15,7 +15,7 @@ _FIXED_SIZES: Final = {_FIXED_64: 8, 5: 4}
 _DOUBLE: Final = struct.Struct("<d")
 _MASK: Final = 2**64 - 1
 
-Field: TypeAlias = int | str | bytes | Sequence[str | bytes] | None
+type Field = int | str | bytes | Sequence[str | bytes] | None
 
 
 def encode_message(fields: Mapping[int, Field]) -> bytes:

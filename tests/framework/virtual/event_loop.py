@@ -16,16 +16,13 @@ import time
 from collections.abc import Callable, Container, Coroutine
 from contextvars import Context
 from functools import partial, wraps
-from typing import Any, Final, TypeVar, TypeVarTuple, cast
+from typing import Any, Final, cast
 
 from discovery.replication.raft_node import Storage
 from discovery.storage.disk import use_disk
 from discovery.tasks.runtime import Runtime, StartChild, start_process, use_runtime
 
 from .disks import WRITE_SECONDS, VirtualDisk
-
-T = TypeVar("T")
-Ts = TypeVarTuple("Ts")
 
 START_SECONDS: Final = 1000.0
 START_TIME: Final = int(os.environ.get("CLUSTER_START_TIME") or (time.time() // 3600 - 12) * 3600)
@@ -171,7 +168,7 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
     def time(self) -> float:
         return self._now
 
-    def run(self, work: Coroutine[Any, Any, T]) -> T:
+    def run[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Run all tasks until `work` is done, and return its result. The clock jumps from one timer to the next."""
         return self.run_until_complete(work)
 
@@ -250,7 +247,7 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
                 transport.abort()
             raise
 
-    def call_at(
+    def call_at[*Ts](
         self, when: float, callback: Callable[[*Ts], object], *args: *Ts, context: Context | None = None
     ) -> asyncio.TimerHandle:
         """Let the clock advance also for a rounding error. Code that waits for the rest of a deadline would never reach it."""
@@ -258,10 +255,10 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
             max(when, self._now + _MIN_STEP_SECONDS) if when > self._now else when, callback, *args, context=context
         )
 
-    def add_signal_handler(self, sig: int, callback: Callable[[*Ts], object], *args: *Ts) -> None:
+    def add_signal_handler[*Ts](self, sig: int, callback: Callable[[*Ts], object], *args: *Ts) -> None:
         self.signal_handlers[sig] = partial(callback, *args)
 
-    def run_in_executor(self, executor: Any, func: Callable[[*Ts], T], *args: *Ts) -> asyncio.Future[T]:
+    def run_in_executor[*Ts, T](self, executor: Any, func: Callable[[*Ts], T], *args: *Ts) -> asyncio.Future[T]:
         async def call() -> T:
             writes = self.disk.writes
             result = func(*args)

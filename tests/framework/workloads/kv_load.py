@@ -10,7 +10,7 @@ import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Generic, Self, TypeVar
+from typing import Self
 
 from tests.framework.agents import HTTP_PORT, Agent, background, current_back_end
 from tests.framework.waiting import TIMEOUT_SECONDS
@@ -23,10 +23,8 @@ TIMEOUT = 3.0
 PAUSE = 0.02
 """Pause between the operations of a client, in seconds. It limits the time that the linearizability check needs."""
 
-T = TypeVar("T")
 
-
-class Load(ABC, Generic[T]):
+class Load[T](ABC):
     """Context manager that runs the clients. `history` has all operations with their results."""
 
     def __init__(self, agents: Sequence[Agent], *, clients: int = 5, seed: int = 0) -> None:

@@ -11,14 +11,12 @@ import uuid
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from tests.framework.waiting import until
 
 from .builds import PACKAGING
 from .enclosure import SCRIPTS, Enclosure, run_enclosure
-
-T = TypeVar("T")
 
 PROGRAMS = (
     *("etcd", "kube-apiserver", "kube-controller-manager", "kube-scheduler", "coredns", "kubectl", "helm", "openssl"),
@@ -34,7 +32,7 @@ _FREE_VOLUMES = 8
 """Number on each node at the start of a test."""
 
 
-def wait_for(probe: Callable[[], T], what: str, timeout: float = WAIT_SECONDS) -> T:
+def wait_for[T](probe: Callable[[], T], what: str, timeout: float = WAIT_SECONDS) -> T:
     """Do the same as `until`, but with longer pauses, because most probes start a program."""
 
     def probe_slowly() -> T:

@@ -1,7 +1,7 @@
 """Test rig for one `Serf` core. The test plays all other nodes and inspects every packet that the core sends."""
 
 import random
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 from msgspec.structs import replace
@@ -18,8 +18,6 @@ from discovery.gossip.serf_messages import Query, SerfMessage, encode_tags
 from discovery.gossip.streams import PushPull, StreamMessage, StreamParser, encode_push_pull
 from discovery.gossip.swim import Swim
 from discovery.gossip.timing import LAN
-
-T = TypeVar("T")
 
 LOCAL_NAME = "me"
 LOCAL_ADDRESS = ("10.0.0.1", 7946)
@@ -116,7 +114,7 @@ def _decode(message: bytes) -> object:
     return message[1:] if message[0] == Kind.USER else unpack(message[1:], STRUCT_TYPES[message[0]])
 
 
-def filter_by_type(messages: list[tuple[Address, object]], message_type: type[T]) -> list[tuple[Address, T]]:
+def filter_by_type[T](messages: list[tuple[Address, object]], message_type: type[T]) -> list[tuple[Address, T]]:
     return [(destination, message) for destination, message in messages if isinstance(message, message_type)]
 
 

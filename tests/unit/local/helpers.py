@@ -5,7 +5,7 @@ import random
 import selectors
 from collections.abc import AsyncIterable, Callable, Coroutine
 from pathlib import Path
-from typing import Any, TypeVar, TypeVarTuple
+from typing import Any
 from unittest.mock import patch
 
 import msgspec
@@ -39,8 +39,6 @@ from discovery.syntax.duration import Duration
 from discovery.tasks import runtime
 from discovery.telemetry import Metrics
 
-T = TypeVar("T")
-Ts = TypeVarTuple("Ts")
 NODE = "node1"
 TTL = Duration.from_seconds(600)
 
@@ -75,14 +73,14 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         """Advance the time within the current callback."""
         self._virtual.now += seconds
 
-    def run_in_executor(self, executor: Any, func: Callable[[*Ts], T], *args: *Ts) -> asyncio.Future[T]:
+    def run_in_executor[*Ts, T](self, executor: Any, func: Callable[[*Ts], T], *args: *Ts) -> asyncio.Future[T]:
         async def call() -> T:
             return func(*args)
 
         return self.create_task(call())
 
 
-def simulate(scenario: Coroutine[Any, Any, T]) -> T:
+def simulate[T](scenario: Coroutine[Any, Any, T]) -> T:
     """Run `scenario` in virtual time."""
     with asyncio.Runner(loop_factory=VirtualLoop) as runner, patch.object(runtime, "monotonic", runner.get_loop().time):
         return runner.run(scenario)

@@ -10,7 +10,6 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
 
 import pytest
 from msgspec.structs import replace
@@ -30,7 +29,6 @@ from tests.framework.waiting import wait_until
 
 from .pools import TIMEOUT_SECONDS, WITHOUT_PERIODIC_PUSH_PULL, MemberProcess, PoolFactory, RecordingPool
 
-T = TypeVar("T")
 SERF = find("serf")
 pytestmark = needs("serf")
 
@@ -274,7 +272,7 @@ async def test_killed_member_is_reported_as_failed(create_serf: Callable[..., Se
         await first.wait_for(lambda members: _status(members, "b") == "left")
 
 
-async def repeat_until_complete(query: Callable[[], Awaitable[T]], is_complete: Callable[[T], bool]) -> T:
+async def repeat_until_complete[T](query: Callable[[], Awaitable[T]], is_complete: Callable[[T], bool]) -> T:
     """Return the first complete result of a query, or the third. Gossip goes to random members, and sometimes misses one."""
     for _ in range(3):
         if is_complete(result := await query()):

@@ -8,7 +8,7 @@ import math
 import random
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, TypeVar
+from typing import Any
 
 from discovery.base.identifiers import Address, ServerId
 from discovery.raft.configuration import ChangeKind, ConfigurationChange
@@ -27,11 +27,9 @@ from discovery.raft.messages import (
 
 S1, S2, S3, S4, S5, S6, S7, S8, S9 = (ServerId(f"s{number}") for number in range(1, 10))
 NAMES = (S1, S2, S3, S4, S5, S6, S7)
-M = TypeVar("M")
-Test = TypeVar("Test", bound=Callable[..., object])
 
 
-def covers(*numbers: int) -> Callable[[Test], Test]:
+def covers[Test: Callable[..., object]](*numbers: int) -> Callable[[Test], Test]:
     """Mark the requirements of `scenarios.md` that a test covers."""
     del numbers
     return lambda test: test
@@ -158,10 +156,10 @@ class Outcome:
         if ready.install_snapshot is not None:
             self.installed.append(ready.install_snapshot)
 
-    def of(self, kind: type[M], target: ServerId | None = None) -> list[M]:
+    def of[M](self, kind: type[M], target: ServerId | None = None) -> list[M]:
         return [message for message in self.messages if isinstance(message, kind) and target in (None, message.target)]
 
-    def one(self, kind: type[M], target: ServerId | None = None) -> M:
+    def one[M](self, kind: type[M], target: ServerId | None = None) -> M:
         (message,) = self.of(kind, target)
         return message
 

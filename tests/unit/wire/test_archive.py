@@ -32,11 +32,11 @@ def replace_member(replaced_name: str, data: bytes) -> bytes:
     packed = pack(META, b"state")
     buffer = io.BytesIO()
     with tarfile.open(fileobj=io.BytesIO(packed)) as source, tarfile.open(fileobj=buffer, mode="w:gz") as target:
-        for member in source:
-            file = source.extractfile(member)
+        for info in source:
+            file = source.extractfile(info)
             assert file is not None
-            content = data if member.name == replaced_name else file.read()
-            member.size = len(content)
+            content = data if info.name == replaced_name else file.read()
+            info.size = len(content)
             target.addfile(member, io.BytesIO(content))
     return buffer.getvalue()
 

@@ -2,7 +2,6 @@
 
 import tracemalloc
 from collections.abc import Generator
-from typing import TypeVar
 
 import msgpack
 import pytest
@@ -16,10 +15,8 @@ from discovery.wire.bounded_decode import BULK_REQUEST, REQUEST
 from tests.framework.plugins.tiers import split_examples
 from tests.framework.schema import METHODS
 
-T = TypeVar("T")
 
-
-def run(steps: Generator[None, None, T]) -> tuple[T, int]:
+def run[T](steps: Generator[None, None, T]) -> tuple[T, int]:
     """Return the result, and the number of steps after which other tasks could run."""
     count = 0
     while True:

@@ -4,7 +4,7 @@ import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from discovery.acl.lint import find_warnings
 from discovery.acl.rules import InvalidRules
@@ -38,7 +38,7 @@ _UUID_LENGTH: Final = 36
 _APPEND: Final = "append-"
 """Prefix of the flags that add items to a list of a token."""
 
-_FieldReader: TypeAlias = Callable[[Arguments, str, Client], object]
+type _FieldReader = Callable[[Arguments, str, Client], object]
 """Function that returns the value of a field from a flag, or None if the flag is not set."""
 
 

@@ -174,10 +174,8 @@ def _bootstrap_again(client: Client, file: Path) -> dict[str, Any]:
 
     If it was bootstrapped before, write the reset file `file`, which makes the leader allow one more bootstrap, and try again.
     """
-    token: dict[str, Any]
     try:
-        token = client.put(_BOOTSTRAP_PATH).json()
-        return token
+        return dict(client.put(_BOOTSTRAP_PATH).json())
     except StatusError as error:
         index = find_reset_index(error.text)
         if error.status != 403 or index is None:
@@ -187,7 +185,7 @@ def _bootstrap_again(client: Client, file: Path) -> dict[str, Any]:
     except OSError as error:
         raise CommandError(f"Error writing the reset file: {format_file_error('open', error)}") from None
     try:
-        token = client.put(_BOOTSTRAP_PATH).json()
+        return dict(client.put(_BOOTSTRAP_PATH).json())
     except StatusError as error:
         if error.status != 403:
             raise
@@ -198,7 +196,6 @@ def _bootstrap_again(client: Client, file: Path) -> dict[str, Any]:
     finally:
         # While the file exists, any caller can get a management token.
         file.unlink(missing_ok=True)
-    return token
 
 
 # --- Tokens of the agent --------------------------------------------------------------------------------------------

@@ -1,7 +1,7 @@
 """`operator usage`: number of nodes, services and service instances. The headings are Consul's."""
 
 from collections.abc import Mapping, Sequence
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from discovery.cli.action import Action, Group
 from discovery.cli.client import create_client, error_context
@@ -10,7 +10,7 @@ from discovery.cli.errors import CommandError
 from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.cli.output import FORMAT, format_table, print_result
 
-_Usage: TypeAlias = Mapping[str, Mapping[str, Any]]
+type _Usage = Mapping[str, Mapping[str, Any]]
 """Counts by datacenter."""
 
 

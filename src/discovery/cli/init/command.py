@@ -220,7 +220,8 @@ def _write_datacenter(args: Arguments, former: _Record | None) -> None:
     tokens = [token for token in _list_tokens(record) if token not in earlier]
     is_done, report = _create_new_tokens(tokens, former and record)
     paths = {"Created": changes.created, "Replaced": changes.replaced, "Different": changes.kept}
-    result = {key: list(map(str, values)) for key, values in paths.items()} | {"CreatedTokens": [], "MissingTokens": []}
+    result = {key: list(map(str, values)) for key, values in paths.items()}
+    result |= {"CreatedTokens": [], "MissingTokens": []}
     result["CreatedTokens" if is_done else "MissingTokens"] = [token.description for token in tokens]
     result |= {"ClusterDifferences": comparison.differences, "NotCompared": comparison.not_compared}
     if any(path.name == "secrets.hcl" for path in changes.replaced):

@@ -9,7 +9,7 @@ import ipaddress
 import itertools
 import re
 from collections.abc import Callable, Mapping
-from typing import Any, Final, TypeAlias, TypeVar
+from typing import Any, Final
 
 from msgspec.structs import replace
 
@@ -19,9 +19,8 @@ from .go_template import Functions, render
 from .go_template import TemplateError as TemplateError
 from .interfaces import InterfaceAddress
 
-Interfaces: TypeAlias = list[InterfaceAddress]
-Network: TypeAlias = ipaddress.IPv4Network | ipaddress.IPv6Network
-_T = TypeVar("_T")
+type Interfaces = list[InterfaceAddress]
+type Network = ipaddress.IPv4Network | ipaddress.IPv6Network
 
 _EMPTY_HOST: Final = re.compile(r"(\[\])?(:\d+)?|unix://")
 
@@ -96,7 +95,7 @@ def _create_functions(everything: Interfaces) -> Functions:
     }
 
 
-def _choose(choices: Mapping[str, _T], name: str, kind: str) -> _T:
+def _choose[T](choices: Mapping[str, T], name: str, kind: str) -> T:
     if name.lower() not in choices:
         raise TemplateError(f'unknown {kind} "{name}"; expected one of {", ".join(choices)}')
     return choices[name.lower()]
@@ -169,7 +168,7 @@ def _join(name: str, separator: str, interfaces: Interfaces) -> str:
 
 # --- Selection ------------------------------------------------------------------------------------------------------
 
-_Test: TypeAlias = Callable[[InterfaceAddress], bool]
+type _Test = Callable[[InterfaceAddress], bool]
 
 _DOCUMENTATION: Final = "192.0.2.0/24 198.51.100.0/24 203.0.113.0/24"
 _PRIVATE_USE: Final = "10.0.0.0/8 172.16.0.0/12 192.168.0.0/16"

@@ -13,13 +13,13 @@ import re
 from collections import ChainMap
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
-from typing import Any, Final, NamedTuple, TypeAlias, get_origin
+from typing import Any, Final, NamedTuple, get_origin
 
 from discovery.syntax.go_text import parse_int
 
-Functions: TypeAlias = Mapping[str, Callable[..., object]]
+type Functions = Mapping[str, Callable[..., object]]
 """Functions by name. Arguments are checked against the type hints `str`, `int` and `list`."""
-_FieldReader: TypeAlias = Callable[[object], Mapping[str, object]]
+type _FieldReader = Callable[[object], Mapping[str, object]]
 
 _OPENING: Final = re.compile(r"\s*\{\{-\s|\{\{")
 _CLOSING: Final = re.compile(r"\s+-\}\}\s*|\s*\}\}")
@@ -177,7 +177,7 @@ class _Parser:
 
 # --- Interpreter ----------------------------------------------------------------------------------------------------
 
-_Scope: TypeAlias = ChainMap[str, object]
+type _Scope = ChainMap[str, object]
 """Variables of a template by name, including the current value, which Go calls the dot."""
 
 

@@ -4,11 +4,10 @@ import ipaddress
 import os
 import socket
 from pathlib import Path
-from typing import TypeAlias
 
 import msgspec
 
-IpAddress: TypeAlias = ipaddress.IPv4Address | ipaddress.IPv6Address
+type IpAddress = ipaddress.IPv4Address | ipaddress.IPv6Address
 
 
 class InterfaceAddress(msgspec.Struct, frozen=True):

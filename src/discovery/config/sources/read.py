@@ -6,7 +6,7 @@ Source: Consul documentation (agent command line: configuration files).
 import stat
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
-from typing import Final, TypeAlias
+from typing import Final
 
 import msgspec
 
@@ -21,7 +21,7 @@ HCL: Final = "hcl"
 JSON: Final = "json"
 FORMATS: Final = (HCL, JSON)
 
-FileVersions: TypeAlias = Mapping[str, tuple[int, int, int] | None]
+type FileVersions = Mapping[str, tuple[int, int, int] | None]
 
 
 class SourceText(msgspec.Struct, frozen=True):

@@ -9,7 +9,7 @@ import sqlite3
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -20,8 +20,6 @@ from discovery.tasks import DATA_THREADS, runtime
 from discovery.telemetry import fields
 
 from . import record as r
-
-T = TypeVar("T")
 
 FILE_NAME: Final = "callers.db"
 _ACCESS_SECONDS: Final = 20.0
@@ -95,7 +93,7 @@ class RecordStore(SqliteFile):
         connection.execute(f"PRAGMA max_page_count = {MAX_BYTES // _read_pragma(connection, 'page_size')}")
         self._sequence = max(self._sequence, connection.execute("SELECT max(sequence) FROM records").fetchone()[0] or 0)
 
-    async def _write(self, now: int, function: Callable[[sqlite3.Connection], T]) -> T:
+    async def _write[T](self, now: int, function: Callable[[sqlite3.Connection], T]) -> T:
         def write(connection: sqlite3.Connection) -> T:
             with connection:
                 connection.execute("BEGIN")
@@ -110,14 +108,14 @@ class RecordStore(SqliteFile):
         self.is_behind = self._has_failed = False
         return result
 
-    async def _access(self, function: Callable[[sqlite3.Connection], T]) -> T:
+    async def _access[T](self, function: Callable[[sqlite3.Connection], T]) -> T:
         try:
             async with asyncio.timeout(_ACCESS_SECONDS):
                 return await self._access_in_turn(function)
         except TimeoutError:
             raise StoreUnavailable(f"this server could not use {FILE_NAME} in {_ACCESS_SECONDS:g} s; check its disk") from None
 
-    async def _access_in_turn(self, function: Callable[[sqlite3.Connection], T]) -> T:
+    async def _access_in_turn[T](self, function: Callable[[sqlite3.Connection], T]) -> T:
         async with self._turn:
             try:
                 return await self.run(function)

@@ -3,21 +3,18 @@
 from collections.abc import Callable, Iterable
 from concurrent.futures import Future
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 from discovery.tasks import ThreadPool
-
-T = TypeVar("T")
-R = TypeVar("R")
 
 _THREADS: Final = ThreadPool("diagnostics", 512)
 
 
-def start_call(function: Callable[[], R]) -> Future[R]:
+def start_call[R](function: Callable[[], R]) -> Future[R]:
     return _THREADS.submit(function)
 
 
-def has_finished(call: Future[R], wait_seconds: float) -> bool:
+def has_finished[R](call: Future[R], wait_seconds: float) -> bool:
     """Wait for a call, and return whether it has returned or raised in time."""
     try:
         call.exception(wait_seconds)
@@ -26,7 +23,7 @@ def has_finished(call: Future[R], wait_seconds: float) -> bool:
     return True
 
 
-def map_in_parallel(function: Callable[[T], R], items: Iterable[T]) -> list[R]:
+def map_in_parallel[T, R](function: Callable[[T], R], items: Iterable[T]) -> list[R]:
     """Return the result for each item. All calls start at once, so that their timeouts do not add up."""
     calls = [start_call(partial(function, item)) for item in items]
     return [call.result() for call in calls]

@@ -258,7 +258,7 @@ class ExternalMonitor:
 
     async def _read(self, index: int) -> tuple[int, dict[CheckKey, Target]]:
         """Wait for a change of any node or check after `index`. Return the new index, and the targets of all agents."""
-        options = self._request_options() | {"node_meta_filters": EXTERNAL_NODE_META}
+        options: dict[str, Any] = self._request_options() | {"node_meta_filters": EXTERNAL_NODE_META}
         request = r.ChecksInStateRequest(state=ANY, min_query_index=index, max_query_time=Nanoseconds(int(_MAX_WAIT)), **options)
         checks = await self._delegate.call(methods.HEALTH_CHECKS_IN_STATE, request)
         if await self._detect_esm():

@@ -4,7 +4,6 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -21,8 +20,6 @@ from .recording.followers import Source
 from .recording.recorder import Recorder
 from .schema import HISTORY_ERASURES, SERVER_ERASURES, Erasures, ErasuresRequest
 from .store import FILE_NAME, HistoryStore
-
-RequestT = TypeVar("RequestT", bound=QueryOptions)
 
 
 @asynccontextmanager
@@ -92,5 +89,5 @@ class _Servers:
     async def list_keys(self, request: r.KeyValuesRequest) -> r.KeyValues:
         return await self._agent.delegate.call(r.HISTORY_KEY_VALUES, self._add_token(request))
 
-    def _add_token(self, request: RequestT) -> RequestT:
+    def _add_token[RequestT: QueryOptions](self, request: RequestT) -> RequestT:
         return replace(request, datacenter=self._agent.options.datacenter, token=self._agent.tokens.history_token)

@@ -2,7 +2,7 @@
 
 import re
 from contextlib import suppress
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -26,8 +26,6 @@ from .reading.reader import HistoryReader
 from .records import CATALOG, CHECKS, KV, OBJECTS
 from .schema import HistoryReply, HistoryRequest
 
-RowsT = TypeVar("RowsT")
-
 _DEFAULT_LIMIT: Final = 100
 _NOT_IMPLEMENTED: Final = 501
 _PERIOD: Final = (*COMMON, "since-time", "until", "agent", "optional")
@@ -48,7 +46,7 @@ _OBJECT_READS: Final = (
 _ALL_FILTERS: Final = frozenset(name for names in _FILTERS.values() for name in names)
 
 
-class HistoryPage(Record, Generic[RowsT], frozen=True):
+class HistoryPage[RowsT](Record, frozen=True):
     """One page of the history recorded by the agent `node`. `start` is the time at which that history begins.
 
     - `more`: there may be more rows, even if this page is empty. Pass `cursor` to get the next page.

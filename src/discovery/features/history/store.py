@@ -4,15 +4,13 @@ import asyncio
 import sqlite3
 from collections.abc import Callable
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 from discovery.base.errors import NewerFormat, RequestFailed
 from discovery.storage.sqlite_file import SqliteFile
 
 from . import tables
 from .records import Gap
-
-T = TypeVar("T")
 
 FILE_NAME: Final = "history.db"
 _READ_SECONDS: Final = 60.0
@@ -51,7 +49,7 @@ class HistoryStore(SqliteFile):
         """Event that reads of key values wait for. The recorder clears it while the file may contain values to erase."""
         self.may_show_keys.set()
 
-    async def read(self, function: Callable[[sqlite3.Connection], T]) -> T:
+    async def read[T](self, function: Callable[[sqlite3.Connection], T]) -> T:
         """Run `function` in a thread and return its result. Raises `HistoryUnavailable`."""
         try:
             async with asyncio.timeout(_READ_SECONDS):

@@ -200,4 +200,4 @@ def _select(connection: sqlite3.Connection, table: str, clauses: str, parameters
     names = kind.__struct_fields__
     for values in connection.execute(f"SELECT {','.join(names)} FROM {table} {clauses}", parameters):
         columns = dict(zip(names, values, strict=True))
-        yield kind(**columns | {"flags": int(columns["flags"])}) if table == KV else kind(**columns)
+        yield kind(**{**columns, "flags": int(columns["flags"])}) if table == KV else kind(**columns)

@@ -6,7 +6,7 @@ above a limit, so readers also measure entries before they expand them.
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import Final, ParamSpec
+from typing import Final
 
 from discovery.base.errors import InvalidRequest
 from discovery.base.identifiers import fold
@@ -52,7 +52,6 @@ _BINDINGS: Final = Limit(500_000, "combinations of Listeners with each other and
 _GATEWAY_BYTES: Final = Limit(4 * MAX_EXPANDED_BYTES, "bytes when the Rules of its routes are expanded for all Listeners")
 
 EntryRows = Mapping[tuple[str, str], ConfigEntry]
-P = ParamSpec("P")
 
 
 def measure_entry(entry: ConfigEntry) -> Size:
@@ -120,7 +119,7 @@ def measure_gateway(gateway: ConfigEntry, routes: Iterable[ConfigEntry]) -> Size
     return {_BINDINGS: listeners * comparisons, _GATEWAY_BYTES: size}
 
 
-def measure_stored(measure: Callable[P, Size], *args: P.args, **kwargs: P.kwargs) -> Size:
+def measure_stored[**P](measure: Callable[P, Size], *args: P.args, **kwargs: P.kwargs) -> Size:
     """Return the size of stored entries. It is empty if they are invalid or malformed, because no reader expands them."""
     try:
         return measure(*args, **kwargs)

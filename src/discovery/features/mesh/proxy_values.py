@@ -6,11 +6,11 @@ The arguments have the field names of the HTTP API. All checks raise `ValueError
 
 import re
 from collections.abc import Mapping
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from discovery.syntax.regular_expressions import compile_pattern
 
-_Fields: TypeAlias = Mapping[str, Any]
+type _Fields = Mapping[str, Any]
 
 _VARIABLES: Final = (
     "PROTOCOL", "RESPONSE_CODE", "RESPONSE_FLAGS", "REQUESTED_SERVER_NAME", "UPSTREAM_REMOTE_ADDRESS", "DOWNSTREAM_TLS_VERSION",

@@ -13,7 +13,7 @@ Messages can overtake each other. One that is late leaves the nodes and instance
 
 from collections import Counter
 from collections.abc import Callable, Mapping
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -24,8 +24,6 @@ from discovery.state.containers.tables import Steps
 from discovery.validation.sizes import measure_bytes
 
 from .state.imports import Imports, charge_instance, charge_name, charge_node
-
-Row = TypeVar("Row", Node, NodeService)
 
 
 class Receipt(NamedTuple):
@@ -164,7 +162,7 @@ class Admission:
         return len(accepted) != len(self.stored) or any(each is not self.stored.get(key) for key, (each, _) in accepted.items())
 
 
-def _is_same(one: Row, other: Row) -> bool:
+def _is_same[Row: (Node, NodeService)](one: Row, other: Row) -> bool:
     return replace(one, create_index=other.create_index, modify_index=other.modify_index, peer_name=other.peer_name) == other
 
 

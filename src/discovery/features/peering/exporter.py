@@ -9,7 +9,7 @@ import asyncio
 import hashlib
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
-from typing import Final, TypeAlias
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -46,7 +46,7 @@ RETRY_SECONDS: Final = 30.0
 _MAX_ROUND_SECONDS: Final = 2.0
 _MAX_CONTENT_BYTES: Final = MAX_MESSAGE_BYTES - 2**17
 
-Resource: TypeAlias = tuple[str, str]
+type Resource = tuple[str, str]
 """Type URL and ID."""
 _LIST, _BUNDLE, _ADDRESSES = ((url, name) for url, name in wire.RESOURCE_IDS.items())
 

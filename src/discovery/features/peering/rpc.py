@@ -6,6 +6,8 @@ from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from typing import Final
 
+import msgspec
+
 from discovery.acl.permissions import MESH, PEERING, SERVICE
 from discovery.base.error_kinds import ErrorKind
 from discovery.base.errors import InvalidRequest, RequestFailed
@@ -14,7 +16,7 @@ from discovery.features.mesh import rpc as mesh
 from discovery.features.mesh.ca.identity import ServerIdentity
 from discovery.features.mesh.rpc.connect_ca import read_signing_request
 from discovery.features.mesh.schema import CONNECT_CA_ROOTS, CaRoots, CaSignRequest, IssuedCertificate
-from discovery.model.rpc.methods import Method, Reply, Request
+from discovery.model.rpc.methods import Method
 from discovery.model.rpc.requests import DCSpecificRequest, Empty
 from discovery.server.access.call import READ, SERVERS_ONLY, WRITE, Call, CommonRule, Rule, requires, select
 from discovery.server.access.catalog_reads import sees_service
@@ -49,7 +51,9 @@ def install(server: ServerContext) -> Streams:
     peerings = Peerings(server, streams)
     server.add_leader_task(streams.run)
 
-    def add(method: Method[Request, Reply], handler: Callable[[Request], Awaitable[Reply]], rule: Rule[Request, Reply]) -> None:
+    def add[Request: msgspec.Struct, Reply](
+        method: Method[Request, Reply], handler: Callable[[Request], Awaitable[Reply]], rule: Rule[Request, Reply]
+    ) -> None:
         async def refuse(request: Request) -> Reply:
             # The imports of earlier peerings are still served, so the operator must be able to see and to delete these.
             has_peerings = await server.reader.read(lambda store: bool(store.feature(State).peerings.rows))

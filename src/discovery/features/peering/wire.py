@@ -6,7 +6,7 @@ import does not use, and raise `InvalidMessage`. Whether the values make sense i
 
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import Final, TypeAlias
+from typing import Final
 
 from discovery.model import records
 from discovery.wire import protobuf
@@ -77,7 +77,7 @@ class Heartbeat:
     pass
 
 
-StreamMessage: TypeAlias = Open | Request | Response | Terminated | Heartbeat
+type StreamMessage = Open | Request | Response | Terminated | Heartbeat
 
 
 def encode_exchange_request(peer_id: str, establishment_secret: str) -> bytes:

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from discovery.base.errors import DiscoveryError, NoLeader
 from discovery.base.identifiers import ServerId, join_child_address
 from discovery.model.rpc import methods
-from discovery.model.rpc.methods import Method, Reply
+from discovery.model.rpc.methods import Method
 from discovery.model.rpc.requests import Request
 from discovery.model.rpc.state_comparison import DIFFERS, UNKNOWN, ComparedServer, DigestRequest, RepairRequest, StateComparison
 from discovery.server.access.call import SERVERS_ONLY
@@ -42,7 +42,7 @@ def install_replica(group: RangeGroup, restart: Callable[[], Awaitable[None]]) -
     def name_of(server_id: ServerId) -> str:
         return (replica.server_name if (replica := find_replica(server_id)) else "") or server_id
 
-    async def send(server_id: ServerId, method: Method[DigestRequest, Reply], request: DigestRequest) -> Reply:
+    async def send[Reply](server_id: ServerId, method: Method[DigestRequest, Reply], request: DigestRequest) -> Reply:
         if (replica := find_replica(server_id)) is None or replica.server not in host.servers:
             raise NoLeader("its address is unknown")
         address = join_child_address(host.servers[replica.server], replica.process)

@@ -1,7 +1,5 @@
 """Messages between the agent and its SQL process."""
 
-from typing import TypeAlias
-
 import msgspec
 
 from discovery.transport.tls import PortableTls
@@ -70,5 +68,5 @@ class Connections(_Message, frozen=True):
     count: int
 
 
-ToProcess: TypeAlias = Settings | LoginResult | Changed | Revoked
-ToAgent: TypeAlias = Login | Unwatch | Executed | Connections
+type ToProcess = Settings | LoginResult | Changed | Revoked
+type ToAgent = Login | Unwatch | Executed | Connections

@@ -3,11 +3,11 @@
 import re
 import string
 from collections.abc import Mapping, Sequence
-from typing import Final, TypeAlias
+from typing import Final
 
 from .errors import SqlError, State
 
-Options: TypeAlias = Mapping[str, str | Sequence[str]]
+type Options = Mapping[str, str | Sequence[str]]
 """Values by the name in lower case. Only `force_quote` has a list of columns, or `*`."""
 
 _FORMATS_BY_OPTION: Final = {

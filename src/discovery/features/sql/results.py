@@ -1,12 +1,12 @@
 """What a session returns to the protocol and to the command."""
 
 from collections.abc import Callable, Sequence
-from typing import NamedTuple, Protocol, Self, TypeAlias
+from typing import NamedTuple, Protocol, Self
 
 from .copy_format import CopyFormat
 from .types import Column, SqlType
 
-Row: TypeAlias = Sequence[object]
+type Row = Sequence[object]
 
 
 class Prepared(NamedTuple):

@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable, Iterator
 from datetime import UTC, datetime
 from functools import partial
-from typing import Any, Final, NoReturn, TypeAlias
+from typing import Any, Final, NoReturn
 
 from discovery.api_client import callers
 from discovery.api_client.client import Client, RequestError, StatusError
@@ -28,7 +28,7 @@ from discovery.model.server_members import ALIVE, PROBLEMS_TAG, SYNC_REJECTED
 
 from .schema import DEGRADED, DOWN
 
-_Json: TypeAlias = dict[str, Any]
+type _Json = dict[str, Any]
 
 _WELL: Final = "well"
 _UNKNOWN: Final = "unknown"

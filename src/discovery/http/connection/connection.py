@@ -34,7 +34,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import ExitStack
 from functools import partial
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
@@ -121,7 +121,7 @@ class EncodedResponse(msgspec.Struct, gc=False):
         return cached
 
 
-Response: TypeAlias = "EncodedResponse | StreamResponse"
+type Response = EncodedResponse | StreamResponse
 
 
 Answer = Callable[[], Awaitable[Response]]

@@ -6,7 +6,7 @@ It raises `TokenUnknown` or `PermissionDenied`.
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sized
-from typing import Final, TypeVar
+from typing import Final
 
 from discovery.acl.permissions import ACL, AGENT, NODE, OPERATOR, SERVICE, Access
 from discovery.acl.registrations import RegistrationRules
@@ -18,8 +18,6 @@ from discovery.http.routes import Rule
 from discovery.model.agent import LocalServices, Permit, permit_all, unknown_id_error
 from discovery.model.definitions import CheckSpec
 from discovery.model.records import HealthCheck, NodeService
-
-T = TypeVar("T")
 
 
 async def anyone(_context: RequestContext) -> None:
@@ -182,7 +180,7 @@ async def readable_checks(context: RequestContext, checks: Mapping[str, HealthCh
     return {check_id: check for check_id, check in checks.items() if may_read(check)}
 
 
-async def readable(context: RequestContext, resource: str, items: Iterable[T], name: Callable[[T], str]) -> list[T]:
+async def readable[T](context: RequestContext, resource: str, items: Iterable[T], name: Callable[[T], str]) -> list[T]:
     """Return the items whose name the request may read."""
     if not context.api.identities.enabled:
         return list(items)

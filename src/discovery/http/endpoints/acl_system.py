@@ -1,7 +1,7 @@
 """`/v1/acl/bootstrap`, `/v1/acl/replication`, `/v1/internal/acl/authorize`, and the endpoints of Consul before version 1.4."""
 
 import asyncio
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 from msgspec.structs import replace
@@ -25,8 +25,6 @@ from discovery.syntax.field_names import always
 
 from .access import server_decides
 from .acl import require_name, requires_acl, unknown_token_reply
-
-T = TypeVar("T")
 
 
 class BootstrapBody(Record, frozen=True):
@@ -52,7 +50,7 @@ _queries_body: Final = Decoder(list[a.AuthorizationQuery])
 _legacy_body: Final = Decoder(a.LegacyToken)
 
 
-async def _decode_optional(context: RequestContext, decoder: Decoder[T], prefix: str) -> T:
+async def _decode_optional[T](context: RequestContext, decoder: Decoder[T], prefix: str) -> T:
     """Decode the JSON body. An empty body means an empty object."""
     try:
         return decoder.decode(await context.read_body() or b"{}")

@@ -10,7 +10,7 @@ from discovery.base.identifiers import fold
 from discovery.http.lookups import service_in_path, services_in_filter
 from discovery.http.openapi.operation import CATALOG, CHECKS, INSTANCES, documented
 from discovery.http.request.cached_reads import ReadResult, read_cached
-from discovery.http.request.context import QueryT, RequestContext
+from discovery.http.request.context import RequestContext
 from discovery.http.request.query_string import parse_key_value_pairs
 from discovery.http.response.reply import Reply
 from discovery.http.routes import Route, without_namespaces
@@ -22,6 +22,7 @@ from discovery.model.rpc.requests import (
     IndexedCheckServiceNodes,
     IndexedHealthChecks,
     NodeSpecificRequest,
+    QueryOptions,
     ServiceDumpRequest,
     ServiceSpecificRequest,
 )
@@ -64,7 +65,9 @@ async def list_checks_in_state(context: RequestContext) -> Reply:
     return await _query_checks(context, methods.HEALTH_CHECKS_IN_STATE, request)
 
 
-async def _query_checks(context: RequestContext, method: methods.Method[QueryT, IndexedHealthChecks], request: QueryT) -> Reply:
+async def _query_checks[QueryT: QueryOptions](
+    context: RequestContext, method: methods.Method[QueryT, IndexedHealthChecks], request: QueryT
+) -> Reply:
     reply, cache_policy = await context.read(method, request)
     if method == methods.HEALTH_SERVICE_CHECKS and reply.health_checks:
         context.found = (context.subpath,)

@@ -4,7 +4,7 @@ Consul's endpoints for transactions, prepared queries and the UI return `null` i
 """
 
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -17,10 +17,8 @@ from discovery.model.selection.distance import measure_from
 from discovery.syntax.field_names import always
 from discovery.tasks import in_batches, sort_in_steps
 
-T = TypeVar("T")
 
-
-async def sort_by_distance(context: RequestContext, items: list[T], node_of: Callable[[T], str]) -> list[T]:
+async def sort_by_distance[T](context: RequestContext, items: list[T], node_of: Callable[[T], str]) -> list[T]:
     """Sort `items` by their distance from the node in `?near`. Return them unchanged without this parameter."""
     if not context.near or not items:
         return items

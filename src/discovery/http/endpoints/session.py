@@ -6,7 +6,7 @@ import msgspec
 
 from discovery.base.errors import InvalidRequest, NotFound
 from discovery.http.openapi.operation import COMMON, READ, documented
-from discovery.http.request.context import QueryT, RequestContext
+from discovery.http.request.context import RequestContext
 from discovery.http.request.json_body import DecodeError, Decoder, FieldRules, decode_duration
 from discovery.http.response.reply import Reply
 from discovery.http.routes import Route, without_namespaces
@@ -16,6 +16,7 @@ from discovery.model.rpc.requests import (
     DCSpecificRequest,
     IndexedSessions,
     NodeSpecificRequest,
+    QueryOptions,
     SessionRequest,
     SessionSpecificRequest,
 )
@@ -144,7 +145,9 @@ async def list_all(context: RequestContext) -> Reply:
     return await _query_sessions(context, methods.SESSION_LIST, DCSpecificRequest(**context.query_options()))
 
 
-async def _query_sessions(context: RequestContext, method: methods.Method[QueryT, IndexedSessions], request: QueryT) -> Reply:
+async def _query_sessions[QueryT: QueryOptions](
+    context: RequestContext, method: methods.Method[QueryT, IndexedSessions], request: QueryT
+) -> Reply:
     reply, cache_policy = await context.read(method, request)
     return await context.query_reply(reply.sessions or [], reply, cache_policy=cache_policy)
 

@@ -168,7 +168,7 @@ async def _read(context: RequestContext, operations: list[TxnOp]) -> Reply:
     body = TxnReadReply(
         results=await _convert_results(reply),
         errors=reply.errors or None,
-        **list_meta_fields(reply) | {"consistency_level": ""},
+        **{**list_meta_fields(reply), "consistency_level": ""},
     )
     known = b"true" if reply.known_leader else b"false"
     extra = b"X-Consul-Knownleader: %s\r\nX-Consul-Lastcontact: %d\r\n" % (known, reply.last_contact // 10**6)

@@ -1,14 +1,12 @@
 """Decorator that documents an API handler. `/v1/openapi.json` is generated from this documentation."""
 
 from collections.abc import Callable, Mapping
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 
 from discovery.http.request.parameters import PARAMETERS
 from discovery.http.routes import Handler
-
-H = TypeVar("H", bound=Handler)
 
 # Names of query parameters that several operations share.
 COMMON: Final = ("dc", "token", "pretty")
@@ -48,7 +46,7 @@ class Operation(msgspec.Struct, frozen=True):
 _operations: Final[dict[Handler, Operation]] = {}
 
 
-def documented(
+def documented[H: Handler](
     summary: str,
     *,
     subpath: str = "",

@@ -1,7 +1,7 @@
 """Queries that accept `?cached`. With this parameter, the agent's cache serves them."""
 
 from collections.abc import Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -11,9 +11,6 @@ from discovery.model.rpc.methods import Method
 from discovery.model.rpc.requests import QueryMeta, QueryOptions
 
 from .context import RequestContext
-
-QueryT = TypeVar("QueryT", bound=QueryOptions)
-MetaT = TypeVar("MetaT", bound=QueryMeta)
 
 
 class ReadResult(msgspec.Struct, frozen=True):
@@ -41,7 +38,9 @@ class ReadResult(msgspec.Struct, frozen=True):
         return await self.context.query_reply(value, self.reply, consistency=True, headers=headers, cache_policy=policy)
 
 
-async def read_cached(context: RequestContext, method: Method[QueryT, MetaT], request: QueryT) -> ReadResult:
+async def read_cached[QueryT: QueryOptions, MetaT: QueryMeta](
+    context: RequestContext, method: Method[QueryT, MetaT], request: QueryT
+) -> ReadResult:
     """Call a read method, through the agent's cache if the request allows it."""
     if request.use_cache:
         cached = await context.wait_for_servers(context.api.cache.get_refreshed(method, request))

@@ -4,8 +4,9 @@ import asyncio
 import re
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Iterable, Mapping
-from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
+import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
@@ -28,8 +29,7 @@ from discovery.model.authors import name_receiver
 from discovery.model.blocking_waits import limit_forwarded_wait
 from discovery.model.feature import Schema
 from discovery.model.rpc.delegate import Delegate, SharedResult, WatchedReply
-from discovery.model.rpc.methods import Method, Request
-from discovery.model.rpc.methods import Reply as ReplyT
+from discovery.model.rpc.methods import Method
 from discovery.model.rpc.requests import PreparedQueryExecuteResponse, QueryMeta, QueryOptions, QuerySource
 from discovery.syntax.filters.syntax import FilterError
 from discovery.syntax.go_text import clean_text, go_quote
@@ -47,9 +47,6 @@ if TYPE_CHECKING:
     from aiohttp.web import StreamResponse
 
 
-T = TypeVar("T")
-QueryT = TypeVar("QueryT", bound=QueryOptions)
-
 _SHORT_BODY_BYTES: Final = 64 * 1024
 """Maximum size of a request body that is read without first checking that the token has some write permission."""
 _ENTERPRISE: Final = "Namespaces are a Consul Enterprise feature"
@@ -64,9 +61,6 @@ _CONTINUE: Final = b"HTTP/1.1 100 Continue\r\n\r\n"
 
 class Closable(Protocol):
     def close(self) -> None: ...
-
-
-ClosableT = TypeVar("ClosableT", bound=Closable)
 
 
 class ApiServices:
@@ -101,7 +95,7 @@ class ApiServices:
         self.false_reply = Reply(200, to_json(False, pretty=agent.dev), JSON)
         self._shared: dict[object, Any] = {}
 
-    def share(self, create: Callable[[ApiServices], ClosableT]) -> ClosableT:
+    def share[ClosableT: Closable](self, create: Callable[[ApiServices], ClosableT]) -> ClosableT:
         """Return the object that `create` builds, calling `create` only the first time.
 
         A feature's handlers use this to share state.
@@ -344,7 +338,9 @@ class RequestContext:
                 f"Permission denied: a request body of more than {exceeded_bytes} bytes needs a token with a write permission"
             )
 
-    async def decode_body(self, decoder: Decoder[T], prefix: str = "Request decode failed: ", *, to_catalog: bool = False) -> T:
+    async def decode_body[T](
+        self, decoder: Decoder[T], prefix: str = "Request decode failed: ", *, to_catalog: bool = False
+    ) -> T:
         """Read and decode the JSON body. Raises `InvalidRequest` with `prefix` and Go's error text if it is not valid.
 
         With `to_catalog`, the reply gets a warning for each field that the catalog drops.
@@ -365,7 +361,7 @@ class RequestContext:
 
     # --- Calls to the cluster ----------------------------------------------------------------------------------------
 
-    def call(self, method: Method[Request, ReplyT], request: Request) -> Awaitable[ReplyT]:
+    def call[Request: msgspec.Struct, Reply](self, method: Method[Request, Reply], request: Request) -> Awaitable[Reply]:
         """Call an RPC method, and return its reply. Raises `DiscoveryError`."""
         if isinstance(request, QueryOptions):
             return self._query(method, request)
@@ -373,7 +369,7 @@ class RequestContext:
             request = replace(request, received_by=self.api.receiver)
         return self.wait_for_servers(self.api.delegate.call(method, request))
 
-    async def wait_for_servers(self, pending: Awaitable[T]) -> T:
+    async def wait_for_servers[T](self, pending: Awaitable[T]) -> T:
         """Return the result of `pending`, and add its time to `server_seconds`."""
         started = self.api.clock.perf_counter()
         try:
@@ -381,10 +377,12 @@ class RequestContext:
         finally:
             self.server_seconds += self.api.clock.perf_counter() - started
 
-    async def _query(self, method: Method[Request, ReplyT], request: Request) -> ReplyT:
+    async def _query[Request: msgspec.Struct, Reply](self, method: Method[Request, Reply], request: Request) -> Reply:
         return (await self._call(method, request)).reply
 
-    async def read(self, method: Method[QueryT, ReplyT], request: QueryT) -> tuple[ReplyT, CachePolicy | None]:
+    async def read[Reply, QueryT: QueryOptions](
+        self, method: Method[QueryT, Reply], request: QueryT
+    ) -> tuple[Reply, CachePolicy | None]:
         """Call an RPC method that reads. Return its reply, and the response's cache policy, or None if it must not be cached.
 
         A response that is sorted by distance is not cached, because no watch reports changes of network coordinates. A response
@@ -399,7 +397,9 @@ class RequestContext:
         self.shared = watched.shared
         return reply, CachePolicy(watch, request.require_consistent, request.allow_stale, request.max_stale_duration)
 
-    async def _call(self, method: Method[Request, ReplyT], request: Request) -> WatchedReply[ReplyT]:
+    async def _call[Request: msgspec.Struct, Reply](
+        self, method: Method[Request, Reply], request: Request
+    ) -> WatchedReply[Reply]:
         """Call `method`. Repeat a stale read on the leader if the reply is older than the request allows."""
         watched = await self.wait_for_servers(self.api.delegate.call_watched(method, request))
         if isinstance(request, QueryOptions) and isinstance(watched.reply, QueryMeta) and is_too_old(request, watched.reply):
@@ -420,7 +420,7 @@ class RequestContext:
     def pretty(self) -> bool:
         return self.api.agent.dev or "pretty" in self.params
 
-    async def translate(self, value: T, datacenter: str = "") -> T:
+    async def translate[T](self, value: T, datacenter: str = "") -> T:
         """Return `value` with WAN addresses if `translate_wan_addrs` is on and the data comes from another datacenter.
 
         `datacenter` is the origin of the data, by default the request's datacenter. Apply any `?filter` before calling this
@@ -513,7 +513,7 @@ class RequestContext:
             headers=reply.headers + encoded.headers,
         )
 
-    async def compute_once(self, step: Hashable, compute: Callable[[], Awaitable[T]], size_of: Callable[[T], int]) -> T:
+    async def compute_once[T](self, step: Hashable, compute: Callable[[], Awaitable[T]], size_of: Callable[[T], int]) -> T:
         """Return the result of `compute`.
 
         Identical blocking queries that share the result of `read` call it only once per `step`. So `compute` must depend only on

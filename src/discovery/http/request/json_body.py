@@ -12,7 +12,7 @@ from functools import cache, cached_property
 from itertools import accumulate
 from operator import sub
 from types import NoneType, UnionType
-from typing import Any, Final, Generic, TypeVar, Union, get_args, get_origin
+from typing import Any, Final, Union, get_args, get_origin
 
 import msgspec
 
@@ -34,7 +34,6 @@ from discovery.syntax.duration import Duration, DurationTooLong, InvalidDuration
 from discovery.syntax.go_text import clean_text, go_quote
 from discovery.syntax.timestamp import Timestamp
 
-T = TypeVar("T")
 Converter = Callable[[Any, str], Any]
 """Converts a JSON value to the value of a field. The second argument is the name of the field, for error texts."""
 
@@ -132,7 +131,7 @@ _DROPPED_FIELDS: Final = {
 }
 
 
-class Decoder(Generic[T]):
+class Decoder[T]:
     """Decodes bodies to `record_type`. `rules` also apply to nested records."""
 
     def __init__(self, record_type: type[T], rules: Mapping[type, FieldRules] | None = None) -> None:
@@ -474,7 +473,7 @@ _json: Final = json.JSONDecoder(
 )
 
 
-async def run_decoder(decode: Callable[[bytes], T], body: bytes) -> T:
+async def run_decoder[T](decode: Callable[[bytes], T], body: bytes) -> T:
     """Call `decode` in a thread if the body is long, so that it does not block the event loop."""
     return decode(body) if len(body) <= _LONG_BODY_BYTES else await asyncio.to_thread(decode, body)
 

@@ -131,7 +131,7 @@ ADDED_FIELDS: Final[dict[type, tuple[str, ...]]] = {QueryService: ("SamenessGrou
 
 def _build_proxy_view(proxy: Proxy) -> ProxyView:
     paths = [ExposePathView(**asdict(path)) for path in proxy.expose.paths or ()]
-    upstreams = [UpstreamView(**asdict(each) | {"config": each.config or None}) for each in proxy.upstreams or ()]
+    upstreams = [UpstreamView(**{**asdict(each), "config": each.config or None}) for each in proxy.upstreams or ()]
     changed = {
         "envoy_extensions": proxy.envoy_extensions or None,
         "config": proxy.config or None,
@@ -140,7 +140,7 @@ def _build_proxy_view(proxy: Proxy) -> ProxyView:
         "transparent_proxy": None if proxy.transparent_proxy == TransparentProxy() else proxy.transparent_proxy,
         "access_logs": None if proxy.access_logs == AccessLogs() else proxy.access_logs,
     }
-    return ProxyView(**asdict(proxy) | changed)
+    return ProxyView(**{**asdict(proxy), **changed})
 
 
 _NO_PROXY_VIEW: Final[ProxyView] = _build_proxy_view(NO_PROXY)
@@ -218,7 +218,7 @@ def _present_instance(item: CheckServiceNode) -> CheckServiceNode:
 
 
 def _present_query_service(service: QueryService) -> QueryServiceView:
-    return QueryServiceView(**asdict(service) | {"failover": QueryFailoverView(**asdict(service.failover))})
+    return QueryServiceView(**{**asdict(service), "failover": QueryFailoverView(**asdict(service.failover))})
 
 
 def _present_list(items: list[Any]) -> list[Any]:

@@ -20,7 +20,7 @@ from discovery.base.identifiers import fold
 from discovery.model.records import CRITICAL, PASSING, WARNING, HealthCheck
 from discovery.model.rpc import methods
 from discovery.model.rpc.delegate import Delegate
-from discovery.model.rpc.methods import Method, Reply
+from discovery.model.rpc.methods import Method
 from discovery.model.rpc.requests import NodeSpecificRequest
 from discovery.syntax.duration import Nanoseconds
 from discovery.tasks import RESTART_SECONDS, Pacing, cancel_task, follow
@@ -249,7 +249,7 @@ class RemoteAliases:
                 alias.publish(CRITICAL, f"Node {group.node} could not be found")
         return reply.index
 
-    async def _call(self, method: Method[NodeSpecificRequest, Reply], group: _Group, index: int) -> Reply:
+    async def _call[Reply](self, method: Method[NodeSpecificRequest, Reply], group: _Group, index: int) -> Reply:
         request = NodeSpecificRequest(
             datacenter=self._datacenter,
             node=group.node,

@@ -14,7 +14,7 @@ import ssl as tls
 from collections.abc import Callable, Coroutine, Mapping
 from contextvars import ContextVar
 from itertools import zip_longest
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from discovery.base.identifiers import join_host_port
 from discovery.base.limits import MAX_PORT
@@ -24,7 +24,6 @@ from discovery.validation.check_targets import ADDRESS, is_valid_host
 
 from .result import NotStarted, is_exhaustion, raise_if_exhausted
 
-P = TypeVar("P", bound=asyncio.Protocol)
 Target = tuple[str, int]
 """IP address and port."""
 
@@ -133,7 +132,7 @@ async def resolve(address: str, timeout_seconds: float, network: str = "tcp") ->
     return [(ip, port) for ip in found]
 
 
-async def connect(
+async def connect[P: asyncio.Protocol](
     protocol: Callable[[], P], address: str, timeout: float, context: tls.SSLContext | None = None, server_name: str = ""
 ) -> tuple[asyncio.Transport, P]:
     """Connect to `host:port`, over TLS if there is a `context`. `timeout` is the total time in seconds.
@@ -168,7 +167,7 @@ async def connect(
         failures.clear()
 
 
-async def _race(
+async def _race[P: asyncio.Protocol](
     attempt: Callable[[Target], Coroutine[Any, Any, tuple[asyncio.Transport, P] | None]], targets: list[Target], deadline: float
 ) -> tuple[asyncio.Transport, P] | None:
     """Return the first connection that `attempt` opens, or None if all attempts fail. Close all other connections."""

@@ -5,7 +5,7 @@ Source: Consul documentation, "service defaults" and "proxy defaults".
 
 import re
 from collections.abc import Mapping, Sequence
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import msgspec
 
@@ -14,8 +14,8 @@ from discovery.syntax.field_names import fold_key
 
 from .config_entries import SERVICE_DEFAULTS, WILDCARD
 
-Entry: TypeAlias = Mapping[str, Any]
-EntryName: TypeAlias = tuple[str, str]
+type Entry = Mapping[str, Any]
+type EntryName = tuple[str, str]
 """Kind and name of a config entry."""
 
 _PROXY_DEFAULTS: Final = ("proxy-defaults", "global")

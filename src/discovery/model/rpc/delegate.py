@@ -26,17 +26,14 @@ On a server, only step 2 differs. Most other parts of this module make reads che
 """
 
 from collections.abc import AsyncIterable, Awaitable, Callable, Container, Hashable, Sequence
-from typing import Any, Final, Generic, Protocol, TypeVar, runtime_checkable
+from typing import Any, Final, Protocol, runtime_checkable
 
 import msgspec
 
 from discovery.model.records import DirEntry
 
-from .methods import Method, Reply, Request
+from .methods import Method
 from .requests import IndexedDirEntries, KeyRequest, KVSRequest, QueryMeta
-
-ReplyT = TypeVar("ReplyT")
-T = TypeVar("T")
 
 ROW_BYTES: Final = 512
 """Estimated memory for one row of a shared result."""
@@ -85,7 +82,7 @@ class SharedResult(Protocol):
     def encode_once(self, key: Hashable, encode: Callable[[], bytes]) -> bytes:
         """Return the bytes that are cached under `key`. If there are none, call `encode` and cache its result."""
 
-    async def compute_once(self, key: Hashable, compute: Callable[[], Awaitable[T]], size_of: Callable[[T], int]) -> T:
+    async def compute_once[T](self, key: Hashable, compute: Callable[[], Awaitable[T]], size_of: Callable[[T], int]) -> T:
         """Return the value that is cached under `key`. If there is none, await `compute` and cache its result.
 
         `size_of` estimates the memory of the value in bytes. Exceptions are not shared with other callers.
@@ -98,7 +95,7 @@ class LatestContact(msgspec.Struct, gc=False):
     at: float
 
 
-class WatchedReply(msgspec.Struct, Generic[ReplyT], gc=False):
+class WatchedReply[ReplyT](msgspec.Struct, gc=False):
     """Reply, and a watch over the data it was read from.
 
     `watch` is None if this agent cannot tell when the data changes (reply of another server). Such a reply must not be cached.
@@ -144,7 +141,7 @@ class KeyRouter(Protocol):
     def takes(self, method: Method[Any, Any], request: Any) -> bool:
         """Return whether this router must execute the request, because it concerns a Raft group other than the main group."""
 
-    async def call(self, method: Method[Request, Reply], request: Request) -> Reply:
+    async def call[Request: msgspec.Struct, Reply](self, method: Method[Request, Reply], request: Request) -> Reply:
         """Execute a request in the groups that store its keys. Raises `DiscoveryError`."""
 
     async def call_many(self, method: Method[Any, Any], requests: Sequence[Any]) -> list[Any]:
@@ -194,13 +191,17 @@ class ForwardedKeys(Protocol):
 class Delegate(Protocol):
     """Executor of RPC methods (`model.rpc.methods`) for this agent. A server may execute them itself; a client forwards them."""
 
-    async def call(self, method: Method[Request, Reply], request: Request) -> Reply:
+    async def call[Request: msgspec.Struct, Reply](self, method: Method[Request, Reply], request: Request) -> Reply:
         """Execute `method` and return its reply. Raises `base.errors.DiscoveryError`."""
 
-    async def call_watched(self, method: Method[Request, Reply], request: Request) -> WatchedReply[Reply]:
+    async def call_watched[Request: msgspec.Struct, Reply](
+        self, method: Method[Request, Reply], request: Request
+    ) -> WatchedReply[Reply]:
         """Execute `method` like `call`, and watch the data that the reply was read from."""
 
-    def read_now(self, method: Method[Request, Reply], request: Request, *, watched: bool) -> WatchedReply[Reply] | None:
+    def read_now[Request: msgspec.Struct, Reply](
+        self, method: Method[Request, Reply], request: Request, *, watched: bool
+    ) -> WatchedReply[Reply] | None:
         """Execute a read like `call_watched` if that needs no waiting, else return None.
 
         Without `watched` the reply has no watch, which saves time if its response will not be cached.

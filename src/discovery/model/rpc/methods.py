@@ -1,6 +1,6 @@
 """The RPC methods of the core: name, request type and reply type of each. Features declare theirs in their `schema.py`."""
 
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 import msgspec
 
@@ -13,11 +13,8 @@ from . import requests as r
 from .datacenter_replication import Origin, ReplicationReport
 from .state_comparison import CaptureReply, ComparedServer, DigestReply, DigestRequest, RepairRequest, StateComparison
 
-Request = TypeVar("Request", bound=msgspec.Struct)
-Reply = TypeVar("Reply")
 
-
-class Method(str, Generic[Request, Reply]):
+class Method[Request: msgspec.Struct, Reply](str):
     """Name of an RPC method, as it is sent, together with its types and properties.
 
     - `reply_type` is a Struct, or a built-in type for methods that return one value.

@@ -4,7 +4,7 @@ Read requests contain `QueryOptions`, and their replies contain `QueryMeta`. Alm
 are integers in nanoseconds. Source: RPC structs of Consul 1.8.7, as observed.
 """
 
-from typing import Any, ClassVar, Final, Protocol, TypedDict, TypeVar, Unpack
+from typing import Any, ClassVar, Final, Protocol, TypedDict, Unpack
 
 import msgspec
 
@@ -74,9 +74,6 @@ class QueryOptions(Request, frozen=True, kw_only=True):
         return "consistent" if self.require_consistent else "leader"
 
 
-QueryT = TypeVar("QueryT", bound=QueryOptions)
-
-
 class QueryArguments(TypedDict, total=False):
     """Fields of `QueryOptions` as keyword arguments, so that mypy checks their names and types."""
 
@@ -89,7 +86,7 @@ class QueryArguments(TypedDict, total=False):
 
 
 class _ReplaceOptions(Protocol):
-    def __call__(self, request: QueryT, /, **changes: Unpack[QueryArguments]) -> QueryT: ...
+    def __call__[QueryT: QueryOptions](self, request: QueryT, /, **changes: Unpack[QueryArguments]) -> QueryT: ...
 
 
 replace_options: Final[_ReplaceOptions] = msgspec.structs.replace

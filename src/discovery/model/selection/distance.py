@@ -7,12 +7,9 @@ and adjustment terms.
 import math
 from collections.abc import Callable, Iterable
 from functools import cache
-from typing import TypeVar
 
 from discovery.base.identifiers import fold
 from discovery.model.records import Coordinate, NodeCoordinate
-
-T = TypeVar("T")
 
 
 def distance(a: Coordinate, b: Coordinate) -> float:
@@ -22,7 +19,7 @@ def distance(a: Coordinate, b: Coordinate) -> float:
     return adjusted if adjusted > 0 else raw
 
 
-def sort_by_distance(items: list[T], node_of: Callable[[T], str], near: str, coordinates: Iterable[NodeCoordinate]) -> list[T]:
+def sort_by_distance[T](items: list[T], node_of: Callable[[T], str], near: str, coordinates: Iterable[NodeCoordinate]) -> list[T]:
     """Sort `items` by distance from the node `near`, and put nodes without a coordinate last.
 
     Return `items` unchanged if `near` has no coordinate.

@@ -3,15 +3,15 @@
 All other sections are in `config/options.py`.
 """
 
-from typing import Annotated, TypeAlias
+from typing import Annotated
 
 import msgspec
 
 from .value_types import ValueType
 
-Seconds: TypeAlias = Annotated[float, ValueType.DURATION]
+Seconds = Annotated[float, ValueType.DURATION]
 """A duration, configured as text such as `1h30m`."""
-SecondsByName: TypeAlias = Annotated[dict[str, float], ValueType.DURATIONS]
+SecondsByName = Annotated[dict[str, float], ValueType.DURATIONS]
 
 
 class Section(msgspec.Struct, frozen=True, kw_only=True):

@@ -24,11 +24,6 @@ from discovery.wire import go_msgpack
 READ: Final = Access.READ
 WRITE: Final = Access.WRITE
 
-T = TypeVar("T")
-Request_co = TypeVar("Request_co", covariant=True)
-Reply_co = TypeVar("Reply_co", covariant=True)
-Request_contra = TypeVar("Request_contra", contravariant=True)
-ReplyT = TypeVar("ReplyT", bound=QueryMeta)
 
 _CALLER_FIELDS: Final[dict[str, Any]] = {
     **{name: getattr(QueryOptions(), name) for name in QueryOptions.__struct_fields__ if name != "filter"},
@@ -47,7 +42,7 @@ def identify_query(request: Any) -> bytes:
     )
 
 
-class Call(msgspec.Struct, Generic[Request_co], frozen=True):
+class Call[Request](msgspec.Struct, frozen=True):
     """A request with the identity of its valid token.
 
     `requires_key_list` says whether listing keys needs the access `list` (`enable_key_list_policy`).
@@ -55,13 +50,13 @@ class Call(msgspec.Struct, Generic[Request_co], frozen=True):
     """
 
     identity: Identity
-    request: Request_co
+    request: Request
     reader: StoreReader
     requires_key_list: bool
     members: Callable[[], Iterable[Member]]
     """Returns the members of the LAN pool."""
 
-    def for_imports(self) -> Call[Request_co]:
+    def for_imports(self) -> Call[Request]:
         """Return this call with the permissions that its token has for the data of cluster peers."""
         return replace(self, identity=replace(self.identity, authorizer=authorize_imports(self.identity.authorizer)))
 
@@ -87,11 +82,11 @@ class Call(msgspec.Struct, Generic[Request_co], frozen=True):
         """Return whether the token may read all objects of these resource types, so that a list of them needs no filter."""
         return all(self.identity.authorizer.allows_all(resource, Access.READ) for resource in resources)
 
-    def mark_filtered(self, reply: ReplyT) -> ReplyT:
+    def mark_filtered[ReplyT: QueryMeta](self, reply: ReplyT) -> ReplyT:
         """Return `reply`, marked as filtered by ACLs."""
         return self.report_filtering(reply, True)
 
-    def report_filtering(self, reply: ReplyT, is_filtered: bool) -> ReplyT:
+    def report_filtering[ReplyT: QueryMeta](self, reply: ReplyT, is_filtered: bool) -> ReplyT:
         """Return `reply` with `results_filtered_by_acls` set to `is_filtered`, or to False if the request has no token."""
         is_reported = is_filtered and not self.identity.is_anonymous
         return reply if reply.results_filtered_by_acls == is_reported else replace(reply, results_filtered_by_acls=is_reported)
@@ -101,7 +96,12 @@ def _allow(_store: CatalogState, _call: Call[object]) -> None:
     """Accept every request with a valid token."""
 
 
-class Rule(msgspec.Struct, Generic[Request_contra, Reply_co], frozen=True, kw_only=True):
+# A rule for a base type serves all its subtypes. mypy would not infer that from type parameters.
+Request_contra = TypeVar("Request_contra", contravariant=True)
+Reply_co = TypeVar("Reply_co", covariant=True)
+
+
+class Rule(msgspec.Struct, Generic[Request_contra, Reply_co], frozen=True, kw_only=True):  # noqa: UP046
     """Access rule for one RPC method.
 
     - `check` raises `PermissionDenied` if the token may not make the request.
@@ -148,12 +148,12 @@ class CatalogRule(Rule[Request_contra, Reply_co], frozen=True, kw_only=True):
     may_hide: Callable[[CatalogState, Call[Request_contra]], bool | None] | None = None
 
 
-def requires(
-    resource: str, access: Access, name_of: Callable[[Request_contra], str] = lambda request: ""
-) -> Callable[[StateStore, Call[Request_contra]], None]:
+def requires[Request](
+    resource: str, access: Access, name_of: Callable[[Request], str] = lambda request: ""
+) -> Callable[[StateStore, Call[Request]], None]:
     """Return a function for `Rule.check` that requires one permission. `name_of` gets the object's name from the request."""
 
-    def check(_store: StateStore, call: Call[Request_contra]) -> None:
+    def check(_store: StateStore, call: Call[Request]) -> None:
         call.require(resource, access, name_of(call.request))
 
     return check
@@ -170,9 +170,9 @@ OPERATOR_READ: Final[CommonRule] = Rule(check=requires(OPERATOR, READ))
 OPERATOR_WRITE: Final[CommonRule] = Rule(check=requires(OPERATOR, WRITE))
 
 
-def when_selecting(
-    has_selector: Callable[[Request_contra], object], *resources: str
-) -> Callable[[CatalogState, Call[Request_contra]], bool | None]:
+def when_selecting[Request](
+    has_selector: Callable[[Request], object], *resources: str
+) -> Callable[[CatalogState, Call[Request]], bool | None]:
     """Return a function for `Rule.may_hide`, for a method that lists objects of the types `resources`.
 
     `has_selector` returns whether a request asks for only a part of the list, for example by node metadata. For such a request,
@@ -182,7 +182,7 @@ def when_selecting(
     return lambda _store, call: not call.sees_all(resources) if has_selector(call.request) else None
 
 
-def keep(
+def keep[ReplyT: QueryMeta, T](
     get_list: Callable[[ReplyT], Sequence[T]], is_visible: Callable[[Call[object], T], bool], *resources: str
 ) -> Callable[[Call[object], ReplyT], Awaitable[ReplyT]]:
     """Return a filter that keeps only the items in one list of the reply for which `is_visible` is true.
@@ -201,12 +201,12 @@ def keep(
     return filter_reply
 
 
-async def select(call: Call[object], items: Sequence[T], is_visible: Callable[[Call[object], T], bool]) -> list[T]:
+async def select[T](call: Call[object], items: Sequence[T], is_visible: Callable[[Call[object], T], bool]) -> list[T]:
     """Return the items for which `is_visible` is true. In a long list, pause so that other tasks can run."""
     return [item async for batch in in_batches(items) for item in batch if is_visible(call, item)]
 
 
-async def select_with_store(
+async def select_with_store[T](
     call: Call[object], items: Sequence[T], is_visible: Callable[[StateStore, Call[object], T], bool]
 ) -> list[T]:
     """Select items like `select`, with a predicate that reads the store."""

@@ -16,7 +16,7 @@ from discovery.state.containers.chunks import Chunks
 from discovery.state.containers.tables import Steps
 from discovery.tasks import Pauses
 
-from .call import READ, Call, T, select
+from .call import READ, Call, select
 
 
 def sees_node(call: Call[object], row: Node | NodeCoordinate) -> bool:
@@ -58,7 +58,7 @@ async def filter_service_nodes(call: Call[r.ServiceSpecificRequest], reply: r.In
     return reply if len(visible) == len(reply.service_nodes) else call.mark_filtered(replace(reply, service_nodes=visible))
 
 
-async def _select_instances(
+async def _select_instances[T](
     call: Call[r.ServiceSpecificRequest], rows: list[T], is_visible: Callable[[Call[object], T], bool]
 ) -> list[T]:
     """Return the instances that the token may see in the reply to a query for one service.

@@ -21,12 +21,14 @@ denials, so it could get access that it must not have.
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Any, Final
 
+import msgspec
+
 from discovery.acl.identity import is_refusal
 from discovery.base.bounded_map import BoundedMap
 from discovery.base.errors import DiscoveryError
 from discovery.model import acl as a
 from discovery.model.rpc import methods
-from discovery.model.rpc.methods import Method, Reply, Request
+from discovery.model.rpc.methods import Method
 from discovery.replication.store_reader import StoreReader
 from discovery.state.catalog_state import CatalogState
 
@@ -51,7 +53,9 @@ class MissingCopies:
     def get(self, secret: str) -> Originals:
         return self._originals.get(secret, NO_ORIGINALS)
 
-    async def call(self, datacenter: str, method: Method[Request, Reply], request: Request) -> Reply:
+    async def call[Request: msgspec.Struct, Reply](
+        self, datacenter: str, method: Method[Request, Reply], request: Request
+    ) -> Reply:
         """Execute a request in the primary datacenter.
 
         If it returns a global token, also fetch its uncopied policies and roles.

@@ -33,7 +33,7 @@ from discovery.base.errors import DiscoveryError
 from discovery.model import acl as a
 from discovery.model.acl import TokenRow
 from discovery.model.rpc import methods
-from discovery.model.rpc.methods import Method, Reply, Request
+from discovery.model.rpc.methods import Method
 from discovery.replication.store_reader import Reader
 from discovery.state.acl import ANONYMOUS_SECRET, GLOBAL_MANAGEMENT_ID
 from discovery.state.catalog_state import CatalogState
@@ -47,7 +47,9 @@ _REFRESH_WAIT_SECONDS: Final = 1.0
 
 
 class CallDatacenter(Protocol):
-    async def __call__(self, datacenter: str, method: Method[Request, Reply], request: Request) -> Reply:
+    async def __call__[Request: msgspec.Struct, Reply](
+        self, datacenter: str, method: Method[Request, Reply], request: Request
+    ) -> Reply:
         """Call `method` in another datacenter. Raises `DiscoveryError`."""
 
 

@@ -7,7 +7,7 @@ from discovery.acl.explain import Source
 from discovery.acl.identities import GLOBAL_MANAGEMENT, identity_rules
 from discovery.acl.legacy import translate
 from discovery.model.acl import AclPolicy, AclRole, TokenRow
-from discovery.state.acl import AccessControl, Linked
+from discovery.state.acl import AccessControl
 from discovery.state.containers.tables import Table
 
 
@@ -39,7 +39,7 @@ def list_sources(acl: AccessControl, token: TokenRow, datacenter: str, originals
             yield Source(name, rules, role.name)
 
 
-def _find_linked(ids: Iterable[str], table: Table[str, Linked], originals: dict[str, Linked]) -> list[Linked]:
+def _find_linked[Linked](ids: Iterable[str], table: Table[str, Linked], originals: dict[str, Linked]) -> list[Linked]:
     return [row for key in ids if (row := table.rows.get(key) or originals.get(key)) is not None]
 
 

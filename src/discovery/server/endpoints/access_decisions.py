@@ -14,7 +14,7 @@ from discovery.acl.permissions import ACL
 from discovery.base.errors import DiscoveryError
 from discovery.model.acl import AccessDecisions, AccessDecisionsRequest, TokenUse, TokenUseRequest
 from discovery.model.rpc import methods
-from discovery.model.rpc.methods import Method, Reply, Request
+from discovery.model.rpc.methods import Method
 from discovery.model.server_members import ServerMember
 from discovery.server.access.call import READ, Rule, requires
 from discovery.server.context import ServerContext
@@ -50,7 +50,7 @@ async def _list_uses(server: ServerContext, request: TokenUseRequest) -> TokenUs
     return await _merge_uses([own, *others])
 
 
-async def _ask_others(
+async def _ask_others[Request: msgspec.Struct, Reply](
     server: ServerContext, method: Method[Request, Reply], request: Request, missing: Callable[[str], Reply]
 ) -> list[Reply]:
     """Call a method of all other servers. `missing` returns the reply for a server that cannot be reached."""

@@ -5,7 +5,7 @@ These methods check permissions themselves, because some of them depend on the t
 
 from collections import Counter
 from collections.abc import Awaitable, Callable
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -19,22 +19,14 @@ from discovery.model import acl as a
 from discovery.model.acl import TokenRow
 from discovery.model.commands import AclDelete, AclRow, AclSet
 from discovery.model.query_results import QueryResult
-from discovery.model.rpc.methods import Method, Reply
-from discovery.model.rpc.requests import QueryOptions, Request
-from discovery.replication.store_reader import Arguments
-from discovery.server.access.call import READ, SELF_CHECKED, WRITE, ReplyT, after_write
+from discovery.model.rpc.methods import Method
+from discovery.model.rpc.requests import QueryMeta, QueryOptions, Request
+from discovery.server.access.call import READ, SELF_CHECKED, WRITE, after_write
 from discovery.server.access.resolver import is_expired
 from discovery.server.context import ServerContext
 from discovery.state.acl import ANONYMOUS_SECRET, AccessControl
 from discovery.state.containers.tables import with_indexes
 from discovery.tasks import authors, runtime
-
-T = TypeVar("T")
-Row = TypeVar("Row", bound=AclRow)
-RequestT = TypeVar("RequestT", bound=Request)
-
-StubT = TypeVar("StubT", bound=msgspec.Struct)
-QueryT = TypeVar("QueryT", bound=QueryOptions)
 
 
 class AclDisabled(DiscoveryError):
@@ -55,7 +47,7 @@ class AclService:
         self.options = server.options.access
         self.datacenter = server.options.datacenter
 
-    def add(
+    def add[Reply, RequestT: Request](
         self,
         method: Method[RequestT, Reply],
         handler: Callable[[AclService, RequestT], Awaitable[Reply]],
@@ -72,7 +64,7 @@ class AclService:
 
         self.server.add_endpoint(method, handle, rule=SELF_CHECKED, allow_stale=allow_stale, for_catalog=for_catalog)
 
-    def add_read(
+    def add_read[ReplyT: QueryMeta, QueryT: QueryOptions](
         self,
         method: Method[QueryT, ReplyT],
         get_field: Callable[[ReplyT], object],
@@ -88,7 +80,7 @@ class AclService:
 
         self.add(method, handle, allow_stale=True)
 
-    def add_write(
+    def add_write[Reply, RequestT: Request](
         self, method: Method[RequestT, Reply], write: Callable[[AclService, RequestT], Awaitable[Reply]], *, in_primary: bool
     ) -> None:
         """Add a method that needs `acl:write`. With `in_primary`, other datacenters forward it to the primary datacenter."""
@@ -101,11 +93,11 @@ class AclService:
 
         self.add(method, handle)
 
-    async def read(self, function: Callable[[AccessControl, *Arguments], T], *arguments: *Arguments) -> T:
+    async def read[*Arguments, T](self, function: Callable[[AccessControl, *Arguments], T], *arguments: *Arguments) -> T:
         """Return `function(acl, *arguments)`, like `StoreReader.read`."""
         return await self.server.reader.catalog.read(lambda store: function(store.acl, *arguments))
 
-    async def show_written(self, show: Callable[[AccessControl, Row], T], row: Row) -> T:
+    async def show_written[Row: AclRow, T](self, show: Callable[[AccessControl, Row], T], row: Row) -> T:
         """Return the reply to the request that has written `row`."""
         with after_write():
             return await self.read(show, row)
@@ -134,7 +126,7 @@ class AclService:
         authors.set_token(identity.known_accessor, identity.description)
         return identity
 
-    async def write(self, row: Row) -> Row:
+    async def write[Row: AclRow](self, row: Row) -> Row:
         """Store one ACL object, and return it as stored. Raises `DiscoveryError`, with status 409 if it is being deleted.
 
         `AclSet` creates an object that is missing. So an update that follows a deletion in the log would undo that deletion,
@@ -185,7 +177,7 @@ class AclService:
             raise TokenUnknown
         return token
 
-    async def forward_to_primary(self, method: Method[RequestT, Reply], request: RequestT) -> Reply:
+    async def forward_to_primary[Reply, RequestT: Request](self, method: Method[RequestT, Reply], request: RequestT) -> Reply:
         """Execute a request in the primary datacenter.
 
         After a write, wait until the change has been replicated to this datacenter, so that the client can read it here.
@@ -196,7 +188,7 @@ class AclService:
             await self.replicator.catch_up(method, request, reply)
         return reply
 
-    async def query(
+    async def query[T](
         self,
         request: QueryOptions,
         read: Callable[[AccessControl, Identity | None], QueryResult[T]],
@@ -213,6 +205,6 @@ class AclService:
         )
 
 
-def summarize(stub_type: type[StubT], row: object) -> StubT:
+def summarize[StubT: msgspec.Struct](stub_type: type[StubT], row: object) -> StubT:
     """Return a `stub_type` with the fields of `row` that lists of tokens or policies show."""
     return stub_type(**{name: getattr(row, name) for name in stub_type.__struct_fields__})

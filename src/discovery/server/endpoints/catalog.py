@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from operator import attrgetter, itemgetter
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 from msgspec.structs import replace
@@ -56,8 +56,6 @@ from discovery.state.lookup import validate_node_id
 from discovery.state.store import StateStore
 from discovery.tasks import Pauses
 from discovery.transport.filtering import filter_node_service_list, filter_node_services, filter_services, request_all_instances
-
-_PeerQuery = TypeVar("_PeerQuery", bound=r.SourcedQuery | r.ServiceDumpRequest)
 
 CATALOG_TOPICS: Final = (NODES, SERVICES, CHECKS)
 _MAX_COMPARISONS: Final = 3
@@ -507,10 +505,10 @@ def _node_service_list(store: CatalogState, q: r.NodeSpecificRequest) -> QueryRe
     return CentralSettings(store.config_entries).merge_node(result) if q.merge_central_config and not q.peer_name else result
 
 
-def _catalog_read(
-    query: Callable[[CatalogReads, _PeerQuery], QueryResult[Chunks[Any]]],
-    is_long: Callable[[CatalogState, _PeerQuery], bool] = lambda store, request: True,
-) -> LongCatalogRead[_PeerQuery]:
+def _catalog_read[PeerQuery: r.SourcedQuery | r.ServiceDumpRequest](
+    query: Callable[[CatalogReads, PeerQuery], QueryResult[Chunks[Any]]],
+    is_long: Callable[[CatalogState, PeerQuery], bool] = lambda store, request: True,
+) -> LongCatalogRead[PeerQuery]:
     """Return the definition of a read that covers all nodes, and whose result may be too long to build in one step."""
     return LongCatalogRead(
         lambda s, q: query(s.reads_of(q.peer_name), q),

@@ -15,7 +15,7 @@ The error texts are Consul's.
 
 from collections.abc import Awaitable
 from functools import partial
-from typing import Final, Protocol, TypeVar
+from typing import Final, Protocol
 
 from msgspec.structs import replace
 
@@ -42,8 +42,6 @@ from discovery.tasks import join_in_steps
 
 from .catalog import validate_check_id, wait_for_virtual_ips
 
-T = TypeVar("T")
-
 KV_OPERATIONS: Final = frozenset({"set", "delete", "delete-cas", "delete-tree", "cas", "lock", "unlock"})
 _FREE_REPEATS: Final = 4
 """Maximum number of times that a transaction may read the same data without a check of how large the repeated data is.
@@ -55,10 +53,10 @@ It is also the maximum number of `get-tree` operations that may cover the same k
 class Prepare(Protocol):
     """Hook with which a feature can replace the command for a lock or a transaction, before the lock-delays are checked."""
 
-    def __call__(self, command: c.Command[c.R], /) -> Awaitable[c.Command[c.R]]: ...
+    def __call__[R](self, command: c.Command[R], /) -> Awaitable[c.Command[R]]: ...
 
 
-async def _keep(command: c.Command[c.R]) -> c.Command[c.R]:
+async def _keep[R](command: c.Command[R]) -> c.Command[R]:
     return command
 
 
@@ -279,11 +277,11 @@ async def _read_transaction(server: GroupContext, request: r.TxnReadRequest) -> 
     )
 
 
-def _as_list_or_none(result: QueryResult[T | None]) -> QueryResult[list[T] | None]:
+def _as_list_or_none[T](result: QueryResult[T | None]) -> QueryResult[list[T] | None]:
     """Wrap the result's value in a list with one item. A value of None stays None."""
     return QueryResult(result.index, None if result.value is None else [result.value], result.topics)
 
 
-def _empty_as_none(result: QueryResult[list[T]]) -> QueryResult[list[T] | None]:
+def _empty_as_none[T](result: QueryResult[list[T]]) -> QueryResult[list[T] | None]:
     """Replace an empty list by None."""
     return QueryResult(result.index, result.value or None, result.topics)

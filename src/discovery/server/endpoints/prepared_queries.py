@@ -226,7 +226,7 @@ def _remote_request(
     options = {name: getattr(request, name) for name in r.QueryOptions.__struct_fields__}
     query = replace(query, service=replace(query.service, peer=target.peer))
     return r.PreparedQueryExecuteRemoteRequest(
-        query=query, limit=request.limit, connect=request.connect, **options | {"datacenter": target.datacenter}
+        query=query, limit=request.limit, connect=request.connect, **{**options, "datacenter": target.datacenter}
     )
 
 

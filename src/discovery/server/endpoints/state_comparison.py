@@ -13,14 +13,14 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from functools import partial, reduce
 from hashlib import sha256
-from typing import Final, Protocol, TypeVar
+from typing import Final, Protocol
 
 from msgspec.structs import replace
 
 from discovery.base.errors import DiscoveryError, InvalidRequest, NoLeader, RequestFailed
 from discovery.base.identifiers import ServerId, fold
 from discovery.model.rpc import methods
-from discovery.model.rpc.methods import Method, Reply
+from discovery.model.rpc.methods import Method
 from discovery.model.rpc.requests import Empty
 from discovery.model.rpc.state_comparison import (
     AGREES,
@@ -41,7 +41,6 @@ from discovery.telemetry import fields
 
 from .state_digests import RELEASE, WAIT_SECONDS, StateDigests
 
-T = TypeVar("T")
 Digests = Mapping[str, str]
 
 FIRST_SECONDS: Final = 60.0
@@ -58,7 +57,7 @@ _RESTART_SECONDS: Final = 1.0
 
 
 class Send(Protocol):
-    async def __call__(self, server_id: ServerId, method: Method[DigestRequest, Reply], request: DigestRequest) -> Reply:
+    async def __call__[Reply](self, server_id: ServerId, method: Method[DigestRequest, Reply], request: DigestRequest) -> Reply:
         """Execute a request on another replica. Raises `DiscoveryError`."""
 
 
@@ -130,7 +129,7 @@ class GroupComparer:
                 return digests
         raise RequestFailed("it has not finished its digest in time")
 
-    async def _call(self, method: Method[DigestRequest, Reply], request: DigestRequest, server_id: ServerId) -> Reply:
+    async def _call[Reply](self, method: Method[DigestRequest, Reply], request: DigestRequest, server_id: ServerId) -> Reply:
         """Execute a request on a server, which may be this one. Raises `DiscoveryError`."""
         election_timeout = self._replica.timings.election_timeout
         if server_id == self._replica.server_id:
@@ -241,7 +240,7 @@ class StateComparer:
                 await self._main.rebuild(main, target.id)
         return target
 
-    async def _send(self, server_id: ServerId, method: Method[DigestRequest, Reply], request: DigestRequest) -> Reply:
+    async def _send[Reply](self, server_id: ServerId, method: Method[DigestRequest, Reply], request: DigestRequest) -> Reply:
         return await self._server.leader_link.call(self._server.members.address_of(server_id), method, request)
 
     async def _restart(self) -> None:
@@ -304,7 +303,7 @@ def _explain_capture(reply: CaptureReply | str, request: DigestRequest) -> str:
     return "" if reply.is_captured else f"it was at index {reply.applied_index}, expected {request.raft_index}"
 
 
-async def _collect(server_ids: list[ServerId], call: Callable[[ServerId], Awaitable[T]]) -> dict[ServerId, T | str]:
+async def _collect[T](server_ids: list[ServerId], call: Callable[[ServerId], Awaitable[T]]) -> dict[ServerId, T | str]:
     """Call all servers at once. Return the result of each, or the text of its error."""
 
     async def try_call(server_id: ServerId) -> T | str:

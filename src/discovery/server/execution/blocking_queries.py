@@ -17,7 +17,7 @@ import random
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 from discovery.model.blocking_waits import draw_wait
 from discovery.model.query_results import QueryResult
@@ -28,8 +28,6 @@ from discovery.state.store import StateStore
 from discovery.state.watches import Watch
 from discovery.tasks import get_scheduler
 from discovery.tasks.response_memory import response_share
-
-T = TypeVar("T")
 
 _REPLACED_INDEX_SECONDS: Final = 1.0
 _FROZEN_SECONDS: Final = 2.0
@@ -66,11 +64,11 @@ class BlockingQueries:
         self.waiting = 0
         """Number of queries that are waiting."""
 
-    async def run_request(self, request: QueryOptions, query: Callable[[StateStore], QueryResult[T]]) -> QueryResult[T]:
+    async def run_request[T](self, request: QueryOptions, query: Callable[[StateStore], QueryResult[T]]) -> QueryResult[T]:
         """Run a blocking query with the index and the wait time of a request."""
         return await self.run(query, request.min_query_index, request.max_query_time / 1e9)
 
-    async def run(
+    async def run[T](
         self,
         query: Callable[[StateStore], QueryResult[T]],
         min_index: int,
@@ -83,7 +81,7 @@ class BlockingQueries:
         """
         return await self.run_long(partial(self._reader.read, query), min_index, wait, confirm)
 
-    async def run_long(
+    async def run_long[T](
         self,
         query: Callable[[], Awaitable[QueryResult[T]]],
         min_index: int,

@@ -237,7 +237,7 @@ async def _list_legacy_intentions(call: _Call, request: Document) -> Document:
         for each in reply["Intentions"]
         if not consul_intentions.has_remote_source(each)
     )
-    return {**reply, "Intentions": await asyncio.to_thread(list, intentions)}
+    return {**reply, "Intentions": await asyncio.to_thread(lambda: list(intentions))}
 
 
 async def _find_by_derived_id(call: _Call, request: Document, intention_id: object) -> Document | None:

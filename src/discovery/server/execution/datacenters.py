@@ -11,7 +11,7 @@ from typing import Protocol
 import msgspec
 
 from discovery.model.records import Coordinate, NodeCoordinate
-from discovery.model.rpc.methods import Method, Reply, Request
+from discovery.model.rpc.methods import Method
 from discovery.model.rpc.requests import DatacenterMap
 from discovery.model.selection.distance import distance
 from discovery.model.server_members import ALIVE, LEFT, Member, ServerMember, parse_server
@@ -19,7 +19,9 @@ from discovery.transport.rpc.datacenters import MAX_SILENCE_SECONDS, DatacenterF
 
 
 class ForwardToDatacenter(Protocol):
-    async def __call__(self, datacenter: str, method: Method[Request, Reply], request: Request) -> Reply:
+    async def __call__[Request: msgspec.Struct, Reply](
+        self, datacenter: str, method: Method[Request, Reply], request: Request
+    ) -> Reply:
         """Call `method` in another datacenter. Raises `DiscoveryError`."""
 
 
@@ -48,7 +50,7 @@ class Datacenters:
                 addresses.setdefault(server.datacenter, []).append(server.rpc_address)
         self._forwarder.update(addresses)
 
-    async def call(
+    async def call[Request: msgspec.Struct, Reply](
         self, datacenter: str, method: Method[Request, Reply], request: Request, max_silence_seconds: float = MAX_SILENCE_SECONDS
     ) -> Reply:
         """Call a method in another datacenter. Raises `DiscoveryError`, for example `NoPathToDatacenter`."""

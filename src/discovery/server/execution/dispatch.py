@@ -53,7 +53,7 @@ from discovery.model.blocking_waits import is_blocking, reduce_wait, resume_quer
 from discovery.model.query_results import QueryResult
 from discovery.model.rpc import methods
 from discovery.model.rpc.delegate import KeyRouter, LeaderContact, WatchedReply
-from discovery.model.rpc.methods import Method, Reply, Request
+from discovery.model.rpc.methods import Method
 from discovery.replication.condition import Condition
 from discovery.replication.replica import Replica
 from discovery.replication.store_reader import Reader
@@ -97,7 +97,9 @@ class Endpoint(msgspec.Struct, frozen=True):
 class LeaderLink(Protocol):
     """Connection of a follower to its leader."""
 
-    async def call(self, address: Address, method: Method[Request, Reply], request: Request) -> Reply:
+    async def call[Request: msgspec.Struct, Reply](
+        self, address: Address, method: Method[Request, Reply], request: Request
+    ) -> Reply:
         """Execute a request on the server at `address`.
 
         Raises `DiscoveryError`. `NoLeader` means that the request was certainly not executed: the server does not lead, or could
@@ -182,10 +184,12 @@ class Dispatcher:
 
     # --- Delegate (`model.rpc.delegate.Delegate`) ---
 
-    async def call(self, method: Method[Request, Reply], request: Request) -> Reply:
+    async def call[Request: msgspec.Struct, Reply](self, method: Method[Request, Reply], request: Request) -> Reply:
         return (await self.call_watched(method, request)).reply
 
-    async def call_watched(self, method: Method[Request, Reply], request: Request) -> WatchedReply[Reply]:
+    async def call_watched[Request: msgspec.Struct, Reply](
+        self, method: Method[Request, Reply], request: Request
+    ) -> WatchedReply[Reply]:
         """Execute a request on this server, or forward it to the leader, Raft group or datacenter that is responsible.
 
         Raises `NoLeader` if no leader is found within the hold time, and any `DiscoveryError` of the method.
@@ -226,7 +230,7 @@ class Dispatcher:
                 raise
         return WatchedReply(await resume_query(partial(router.call, method), reduce_wait(request, runtime.monotonic() - started)))
 
-    async def call_datacenter(self, datacenter: str, method: Method[Any, Reply], request: Any) -> Reply:
+    async def call_datacenter[Reply](self, datacenter: str, method: Method[Any, Reply], request: Any) -> Reply:
         """Forward a client's request to another datacenter. Raises `DiscoveryError`.
 
         That datacenter cannot know a local token, so the request continues without one, as in Consul (`agent/consul/rpc.go`).
@@ -247,7 +251,7 @@ class Dispatcher:
         await self._load_method(method)
         return self.key_router if self.key_router is not None and method in self.key_router.methods else None
 
-    async def check_access(
+    async def check_access[Reply](
         self,
         run: Callable[[Method[Any, Reply], Any], Awaitable[Reply]],
         method: Method[Any, Reply],
@@ -280,7 +284,9 @@ class Dispatcher:
             return reply
         return await track_author(run(method, request), request, self.datacenter)
 
-    async def execute_in_group(self, method: Method[Request, Reply], request: Request) -> WatchedReply[Reply]:
+    async def execute_in_group[Request: msgspec.Struct, Reply](
+        self, method: Method[Request, Reply], request: Request
+    ) -> WatchedReply[Reply]:
         """Execute a request in the Raft group of this dispatcher. Raises what `call_watched` does, and `Moved`."""
         if capability := self._store.schema.capability_of.get(method):
             # A read leaves no data behind. The exact check reads all gossip members, which is too slow for a read of every agent.
@@ -308,7 +314,9 @@ class Dispatcher:
             return await self._execute(self._read, method, request, "consistent")
         return await self._execute_on_next_leader(method, request)
 
-    def read_now(self, method: Method[Request, Reply], request: Any, *, watched: bool) -> WatchedReply[Reply] | None:
+    def read_now[Request: msgspec.Struct, Reply](
+        self, method: Method[Request, Reply], request: Any, *, watched: bool
+    ) -> WatchedReply[Reply] | None:
         """Execute a read of the store if this server may do so at once, else return None. See `model.rpc.delegate.Delegate`."""
         replica = self._replica
         endpoint = self.endpoints.get(method)
@@ -337,7 +345,7 @@ class Dispatcher:
         self._metrics.client_rpc.inc()
         return reply
 
-    async def read_many(self, method: Method[Any, Reply], requests: Sequence[Any], consistency: Consistency) -> list[Any]:
+    async def read_many[Reply](self, method: Method[Any, Reply], requests: Sequence[Any], consistency: Consistency) -> list[Any]:
         """Execute several short reads of the local store with a single check of the consistency.
 
         The method's access rule must have no filter. Return the reply or the error for each request, or None for a request that
@@ -377,7 +385,7 @@ class Dispatcher:
             return False
         return True
 
-    def _execute(
+    def _execute[Reply](
         self, run: Callable[..., Awaitable[WatchedReply[Reply]]], method: Method[Any, Reply], request: Any, *details: Any
     ) -> Awaitable[WatchedReply[Reply]]:
         """Execute a request on this server by calling `run(method, request, *details)`, if the request's token permits it."""
@@ -387,7 +395,7 @@ class Dispatcher:
             execution = self._guard.execute(self.endpoints[method].rule, run, method, request, *details)
         return track_author(execution, request, self.datacenter) if method.write else execution
 
-    async def _execute_locally(self, method: Method[Any, Reply], request: Any) -> WatchedReply[Reply]:
+    async def _execute_locally[Reply](self, method: Method[Any, Reply], request: Any) -> WatchedReply[Reply]:
         handler = self.endpoints[method].handler
         assert handler is not None
         return WatchedReply(await handler(request))
@@ -399,7 +407,7 @@ class Dispatcher:
         # Each client agent waits for the permissions of its tokens, which would be too many queries for the leader alone.
         return self.endpoints[method].read is not None or method == methods.ACL_PERMISSIONS
 
-    async def _execute_on_next_leader(self, method: Method[Any, Reply], request: Any) -> WatchedReply[Reply]:
+    async def _execute_on_next_leader[Reply](self, method: Method[Any, Reply], request: Any) -> WatchedReply[Reply]:
         """Wait for a leader, and execute the request there. It may be this server. Raises `NoLeader` after the hold time."""
         deadline = asyncio.get_running_loop().time() + self._hold_time
         while True:
@@ -411,7 +419,7 @@ class Dispatcher:
             except NoLeader:
                 await self._wait_for_leader(deadline)
 
-    async def _execute_blocking(self, method: Method[Any, Reply], request: Any) -> WatchedReply[Reply]:
+    async def _execute_blocking[Reply](self, method: Method[Any, Reply], request: Any) -> WatchedReply[Reply]:
         """Execute a blocking query in the default consistency mode. Raises `NoLeader` after the hold time.
 
         The query runs on this server while it leads or keeps up with the leader. Otherwise it is forwarded to the leader.
@@ -444,7 +452,9 @@ class Dispatcher:
             await self._wait_for_leader(hold_until)
         raise NoLeader("this server has stopped")
 
-    async def _forward_to_leader(self, method: Method[Any, Reply], request: Any, deadline: float) -> WatchedReply[Reply] | None:
+    async def _forward_to_leader[Reply](
+        self, method: Method[Any, Reply], request: Any, deadline: float
+    ) -> WatchedReply[Reply] | None:
         """Forward a request to the leader, waiting until `deadline` if there is none.
 
         Return None if this server becomes leader.
@@ -472,7 +482,7 @@ class Dispatcher:
 
     # --- Consistency ---
 
-    async def _execute_stale(self, method: Method[Any, Reply], request: Any) -> WatchedReply[Reply]:
+    async def _execute_stale[Reply](self, method: Method[Any, Reply], request: Any) -> WatchedReply[Reply]:
         replica = self._replica
         if replica.freshness.condition.stale_reads == "leader":
             # DNS would otherwise deny services that have existed for a long time, and resolvers would cache that.
@@ -496,7 +506,7 @@ class Dispatcher:
         # A watch of a frozen state would not fire, so a cache would keep the reply after a leader has returned.
         return WatchedReply(reply.reply) if replica.freshness.condition.is_frozen else reply
 
-    async def _forward_while_frozen(self, method: Method[Any, Reply], request: Any) -> WatchedReply[Reply] | None:
+    async def _forward_while_frozen[Reply](self, method: Method[Any, Reply], request: Any) -> WatchedReply[Reply] | None:
         """Forward a stale read to the leader, because this server's state has stopped following the log.
 
         Return None or raise `NoLeader` if there is no leader. The read waits for an election only if the last leader continued to
@@ -510,7 +520,7 @@ class Dispatcher:
             return None
         return await self._forward_to_leader(method, request, asyncio.get_running_loop().time() + seconds)
 
-    async def _execute_as_leader(self, method: Method[Any, Reply], request: Any) -> WatchedReply[Reply]:
+    async def _execute_as_leader[Reply](self, method: Method[Any, Reply], request: Any) -> WatchedReply[Reply]:
         endpoint = self.endpoints[method]
         if endpoint.is_write:
             if self._replica.applier.is_applying:
@@ -538,7 +548,7 @@ class Dispatcher:
 
     # --- Reads ---
 
-    async def _read(self, method: Method[Any, Reply], request: Any, consistency_level: Consistency) -> WatchedReply[Reply]:
+    async def _read[Reply](self, method: Method[Any, Reply], request: Any, consistency_level: Consistency) -> WatchedReply[Reply]:
         endpoint = self.endpoints[method]
         read = endpoint.read
         for_catalog = endpoint.for_catalog
@@ -586,7 +596,7 @@ class Dispatcher:
         )
         return result.value
 
-    def _read_store(
+    def _read_store[Reply](
         self,
         read: StoreRead[Any],
         method: Method[Any, Reply],

@@ -9,7 +9,7 @@ Source: the RPC endpoints of Consul. Its other methods ignore `Filter` and `Sour
 """
 
 from collections.abc import Awaitable, Callable, Iterable
-from typing import Any, Final, Generic
+from typing import Any, Final
 
 import msgspec
 from msgspec.structs import replace
@@ -18,11 +18,17 @@ from discovery.base.errors import InvalidRequest
 from discovery.base.structs import name_field
 from discovery.model.records import CRITICAL, MAINTENANCE, PASSING, CheckServiceNode, NodeCoordinate
 from discovery.model.rpc.delegate import WatchedReply
-from discovery.model.rpc.methods import Method, Reply
-from discovery.model.rpc.requests import IndexedCheckServiceNodes, QueryOptions, QuerySource, ServiceSpecificRequest, SourcedQuery
+from discovery.model.rpc.methods import Method
+from discovery.model.rpc.requests import (
+    IndexedCheckServiceNodes,
+    QueryMeta,
+    QueryOptions,
+    QuerySource,
+    ServiceSpecificRequest,
+    SourcedQuery,
+)
 from discovery.model.selection.distance import measure_from
 from discovery.replication.store_reader import StoreReader
-from discovery.server.access.call import ReplyT, Request_contra
 from discovery.state.catalog_state import CatalogState
 from discovery.tasks import in_batches, release_in_steps, sort_in_steps
 from discovery.transport.filtering import apply_filter
@@ -35,7 +41,7 @@ _HEALTH_FILTERS: Final = {
 """Expression for each value of `ServiceSpecificRequest.health_filter_type`."""
 
 
-class Selection(msgspec.Struct, Generic[Request_contra, Reply], frozen=True):
+class Selection[Request, Reply](msgspec.Struct, frozen=True):
     """Describes how the reply of one RPC method is filtered by an expression and sorted by distance.
 
     `filter` takes the request and the unfiltered reply, and returns the filtered reply. `node_of` returns the node of a row, if
@@ -43,12 +49,14 @@ class Selection(msgspec.Struct, Generic[Request_contra, Reply], frozen=True):
     It returns a different method and request, whose reply `filter` then gets.
     """
 
-    filter: Callable[[Request_contra, Any], Awaitable[Reply]]
+    filter: Callable[[Request, Any], Awaitable[Reply]]
     node_of: Callable[[Any], str] | None = None
-    find_source: Callable[[Request_contra], tuple[Method[Any, Any], Any]] | None = None
+    find_source: Callable[[Request], tuple[Method[Any, Any], Any]] | None = None
 
 
-def filter_rows(get_list: Callable[[ReplyT], object], row_type: type) -> Callable[[QueryOptions, object], Awaitable[ReplyT]]:
+def filter_rows[ReplyT: QueryMeta](
+    get_list: Callable[[ReplyT], object], row_type: type
+) -> Callable[[QueryOptions, object], Awaitable[ReplyT]]:
     """Return a function that filters one list of a reply by the request's expression on the fields of `row_type`."""
     field = name_field(get_list)
 

@@ -3,13 +3,12 @@
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 from weakref import WeakValueDictionary
 
 import msgspec
 
 from discovery.model.query_results import QueryResult
-from discovery.model.rpc.methods import Request
 from discovery.state.catalog_state import CatalogState
 from discovery.state.containers.chunks import Chunks
 from discovery.state.containers.tables import Steps
@@ -19,8 +18,6 @@ from discovery.tasks.response_memory import LimitReached, response_share
 from discovery.transport.rpc.backlog import caller_backlog
 
 from .selection import Selection
-
-T = TypeVar("T")
 
 _MAX_READS: Final = 4
 """Maximum number of long lists that are read at once. They share one CPU, so more would only use more memory."""
@@ -34,7 +31,7 @@ def _no_steps(_store: CatalogState, _request: object) -> Steps[None]:
     yield from ()
 
 
-class LongRead(msgspec.Struct, Generic[Request], frozen=True):
+class LongRead[Request: msgspec.Struct](msgspec.Struct, frozen=True):
     """Read of a list that may be too long to build without pausing for other tasks.
 
     `is_long` returns whether a request needs this kind of read. `prepare` does any slow work that the store needs first, in
@@ -47,7 +44,7 @@ class LongRead(msgspec.Struct, Generic[Request], frozen=True):
     convert: Callable[[list[Any]], Any] = lambda items: items
 
 
-class LongCatalogRead(LongRead[Request], frozen=True):
+class LongCatalogRead[Request: msgspec.Struct](LongRead[Request], frozen=True):
     """Long read that needs no keys or sessions."""
 
     query: Callable[[CatalogState, Request], QueryResult[Chunks[Any]]]
@@ -59,7 +56,7 @@ def _no_short_read(_store: StateStore, _request: object) -> QueryResult[Any]:
     raise AssertionError("this method is always a long read")
 
 
-class StoreRead(msgspec.Struct, Generic[Request], frozen=True):
+class StoreRead[Request: msgspec.Struct](msgspec.Struct, frozen=True):
     """RPC method that only reads the store. The result of `query` becomes the reply's field `field`.
 
     `long` is used instead of `query` for long lists. Without `selection`, the method ignores filter expressions and does not sort
@@ -109,6 +106,6 @@ async def join_rows(chunks: Chunks[Any]) -> list[Any]:
     return rows
 
 
-def as_list(result: QueryResult[T | None]) -> QueryResult[list[T]]:
+def as_list[T](result: QueryResult[T | None]) -> QueryResult[list[T]]:
     """Convert an optional object to a list with the object, or an empty list."""
     return QueryResult(result.index, [] if result.value is None else [result.value], result.topics)

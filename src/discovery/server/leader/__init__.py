@@ -6,7 +6,7 @@ from contextlib import suppress
 from typing import Final
 
 from discovery.base.errors import DiscoveryError, RequestFailed
-from discovery.model.commands import Command, R, encode_block
+from discovery.model.commands import Command, encode_block
 from discovery.replication.proposals import MAX_BLOCK_BYTES
 from discovery.replication.replica import Replica
 from discovery.state.growth import Watermark
@@ -16,7 +16,7 @@ _MAX_COPY_WAIT_SECONDS: Final = 60.0
 _COMPARED_PER_SECOND: Final = 2000
 
 
-async def propose(replica: Replica, command: Command[R], watermark: Watermark | None = None) -> R:
+async def propose[R](replica: Replica, command: Command[R], watermark: Watermark | None = None) -> R:
     """Execute a command, and return its result. Raises `NoLeader`, `OutcomeUnknown` and the command's error."""
     result = await replica.propose(command, watermark)
     if isinstance(result, DiscoveryError):

@@ -14,7 +14,7 @@ miss changes, because a restore brings back old indexes.
 import asyncio
 import logging
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 from msgspec.structs import replace
@@ -26,7 +26,7 @@ from discovery.model.commands import AclDelete, AclSet, Command
 from discovery.model.rpc import methods
 from discovery.replication.replica import Replica
 from discovery.server.leader.primary import Primary, read_global_tokens
-from discovery.state.acl import AccessControl, Linked, content_hash
+from discovery.state.acl import AccessControl, content_hash
 from discovery.state.containers.tables import with_indexes
 from discovery.state.growth import Watermark
 from discovery.state.store import StateStore
@@ -43,8 +43,6 @@ _LISTED_PER_SECOND: Final = 20_000
 _PACING: Final = Pacing(max_retry_seconds=1.0)
 _HIDDEN: Final = "the replication token needs acl:write to read the secrets of tokens"
 _WARNING: Final = "replication of ACLs from the primary datacenter failed, will retry"
-
-T = TypeVar("T")
 
 
 class _TokenList(msgspec.Struct, frozen=True):
@@ -240,7 +238,7 @@ def _plan_roles(store: StateStore, remote: dict[str, a.AclRole]) -> list[list[Co
     return groups
 
 
-def _split(items: list[T]) -> list[list[T]]:
+def _split[T](items: list[T]) -> list[list[T]]:
     return [items[start : start + _BATCH] for start in range(0, len(items), _BATCH)]
 
 
@@ -265,7 +263,9 @@ def _without_link_names(role: a.AclRole) -> a.AclRole:
     return replace(role, policies=[a.AclLink(link.id) for link in role.policies or ()] or None)
 
 
-def _free_names(copies: Sequence[Linked], find_by_name: Callable[[str], Linked | None], deleted: set[str]) -> list[Linked]:
+def _free_names[Linked: (a.AclPolicy, a.AclRole)](
+    copies: Sequence[Linked], find_by_name: Callable[[str], Linked | None], deleted: set[str]
+) -> list[Linked]:
     """Return the policies or roles to store: `copies`, preceded by renamed versions of the local rows that occupy their names.
 
     A renamed row gets a name that no client can choose. It is not deleted, because it may deny access, and must keep that effect

@@ -48,7 +48,7 @@ from discovery.model.capabilities import is_unavailable
 from discovery.model.commands import AclDelete, OriginChange
 from discovery.model.rpc import methods
 from discovery.model.rpc.datacenter_replication import Origin, ReplicationReport
-from discovery.model.rpc.methods import Method, Reply
+from discovery.model.rpc.methods import Method
 from discovery.model.rpc.requests import Request
 from discovery.replication.replica import Replica
 from discovery.server.access.remote_tokens import CallDatacenter
@@ -186,7 +186,7 @@ class Primary:
 
     # --- Calls ---
 
-    async def call(self, method: Method[Any, Reply], request: Request) -> Reply:
+    async def call[Reply](self, method: Method[Any, Reply], request: Request) -> Reply:
         """Execute a request in the primary datacenter, and check that it is still the cluster from which the copies came.
 
         For a write, the check comes first. For a read, it comes afterwards, because the cluster may be replaced while the read
@@ -208,7 +208,7 @@ class Primary:
             await self._check()
         return reply
 
-    async def call_unchecked(self, method: Method[Any, Reply], request: Request) -> Reply:
+    async def call_unchecked[Reply](self, method: Method[Any, Reply], request: Request) -> Reply:
         """Execute a request in whichever cluster has the name of the primary datacenter."""
         return await self._call(self.name, method, replace(request, datacenter=self.name))
 

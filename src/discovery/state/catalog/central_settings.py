@@ -5,7 +5,7 @@ instance also gets its central settings, and needs no permission for these entri
 """
 
 from collections.abc import Callable
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from msgspec.structs import replace
 
@@ -23,8 +23,6 @@ from discovery.model.records import CheckServiceNode, NodeService, Proxy, Servic
 from discovery.model.rpc.requests import NodeServiceList
 from discovery.state.config_entries import ConfigEntries
 from discovery.validation.sizes import MAX_REPEATED_BYTES, measure_bytes
-
-T = TypeVar("T")
 
 _INSTANCE_FIELDS: Final = {"destination_service_id": "", "local_service_address": "", "local_service_port": 0}
 _FREE_BYTES: Final = 4096
@@ -66,7 +64,7 @@ class CentralSettings:
     def merge_node(self, result: QueryResult[NodeServiceList]) -> QueryResult[NodeServiceList]:
         return self._convert(result, lambda node: replace(node, services=list(map(self.merge, node.services or ())) or None))
 
-    def _convert(self, result: QueryResult[T], convert: Callable[[T], T]) -> QueryResult[T]:
+    def _convert[T](self, result: QueryResult[T], convert: Callable[[T], T]) -> QueryResult[T]:
         value = convert(result.value)
         reads = (result, *self._reads.values())
         return QueryResult(max(read.index for read in reads), value, tuple(topic for read in reads for topic in read.topics))

@@ -8,13 +8,11 @@ reads of the peer include. The index of a read can therefore rise although its w
 """
 
 from collections.abc import Iterable, Iterator
-from typing import Final, TypeVar
+from typing import Final
 
 from discovery.model.query_results import QueryResult, Topic
 from discovery.model.snapshot_rows import TopicRow
 from discovery.state.containers.tables import Table, Topics
-
-T = TypeVar("T")
 
 PEER_STATUS: Final = ("status",)
 """Topic of every read of a peer's catalog. Touch it when the peer falls silent or returns, and when its catalog is dropped."""
@@ -87,7 +85,7 @@ class PeerTopics(Topics):
                 self.peers.load({self.peer_name: Table(self._changes)})
             self.peers.rows[self.peer_name].load({topic: index})
 
-    def read(self, value: T, *topics: Topic) -> QueryResult[T]:
+    def read[T](self, value: T, *topics: Topic) -> QueryResult[T]:
         topics += (PEER_STATUS,)
         return QueryResult(self.latest_index(*topics), value, tuple(peer_topic(self.peer_name, topic) for topic in topics))
 

@@ -11,7 +11,7 @@ import re
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from operator import itemgetter
-from typing import Final, TypeVar
+from typing import Final
 
 from discovery.base.errors import InvalidRequest
 from discovery.base.identifiers import fold
@@ -57,8 +57,6 @@ from .writes import (
     state_topic,
 )
 
-T = TypeVar("T")
-
 MetaFilters = Mapping[str, str] | None
 
 _ID_LENGTH: Final = 36
@@ -87,7 +85,7 @@ class CatalogReads:
 
         return self._topics.read(sort_in_chunks(self._nodes.rows, matches), NODES)
 
-    def _scan(self, list_items: Callable[[NodeRows], list[T]], *topics: Topic) -> QueryResult[Chunks[T]]:
+    def _scan[T](self, list_items: Callable[[NodeRows], list[T]], *topics: Topic) -> QueryResult[Chunks[T]]:
         """Call `list_items` for each node in the catalog, and return each node's items as one chunk of a long list."""
         return self._topics.read(map(list_items, self.catalog.node_rows.view().rows()), *topics)
 

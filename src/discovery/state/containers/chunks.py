@@ -7,39 +7,37 @@ sorting, that has no output yet.
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from heapq import merge
 from itertools import islice
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from discovery.model.query_results import QueryResult
 
-T = TypeVar("T")
-
-Chunks = Iterator[list[T]]
+type Chunks[T] = Iterator[list[T]]
 
 _SORTED_AT_ONCE: Final = 1024
 _CHUNK_SIZE: Final = 256
 
 
-def join_chunks(chunks: Chunks[T]) -> list[T]:
+def join_chunks[T](chunks: Chunks[T]) -> list[T]:
     """Return the whole list."""
     return [item for chunk in chunks for item in chunk]
 
 
-def join_result(result: QueryResult[Chunks[T]]) -> QueryResult[list[T]]:
+def join_result[T](result: QueryResult[Chunks[T]]) -> QueryResult[list[T]]:
     """Return `result` with all its chunks joined into one list. This reads all chunks without a pause."""
     return QueryResult(result.index, join_chunks(result.value), result.topics)
 
 
-def sort_in_chunks(rows: Mapping[Any, T], matches: Callable[[T], bool] = lambda row: True) -> Chunks[T]:
+def sort_in_chunks[T](rows: Mapping[Any, T], matches: Callable[[T], bool] = lambda row: True) -> Chunks[T]:
     """Return the rows that match, sorted by key."""
     return _sort(dict(rows), matches)
 
 
-def select_in_chunks(rows: Mapping[Any, T], keys: Iterable[Any]) -> Chunks[T]:
+def select_in_chunks[T](rows: Mapping[Any, T], keys: Iterable[Any]) -> Chunks[T]:
     """Return the rows with these keys, sorted by key."""
     return _sort({key: rows[key] for key in keys}, lambda row: True)
 
 
-def _sort(rows: dict[Any, T], matches: Callable[[T], bool]) -> Chunks[T]:
+def _sort[T](rows: dict[Any, T], matches: Callable[[T], bool]) -> Chunks[T]:
     keys = iter(rows)
     batches: list[list[Any]] = []
     while batch := sorted(islice(keys, _SORTED_AT_ONCE)):

@@ -7,11 +7,7 @@ the entries over several dicts, which are small and seldom grow at the same time
 from collections.abc import Iterable, Iterator, MutableMapping
 from itertools import chain, repeat
 from operator import rshift
-from typing import Any, Final, TypeVar, overload
-
-K = TypeVar("K")
-R = TypeVar("R")
-Default = TypeVar("Default")
+from typing import Any, Final, overload
 
 HASH_SHIFT: Final = 60
 """Shift that turns the hash of a key into the index of its part.
@@ -22,7 +18,7 @@ _PARTS: Final = 1 << 64 - HASH_SHIFT
 _get: Final[Any] = dict.get
 
 
-class LargeDict(MutableMapping[K, R]):
+class LargeDict[K, R](MutableMapping[K, R]):
     """Dict that is split into several smaller dicts, so that it grows without long pauses. Its keys have no defined order."""
 
     __slots__ = ("parts",)
@@ -34,7 +30,7 @@ class LargeDict(MutableMapping[K, R]):
     @overload
     def get(self, key: K, /) -> R | None: ...
     @overload
-    def get(self, key: K, /, default: R | Default) -> R | Default: ...
+    def get[Default](self, key: K, /, default: R | Default) -> R | Default: ...
     def get(self, key: K, /, default: object = None) -> object:
         return self.parts[hash(key) >> HASH_SHIFT].get(key, default)
 

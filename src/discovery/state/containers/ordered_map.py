@@ -19,14 +19,12 @@ import weakref
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator
 from itertools import chain
-from typing import Final, Generic, TypeVar, cast
+from typing import Final, cast
 
 from discovery.base.identifiers import prefix_end
 
 from .large_dict import HASH_SHIFT, LargeDict
 from .tables import release_dict
-
-R = TypeVar("R")
 
 _RUN_SIZE: Final = 128
 """Number of keys in a run after a split. A run is split when it reaches twice this number."""
@@ -34,7 +32,7 @@ _RUN_SIZE: Final = 128
 Run = tuple[str, ...]
 
 
-class View(Generic[R]):
+class View[R]:
     """Rows of an `OrderedMap` at the time the view was taken."""
 
     __slots__ = ("__weakref__", "_last_keys", "_rows", "_runs", "saved")
@@ -84,7 +82,7 @@ class View(Generic[R]):
         return _cut_run(self._runs, self._last_keys, start)
 
 
-class OrderedMap(Generic[R]):
+class OrderedMap[R]:
     """Map whose keys are sorted by their UTF-8 bytes, as in Consul.
 
     The keys need not be encoded for this, because Python compares strings by code point, which gives the same order.

@@ -2,15 +2,13 @@
 
 from collections import deque
 from collections.abc import Callable, Iterable
-from typing import Final, Generic, TypeVar
-
-T = TypeVar("T")
+from typing import Final
 
 USUAL_BYTES: Final = 2048
 """Size that the items of a buffer exceed on average only if some have very long texts."""
 
 
-class RecentItems(Generic[T]):
+class RecentItems[T]:
     """Items in the order of their state indexes, which `index_of` returns. The buffer has all items after `complete_after`."""
 
     def __init__(self, max_items: int, max_bytes: int, index_of: Callable[[T], int], complete_after: int) -> None:

@@ -13,7 +13,7 @@ The journal also covers `Topics`, which has the state index of the last change t
 
 from bisect import bisect_left
 from collections.abc import Callable, Collection, Generator, Hashable, Iterable, Iterator, Mapping, MutableMapping, Sequence
-from typing import Any, Final, Generic, NamedTuple, Protocol, TypeVar
+from typing import Any, Final, NamedTuple, Protocol
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -25,13 +25,7 @@ from discovery.model.records import DirEntry
 from .large_dict import LargeDict
 from .utf8_copies import allocate_utf8_copies
 
-K = TypeVar("K", bound=Hashable)
-R = TypeVar("R")
-V = TypeVar("V", bound=Hashable)
-T = TypeVar("T")
-Result = TypeVar("Result", covariant=True)
-
-Steps = Generator[None, None, Result]
+type Steps[Result] = Generator[None, None, Result]
 """Type of a generator that does long work in steps. It yields wherever the caller may pause, and finally returns its result."""
 
 _UNDO_STEP_MASK: Final = 0xFF
@@ -166,7 +160,7 @@ Up to this size a tuple is about as fast, and the garbage collector need not vis
 """
 
 
-class Index(Generic[V, K, R]):
+class Index[V: Hashable, K: Hashable, R]:
     """Secondary index: for each indexed value, the keys of the rows that have this value, in no particular order.
 
     `values_of` returns the indexed values of a row, without duplicates. Set `by_key` if these values depend only on the row's
@@ -229,7 +223,7 @@ class Index(Generic[V, K, R]):
 _find: Final[Callable[[Any, Any], int]] = bisect_left
 
 
-class SortedIndex(Index[V, K, R]):
+class SortedIndex[V: Hashable, K: Hashable, R](Index[V, K, R]):
     """Secondary index that returns the keys for each value in ascending order.
 
     A long list of keys is changed in place, so copy it before you change rows. Set `is_large` if there are about as many values
@@ -283,7 +277,7 @@ class SortedIndex(Index[V, K, R]):
             self._sorted_keys[value] = (*keys[:position], *keys[position + 1 :])
 
 
-class Table(Generic[K, R]):
+class Table[K: Hashable, R]:
     """Rows by key, with their secondary indexes.
 
     Callers must not change `rows` directly. With `is_large`, `rows` is a `LargeDict`.
@@ -352,16 +346,13 @@ class Indexed(Protocol):
     def modify_index(self) -> int: ...
 
 
-IndexedRow = TypeVar("IndexedRow", bound=Indexed)
-
-
-def with_indexes(row: IndexedRow, create_index: int, modify_index: int) -> IndexedRow:
+def with_indexes[IndexedRow: Indexed](row: IndexedRow, create_index: int, modify_index: int) -> IndexedRow:
     """Return a copy of `row` with these indexes."""
     assert isinstance(row, Struct)
     return replace(row, create_index=create_index, modify_index=modify_index)
 
 
-def with_shared_index(row: IndexedRow) -> IndexedRow:
+def with_shared_index[IndexedRow: Indexed](row: IndexedRow) -> IndexedRow:
     """Return `row` with one integer object for both indexes if they are equal.
 
     Decoding creates two objects. Most rows never change after their creation, so sharing one saves memory in large tables.
@@ -457,7 +448,7 @@ class Topics:
         tombstones = self.tombstones
         return max([indexes.get(START, MIN_INDEX), *(indexes.get(topic) or tombstones.get(topic, MIN_INDEX) for topic in topics)])
 
-    def read(self, value: T, *topics: Topic) -> QueryResult[T]:
+    def read[T](self, value: T, *topics: Topic) -> QueryResult[T]:
         """Return `value` with the topics it depends on and their latest index."""
         return QueryResult(self.latest_index(*topics), value, topics)
 

@@ -5,14 +5,12 @@ snapshot repeats these values. If each copy became an object, a state that fits 
 """
 
 from collections.abc import Iterable
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 import msgspec
 from msgspec.structs import force_setattr
 
 from discovery.base.identifiers import fold
-
-T = TypeVar("T")
 
 _encode: Final = msgspec.msgpack.Encoder(enc_hook=int).encode
 
@@ -24,7 +22,7 @@ class ValuePool:
         self._names: dict[str, str] = {}
         self._by_hash: dict[int, Any] = {}
 
-    def share(self, value: T) -> T:
+    def share[T](self, value: T) -> T:
         """Return the first value that was equal to this one."""
         if isinstance(value, str):
             return cast(T, self._names.setdefault(value, value))

@@ -11,7 +11,7 @@ from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
 
 from discovery.tasks import charge, runtime, start_task
 from discovery.telemetry.instruments import Histogram
@@ -24,12 +24,12 @@ _log = logging.getLogger(__name__)
 
 _OK: Final = Status.OK
 
-Kind: TypeAlias = Literal["unary", "server_stream", "bidi_stream"]
-DirectHandler: TypeAlias = Callable[[bytes, "Call"], None]
+type Kind = Literal["unary", "server_stream", "bidi_stream"]
+type DirectHandler = Callable[[bytes, Call], None]
 """Handler that runs without a task. It ends the call now or later, with `respond`, `fail` or `respond_with`."""
-UnaryHandler: TypeAlias = Callable[[bytes, "Call"], Awaitable[bytes]]
-ServerStreamHandler: TypeAlias = Callable[[bytes, "Call"], Awaitable[None]]
-StreamHandler: TypeAlias = Callable[["Call"], Awaitable[None]]
+type UnaryHandler = Callable[[bytes, Call], Awaitable[bytes]]
+type ServerStreamHandler = Callable[[bytes, Call], Awaitable[None]]
+type StreamHandler = Callable[[Call], Awaitable[None]]
 """Handler for a bidirectional stream, in which client and server both send any number of messages."""
 
 

@@ -16,7 +16,7 @@ import ssl
 from collections import Counter, deque
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, Final, Generic, cast
+from typing import Any, Final, cast
 
 import msgspec
 
@@ -31,8 +31,6 @@ from discovery.model.rpc.methods import (
     PEER_READS,
     PREPARED_QUERY_APPLY,
     Method,
-    Reply,
-    Request,
 )
 from discovery.model.rpc.requests import DCSpecificRequest, IndexedServices, PreparedQueryRequest, QueryMeta, QueryOptions
 from discovery.tasks import BackgroundTasks, cancel_task, load_module, start_task
@@ -156,7 +154,9 @@ class RpcPool:
     def connect_seconds(self) -> float:
         return self._dialer.connect_seconds
 
-    async def call(self, address: str, method: Method[Request, Reply], request: Request, timeout: float | None = None) -> Reply:
+    async def call[Request: msgspec.Struct, Reply](
+        self, address: str, method: Method[Request, Reply], request: Request, timeout: float | None = None
+    ) -> Reply:
         """Call a method of the server at `ip:port`, and return the decoded reply.
 
         Raises `RpcError` if the server returns an error, and `NoReply` if there is no reply within `timeout` seconds. If the call
@@ -214,7 +214,9 @@ class RpcPool:
                 raise
         return True
 
-    async def _query(self, address: str, method: Method[Any, Reply], request: QueryOptions, timeout: float | None) -> Reply:
+    async def _query[Reply](
+        self, address: str, method: Method[Any, Reply], request: QueryOptions, timeout: float | None
+    ) -> Reply:
         """Send a read. If the agent has no memory for its large reply, cancel the call, and repeat it when there is memory.
 
         If this agent only stopped reading the stream, the reply would fill the server's buffer for this connection, and delay all
@@ -243,7 +245,7 @@ class RpcPool:
             if not self._large_queries[query]:
                 del self._large_queries[query]
 
-    async def call_encoded(
+    async def call_encoded[Request: msgspec.Struct, Reply](
         self, address: str, method: Method[Request, Reply], body: bytes, timeout: float | None, share: Share | None = None
     ) -> Reply:
         """Call a method like `call`, but with a request that is already encoded. Raises `RpcError` and `NoReply`.
@@ -337,7 +339,9 @@ class RpcPool:
                     raise NoReply(error.address, sent=False, reason=error.reason) from None
             return connection.is_consul
 
-    async def _call_consul(self, connection: ServerConnection, method: Method[Request, Reply], body: bytes) -> Reply:
+    async def _call_consul[Request: msgspec.Struct, Reply](
+        self, connection: ServerConnection, method: Method[Request, Reply], body: bytes
+    ) -> Reply:
         async def send(name: str, request: object) -> bytes | memoryview:
             return await connection.call(next(self._sequence_numbers), name, go_msgpack.encode(request))
 
@@ -355,7 +359,9 @@ class RpcPool:
         except RequestFailed as error:
             raise RpcError(error.text, error.status, error.kind) from None
 
-    async def _transfer_consul_leader(self, address: str, method: Method[Request, Reply], body: bytes) -> Reply:
+    async def _transfer_consul_leader[Request: msgspec.Struct, Reply](
+        self, address: str, method: Method[Request, Reply], body: bytes
+    ) -> Reply:
         """Transfer the leadership of a Consul cluster, with a gRPC call to one of its servers.
 
         This affects that server's own datacenter, because Consul's request cannot name a datacenter.
@@ -475,7 +481,7 @@ class _Stream:
         """
 
 
-class ReplyReader(Generic[Reply]):
+class ReplyReader[Reply]:
     """Reader of a call that returns a series of replies, such as a subscription.
 
     The server may send more replies only as the earlier ones are read. `close` ends the call.
@@ -594,7 +600,7 @@ class ServerConnection(MultiplexedConnection):
             self._last_used = asyncio.get_running_loop().time()
         return self._handle_reply(stream_id, number, message)
 
-    def open_call(self, method: Method[Request, Reply], request: Request) -> ReplyReader[Reply]:
+    def open_call[Request: msgspec.Struct, Reply](self, method: Method[Request, Reply], request: Request) -> ReplyReader[Reply]:
         """Send a request that returns a series of replies. The caller must close the returned reader. Raises `NoReply`."""
         if self.closing or not self.session.can_open_stream:
             raise NoReply(self.address, sent=False, reason="connection closed" + self._refusal_hint)

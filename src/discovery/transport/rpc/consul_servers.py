@@ -7,7 +7,7 @@ a request that Consul's server would not execute correctly.
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any, Final, NoReturn, TypeAlias, TypeVar
+from typing import Any, Final, NoReturn
 
 from discovery.base.error_kinds import ErrorKind
 from discovery.base.error_texts import find_kind
@@ -22,8 +22,7 @@ from discovery.wire import consul_forms as forms
 from discovery.wire import consul_intentions, go_msgpack
 from discovery.wire.consul_forms import Document
 
-T = TypeVar("T")
-Send: TypeAlias = Callable[[str, object], Awaitable[bytes | memoryview]]
+type Send = Callable[[str, object], Awaitable[bytes | memoryview]]
 """Function that calls a method on the server, and returns the encoded reply."""
 
 _DEFAULT_WAIT_NANOSECONDS: Final = 300 * 10**9
@@ -37,7 +36,7 @@ async def _call(name: str, send: Send, request: Document) -> Document:
     return await asyncio.to_thread(forms.read_document, await send(name, forms.to_go(request)))
 
 
-async def _attempt(call: Awaitable[T], kind: ErrorKind) -> T | None:
+async def _attempt[T](call: Awaitable[T], kind: ErrorKind) -> T | None:
     """Return the result of a call, or None if the server's error has this kind."""
     try:
         return await call

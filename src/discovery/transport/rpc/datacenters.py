@@ -19,13 +19,15 @@ import asyncio
 import random
 from collections.abc import AsyncIterable, Awaitable, Callable, Coroutine, Mapping, Sequence
 from contextlib import suppress
-from typing import Any, Final, TypeVar
+from typing import Any, Final
+
+import msgspec
 
 from discovery.base.error_kinds import ErrorKind
 from discovery.base.errors import NoLeader, NoPathToDatacenter, OutcomeUnknown, RemoteError, RequestFailed
 from discovery.model.blocking_waits import is_blocking
 from discovery.model.rpc.delegate import ArchiveSink
-from discovery.model.rpc.methods import STATUS_LEADER, Method, Reply, Request
+from discovery.model.rpc.methods import STATUS_LEADER, Method
 from discovery.model.rpc.requests import DCSpecificRequest
 from discovery.tasks import cancel_task, runtime, start_task
 from discovery.transport.dialer import Dialer
@@ -34,8 +36,6 @@ from .client import NoReply, RpcError, RpcPool
 from .forwarder import compute_timeout, convert_error
 from .server_selection import ServerList, watch_silent_servers
 from .snapshots import restore_snapshot, save_snapshot
-
-T = TypeVar("T")
 
 MAX_SILENCE_SECONDS: Final = 5.0
 """Default for the time after which calls skip a server that sends no data.
@@ -77,7 +77,7 @@ class DatacenterForwarder:
         for route in self._routes.values():
             route.servers.rebalance()
 
-    async def call(
+    async def call[Request: msgspec.Struct, Reply](
         self, datacenter: str, method: Method[Request, Reply], request: Request, max_silence_seconds: float = MAX_SILENCE_SECONDS
     ) -> Reply:
         """Execute a method in another datacenter. Raises `DiscoveryError`, for example `NoPathToDatacenter`."""
@@ -116,7 +116,7 @@ class DatacenterForwarder:
             raise NoPathToDatacenter
         return route
 
-    async def _try_servers(self, route: _Route, call: Callable[[str], Awaitable[T]], *, repeatable: bool) -> T:
+    async def _try_servers[T](self, route: _Route, call: Callable[[str], Awaitable[T]], *, repeatable: bool) -> T:
         """Call the servers one by one until one replies. Pass `repeatable` if the request may be executed more than once."""
         tried: set[str] = set()
         while True:
@@ -178,7 +178,9 @@ class _Route:
         self.update([])
         await asyncio.gather(self.pool.close(), *probes, return_exceptions=True)
 
-    async def call(self, address: str, method: Method[Request, Reply], request: Request, max_silence_seconds: float) -> Reply:
+    async def call[Request: msgspec.Struct, Reply](
+        self, address: str, method: Method[Request, Reply], request: Request, max_silence_seconds: float
+    ) -> Reply:
         """Call a server like `RpcPool.call`, unless the call is known to fail there.
 
         Raises `NoReply` at once if the server is silent, or if it has no leader and this kind of call has already failed for that
@@ -197,14 +199,16 @@ class _Route:
                 self._start_probes()
             raise
 
-    async def _send(self, address: str, method: Method[Request, Reply], request: Request, timeout: float) -> Reply:
+    async def _send[Request: msgspec.Struct, Reply](
+        self, address: str, method: Method[Request, Reply], request: Request, timeout: float
+    ) -> Reply:
         started = runtime.monotonic()
         reply = await self.pool.call(address, method, request, timeout)
         seconds = runtime.monotonic() - started
         self._round_trip_seconds = min(seconds, self._round_trip_seconds or seconds)
         return reply
 
-    async def _watch(self, address: str, call: Coroutine[Any, Any, T], max_silence_seconds: float) -> T:
+    async def _watch[T](self, address: str, call: Coroutine[Any, Any, T], max_silence_seconds: float) -> T:
         attempt = start_task(call, expected=(RpcError, NoReply))
         try:
             while not (await asyncio.wait([attempt], timeout=_SLOW_SECONDS))[0]:

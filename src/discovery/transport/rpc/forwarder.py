@@ -33,7 +33,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Sequ
 from contextlib import aclosing
 from contextvars import Context
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 
@@ -53,7 +53,7 @@ from discovery.base.errors import (
 )
 from discovery.model.blocking_waits import MAX_JITTER_FACTOR, RECOVERY_WAIT_NS, get_wait_seconds, is_blocking, reduce_wait
 from discovery.model.records import Record
-from discovery.model.rpc.methods import OPERATOR_TRANSFER_LEADER, STATUS_LEADER, STATUS_PING, Method, Reply, Request
+from discovery.model.rpc.methods import OPERATOR_TRANSFER_LEADER, STATUS_LEADER, STATUS_PING, Method
 from discovery.model.rpc.requests import DCSpecificRequest, PingRequest, ServiceSpecificRequest, ServiceUpdate, SubscribeRequest
 from discovery.tasks import (
     LARGE_GROUP,
@@ -70,8 +70,6 @@ from .server_monitor import ServerMonitor
 from .server_selection import LeaderLookup, ServerList, watch_silent_servers
 from .silent_servers import SilentServers
 from .subscriptions import HEARTBEAT_SECONDS, SILENCE_SECONDS, SubscriptionClient
-
-T = TypeVar("T")
 
 _CALL_TIMEOUT_SECONDS: Final = 60.0
 """Time limit for a call that is not a blocking query."""
@@ -99,7 +97,7 @@ class _Sender:
         self._datacenter = datacenter
         self._batches = BatchClient(pool, _CALL_TIMEOUT_SECONDS)
 
-    def _send(self, address: str, method: Method[Any, Reply], request: Any) -> Awaitable[Reply]:
+    def _send[Reply](self, address: str, method: Method[Any, Reply], request: Any) -> Awaitable[Reply]:
         # A blocking query or a request to a different datacenter would delay the replies to all others in its batch.
         if method.batched and request.datacenter == self._datacenter and not is_blocking(request):
             return self._batches.call(address, method, request)
@@ -107,7 +105,7 @@ class _Sender:
             return self._send_unless_consul(address, method, request)
         return self._pool.call(address, method, request, timeout=compute_timeout(request))
 
-    async def _send_unless_consul(self, address: str, method: Method[Any, Reply], request: Any) -> Reply:
+    async def _send_unless_consul[Reply](self, address: str, method: Method[Any, Reply], request: Any) -> Reply:
         """Send a request that is meant for another datacenter, unless the server is Consul.
 
         Consul's server would not forward this request but execute it in its own datacenter, so `RpcError` is raised instead.
@@ -174,10 +172,12 @@ class Forwarder(_Sender):
         self._servers.demote(address)
         self._leader.forget(address)
 
-    def call(self, method: Method[Request, Reply], request: Request) -> Coroutine[Any, Any, Reply]:
+    def call[Request: msgspec.Struct, Reply](
+        self, method: Method[Request, Reply], request: Request
+    ) -> Coroutine[Any, Any, Reply]:
         return self._call_within(self._hold_time, method, request)
 
-    async def call_many(self, method: Method[Request, Any], requests: Sequence[Request]) -> list[Any]:
+    async def call_many[Request: msgspec.Struct](self, method: Method[Request, Any], requests: Sequence[Request]) -> list[Any]:
         """Send requests together like `try_many`, and wait for all retries. Return the reply or the exception of each."""
         return await replace_outcomes(*await self.try_many(method, requests))
 
@@ -218,7 +218,9 @@ class Forwarder(_Sender):
         failed = [position for position, outcome in enumerate(outcomes) if isinstance(outcome, Exception)]
         return outcomes, {each: handle_failure(outcomes[each], requests[each]) for each in failed}
 
-    async def _call_within(self, hold_time: float, method: Method[Request, Reply], request: Request) -> Reply:
+    async def _call_within[Request: msgspec.Struct, Reply](
+        self, hold_time: float, method: Method[Request, Reply], request: Request
+    ) -> Reply:
         loop = asyncio.get_running_loop()
         deadline = loop.time() + hold_time
         request = _set_datacenter(request, self._datacenter)
@@ -321,7 +323,9 @@ class Forwarder(_Sender):
                 await asyncio.sleep(_RECONNECT_SECONDS * self._rng.uniform(0.5, 1.5))
         self.connection_error = None
 
-    async def look_up(self, method: Method[Request, Reply], request: Request, attempt_seconds: float = 0.0) -> Reply:
+    async def look_up[Request: msgspec.Struct, Reply](
+        self, method: Method[Request, Reply], request: Request, attempt_seconds: float = 0.0
+    ) -> Reply:
         """Send a read to one server after another, and return the first reply. Raises `DiscoveryError` if no server replies.
 
         Each server is tried at most once, and the hold time does not apply. The read is also sent to the next server if this one
@@ -384,7 +388,9 @@ class Forwarder(_Sender):
             self._monitor.tasks.add(self._probes[address])
         return self._probes[address]
 
-    async def _call(self, address: str, method: Method[Request, Reply], request: Request) -> Reply:
+    async def _call[Request: msgspec.Struct, Reply](
+        self, address: str, method: Method[Request, Reply], request: Request
+    ) -> Reply:
         try:
             if not (is_blocking(request) and getattr(request, "allow_stale", False)):
                 return await self._send(address, method, request)
@@ -426,7 +432,7 @@ class LeaderForwarder(_Sender):
         silent_servers = SilentServers(pool, find_leader)
         pool.on_write = lambda address: silent_servers.watch(address, is_leader=address == get_leader())
 
-    async def call(self, address: str, method: Method[Request, Reply], request: Request) -> Reply:
+    async def call[Request: msgspec.Struct, Reply](self, address: str, method: Method[Request, Reply], request: Request) -> Reply:
         """Execute a method on the leader at `ip:port`. Raises `DiscoveryError`."""
         number = 0 if is_blocking(request) else self._number_call(address)
         try:
@@ -437,7 +443,9 @@ class LeaderForwarder(_Sender):
         self._record_outcome(number, reply)
         return reply
 
-    async def call_many(self, address: str, method: Method[Request, Any], requests: Sequence[Request]) -> list[Any]:
+    async def call_many[Request: msgspec.Struct](
+        self, address: str, method: Method[Request, Any], requests: Sequence[Request]
+    ) -> list[Any]:
         """Execute requests to the local datacenter like `BatchClient.call_many`. Return the reply or the exception of each."""
         number = self._number_call(address)
         outcomes = await self._batches.call_many(address, method, requests)
@@ -475,7 +483,7 @@ class _Retry(Exception):
         self.pause = pause
 
 
-def _set_datacenter(request: Request, datacenter: str) -> Request:
+def _set_datacenter[Request: msgspec.Struct](request: Request, datacenter: str) -> Request:
     """Add the local datacenter to a request that does not name one, as servers require it."""
     if isinstance(request, Record) and getattr(request, "datacenter", None) == "":
         return msgspec.structs.replace(request, datacenter=datacenter)
@@ -505,7 +513,7 @@ def convert_error(error: RpcError) -> DiscoveryError:
     return RemoteError(error.text, status=error.status or None, kind=error.kind)
 
 
-async def as_discovery_errors(call: Awaitable[T]) -> T:
+async def as_discovery_errors[T](call: Awaitable[T]) -> T:
     """Await a call to another server, and return its result. Raises its errors as `DiscoveryError`."""
     try:
         return await call

@@ -1,15 +1,13 @@
 """Encoding and decoding of long RPC messages with pauses, so that they do not block the event loop."""
 
 from collections.abc import AsyncGenerator
-from typing import Final, TypeVar, cast
+from typing import Final, cast
 
 import msgspec
 
 from discovery.model.rpc.delegate import SharedResult
 from discovery.tasks import Pauses, run_in_steps
 from discovery.wire import go_msgpack
-
-T = TypeVar("T")
 
 _PART_BYTES: Final = 256 * 1024
 """Approximate size of the parts of a long message."""
@@ -38,7 +36,7 @@ async def encode_in_parts(message: object, shared: SharedResult | None = None) -
     yield pending
 
 
-async def decode_message(body: bytes | memoryview, message_type: type[T]) -> T:
+async def decode_message[T](body: bytes | memoryview, message_type: type[T]) -> T:
     """Decode the body of a message. A long body arrives as a `memoryview`. Raises `DecodeError`."""
     if isinstance(body, memoryview) and issubclass(message_type, msgspec.Struct):
         return cast(T, await run_in_steps(go_msgpack.decode_in_steps(body, message_type)))

@@ -3,7 +3,9 @@
 import asyncio
 from typing import Final
 
-from discovery.model.rpc.methods import Method, Reply, Request
+import msgspec
+
+from discovery.model.rpc.methods import Method
 from discovery.transport.connection import Connection
 from discovery.transport.dialer import Dialer
 from discovery.transport.network_errors import describe_network_error
@@ -40,7 +42,7 @@ class _Call(Connection):
             self.reply.set_exception(error)
 
 
-async def call_without_certificate(
+async def call_without_certificate[Request: msgspec.Struct, Reply](
     dialer: Dialer, address: str, method: Method[Request, Reply], request: Request, *, timeout: float
 ) -> Reply:
     """Call a method that servers offer to clients without a certificate.

@@ -10,7 +10,7 @@ routines.
 import logging
 from collections.abc import Callable, Mapping
 from functools import lru_cache
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from hpack import HPACKError
 from hpack.hpack import encode_integer
@@ -22,7 +22,6 @@ from .frames import ErrorCode, Http2Error
 # Its debug lines contain headers, and so tokens.
 logging.getLogger("hpack").setLevel(logging.INFO)
 
-Request = TypeVar("Request")
 
 MAX_HEADER_BYTES: Final = 32 * 1024
 """Maximum size of a header block, before and after decoding."""
@@ -36,7 +35,7 @@ _LENGTH_MASK: Final = 0x7F
 _decode_short_huffman = lru_cache(maxsize=512)(decode_huffman)
 
 
-class HeaderDecoder(Generic[Request]):
+class HeaderDecoder[Request]:
     """Decoder of one connection. `interpret` converts all headers except the timeout, and its results are cached."""
 
     def __init__(self, interpret: Callable[[Mapping[bytes, bytes]], Request]) -> None:

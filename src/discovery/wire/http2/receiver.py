@@ -1,10 +1,10 @@
 """Incoming half of a connection: it parses and checks frames, and answers those that concern only HTTP/2."""
 
-from typing import Final, Generic, Protocol, TypeVar
+from typing import Final, Protocol
 
 from . import frames
 from .frames import DATA, END_HEADERS, END_STREAM, HEAD_BYTES, HEADERS, MAX_31_BITS, PADDED, ErrorCode, Http2Error
-from .headers import MAX_HEADER_BYTES, HeaderDecoder, Request
+from .headers import MAX_HEADER_BYTES, HeaderDecoder
 from .sender import Sender, Stream
 
 MAX_STREAMS: Final = 65536
@@ -23,11 +23,9 @@ _ITEMS_PER_WORK: Final = 16
 _pack_head: Final = frames.HEAD.pack
 _unpack_head: Final = frames.HEAD.unpack_from
 
-_Request_contra = TypeVar("_Request_contra", contravariant=True)
 
-
-class ConnectionListener(Protocol[_Request_contra]):
-    def stream_opened(self, stream: Stream, request: _Request_contra, timeout: bytes) -> None:
+class ConnectionListener[Request](Protocol):
+    def stream_opened(self, stream: Stream, request: Request, timeout: bytes) -> None:
         """Handle a new stream. The implementation must either set the stream's listener or end the stream.
 
         `request` and `timeout` are the results of `HeaderDecoder.decode`.
@@ -37,7 +35,7 @@ class ConnectionListener(Protocol[_Request_contra]):
         """Acknowledge a ping. It may raise `Http2Error`."""
 
 
-class Receiver(Generic[Request]):
+class Receiver[Request]:
     """Consumer of the bytes from the client, beginning with its preface."""
 
     def __init__(self, sender: Sender, decoder: HeaderDecoder[Request], max_streams: int = MAX_STREAMS) -> None:

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from itertools import pairwise
-from typing import Literal, NamedTuple, TypeAlias
+from typing import Literal, NamedTuple
 
 from tests.framework.workloads.linearizability import SearchExhausted, is_linearizable
 
@@ -32,8 +32,8 @@ class Condition(NamedTuple):
     equals: int | bytes
 
 
-Pairs: TypeAlias = tuple[Pair, ...]
-Result: TypeAlias = tuple[bool, list[Pairs]]
+type Pairs = tuple[Pair, ...]
+type Result = tuple[bool, list[Pairs]]
 """Whether the conditions held, and what each step has read or deleted."""
 
 

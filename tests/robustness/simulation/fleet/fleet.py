@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import Callable, Coroutine, Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 from dnslib import EDNS0, DNSRecord
 
@@ -27,9 +27,6 @@ from .connections import NO_RESPONSE as NO_RESPONSE
 from .connections import REFUSED as REFUSED
 from .connections import Connections, Style
 from .connections import Response as Response
-
-T = TypeVar("T")
-P = TypeVar("P", bound="Part")
 
 ROOT_TOKEN: Final = "00000000-0000-4000-8000-000000000001"
 _READ_TOKEN: Final = "00000000-0000-4000-8000-000000000002"
@@ -267,7 +264,7 @@ class Fleet:
         self.trace: list[str] = []
         self.checked: Counter[str] = Counter()
 
-    def find_part(self, kind: type[P]) -> P:
+    def find_part[P: Part](self, kind: type[P]) -> P:
         return next(part for part in self.parts if isinstance(part, kind))
 
     def note(self, text: str) -> None:
@@ -529,13 +526,13 @@ class Fleet:
         for machine in self.machines:
             assert machine.process is None or machine.process.poll() is None, f"{machine} has ended: {machine.log()[-1000:]}"
 
-    def spawn(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+    def spawn[T](self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Run a coroutine beside the next steps. Its exception fails the history."""
         self._tasks.append(task := self._users.loop.create_task(work))
         self._users.loop.due = self.now()
         return task
 
-    def run(self, work: Coroutine[Any, Any, T]) -> T:
+    def run[T](self, work: Coroutine[Any, Any, T]) -> T:
         task = self.spawn(work)
         self.back_end.run_until(task.done, None)
         self._tasks.remove(task)

@@ -6,9 +6,7 @@ every state, because a reduction removes other steps. It returns False if it doe
 
 import random
 from collections.abc import Callable
-from typing import Any, Final, NamedTuple, TypeVar
-
-Action = TypeVar("Action", bound=Callable[[Any, random.Random], bool | None])
+from typing import Any, Final, NamedTuple
 
 
 class Kind(NamedTuple):
@@ -24,7 +22,9 @@ class Kind(NamedTuple):
 KINDS: Final[dict[str, Kind]] = {}
 
 
-def operation(weight: float, *, is_fault: bool = False) -> Callable[[Action], Action]:
+def operation[Action: Callable[[Any, random.Random], bool | None]](
+    weight: float, *, is_fault: bool = False
+) -> Callable[[Action], Action]:
     """Declare something that users or operators do. `weight` is its relative frequency, which each seed varies.
 
     A step with the weight 0 has a fixed place in generated histories.
@@ -38,6 +38,6 @@ def operation(weight: float, *, is_fault: bool = False) -> Callable[[Action], Ac
     return declare
 
 
-def fault(weight: float) -> Callable[[Action], Action]:
+def fault[Action: Callable[[Any, random.Random], bool | None]](weight: float) -> Callable[[Action], Action]:
     """Declare something that goes wrong."""
     return operation(weight, is_fault=True)

@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable
 from contextlib import aclosing, asynccontextmanager, closing
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 from unittest.mock import AsyncMock, Mock
 
 import pytest
@@ -29,8 +29,6 @@ from tests.framework.waiting import wait_until
 from tests.unit.local.helpers import now, simulate
 from tests.unit.transport.rpc.helpers import RawConnection, open_pool, start_listener
 
-T = TypeVar("T")
-
 ROWS = [DirEntry(key="k", value=bytes(1000))] * 1000
 LARGE, SMALL = KeyRequest(key="large"), KeyRequest(key="small")
 
@@ -40,7 +38,7 @@ def _long_patience(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(response_memory, "STALL_SECONDS", 3600.0)
 
 
-async def call_for_app(call: Awaitable[T]) -> T:
+async def call_for_app[T](call: Awaitable[T]) -> T:
     """Await `call` as for an HTTP request of the client `app`."""
     with closing(Share("app")) as share:
         response_share.set(share)

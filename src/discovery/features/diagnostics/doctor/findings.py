@@ -3,7 +3,7 @@
 import time
 from collections.abc import Callable, Iterable, Iterator
 from enum import StrEnum
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 SUBJECTS: Final = "{subjects}"
 _MAX_NAMES: Final = 10
@@ -32,7 +32,7 @@ class Finding(NamedTuple):
     """Whether the check itself has failed. Any other error may be the cause, even a later one."""
 
 
-Findings: TypeAlias = Iterator[Finding]
+type Findings = Iterator[Finding]
 
 
 def format_names(names: Iterable[str]) -> str:

@@ -70,8 +70,9 @@ class Conversion:
 
     def encode(self) -> Iterator[bytes]:
         """Yield the partial snapshot."""
+        scope = [ScopeRow([], [], section="etcd")]
         sections: dict[str, Rows] = {
-            "scope": lambda: [ScopeRow([], [], section="etcd")],
+            "scope": lambda: scope,
             **capture(self.store).sections,
             "etcd_versions": lambda: map(encode_version, self.database.read_versions()),
         }

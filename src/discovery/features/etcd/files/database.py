@@ -1,7 +1,7 @@
 """Content of a database of etcd 3.4 to 3.6: a snapshot, or the file `member/snap/db`."""
 
 from collections.abc import Callable, Iterator
-from typing import BinaryIO, Final, TypeVar
+from typing import BinaryIO, Final
 
 import msgspec
 
@@ -15,8 +15,6 @@ from discovery.wire.protobuf import decode_trusted
 from . import layout
 from . import messages as m
 from .bbolt import BoltFile, CorruptFile
-
-T = TypeVar("T")
 
 _MAX_NUMBER: Final = 2**62
 """Limit for revisions and indexes. They must still fit into 64 bits after a restore has raised them."""
@@ -82,7 +80,7 @@ def read_members(file: BoltFile) -> list[Member]:
     return list(_read_rows(file, layout.MEMBERS, lambda _, value: msgspec.json.decode(value, type=Member)))
 
 
-def _read_rows(file: BoltFile, bucket: bytes, decode: Callable[[bytes, bytes], T]) -> Iterator[T]:
+def _read_rows[T](file: BoltFile, bucket: bytes, decode: Callable[[bytes, bytes], T]) -> Iterator[T]:
     for key, value in file.read_bucket(bucket):
         try:
             yield decode(key, value)

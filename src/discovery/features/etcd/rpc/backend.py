@@ -5,7 +5,7 @@ import itertools
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -43,8 +43,6 @@ from .gossip_keys import GossipKeys
 from .leader import EtcdLeader
 from .membership import Membership, raise_refusal
 from .takeover import Takeover
-
-T = TypeVar("T")
 
 _RETRY_SECONDS: Final = 0.05
 _PUBLISH_INTERVAL: Final = 1.0
@@ -215,7 +213,7 @@ class ServerBackend:
         request = EtcdMemberRequest(datacenter=self._options.datacenter, action=action, member_id=member_id)
         await self._retry_until_leader(lambda: self._try_member_change(request))
 
-    async def _retry_until_leader(self, attempt: Callable[[], Awaitable[T]]) -> T:
+    async def _retry_until_leader[T](self, attempt: Callable[[], Awaitable[T]]) -> T:
         """Repeat `attempt` while it raises `NoLeader`, which means that it had no effect. Convert all errors to `EtcdError`."""
         try:
             async with asyncio.timeout(self._options.rpc_hold_time):

@@ -2,15 +2,13 @@
 
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from discovery.config.decode import Decoded, Setting
 from discovery.config.sources.tree import ConfigError
 from discovery.syntax.go_text import parse_bool
 
 from .table import EXPERIMENTAL_PREFIX
-
-T = TypeVar("T")
 
 
 class EtcdValue(NamedTuple):
@@ -20,7 +18,7 @@ class EtcdValue(NamedTuple):
     location: str
 
 
-def choose(text: str, choices: Mapping[str, T]) -> T:
+def choose[T](text: str, choices: Mapping[str, T]) -> T:
     """Return the value for `text`. Raises `ValueError`."""
     if text not in choices:
         raise ValueError(f'expected one of {", ".join(choices)}, got "{text}"')

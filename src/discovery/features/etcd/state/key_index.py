@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 from functools import cache
 from importlib.util import find_spec
 from operator import attrgetter
-from typing import Final, TypeVar
+from typing import Final
 
 from discovery.state.containers.tables import Steps
 
@@ -215,10 +215,8 @@ class KeyIndex:
 #
 # Source: Python/C API, "Supporting Cyclic Garbage Collection".
 
-T = TypeVar("T")
 
-
-def untrack(items: list[T]) -> list[T]:
+def untrack[T](items: list[T]) -> list[T]:
     """Hide a list from the garbage collector, and return it. A reference cycle through the list would never be freed."""
     _load_untrack()(items)
     return items

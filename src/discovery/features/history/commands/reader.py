@@ -4,7 +4,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import suppress
 from operator import itemgetter
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from discovery.api_client.client import Client, Params, RequestError, StatusError
 from discovery.api_client.replies import decode_reply
@@ -16,7 +16,7 @@ from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.cli.output import FORMAT, escape_unprintable
 from discovery.model.records import Node
 
-Row: TypeAlias = dict[str, Any]
+type Row = dict[str, Any]
 """Row in a response. Times have a fixed width, so they can be compared as strings."""
 
 _PAGE_ROWS: Final = 1000

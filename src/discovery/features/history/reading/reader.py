@@ -11,7 +11,7 @@ import hashlib
 import sqlite3
 from collections.abc import Callable
 from functools import partial
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 import msgspec
 from cryptography.fernet import Fernet, InvalidToken
@@ -31,8 +31,6 @@ from discovery.tasks import in_batches, runtime
 from . import health
 from .access import Visibility, sees_authors
 from .selection import Selection, find_start
-
-T = TypeVar("T")
 
 MAX_PAGE_BYTES: Final = 2 << 20
 """Page size limit. A page ends once the stored size of its rows reaches this value."""
@@ -189,7 +187,7 @@ class HistoryReader:
                 break
         return _Found(page, ids)
 
-    async def _run(self, function: Callable[[sqlite3.Connection], T]) -> T:
+    async def _run[T](self, function: Callable[[sqlite3.Connection], T]) -> T:
         # The store has only one connection. Queue up here, because readers that waited in threads would exhaust the agent's
         # thread pool.
         async with self._lock:

@@ -11,7 +11,7 @@ Each statement aggregates its rows into one JSON string. Otherwise the thread wo
 
 import sqlite3
 from collections.abc import Callable
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -25,7 +25,7 @@ from discovery.model.authors import SESSION_KIND
 from discovery.model.records import NODE_MAINTENANCE, SERVICE_MAINTENANCE_PREFIX
 from discovery.tasks import runtime
 
-_Columns: TypeAlias = tuple[Any, ...]
+type _Columns = tuple[Any, ...]
 
 _STEP_ROWS: Final = 2000
 """Maximum number of rows that one `scan` call returns."""

@@ -15,12 +15,13 @@ from heapq import merge
 from itertools import groupby, takewhile
 from typing import Any, Final
 
+import msgspec
+
 from discovery.acl.permissions import INTENTION, KEY, MESH, NODE, OPERATOR, SERVICE, Access
 from discovery.base.structs import replace
 from discovery.features.history import records as r
 from discovery.features.history.reading.access import sees_authors
 from discovery.model.records import DirEntry, HealthCheck, Node, NodeService, is_maintenance
-from discovery.model.rpc.methods import Reply, Request
 from discovery.model.rpc.requests import QueryOptions
 from discovery.server.access.call import READ, SERVERS_ONLY, Call, Rule
 from discovery.server.context import GroupContext
@@ -58,7 +59,9 @@ def install_key_reads(group: GroupContext) -> None:
     group.add_endpoint(r.SERVER_KEY_VALUES, source.list_keys, rule=SERVERS_ONLY)
 
 
-def _require(group: GroupContext, check: Callable[[StateStore, Call[Request]], None]) -> Rule[Request, Reply]:
+def _require[Request: msgspec.Struct, Reply](
+    group: GroupContext, check: Callable[[StateStore, Call[Request]], None]
+) -> Rule[Request, Reply]:
     """Return the access rule for recorders on client agents.
 
     The rule denies a token that fails `check`. Filtering rows instead would leave the history incomplete with no gap to show it.
@@ -67,7 +70,7 @@ def _require(group: GroupContext, check: Callable[[StateStore, Call[Request]], N
     return rule if group.access.report_only else replace(rule, check=check)
 
 
-async def _hide_authors(call: Call[object], reply: Reply) -> Reply:
+async def _hide_authors[Reply](call: Call[object], reply: Reply) -> Reply:
     async def hide(rows: Sequence[r.AuthoredRow]) -> list[Any]:
         return [row.with_author(None) async for batch in in_batches(rows) for row in batch]
 

@@ -2,7 +2,7 @@
 
 import re
 from collections.abc import Callable
-from typing import Final, TypeVar
+from typing import Final
 from urllib.parse import urlsplit
 
 import msgspec
@@ -14,8 +14,6 @@ from discovery.syntax.field_names import match_fields
 from discovery.tasks import load_module
 
 from .attributes import JWT, KUBERNETES, OIDC
-
-T = TypeVar("T", bound=msgspec.Struct)
 
 ALGORITHMS: Final = ("RS256", "RS384", "RS512", "ES256", "ES384", "ES512", "PS256", "PS384", "PS512")
 _JWT_FORMAT: Final = re.compile(r"[\w-]+\.[\w-]+\.[\w-]*")
@@ -143,7 +141,7 @@ def read_kubernetes_config(method: AuthMethod) -> KubernetesConfig:
     return _convert(method, KubernetesConfig)
 
 
-def _convert(method: AuthMethod, config_type: type[T]) -> T:
+def _convert[T: msgspec.Struct](method: AuthMethod, config_type: type[T]) -> T:
     # Consul stores unset values as null.
     given = {name: value for name, value in (method.config or {}).items() if value is not None}
     try:

@@ -1,7 +1,7 @@
 """Public keys that verify the signatures of JWTs: fixed keys, a key set at a URL, or the one that an OIDC provider names."""
 
 import asyncio
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import jwt
 import msgspec
@@ -13,7 +13,7 @@ from discovery.tasks import runtime
 
 from .json_client import ProviderFailed, request_json
 
-PublicKey: TypeAlias = rsa.RSAPublicKey | ec.EllipticCurvePublicKey
+type PublicKey = rsa.RSAPublicKey | ec.EllipticCurvePublicKey
 
 _MAX_AGE_SECONDS: Final = 300.0
 """Time after which keys are fetched again, so that a key which the provider has revoked becomes invalid."""

@@ -6,7 +6,7 @@ host of that URI is the *trust domain*, which is the same in all datacenters of 
 
 import inspect
 import re
-from typing import Final, TypeAlias
+from typing import Final
 from urllib.parse import quote, unquote, urlsplit
 
 import msgspec
@@ -52,7 +52,7 @@ class ServerIdentity(msgspec.Struct, frozen=True):
     datacenter: str
 
 
-Identity: TypeAlias = ServiceIdentity | AgentIdentity | GatewayIdentity
+type Identity = ServiceIdentity | AgentIdentity | GatewayIdentity
 
 
 def trust_domain(cluster_id: str) -> str:

@@ -153,7 +153,8 @@ class ChainChecker:
         router = self._find("service-router", service) if has_routing else None
         if router is not None:
             self._require_protocol(service)
-        for route in (*((router or {}).get("Routes") or ()), {}):
+        routes: list[object] = [*((router or {}).get("Routes") or ()), {}]
+        for route in routes:
             msgspec.convert(route, ServiceRoute, dec_hook=decode_duration)
             destination = route.get("Destination") or {}
             name = destination.get("Service") or service

@@ -6,7 +6,7 @@ import subprocess
 import sys
 from collections.abc import Callable
 from ipaddress import IPv4Address, IPv4Network, IPv6Network, ip_address, ip_network
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -29,8 +29,6 @@ from .redirect_rules import Ports, Redirection, build_script
 
 _DNS_PORT: Final = 53
 _MAX_USER: Final = 2**32 - 2
-
-T = TypeVar("T")
 
 
 def _run(args: Arguments) -> None:
@@ -57,7 +55,7 @@ def _run(args: Arguments) -> None:
 
 
 def _parse_flags(args: Arguments) -> Redirection:
-    def parse(name: str, convert: Callable[[str], T]) -> list[T]:
+    def parse[T](name: str, convert: Callable[[str], T]) -> list[T]:
         """Return the values of a flag, which are none if it has a zero value."""
         value = args.values[name]
         try:

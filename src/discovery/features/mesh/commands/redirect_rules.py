@@ -5,7 +5,7 @@ The rules are built from numbers and addresses only, so no text of a flag or of 
 
 from collections.abc import Sequence
 from ipaddress import IPv4Address, IPv4Network, IPv6Network
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 TABLE: Final = "inet discovery_mesh"
 _OPENS: Final = "tcp flags & (syn | ack) == syn"
@@ -14,7 +14,7 @@ _LOOPBACK: Final = "ip daddr 127.0.0.0/8"
 _REFUSE: Final = "reject with tcp reset"
 _NAT_PRIORITY: Final = -100
 
-Ports: TypeAlias = tuple[int, int]
+type Ports = tuple[int, int]
 """First and last port of a range."""
 
 

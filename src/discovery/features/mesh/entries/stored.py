@@ -13,7 +13,7 @@ exception would not work: the query would fail, and the proxy would continue wit
 from collections.abc import Mapping
 from functools import cache
 from types import UnionType
-from typing import Any, Final, Generic, TypeAlias, TypeVar, Union, get_args, get_origin
+from typing import Any, Final, Union, get_args, get_origin
 
 import msgspec
 
@@ -22,14 +22,12 @@ from discovery.syntax.duration import Duration, InvalidDuration, Nanoseconds, de
 
 from .base import ConfigEntry
 
-Document: TypeAlias = Mapping[str, Any]
-R = TypeVar("R", bound=Record)
-E = TypeVar("E", bound=ConfigEntry)
+type Document = Mapping[str, Any]
 
 _list_fields: Final = cache(msgspec.structs.fields)
 
 
-class StoredEntry(msgspec.Struct, Generic[E], frozen=True):
+class StoredEntry[E: ConfigEntry](msgspec.Struct, frozen=True):
     """Entry in both forms. If it is unreadable, `error` says why, `record` has only its name, and `document` is empty."""
 
     record: E
@@ -38,7 +36,7 @@ class StoredEntry(msgspec.Struct, Generic[E], frozen=True):
     error: str = ""
 
 
-def convert_entry(document: Document, record: type[E]) -> StoredEntry[E]:
+def convert_entry[E: ConfigEntry](document: Document, record: type[E]) -> StoredEntry[E]:
     """Convert a whole entry. An empty document stands for an entry that does not exist."""
     name = str(document.get("Name", ""))
     try:
@@ -47,7 +45,7 @@ def convert_entry(document: Document, record: type[E]) -> StoredEntry[E]:
         return StoredEntry(record(name=name), error=str(error))
 
 
-def to_record(document: Document, record: type[R], kind: str, name: str) -> R:
+def to_record[R: Record](document: Document, record: type[R], kind: str, name: str) -> R:
     """Convert an entry or a part of it. Raises `ValueError` with the field, and with the `kind` and `name` of the entry."""
     try:
         try:
@@ -65,7 +63,7 @@ def to_document(record: Record | None) -> dict[str, Any]:
     return document
 
 
-def if_set(record: R | None) -> R | None:
+def if_set[R: Record](record: R | None) -> R | None:
     """Return None for a record without any field, which Go clients send for a block that the user has omitted."""
     return None if record is None or record == type(record)() else record
 

@@ -1,7 +1,7 @@
 """Data from which the resources of a proxy are built."""
 
 from collections.abc import Mapping, Sequence
-from typing import Final, Generic, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -16,8 +16,6 @@ from discovery.model.mesh.peers import MeshPeer
 from discovery.model.records import ExposePath, NodeService, Proxy, Upstream
 
 from .values import Json
-
-G = TypeVar("G", IngressGateway, BoundGateway)
 
 SIDECAR: Final = "connect-proxy"
 INGRESS: Final = "ingress-gateway"
@@ -168,7 +166,7 @@ class MeshGatewayInputs(msgspec.Struct, frozen=True, kw_only=True):
     exports: Sequence[ExportedService] = ()
 
 
-class IngressInputs(msgspec.Struct, Generic[G], frozen=True, kw_only=True):
+class IngressInputs[G: (IngressGateway, BoundGateway)](msgspec.Struct, frozen=True, kw_only=True):
     """Inputs of an ingress or API gateway. `destinations` has the services of its entry, by name."""
 
     common: Inputs

@@ -6,7 +6,7 @@ older conditions of filter chains would not work, because a chain for one port h
 
 from collections.abc import Iterator
 from ipaddress import ip_address
-from typing import Final, TypeAlias
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -39,7 +39,7 @@ _CONNECT_NANOSECONDS: Final = 5 * 10**9
 _MAX_ADDRESSES: Final = 1000
 """Maximum number of addresses of a destination. Each has a cluster, and a proxy with too many would get no further updates."""
 
-_Claims: TypeAlias = dict[tuple[str, int], dict[str, str]]
+type _Claims = dict[tuple[str, int], dict[str, str]]
 """For each host and port, the services that claim it, with the names of their chains. The port 0 stands for all."""
 
 

@@ -2,11 +2,11 @@
 
 from collections.abc import Mapping
 from ipaddress import ip_address
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from discovery.syntax.field_names import get_key
 
-Json: TypeAlias = dict[str, Any]
+type Json = dict[str, Any]
 
 LOOPBACK: Final = "127.0.0.1"
 ALL_ADDRESSES: Final = "0.0.0.0"

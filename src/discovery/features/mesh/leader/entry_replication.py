@@ -14,7 +14,7 @@ from discovery.acl.authorizer import ALLOW_ALL
 from discovery.base.errors import DiscoveryError, NoLeader, RequestFailed
 from discovery.features.mesh.schema import INTERNAL_MESH_CONFIGURATION, MeshConfiguration, ReplicationStart
 from discovery.features.mesh.state import State as MeshState
-from discovery.model.rpc.methods import Method, Reply
+from discovery.model.rpc.methods import Method
 from discovery.model.rpc.requests import ConfigEntryRequest, Request
 from discovery.server.context import ServerContext
 from discovery.server.leader import choose_copy_wait_ns, propose_groups
@@ -59,7 +59,9 @@ class EntryReplicator:
         """Run until cancelled."""
         await self._replication.run()
 
-    async def write(self, method: Method[Any, Reply], request: Request, write_locally: Callable[[], Awaitable[Reply]]) -> Reply:
+    async def write[Reply](
+        self, method: Method[Any, Reply], request: Request, write_locally: Callable[[], Awaitable[Reply]]
+    ) -> Reply:
         """Execute the write of a client in the datacenter that owns the data, and return its reply when it can be read here."""
         if isinstance(request, ConfigEntryRequest) and request.kind == LOCAL_KIND:
             return await write_locally()

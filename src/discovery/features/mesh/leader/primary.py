@@ -11,7 +11,7 @@ from discovery.features.mesh.ca.identity import trust_domain
 from discovery.features.mesh.ca.roots import find_signer, is_intermediate
 from discovery.features.mesh.schema import CONNECT_CA_ROOTS
 from discovery.features.mesh.state import State as MeshState
-from discovery.model.rpc.methods import Method, Reply
+from discovery.model.rpc.methods import Method
 from discovery.model.rpc.requests import DCSpecificRequest, Request
 from discovery.server.context import ServerContext
 from discovery.server.leader.copying import Copier, Replication
@@ -32,15 +32,15 @@ class PrimaryDatacenter:
         self._tokens = server.options.access.tokens
         self._primary = primary
 
-    async def forward(self, method: Method[Any, Reply], request: Request) -> Reply:
+    async def forward[Reply](self, method: Method[Any, Reply], request: Request) -> Reply:
         """Execute a client's request in the primary datacenter, with the client's token."""
         return await self._primary.call(method, request)
 
-    async def call(self, method: Method[Any, Reply], request: Request) -> Reply:
+    async def call[Reply](self, method: Method[Any, Reply], request: Request) -> Reply:
         """Execute a request with the replication token."""
         return await self.forward(method, replace(request, token=self._tokens.replication))
 
-    async def read(self, method: Method[DCSpecificRequest, Reply], index: int = 0, wait_ns: int = _WAIT_NS) -> Reply:
+    async def read[Reply](self, method: Method[DCSpecificRequest, Reply], index: int = 0, wait_ns: int = _WAIT_NS) -> Reply:
         """Execute a query that waits for a change after `index`, at most for a minute."""
         return await self.call(
             method, DCSpecificRequest(min_query_index=index, max_query_time=Nanoseconds(min(wait_ns, _WAIT_NS)))

@@ -10,7 +10,7 @@ import ssl
 import warnings
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any, Final, TypeVar, TypeVarTuple
+from typing import Any, Final
 from urllib.parse import quote
 
 import requests
@@ -25,9 +25,6 @@ from discovery.features.mesh.ca.roots import needs_intermediate
 from discovery.features.mesh.ca.settings import CaSettings, Mount, VaultRefused, VaultSettings, VaultUnavailable
 from discovery.features.mesh.schema import CaRoot, IssuedCertificate
 from discovery.tasks import ThreadPool, runtime
-
-T = TypeVar("T")
-Arguments = TypeVarTuple("Arguments")
 
 _ROLE: Final = "discovery-leaf"
 """Name of the Vault role that signs leaf certificates.
@@ -89,7 +86,9 @@ class Vault:
         self._token = settings.vault.token
         self._session: requests.Session | None = None
 
-    async def run(self, method: Callable[[*Arguments], T], *args: *Arguments, seconds: float = 2 * _KEY_SECONDS) -> T:
+    async def run[*Arguments, T](
+        self, method: Callable[[*Arguments], T], *args: *Arguments, seconds: float = 2 * _KEY_SECONDS
+    ) -> T:
         """Call `method` in a thread. Raises `VaultUnavailable` after `seconds`."""
         try:
             async with asyncio.timeout(seconds):

@@ -5,13 +5,12 @@ import logging
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from discovery.api_client.client import Client, Params, RequestError
 from discovery.telemetry import fields
 
 _log = logging.getLogger("discovery.cli")
-T = TypeVar("T")
 
 RETRY_SECONDS: Final = 0.5
 """Pause after an error, and minimum time between two requests if the agent returns unchanged data without blocking.
@@ -25,7 +24,7 @@ _TIMEOUT_SECONDS: Final = _WAIT_SECONDS + 30
 """The agent adds up to a sixteenth to the wait time."""
 
 
-async def run_in_thread(function: Callable[..., T], *arguments: object) -> T:
+async def run_in_thread[T](function: Callable[..., T], *arguments: object) -> T:
     """Call `function` in a new daemon thread, which does not delay the exit of the process as `asyncio.to_thread` would."""
     result: Future[T] = Future()
 

@@ -5,6 +5,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
+import msgspec
 from msgspec.structs import replace
 
 from discovery.acl.permissions import MESH, NODE, SERVICE, Access
@@ -24,7 +25,7 @@ from discovery.features.mesh.ca.identity import (
 from discovery.features.mesh.ca.roots import to_public
 from discovery.features.mesh.ca.settings import VAULT, hide_private_key
 from discovery.features.mesh.leader.connect_ca import MeshCa, read_ca, read_roots
-from discovery.model.rpc.methods import Method, Reply, Request
+from discovery.model.rpc.methods import Method
 from discovery.model.rpc.requests import DCSpecificRequest, Empty
 from discovery.server.access.call import OPEN, OPERATOR_WRITE, SELF_CHECKED, Rule
 from discovery.server.context import ServerContext
@@ -56,7 +57,7 @@ class ConnectCaEndpoints:
         self._build_reply = server.build_reply
         self._call = server.dispatcher.call
 
-        def add(
+        def add[Request: msgspec.Struct, Reply](
             method: Method[Request, Reply],
             handler: Callable[[Request], Awaitable[Reply]],
             rule: Rule[Request, Reply],

@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any, Never, TypeVar
+from typing import Any, Never
 
 import msgspec
 from msgspec.structs import replace
@@ -26,7 +26,7 @@ from discovery.model.mesh.config_entries import FIXED_NAMES, SERVICE_INTENTIONS
 from discovery.model.mesh.peers import MeshPeer
 from discovery.model.query_results import QueryResult
 from discovery.model.rpc import requests as r
-from discovery.model.rpc.methods import Method, Reply
+from discovery.model.rpc.methods import Method
 from discovery.model.rpc.requests import DCSpecificRequest
 from discovery.server.access.call import OPERATOR_WRITE, READ, Rule, keep, requires
 from discovery.server.context import ServerContext
@@ -43,7 +43,6 @@ from discovery.wire.consul_forms import check_field
 
 from . import access, peers
 
-_Write = TypeVar("_Write", bound=r.ConfigEntryRequest | schema.IntentionRequest)
 _Normalize = Callable[[str, str, Any, Any], tuple[str, dict[str, Any]]]
 """Type of `entries.rules.normalize_config_entry`, which is loaded with the first write."""
 
@@ -54,13 +53,13 @@ def install(server: ServerContext, writer: EntryWriter, primary: PrimaryDatacent
     if replicator is not None:
         server.add_leader_task(replicator.run)
 
-    def add_write(
-        method: Method[_Write, Reply],
-        write: Callable[[ServerContext, EntryWriter, _Write], Awaitable[Reply]],
+    def add_write[Reply, Write: r.ConfigEntryRequest | schema.IntentionRequest](
+        method: Method[Write, Reply],
+        write: Callable[[ServerContext, EntryWriter, Write], Awaitable[Reply]],
         *,
-        rule: Rule[_Write, Reply],
+        rule: Rule[Write, Reply],
     ) -> None:
-        async def handle(request: _Write) -> Reply:
+        async def handle(request: Write) -> Reply:
             write_here = partial(write, server, writer, request)
             if replicator is None:
                 return await write_here()

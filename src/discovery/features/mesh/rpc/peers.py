@@ -1,6 +1,6 @@
 """Reads of the cluster peers whose services may call ours, or be called by ours."""
 
-from typing import Any, TypeVar
+from typing import Any
 
 from discovery.acl.permissions import SERVICE
 from discovery.base.errors import InvalidRequest
@@ -23,8 +23,6 @@ from discovery.model.query_results import QueryResult
 from discovery.server.access.call import READ, WRITE, Call, Rule, requires
 from discovery.server.context import ServerContext
 from discovery.state.store import StateStore
-
-T = TypeVar("T")
 
 
 def install(server: ServerContext) -> None:
@@ -62,7 +60,7 @@ def read_callers(store: StateStore, service: str, datacenter: str) -> QueryResul
     return join_results(peers, found, store.config_entries.watch_kinds(EXPORTED_SERVICES, *sorted(CHAIN_KINDS)))
 
 
-def join_results(value: T, *parts: QueryResult[Any]) -> QueryResult[T]:
+def join_results[T](value: T, *parts: QueryResult[Any]) -> QueryResult[T]:
     """Return a result that changes with each of `parts`."""
     return QueryResult(max(part.index for part in parts), value, tuple(topic for part in parts for topic in part.topics))
 

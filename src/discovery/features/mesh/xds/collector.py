@@ -18,7 +18,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from hashlib import sha256
-from typing import Final, TypeAlias, TypeVar
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -83,12 +83,10 @@ from .budget import TargetBudget, TooManyTargets
 from .queries import Query, QuerySet
 from .uses import describe_upstream
 
-T = TypeVar("T")
-E = TypeVar("E", bound=ConfigEntry)
-Build: TypeAlias = Callable[[], Resources]
+type Build = Callable[[], Resources]
 """Function that returns the resources of a proxy. Any thread may call it. Raises `ValueError`."""
 
-_Defaults: TypeAlias = Mapping[str, StoredEntry[ServiceDefaults]]
+type _Defaults = Mapping[str, StoredEntry[ServiceDefaults]]
 """Entries of the kind `service-defaults`, by their folded names."""
 
 _PROXY_DEFAULTS: Final = ("proxy-defaults", "global")
@@ -157,7 +155,7 @@ class Collector:
 
     # --- All kinds ----------------------------------------------------------------------------------------------------
 
-    def _get_value(self, query: Query[T]) -> T | None:
+    def _get_value[T](self, query: Query[T]) -> T | None:
         """Return the value of a query without which the proxy can work, or None if it is unknown or the token may not read it.
 
         An unknown value marks the pass as incomplete. A rejected value does not, because it will not arrive.
@@ -167,11 +165,11 @@ class Collector:
         self.is_complete &= query.value is not None
         return query.value
 
-    def _get_valid(self, query: Query[T]) -> T | None:
+    def _get_valid[T](self, query: Query[T]) -> T | None:
         """Return a value like `_get_value`, but do not mark the pass as incomplete if the servers have reported it as invalid."""
         return None if query.is_invalid else self._get_value(query)
 
-    def _get_peer_value(self, query: Query[T], empty: T) -> T | None:
+    def _get_peer_value[T](self, query: Query[T], empty: T) -> T | None:
         """Return the value of a query about cluster peers. Without one, return None at first, and `empty` once it is overdue.
 
         The delay lets a proxy that reconnects keep its connections to the peer. An overdue query continues.
@@ -194,10 +192,10 @@ class Collector:
             for key, target in destination.chain.targets.items():
                 self._add_use(target.service, target.datacenter, target.peer, found=bool(destination.endpoints.get(key)))
 
-    def _read_entry(self, record: type[E], name: str) -> StoredEntry[E]:
+    def _read_entry[E: ConfigEntry](self, record: type[E], name: str) -> StoredEntry[E]:
         return self._get_value(self._watch(reads.read_entry, self._caller, record, name)) or StoredEntry(record())
 
-    def _read_entries(self, record: type[E]) -> Mapping[str, StoredEntry[E]]:
+    def _read_entries[E: ConfigEntry](self, record: type[E]) -> Mapping[str, StoredEntry[E]]:
         return self._get_value(self._watch(reads.read_entries, self._caller, reads.KIND_NAMES[record])) or {}
 
     def _collect_common(self, dns_names: tuple[str, ...] | None) -> Inputs | None:
@@ -570,7 +568,7 @@ class Collector:
             return None
         return partial(api_gateway.build_api_gateway, IngressInputs(common=common, entry=entry, destinations=destinations))
 
-    def _get_gateway(self, stored: StoredEntry[E]) -> E:
+    def _get_gateway[E: ConfigEntry](self, stored: StoredEntry[E]) -> E:
         """Return the record of the gateway's own entry. That of an unreadable entry has no listeners and no services."""
         if stored.error:
             self.problems.append(f"all ports are closed: {stored.error}")

@@ -5,7 +5,7 @@ import sys
 from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 from itertools import islice
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 # The import of a message registers its type, which `ParseDict` then finds by the name in `@type`.
 import envoy.config.endpoint.v3.endpoint_pb2
@@ -70,7 +70,7 @@ class Resource(NamedTuple):
     """Simpler version of the resource, which is sent if the proxy rejects this one."""
 
 
-Snapshot: TypeAlias = Mapping[str, Mapping[str, Resource]]
+type Snapshot = Mapping[str, Mapping[str, Resource]]
 """All resources of a proxy, by type and name."""
 
 

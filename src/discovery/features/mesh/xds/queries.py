@@ -15,7 +15,7 @@ Two proxies share a query if they watch the same function with the same argument
 import asyncio
 from collections.abc import Awaitable, Callable, Hashable
 from functools import partial
-from typing import Any, Concatenate, Final, Generic, ParamSpec, TypeAlias, TypeVar
+from typing import Any, Concatenate, Final
 
 from discovery.acl.identity import is_lasting_refusal
 from discovery.base.errors import DiscoveryError, InvalidRequest, RequestFailed
@@ -24,15 +24,12 @@ from discovery.telemetry.logs import describe_error
 
 from .turns import charge_to_xds, wait_for_turn
 
-T = TypeVar("T")
-P = ParamSpec("P")
-
 _PACING: Final = Pacing(max_retry_seconds=2.0, refusal_seconds=15.0)
 _CHANGED_INDEX_SECONDS: Final = 0.05
 """Minimum time between any two reads, so that a burst of changes causes few updates."""
 
 
-class Query(Generic[T]):
+class Query[T]:
     """Task that repeats a blocking read, with its latest result.
 
     `value` is None before the first success. `error` is None if the last read succeeded. The function `read` receives the index
@@ -108,12 +105,12 @@ class Query(Generic[T]):
                 subscriber.set()
 
 
-SharedQueries: TypeAlias = dict[Hashable, Query[Any]]
-Acquire: TypeAlias = Callable[[], Callable[[], None]]
+type SharedQueries = dict[Hashable, Query[Any]]
+type Acquire = Callable[[], Callable[[], None]]
 """Function that counts a new query in a limit, or raises `DiscoveryError`. Its result is called when the query ends."""
 
 
-class _DerivedQuery(Query[T]):
+class _DerivedQuery[T](Query[T]):
     """Query whose value `compute` derives from other queries. It is computed again whenever one of them changes."""
 
     def __init__(self, inputs: QuerySet, compute: Callable[[QuerySet, T | None], Awaitable[T | None]]) -> None:
@@ -154,15 +151,17 @@ class QuerySet:
         self._subscribed: set[Hashable] = set()
         self._used: set[Hashable] = set()
 
-    def watch(self, read: Callable[Concatenate[int, P], Awaitable[tuple[int, T]]], *args: P.args, **kwargs: P.kwargs) -> Query[T]:
+    def watch[**P, T](
+        self, read: Callable[Concatenate[int, P], Awaitable[tuple[int, T]]], *args: P.args, **kwargs: P.kwargs
+    ) -> Query[T]:
         """Return the query with this function and these arguments. Start it if no proxy uses it yet."""
         return self._subscribe((read, args, *kwargs.items()), lambda: Query(lambda index: read(index, *args, **kwargs)))
 
-    def is_running(self, read: Callable[..., object], *args: Hashable) -> bool:
+    def is_running(self, read: Callable[..., object], *args: object) -> bool:
         """Return whether `watch` with these arguments would find a query instead of starting one."""
         return (read, args) in self._shared
 
-    def derive(
+    def derive[T, **P](
         self, compute: Callable[Concatenate[QuerySet, T | None, P], Awaitable[T | None]], *args: P.args, **kwargs: P.kwargs
     ) -> Query[T]:
         """Return a shared query whose value `compute` derives from other queries.
@@ -177,7 +176,7 @@ class QuerySet:
             ),
         )
 
-    def _subscribe(self, key: Hashable, start: Callable[[], Query[T]]) -> Query[T]:
+    def _subscribe[T](self, key: Hashable, start: Callable[[], Query[T]]) -> Query[T]:
         if key not in self._shared:
             release = self.acquire()
             self._shared[key] = start()

@@ -7,7 +7,7 @@ Proxies with the same token share a read, so the reads also convert the config e
 import asyncio
 import logging
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any, Final, NamedTuple, NoReturn, Protocol, TypeVar
+from typing import Any, Final, NamedTuple, NoReturn, Protocol
 
 import msgspec
 from msgspec.structs import replace
@@ -78,8 +78,6 @@ from .queries import Query, QuerySet
 
 _log = RateLimitedLog(logging.getLogger("discovery.xds"), burst=10)
 
-T = TypeVar("T")
-E = TypeVar("E", bound=ConfigEntry)
 
 KIND_NAMES: Final = {record: kind for kind, record in KINDS.items()}
 _BYTES_PER_TARGET: Final = 1024
@@ -177,7 +175,7 @@ async def read_leaf(index: int, caller: Caller, service: str | None, dns_names: 
     return leaf.reply.modify_index, leaf.reply
 
 
-async def read_entry(index: int, caller: Caller, record: type[E], name: str) -> tuple[int, StoredEntry[E]]:
+async def read_entry[E: ConfigEntry](index: int, caller: Caller, record: type[E], name: str) -> tuple[int, StoredEntry[E]]:
     """Read the config entry whose kind has the type `record`. The entry is empty if it does not exist."""
     index, document = await _read_document(index, caller, KIND_NAMES[record], name)
     return index, convert_entry(document, record)
@@ -390,7 +388,7 @@ async def _read_gateway_names(index: int, caller: Caller, datacenter: str) -> tu
     """Poll the names of the mesh gateways. A blocking query would return for each change of the catalog."""
     if index:
         await asyncio.sleep(_POLL_SECONDS)
-    options = caller.build_options(0, datacenter) | {"allow_stale": index > 0}
+    options = {**caller.build_options(0, datacenter), "allow_stale": index > 0}
     request = r.ServiceDumpRequest(service_kind=MESH_GATEWAY, use_service_kind=True, **options)
     reply = await caller.delegate.call(methods.INTERNAL_SERVICE_DUMP, request)
     return 1, sorted({node.service.service for node in reply.nodes})
@@ -413,7 +411,7 @@ async def read_datacenters(index: int, caller: Caller) -> tuple[int, list[str]]:
     return 1, sorted(names)
 
 
-def watch_if_known(queries: QuerySet, caller: Caller, datacenter: str, watch: Callable[[], Query[T]]) -> Query[T]:
+def watch_if_known[T](queries: QuerySet, caller: Caller, datacenter: str, watch: Callable[[], Query[T]]) -> Query[T]:
     """Return the result of `watch` if the datacenter is known, and otherwise a shared query without a value.
 
     A chain can have thousands of targets in datacenters that do not exist, and each query for one would fail and retry.

@@ -15,7 +15,7 @@ import logging
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Iterator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager, suppress
-from typing import TYPE_CHECKING, Final, Protocol, TypeAlias
+from typing import TYPE_CHECKING, Final, Protocol
 
 from discovery.acl.identity import Identity
 from discovery.acl.permissions import SERVICE, Access
@@ -53,7 +53,7 @@ _REPLY_SECONDS: Final = 2.0
 """Time in which the leader must confirm that."""
 _RETRY_SECONDS: Final = 0.25
 
-Identify: TypeAlias = Callable[[], Awaitable[Identity]]
+type Identify = Callable[[], Awaitable[Identity]]
 """Function that checks the token of a stream. Raises `GrpcError`."""
 
 

@@ -7,18 +7,15 @@ step, and all of them share one account there.
 
 import asyncio
 from collections.abc import Callable, Coroutine
-from typing import Any, Final, TypeVar, TypeVarTuple
+from typing import Any, Final
 
 from discovery.tasks import ThreadPool, charge, get_scheduler, runtime
-
-T = TypeVar("T")
-Arguments = TypeVarTuple("Arguments")
 
 _THREAD: Final = ThreadPool("xds", 1)
 _thread_lock: Final = runtime.PerRuntime(asyncio.Lock)
 
 
-def charge_to_xds(work: Coroutine[Any, Any, T]) -> Coroutine[Any, Any, T]:
+def charge_to_xds[T](work: Coroutine[Any, Any, T]) -> Coroutine[Any, Any, T]:
     """Wrap the coroutine of a task, so that it waits in the queue of xDS, and not in that of the agent's own long work."""
     return charge("", "xDS", work)
 
@@ -27,7 +24,7 @@ async def wait_for_turn() -> None:
     await get_scheduler().wait(is_long=True)
 
 
-async def build_in_thread(build: Callable[[*Arguments], T], *arguments: *Arguments) -> T:
+async def build_in_thread[*Arguments, T](build: Callable[[*Arguments], T], *arguments: *Arguments) -> T:
     """Return the result of `build`. With many upstreams or instances, it would block the event loop for too long.
 
     The thread gets the next function only after the event loop has run. While the thread works, the loop waits 5 ms for Python's

@@ -3,7 +3,7 @@
 import ssl
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from discovery.api_client.client import RequestError
 from discovery.cli.errors import CommandError
@@ -14,8 +14,6 @@ from discovery.features.etcd.urls import Url
 from discovery.wire.grpc import GrpcError, Status
 
 from .connection import Connection
-
-M = TypeVar("M", bound=m.Message)
 
 _PATHS: Final = {method.request: method.path for method in METHODS.values()}
 _TIMEOUT_SECONDS: Final = 4.0
@@ -47,11 +45,11 @@ class EtcdClient:
             self._connection.socket.close()
         self._connection = None
 
-    def call(self, request: m.Message, response: type[M]) -> M:
+    def call[M: m.Message](self, request: m.Message, response: type[M]) -> M:
         (result,) = self.stream([request], response)
         return result
 
-    def stream(self, requests: Sequence[m.Message], response: type[M], seconds: float = 0) -> Iterator[M]:
+    def stream[M: m.Message](self, requests: Sequence[m.Message], response: type[M], seconds: float = 0) -> Iterator[M]:
         """Yield the responses to requests of one method. `seconds` replaces the longest time without data."""
         if not requests:
             return

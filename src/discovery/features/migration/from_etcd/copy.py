@@ -3,7 +3,7 @@
 import secrets
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
-from typing import Final, TypeVar
+from typing import Final
 
 from discovery.cli.errors import CommandError
 from discovery.features.etcd.files.database import Database
@@ -17,8 +17,6 @@ from .client import EtcdClient
 from .leases import LeaseTimes
 from .new_server import EtcdReplacement
 from .plan import Plan
-
-T = TypeVar("T")
 
 _BATCH_BYTES: Final = 256 * 1024
 _VERSION_BYTES: Final = 128
@@ -46,7 +44,7 @@ class Copy:
         self.leases = LeaseTimes()
         self.changes = ChangeFeed(etcd.access, self.revision)
 
-    def retry(self, read: Callable[[], T]) -> T:
+    def retry[T](self, read: Callable[[], T]) -> T:
         """Repeat calls of etcd until they succeed. They fail while it elects a leader."""
         results: list[T] = []
 

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Hashable
 from functools import cache
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 import msgpack
 from msgspec import inspect
@@ -12,7 +12,6 @@ from discovery.wire.go_msgpack import encode, make_fallback_decoder, unpack
 
 _ZERO_TIME: Final = Timestamp().to_go()
 
-T = TypeVar("T")
 GoStruct = dict[bytes, Any]
 """Unpacked struct. Its names and texts are still bytes."""
 KnownFields = Callable[[type], frozenset[bytes]]
@@ -30,7 +29,7 @@ _get_decoder: Final = cache(make_fallback_decoder)
 _get_type_info: Final = cache(inspect.type_info)
 
 
-def convert_struct(value: GoStruct, struct_type: type[T], unknown: list[str]) -> T:
+def convert_struct[T](value: GoStruct, struct_type: type[T], unknown: list[str]) -> T:
     """Convert `value`, and append the paths of the fields that are set but unknown to `unknown`. Raises `ValueError`."""
     key = cast(Hashable, struct_type)
     known = _select(value, _get_type_info(key), struct_type.__name__, unknown)

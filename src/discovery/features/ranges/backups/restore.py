@@ -26,7 +26,7 @@ from discovery.features.ranges.logic.survey import Survey
 from discovery.features.ranges.schema import OWNED, Load, Own, Range, RangedPrefix, RangeTable
 from discovery.features.ranges.schema.backups import RESTORED, RETIRED, STAGED, RemoveRetired, Retire
 from discovery.features.ranges.schema.spans import Span
-from discovery.model.commands import Command, R
+from discovery.model.commands import Command
 from discovery.server.context import ServerContext
 from discovery.state.snapshot import InvalidSnapshot
 from discovery.tasks import RAFT_THREADS
@@ -107,7 +107,7 @@ class Restorer:
         if not self._server.replica.is_leader or self._table.get().find_range(row.id) is None:
             raise RequestFailed("restore interrupted: the leader changed; the state is unchanged, repeat the restore")
 
-    async def _propose_repeatedly(self, row: Range, command: Command[R], seconds: float) -> R:
+    async def _propose_repeatedly[R](self, row: Range, command: Command[R], seconds: float) -> R:
         """Commit an idempotent command, retrying through elections. Raises `TimeoutError` and `DiscoveryError`."""
         async with asyncio.timeout(seconds):
             while True:

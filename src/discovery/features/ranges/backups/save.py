@@ -15,7 +15,7 @@ from discovery.features.ranges.schema import GroupRow, Range, RangeTable
 from discovery.features.ranges.schema import backups as b
 from discovery.features.ranges.schema.spans import MAIN, Ownership, Span
 from discovery.features.ranges.state import State
-from discovery.model.rpc.methods import Method, Reply
+from discovery.model.rpc.methods import Method
 from discovery.server.context import ServerContext
 from discovery.server.external_data import Attachment
 from discovery.state.snapshot import Snapshot
@@ -105,7 +105,7 @@ class _RemoteView:
             if method is b.CLOSE_VIEW:
                 return
 
-    async def _call(self, method: Method[b.ViewRequest, Reply]) -> Reply:
+    async def _call[Reply](self, method: Method[b.ViewRequest, Reply]) -> Reply:
         return await self._groups.call_process(Address(self._opened.address), method, b.ViewRequest(view=self._opened.view))
 
     def _describe(self, error: DiscoveryError) -> str:

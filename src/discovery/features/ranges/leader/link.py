@@ -22,7 +22,7 @@ from discovery.features.ranges.schema.leader import (
 )
 from discovery.features.ranges.schema.spans import MAIN
 from discovery.features.ranges.state import State
-from discovery.model.commands import Command, R, convert_field
+from discovery.model.commands import Command, convert_field
 from discovery.model.query_results import Topic
 from discovery.model.records import DirEntry
 from discovery.model.rpc.methods import Method
@@ -82,7 +82,7 @@ class LeaderLink:
 
         self._context.add_leader_task(repeat)
 
-    async def propose(self, group: int, command: Command[R]) -> R:
+    async def propose[R](self, group: int, command: Command[R]) -> R:
         if group == self.group:
             return await self._context.propose(command)
         reply = await self._call(group, MOVE_STEP, StepRequest(command=_encode(command)))

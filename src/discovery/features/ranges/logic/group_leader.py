@@ -1,16 +1,13 @@
 """The interface through which the move and session logic accesses Raft groups and the clock."""
 
 from collections.abc import Callable, Sequence
-from typing import Protocol, TypeVar, TypeVarTuple
+from typing import Protocol
 
 from discovery.features.ranges.schema import Chunk, Cursor, Move
-from discovery.model.commands import Command, R
+from discovery.model.commands import Command
 from discovery.model.query_results import Topic
 from discovery.model.rpc.requests import IndexedSessions
 from discovery.state.store import StateStore
-
-T = TypeVar("T")
-Arguments = TypeVarTuple("Arguments")
 
 
 class GroupLeader(Protocol):
@@ -20,10 +17,10 @@ class GroupLeader(Protocol):
     def group(self) -> int:
         """Id of the leader's own group."""
 
-    async def read(self, function: Callable[[StateStore, *Arguments], T], *arguments: *Arguments) -> T:
+    async def read[*Arguments, T](self, function: Callable[[StateStore, *Arguments], T], *arguments: *Arguments) -> T:
         """Read this group's store, like `StoreReader.read`."""
 
-    async def propose(self, group: int, command: Command[R]) -> R:
+    async def propose[R](self, group: int, command: Command[R]) -> R:
         """Commit a command in this group or another one, and return its result."""
 
     async def read_chunk(self, move: Move, attempt: int, start: Cursor) -> Chunk | None:

@@ -21,7 +21,7 @@ COMPARISON_SECONDS: Final = 0.25
 """Interval between checks of the sessions in the main group. A lock is released within two intervals after its session ends."""
 
 
-async def prepare_locks(leader: GroupLeader, command: c.Command[c.R]) -> c.Command[c.R]:
+async def prepare_locks[R](leader: GroupLeader, command: c.Command[R]) -> c.Command[R]:
     """Return the command that a range must propose for a write, with session copies added if it acquires locks.
 
     First release the requested locks if their holders' sessions have ended. The caller must then check the lock-delays and

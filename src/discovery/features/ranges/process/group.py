@@ -9,11 +9,13 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any, NoReturn, Protocol
 
+import msgspec
+
 from discovery.acl.resolver import Identities
 from discovery.base.errors import DiscoveryError, InvalidRequest, NoLeader
 from discovery.base.identifiers import Address, ServerId, join_child_address
 from discovery.features.ranges.schema.control import ReplicaReport
-from discovery.model.rpc.methods import Method, Reply, Request
+from discovery.model.rpc.methods import Method
 from discovery.model.rpc.requests import QueryOptions
 from discovery.raft.messages import Configuration, Server
 from discovery.replication.memory import MemoryMonitor
@@ -56,7 +58,7 @@ class Host(Protocol):
     @property
     def identities(self) -> Identities: ...
 
-    async def call_main(self, method: Method[Request, Reply], request: Request) -> Reply:
+    async def call_main[Request: msgspec.Struct, Reply](self, method: Method[Request, Reply], request: Request) -> Reply:
         """Execute a request in the main group, as a server. Raises the errors of `GroupClient.call`."""
 
     async def wait_for_table(self) -> None:

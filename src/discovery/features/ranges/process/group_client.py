@@ -14,12 +14,14 @@ import math
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
+
+import msgspec
 
 from discovery.base.errors import DiscoveryError, NoLeader, OutcomeUnknown, RequestFailed
 from discovery.base.identifiers import Address
 from discovery.model.blocking_waits import is_blocking, reduce_wait
-from discovery.model.rpc.methods import Method, Reply, Request
+from discovery.model.rpc.methods import Method
 from discovery.model.rpc.requests import Empty, QueryOptions
 from discovery.tasks import BackgroundTasks, replace_outcomes, runtime
 from discovery.transport.dialer import Dialer
@@ -28,8 +30,6 @@ from discovery.transport.rpc.client import NoReply, RpcError, RpcPool
 from discovery.transport.rpc.forwarder import compute_timeout
 
 from .calls import PROBE, PROBE_WAIT_SECONDS, bind_method, decode_error
-
-T = TypeVar("T")
 
 _CHECK_SECONDS: Final = 1.0
 """How long a call may be pending before the client probes its replica."""
@@ -64,7 +64,9 @@ class GroupClient:
         await self._pool.close()
         await self._tasks.cancel_all()
 
-    async def call(self, range_id: int, method: Method[Request, Reply], request: Request) -> Reply:
+    async def call[Request: msgspec.Struct, Reply](
+        self, range_id: int, method: Method[Request, Reply], request: Request
+    ) -> Reply:
         """Execute a request on a range's leader, or on any voter if the request allows stale data.
 
         Raises `NoLeader` if the request was definitely not executed, and `OutcomeUnknown` if a write may have been. Errors from
@@ -74,7 +76,9 @@ class GroupClient:
         reply: Reply = await self._call(send, range_id, method, request)
         return reply
 
-    async def call_process(self, address: Address, method: Method[Request, Reply], request: Request) -> Reply:
+    async def call_process[Request: msgspec.Struct, Reply](
+        self, address: Address, method: Method[Request, Reply], request: Request
+    ) -> Reply:
         """Call a method on the range process at `address` rather than on a replica, without retries. Raises `DiscoveryError`."""
         try:
             return await self._pool.call(address, method, request, compute_timeout(request))
@@ -83,7 +87,9 @@ class GroupClient:
         except RpcError as error:
             raise decode_error(error.text, error.sent_kind) from None
 
-    async def call_many(self, range_id: int, method: Method[Request, Any], requests: Sequence[Request]) -> list[Any]:
+    async def call_many[Request: msgspec.Struct](
+        self, range_id: int, method: Method[Request, Any], requests: Sequence[Request]
+    ) -> list[Any]:
         """Execute writes, or reads with the same consistency mode, in batches.
 
         Return a reply or an error (see `call`) for each.
@@ -253,7 +259,7 @@ class _Target:
             self.failure = str(error) if isinstance(error, NoReply) else f"{address}: not the leader"
         return failure
 
-    async def wait_for(self, call: Awaitable[T], address: Address, check_seconds: float) -> T:
+    async def wait_for[T](self, call: Awaitable[T], address: Address, check_seconds: float) -> T:
         """Await a call to `address`. Raises `NoReply` if a probe shows that the replica no longer executes requests."""
         limit = asyncio.timeout(None)
         if not self._is_checking:

@@ -24,7 +24,7 @@ from discovery.features.ranges.schema.leader import CONFIRMATION_AGE
 from discovery.model.acl import Permissions, PermissionsRequest
 from discovery.model.feature import Schema
 from discovery.model.rpc import methods
-from discovery.model.rpc.methods import Method, Reply, Request
+from discovery.model.rpc.methods import Method
 from discovery.raft.messages import Configuration
 from discovery.replication.memory import MemoryMonitor
 from discovery.replication.peers_file import PEERS_FILE
@@ -111,7 +111,7 @@ class ReplicaHost:
         )
         self.limits = self._port.limits
 
-    async def call_main(self, method: Method[Request, Reply], request: Request) -> Reply:
+    async def call_main[Request: msgspec.Struct, Reply](self, method: Method[Request, Reply], request: Request) -> Reply:
         return await self._link.call(method, request)
 
     async def wait_for_table(self) -> None:

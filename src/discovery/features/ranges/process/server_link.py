@@ -3,9 +3,11 @@
 import asyncio
 import itertools
 
+import msgspec
+
 from discovery.base.errors import NoLeader, OutcomeUnknown
 from discovery.daemon.children.channel import Channel
-from discovery.model.rpc.methods import Method, Reply, Request
+from discovery.model.rpc.methods import Method
 from discovery.wire import go_msgpack
 
 from .calls import decode_error
@@ -25,7 +27,7 @@ class ServerLink:
         self._waiting: dict[int, asyncio.Future[Outcome | None]] = {}
         self._is_closed = False
 
-    async def call(self, method: Method[Request, Reply], request: Request) -> Reply:
+    async def call[Request: msgspec.Struct, Reply](self, method: Method[Request, Reply], request: Request) -> Reply:
         """Have the server execute a request as if it were its own. Raises the same errors as `GroupClient.call`."""
         if self._is_closed:
             raise NoLeader("this server has stopped")

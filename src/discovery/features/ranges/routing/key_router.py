@@ -6,6 +6,8 @@ from contextvars import copy_context
 from functools import partial
 from typing import Any, Final
 
+import msgspec
+
 from discovery.base.errors import DiscoveryError, InvalidRequest, NoLeader, is_moved
 from discovery.base.identifiers import Address
 from discovery.features.ranges.logic.routes import ROUTED_METHODS
@@ -17,7 +19,7 @@ from discovery.features.ranges.schema import routing as s
 from discovery.features.ranges.schema.spans import MAIN
 from discovery.model.blocking_waits import is_blocking, reduce_wait, resume_query
 from discovery.model.feature import KeyRead
-from discovery.model.rpc.methods import Method, Reply, Request
+from discovery.model.rpc.methods import Method
 from discovery.model.server_members import Member, ServerMember, find_servers
 from discovery.tasks import authors, cancel_task, replace_outcomes, runtime, start_task
 from discovery.transport.dialer import Dialer
@@ -135,7 +137,7 @@ class RangeRouter:
             # Accept the request, so that `call` reports the error.
             return True
 
-    async def call(self, method: Method[Request, Reply], request: Request) -> Reply:
+    async def call[Request: msgspec.Struct, Reply](self, method: Method[Request, Reply], request: Request) -> Reply:
         reply: Reply = await self._router.execute(method, request)
         return reply
 

@@ -18,7 +18,7 @@ from typing import Final
 
 from discovery.model import commands as c
 from discovery.model.authors import Author
-from discovery.model.commands import Command, R
+from discovery.model.commands import Command
 from discovery.model.records import DirEntry, Record, Session
 from discovery.syntax.field_names import always, new_list
 
@@ -281,7 +281,7 @@ class DeletePart(Command[bool], tag=70, frozen=True):
     author: Author | None = None
 
 
-class WithSessions(Command[R], tag=71, frozen=True):
+class WithSessions[R](Command[R], tag=71, frozen=True):
     """Write to a range, together with copies of the sessions that its locks need. The result is the result of `command`."""
 
     sessions: list[Session]

@@ -197,7 +197,7 @@ class State(FeatureState):
         self.changes.recording = False
         return self._core.kv.delete_tree(command.prefix)
 
-    def _write_with_sessions(self, command: s.WithSessions[object]) -> Steps[bool | TxnOutcome]:
+    def _write_with_sessions(self, command: s.WithSessions[bool | TxnOutcome]) -> Steps[bool | TxnOutcome]:
         core = self._core
         write = command.command
         if not self.ownership.is_main:

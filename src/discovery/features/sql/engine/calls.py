@@ -1,7 +1,7 @@
 """Calls of functions, with the clauses of aggregates and windows."""
 
 from collections.abc import Callable, Sequence
-from typing import Final, TypeAlias
+from typing import Final
 
 from sqlglot import exp
 
@@ -16,7 +16,7 @@ from .scope import Scope, require_only
 from .values import TIMES, Value, refuse, require_order
 from .zones import depends_on_zone
 
-Translate: TypeAlias = Callable[[exp.Expr, Scope], Value]
+type Translate = Callable[[exp.Expr, Scope], Value]
 
 _INTERVAL_PARTS: Final = ("years", "months", "weeks", "days", "hours", "mins", "secs")
 _FRAME_LIMITS: Final = ("UNBOUNDED", "CURRENT ROW")

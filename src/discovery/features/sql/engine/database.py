@@ -8,7 +8,7 @@ from datetime import date
 from decimal import Decimal
 from functools import cache
 from itertools import chain, islice
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import duckdb
 from sqlglot import exp
@@ -55,7 +55,7 @@ _FROM_JSON: Final = {
 _SHORT_ZONES: Final = ("CET", "EET", "EST", "HST", "MET", "MST", "PRC", "ROC", "ROK", "WET")
 """The zones with three letters that PostgreSQL has. DuckDB also takes ambiguous abbreviations, such as IST."""
 
-_Tables: TypeAlias = dict[str, Sequence[Column]]
+type _Tables = dict[str, Sequence[Column]]
 
 
 class Database:

@@ -2,13 +2,13 @@
 
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 from ..errors import SqlError, State
 from .casts import align, cast, find_common_type, is_implicit, resolve_unknown
 from .values import UNKNOWN, Value, make_value, refuse
 
-Template: TypeAlias = str | Callable[..., Value] | None
+type Template = str | Callable[..., Value] | None
 """DuckDB's SQL with `{0}` for the first argument, or a function of the arguments. `None` rejects these types."""
 
 _PREFERRED: Final = ("text", "float8", "timestamptz")
@@ -21,7 +21,7 @@ class Overload(NamedTuple):
     template: Template
 
 
-Overloads: TypeAlias = Mapping[str, Sequence[Overload]]
+type Overloads = Mapping[str, Sequence[Overload]]
 
 
 def index_overloads(templates: Mapping[str, Template]) -> dict[str, list[Overload]]:

@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
 from discovery.daemon.children.child import end_process
 from discovery.telemetry import fields
@@ -17,7 +17,6 @@ from .memory import MemoryLimit
 
 _log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 _CHECK_SECONDS: Final = 0.25
 _IGNORED_PROCESSOR_SECONDS: Final = 2.0
@@ -39,14 +38,14 @@ class Threads:
         self._pool = ThreadPoolExecutor(sys.maxsize, "statement")
         self.running = 0
 
-    def start(self, function: Callable[[], T]) -> asyncio.Future[T]:
+    def start[T](self, function: Callable[[], T]) -> asyncio.Future[T]:
         self._memory.adjust()
         future = asyncio.get_running_loop().run_in_executor(self._pool, function)
         self.running += 1
         future.add_done_callback(self._count_end)
         return future
 
-    def _count_end(self, future: asyncio.Future[T]) -> None:
+    def _count_end[T](self, future: asyncio.Future[T]) -> None:
         self.running -= 1
         # The connection may have ended meanwhile. Then asyncio would report the exception as unhandled.
         future.exception()
@@ -67,7 +66,7 @@ class Worker:
         self._thread_id: int | None = None
         self._is_interrupted = False
 
-    async def run(self, function: Callable[[], T]) -> T:
+    async def run[T](self, function: Callable[[], T]) -> T:
         """Return the result of `function`. If this is cancelled, the call continues: use `finish`."""
 
         def call() -> T:

@@ -4,7 +4,7 @@ import sys
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import chain
-from typing import Final, Generic, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from ..errors import SqlError, State
 from ..results import CopyOutput, Prepared, Result, Row
@@ -101,10 +101,7 @@ def measure_rows(rows: Sequence[Sequence[object]]) -> int:
     return sum(map(sys.getsizeof, chain(rows, chain.from_iterable(rows), elements)))
 
 
-T = TypeVar("T")
-
-
-class Names(Generic[T]):
+class Names[T]:
     """Statements or portals by name. The one with the empty name is replaced by the next. The methods raise `SqlError`."""
 
     def __init__(self, kind: str, missing: State, duplicate: State, max_bytes: int) -> None:

@@ -4,13 +4,13 @@ import re
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Final, Literal, TypeAlias
+from typing import Final, Literal
 
 from ..copy_format import Options
 from ..errors import SqlError, State
 from .lexer import tokenize
 
-Assignments: TypeAlias = tuple[tuple[str, str | None], ...]
+type Assignments = tuple[tuple[str, str | None], ...]
 """Names of settings with their new values. None is the default."""
 
 
@@ -108,10 +108,8 @@ class Savepoint:
     name: str
 
 
-_RowCommand: TypeAlias = Declare | Fetch | Close | CloseAll | Copy
-Command: TypeAlias = (
-    Empty | Begin | End | Savepoint | Set | ResetAll | Show | Listen | Unlisten | Deallocate | Discard | _RowCommand
-)
+type _RowCommand = Declare | Fetch | Close | CloseAll | Copy
+type Command = Empty | Begin | End | Savepoint | Set | ResetAll | Show | Listen | Unlisten | Deallocate | Discard | _RowCommand
 
 _REFUSALS: Final = {
     "create alter drop comment refresh import reindex cluster vacuum analyze analyse checkpoint load": "The tables are fixed.",

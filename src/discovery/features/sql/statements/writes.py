@@ -6,7 +6,7 @@ that a statement matches is checked at the commit, even if its value stays the s
 
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
-from typing import ClassVar, Final, TypeAlias
+from typing import ClassVar, Final
 
 from sqlglot import exp
 
@@ -24,7 +24,7 @@ from .executor import EXCLUDED_ROWS, KV_COLUMNS, TARGET_ROWS, Arguments, Executo
 from .keys import SPLIT_HINT, Entry
 from .transaction import Transaction, check_change_count
 
-Changes: TypeAlias = Mapping[str, Entry]
+type Changes = Mapping[str, Entry]
 _MAX_PROPOSED_ROWS: Final = 10_000
 """Rows of an `INSERT`, including those that `ON CONFLICT` skips."""
 

@@ -1,7 +1,7 @@
 """Copy of the part of the catalog that one token may read."""
 
 import threading
-from typing import Final, TypeVar
+from typing import Final
 
 from discovery.api_client.client import Client
 from discovery.base.identifiers import fold
@@ -11,8 +11,6 @@ from .catalog_tables import CatalogTables
 from .reading import decode
 from .records import Change, CheckTime, Node, NodeContent
 from .stream import Batch
-
-T = TypeVar("T")
 
 _MAX_WAITING_CHANGES: Final = 2_000
 """Number of changes from which they are applied without a statement."""
@@ -92,7 +90,7 @@ class CatalogCopy:
             for check in content.checks or ():
                 check.status_changed_at = times.get((check.node, check.id, check.status), "")
 
-    def _get(self, path: str, shape: type[list[T]], *flags: str) -> tuple[list[T], int]:
+    def _get[T](self, path: str, shape: type[list[T]], *flags: str) -> tuple[list[T], int]:
         response = self._client.get(path, dict.fromkeys(flags, True))
         return decode(response.body, shape), response.index
 

@@ -3,7 +3,7 @@
 import base64
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from operator import itemgetter
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
@@ -15,7 +15,7 @@ from discovery.validation.session_ttl import read_session_ttl
 from ..results import Row
 from ..types import Column, SqlType
 
-Record: TypeAlias = dict[str, Any]
+type Record = dict[str, Any]
 
 
 class Table(NamedTuple):
@@ -29,7 +29,7 @@ class Table(NamedTuple):
         return ([get(record) for get in self.getters] for record in records)
 
 
-_Field: TypeAlias = tuple[SqlType, Callable[[Record], object]]
+type _Field = tuple[SqlType, Callable[[Record], object]]
 
 
 def list_columns(**types: SqlType) -> tuple[Column, ...]:

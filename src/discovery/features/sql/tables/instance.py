@@ -5,7 +5,7 @@ import time
 from collections.abc import Callable, Collection
 from concurrent.futures import Future, wait
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 from discovery.api_client.client import Client
 
@@ -20,8 +20,6 @@ from .history import HISTORY_TABLES, HistoryCopy
 from .listeners import CATALOG_KINDS, KEY_KINDS, Listeners, parse_channel
 from .reading import request_errors
 from .stream import Batch, ChangeStream
-
-T = TypeVar("T")
 
 _INTERRUPTION_POLL_SECONDS: Final = 0.1
 MAX_READS: Final = 16
@@ -199,7 +197,7 @@ class Instance:
         if stream := self._range_streams.pop(prefix, None):
             stream.stop()
 
-    def _run(self, function: Callable[[], T], check_interruption: Callable[[], None]) -> T:
+    def _run[T](self, function: Callable[[], T], check_interruption: Callable[[], None]) -> T:
         """Call `function` in another thread, which finishes a long read even if its statement is cancelled."""
         if not self._follows:
             return function()

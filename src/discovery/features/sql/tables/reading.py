@@ -3,15 +3,13 @@
 from collections.abc import Iterator
 from contextlib import contextmanager
 from http import HTTPStatus
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
 from discovery.api_client.client import RequestError, StatusError
 
 from ..errors import SqlError, State
-
-T = TypeVar("T")
 
 _STATES: Final[dict[int, State]] = {
     HTTPStatus.FORBIDDEN: State.INSUFFICIENT_PRIVILEGE,
@@ -32,7 +30,7 @@ def request_errors(action: str) -> Iterator[None]:
         raise SqlError(State.SYSTEM_ERROR, f"could not {action}: {error}") from None
 
 
-def decode(body: bytes, shape: type[T]) -> T:
+def decode[T](body: bytes, shape: type[T]) -> T:
     """Decode JSON, and skip the fields that `shape` does not have. Raises `RequestError`."""
     try:
         return msgspec.json.decode(body, type=shape)

@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Callable
 from functools import partial
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -25,8 +25,6 @@ from discovery.tasks import get_scheduler, runtime
 from .folded_changes import fold_changes
 from .health_rows import NodeRowCache, RowCache, ServiceRowCache
 from .recent_changes import describe_restore, includes_keys, list_changes
-
-ReplyT = TypeVar("ReplyT", bound=QueryMeta)
 
 _MAX_CACHES: Final = 8
 """Each set of permissions needs a cache for services and one for nodes. 10,000 rows take about 5 MB."""
@@ -217,7 +215,7 @@ class StatusReader:
         """Return the permissions of the token, or None if ACLs are disabled. Raises `TokenUnknown`."""
         return (await self._identities.resolve(request.token)).authorizer if self._identities.enabled else None
 
-    async def _run(self, request: QueryOptions, read: Callable[[StateStore], Steps[ReplyT]]) -> ReplyT:
+    async def _run[ReplyT: QueryMeta](self, request: QueryOptions, read: Callable[[StateStore], Steps[ReplyT]]) -> ReplyT:
         scheduler = get_scheduler()
         if not scheduler.has_time():
             await scheduler.wait()

@@ -6,13 +6,14 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import Final
 
+import msgspec
 from msgspec.structs import replace
 
 from discovery.base.errors import DiscoveryError
 from discovery.base.identifiers import ServerId
 from discovery.features.status import schema
 from discovery.features.status.schema import BackupState, CertificateState, ServerReport, ServerReports, ServerReportsRequest
-from discovery.model.rpc.methods import Method, Reply, Request
+from discovery.model.rpc.methods import Method
 from discovery.model.rpc.requests import Empty
 from discovery.server.context import ServerContext
 from discovery.server.leader.autopilot import find_server_meta
@@ -54,7 +55,9 @@ class Reporter:
     async def _forward_start(self, server_id: ServerId) -> None:
         await self._call(server_id, schema.INTERNAL_START_RECORDING, schema.StartRecordingRequest(forwarded=True))
 
-    async def _call(self, server_id: ServerId, method: Method[Request, Reply], request: Request) -> Reply | None:
+    async def _call[Request: msgspec.Struct, Reply](
+        self, server_id: ServerId, method: Method[Request, Reply], request: Request
+    ) -> Reply | None:
         """Return the reply of another server, or None if it has failed, is too slow or rejects the request."""
         others = self._server.members.find_other_servers()
         if address := next((each.rpc_address for each in others if each.id == server_id), None):

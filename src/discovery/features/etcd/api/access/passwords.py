@@ -5,7 +5,7 @@ import os
 import re
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Final, TypeVar
+from typing import Final
 
 import bcrypt
 
@@ -13,8 +13,6 @@ from discovery.features.etcd.state import errors
 from discovery.features.etcd.state.errors import EtcdError
 from discovery.tasks import ThreadPool
 from discovery.wire.grpc import GrpcError, Status
-
-T = TypeVar("T")
 
 MAX_PENDING: Final = 1024
 _MAX_THREADS: Final = 4
@@ -43,7 +41,7 @@ class Passwords:
             return False
         return await self._run(bcrypt.checkpw, password.encode()[:_MAX_PASSWORD_BYTES], password_hash)
 
-    async def _run(self, function: Callable[[bytes, bytes], T], password: bytes, salt: bytes) -> T:
+    async def _run[T](self, function: Callable[[bytes, bytes], T], password: bytes, salt: bytes) -> T:
         if self._pending >= MAX_PENDING:
             raise EtcdError(errors.TOO_MANY_REQUESTS)
         self._pending += 1

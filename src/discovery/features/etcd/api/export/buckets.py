@@ -3,7 +3,6 @@
 import json
 import zlib
 from collections.abc import Callable, Iterator
-from typing import TypeVar
 
 from discovery.features.etcd.api.version import CLUSTER_VERSION
 from discovery.features.etcd.files import layout
@@ -16,8 +15,6 @@ from discovery.features.etcd.state.store import EtcdStore
 from discovery.state.containers.tables import Steps
 
 from .bbolt import Buckets
-
-T = TypeVar("T")
 
 
 class StoreView:
@@ -101,7 +98,7 @@ def hash_buckets(buckets: Buckets) -> Steps[int]:
     return checksum
 
 
-def _sort(items: list[T], key: Callable[[T], bytes]) -> Steps[list[T]]:
+def _sort[T](items: list[T], key: Callable[[T], bytes]) -> Steps[list[T]]:
     result = []
     for item in (yield from sort_in_steps(items, key)):
         result.append(item)

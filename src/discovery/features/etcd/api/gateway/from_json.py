@@ -10,7 +10,7 @@ import re
 from binascii import a2b_base64
 from collections.abc import Callable, Iterator
 from decimal import Decimal
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import msgspec
 from google.protobuf.descriptor import Descriptor, FieldDescriptor
@@ -18,7 +18,7 @@ from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from discovery.features.etcd.api.messages import Message
 from discovery.wire.grpc import GrpcError, Status
 
-_Converter: TypeAlias = Callable[[Any], Any]
+type _Converter = Callable[[Any], Any]
 """Function from a JSON value to a field's value. It raises `TypeError` or `ValueError`."""
 
 _MAX_DEPTH: Final = 100

@@ -3,7 +3,7 @@
 import functools
 from collections.abc import Awaitable, Callable, Mapping
 from http import HTTPStatus
-from typing import Final, TypeAlias
+from typing import Final
 
 import msgspec
 
@@ -37,8 +37,8 @@ class Reply(msgspec.Struct, frozen=True):
     headers: bytes = b""
 
 
-Query: TypeAlias = Mapping[str, list[str]]
-PageHandler: TypeAlias = Callable[[Query], Awaitable[Reply]]
+type Query = Mapping[str, list[str]]
+type PageHandler = Callable[[Query], Awaitable[Reply]]
 """Handler for the GET requests of one path."""
 
 

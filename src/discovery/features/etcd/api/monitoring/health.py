@@ -3,7 +3,7 @@
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
-from typing import Final, TypeAlias
+from typing import Final
 
 import msgspec
 
@@ -12,7 +12,7 @@ from discovery.features.etcd.state import operations as o
 from discovery.features.etcd.state.backend import Backend, is_learner
 from discovery.features.etcd.state.errors import EtcdError
 
-_Check: TypeAlias = Callable[[Backend], Awaitable[str]]
+type _Check = Callable[[Backend], Awaitable[str]]
 """Function that returns the problem that it finds, or an empty text."""
 
 

@@ -4,7 +4,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Final, TypeVar
+from typing import Final
 
 from discovery.features.etcd.api import messages as m
 from discovery.features.etcd.api.access.tokens import Tokens
@@ -19,9 +19,6 @@ from discovery.transport.grpc.calls import Call
 from discovery.wire.grpc import GrpcError, Status
 
 from .encoding import message_field, number_field
-
-M = TypeVar("M", bound=Message)
-R = TypeVar("R", bound=o.Record)
 
 _ELECTION_TIMEOUTS_WITHOUT_LEADER: Final = 3
 """Time after which etcd ends the streams that require a leader."""
@@ -85,7 +82,7 @@ class Writer:
             done(result)
 
 
-def parse(kind: type[M], data: bytes) -> M:
+def parse[M: Message](kind: type[M], data: bytes) -> M:
     """Decode a request. Raises `GrpcError`."""
     try:
         request: M = kind.FromString(data)
@@ -183,7 +180,7 @@ class Context:
 
     # --- Writes ---
 
-    async def write(
+    async def write[R: o.Record](
         self, operation: o.Operation, caller: o.Caller | None, result_type: type[R], tracker: Tracker | None = None
     ) -> R:
         """Execute an operation through the log. Raises `EtcdError`. If this is cancelled, the write still continues."""

@@ -4,7 +4,7 @@ from bisect import bisect_left
 from collections.abc import Iterator
 from dataclasses import dataclass
 from operator import attrgetter
-from typing import Final, Generic, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -15,8 +15,6 @@ from discovery.features.etcd.state.store import EtcdStore
 from discovery.state.containers.tables import Steps
 
 from .range_index import Group, RangeIndex
-
-T = TypeVar("T")
 
 _DELETION: Final = m.Event(type=m.Event.DELETE).SerializeToString()
 _BATCH_CHANGES: Final = 1000
@@ -96,7 +94,7 @@ def _encode(events: list[Event], options: EventOptions) -> Steps[Selection]:
 
 
 @dataclass(slots=True)
-class Batch(Generic[T]):
+class Batch[T]:
     events: dict[Group[T], list[Event]]
     revision: int
     """Last revision that the batch covers."""
@@ -109,7 +107,7 @@ class Batch(Generic[T]):
                 yield watcher, shared
 
 
-def read_batch(store: EtcdStore, start: int, index: RangeIndex[T]) -> Steps[Batch[T]]:
+def read_batch[T](store: EtcdStore, start: int, index: RangeIndex[T]) -> Steps[Batch[T]]:
     """Read the next events from revision `start` on for the watchers in `index`.
 
     Raises `EtcdError` if `start` is compacted or the store is replaced before the end.

@@ -1,17 +1,15 @@
 """Index that finds the key ranges which contain a key."""
 
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from discovery.features.etcd.state.operations import NO_END
 from discovery.tasks import runtime
-
-T = TypeVar("T")
 
 _AFTER_ALL_KEYS: Final = "\u0100"
 """The tree compares keys as Latin-1 text, because no byte string is greater than all others."""
 
 
-class Group(Generic[T]):
+class Group[T]:
     """Items with the same range. Also a node of an interval tree, which random priorities keep balanced (a treap)."""
 
     __slots__ = ("end", "items", "left", "max_end", "priority", "right", "start")
@@ -35,7 +33,7 @@ class Group(Generic[T]):
         return self
 
 
-class RangeIndex(Generic[T]):
+class RangeIndex[T]:
     """Items by `key` and `range_end`, as in etcd's requests. Single keys take constant time, and ranges logarithmic time."""
 
     def __init__(self) -> None:
@@ -67,7 +65,7 @@ class RangeIndex(Generic[T]):
         return found
 
 
-def _search(node: Group[T] | None, key: str, found: list[Group[T]]) -> None:
+def _search[T](node: Group[T] | None, key: str, found: list[Group[T]]) -> None:
     while node and key < node.max_end:
         if key < node.start:
             node = node.left
@@ -78,7 +76,7 @@ def _search(node: Group[T] | None, key: str, found: list[Group[T]]) -> None:
         node = node.right
 
 
-def _insert(node: Group[T] | None, new: Group[T]) -> Group[T]:
+def _insert[T](node: Group[T] | None, new: Group[T]) -> Group[T]:
     if node is None or new.priority > node.priority:
         return new.link(*_split(node, new))
     if new.is_before(node):
@@ -86,7 +84,7 @@ def _insert(node: Group[T] | None, new: Group[T]) -> Group[T]:
     return node.link(node.left, _insert(node.right, new))
 
 
-def _split(node: Group[T] | None, pivot: Group[T]) -> tuple[Group[T] | None, Group[T] | None]:
+def _split[T](node: Group[T] | None, pivot: Group[T]) -> tuple[Group[T] | None, Group[T] | None]:
     """Return the trees of the nodes before and after `pivot`."""
     if node is None:
         return None, None
@@ -97,7 +95,7 @@ def _split(node: Group[T] | None, pivot: Group[T]) -> tuple[Group[T] | None, Gro
     return before, node.link(after, node.right)
 
 
-def _remove(node: Group[T] | None, old: Group[T]) -> Group[T] | None:
+def _remove[T](node: Group[T] | None, old: Group[T]) -> Group[T] | None:
     assert node is not None
     if node is old:
         return _merge(node.left, node.right)
@@ -106,7 +104,7 @@ def _remove(node: Group[T] | None, old: Group[T]) -> Group[T] | None:
     return node.link(node.left, _remove(node.right, old))
 
 
-def _merge(before: Group[T] | None, after: Group[T] | None) -> Group[T] | None:
+def _merge[T](before: Group[T] | None, after: Group[T] | None) -> Group[T] | None:
     if before is None or after is None:
         return before or after
     if before.priority > after.priority:
