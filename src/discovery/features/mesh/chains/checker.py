@@ -18,7 +18,7 @@ The checker visits the entries in the same order as the compiler, so it finds th
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -153,7 +153,7 @@ class ChainChecker:
         router = self._find("service-router", service) if has_routing else None
         if router is not None:
             self._require_protocol(service)
-        routes: list[object] = [*((router or {}).get("Routes") or ()), {}]
+        routes: list[Mapping[str, Any]] = [*((router or {}).get("Routes") or ()), {}]
         for route in routes:
             msgspec.convert(route, ServiceRoute, dec_hook=decode_duration)
             destination = route.get("Destination") or {}
