@@ -6,11 +6,11 @@ from importlib.util import find_spec
 from typing import Final
 
 LIBRARIES: Final = {
-    "cloud": ("botocore>=1.35,<2", "kubernetes-asyncio>=32"),
-    "etcd": ("bcrypt>=4",),
-    "mesh": ("xds-protos>=1.85,<2",),
-    "sql": ("duckdb>=2,<3", "sqlglot>=30.41,<31"),
-    "vault": ("hvac>=2.3,<3", "requests>=2.32,<3"),
+    "cloud": ("botocore>=1.45.15,<2", "kubernetes-asyncio>=37.3.0"),
+    "etcd": ("bcrypt>=5.1.0",),
+    "mesh": ("xds-protos>=1.86.1,<2",),
+    "sql": ("duckdb>=2.0.1,<3", "sqlglot>=30.42.0,<31"),
+    "vault": ("hvac>=2.4.0,<3", "requests>=2.34.2,<3"),
 }
 """Requirements of each extra, as in pyproject.toml."""
 

@@ -28,7 +28,7 @@ Addresses = Annotated[tuple[str, ...], ValueType.ADDRESSES]
 """IP addresses, configured as one text with spaces between them. It may contain templates."""
 Hosts = Annotated[tuple[str, ...], ValueType.HOSTS]
 """A list of hosts, each with an optional port. It may contain templates."""
-type Definitions = tuple[dict[str, object], ...]
+Definitions = tuple[dict[str, object], ...]
 """Services or checks as bodies of the HTTP API. Durations remain text."""
 
 

@@ -37,7 +37,7 @@ def replace_member(replaced_name: str, data: bytes) -> bytes:
             assert file is not None
             content = data if info.name == replaced_name else file.read()
             info.size = len(content)
-            target.addfile(member, io.BytesIO(content))
+            target.addfile(info, io.BytesIO(content))
     return buffer.getvalue()
 
 

@@ -19,7 +19,7 @@ from .go_template import Functions, render
 from .go_template import TemplateError as TemplateError
 from .interfaces import InterfaceAddress
 
-type Interfaces = list[InterfaceAddress]
+Interfaces = list[InterfaceAddress]
 type Network = ipaddress.IPv4Network | ipaddress.IPv6Network
 
 _EMPTY_HOST: Final = re.compile(r"(\[\])?(:\d+)?|unix://")
