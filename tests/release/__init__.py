@@ -2,5 +2,5 @@
 
 from typing import Final
 
-PREVIOUS_COMMIT: Final = "2c3eeeb9"
-"""Commit of release 0.6.0."""
+PREVIOUS_COMMIT: Final = "2aa64d054"
+"""Commit of release 0.7.0."""
