@@ -1,7 +1,7 @@
 """Endpoints for prepared queries.
 
 A prepared query returns the healthy instances of a service in this datacenter, or those imported from its `Peer`. If there are
-none, it tries the datacenters and cluster peers of its failover list.
+none, or if their peer is silent, it tries the datacenters and cluster peers of its failover list.
 Source: Consul documentation (prepared queries: `Failover`, `Near`, `Tags`), and replies of Consul 1.8.7 and 1.16.4.
 """
 
@@ -77,7 +77,9 @@ class PreparedQueryExecutor:
         if not query.service.peer:
             nodes = await self.reader.read(self._sort, nodes, query.service.near, request)
         local = await self._response(query, Selection(nodes, is_panic), request.limit, is_filtered=is_filtered)
-        return local if has_healthy else await self._fail_over(query, request, local)
+        if has_healthy and not local.peer_last_contact:
+            return local
+        return await self._fail_over(query, request, local, is_local_healthy=has_healthy)
 
     async def execute_remote(self, request: r.PreparedQueryExecuteRemoteRequest) -> r.PreparedQueryExecuteResponse:
         """Execute a query for failover: one that another datacenter has sent, or one for a cluster peer.
@@ -167,13 +169,20 @@ class PreparedQueryExecutor:
     # --- Failover ---
 
     async def _fail_over(
-        self, query: PreparedQuery, request: r.PreparedQueryExecuteRequest, local: r.PreparedQueryExecuteResponse
+        self,
+        query: PreparedQuery,
+        request: r.PreparedQueryExecuteRequest,
+        local: r.PreparedQueryExecuteResponse,
+        *,
+        is_local_healthy: bool,
     ) -> r.PreparedQueryExecuteResponse:
         """Try the failover targets in order, and return the first response with a healthy instance.
 
-        If there is none, return the first response of a service in panic, which lists unhealthy instances because too few are
-        healthy.
+        The instances of a silent peer may have failed unnoticed, but often only the servers have lost contact. So the first such
+        peer whose instances were healthy is the second choice. The third is the first response of a service in panic, which
+        lists unhealthy instances because too few are healthy.
         """
+        unconfirmed = local if is_local_healthy else None
         fallback = local
         is_filtered = local.results_filtered_by_acls
         tried = 0
@@ -191,10 +200,12 @@ class PreparedQueryExecutor:
                 continue
             is_filtered |= response.results_filtered_by_acls
             if _has_healthy(response.nodes or [], query, is_panic=response.is_panic):
-                return replace(response, failovers=tried, results_filtered_by_acls=is_filtered)
+                if not response.peer_last_contact:
+                    return replace(response, failovers=tried, results_filtered_by_acls=is_filtered)
+                unconfirmed = unconfirmed or response
             if not fallback.nodes:
                 fallback = response
-        return replace(fallback, failovers=tried, results_filtered_by_acls=is_filtered)
+        return replace(unconfirmed or fallback, failovers=tried, results_filtered_by_acls=is_filtered)
 
     async def _try_target(
         self, target: FailoverTarget, request: r.PreparedQueryExecuteRemoteRequest
