@@ -213,6 +213,7 @@ class Agent:
         self.tasks = BackgroundTasks()
         self.before_terminate: list[Callable[[], Awaitable[None]]] = []
         self.readiness_checks: list[Callable[[], str]] = []
+        self.feature_stats: dict[str, Callable[[], dict[str, str]]] = {}
         self.lookups: LookupCounter | None = None
         self._cleanup = AsyncExitStack()
         self.is_leaving = False
