@@ -199,7 +199,9 @@ def _to_folder(prefix: str) -> str:
 
 def _parse_settings(prefix: str, items: Sequence[Any]) -> dict[str, str]:
     entries = _parse_entries(items)
-    prefix = clean_path(f"/{prefix}").lstrip("/")
+    # The agent redirects a prefix such as `app//`, unless it has keys with exactly that spelling.
+    if not all(key.startswith(prefix) for key in entries):
+        prefix = clean_path(f"/{prefix}").lstrip("/")
     return {key.removeprefix(prefix): entry.text for key, entry in entries.items() if not key.endswith("/")}
 
 

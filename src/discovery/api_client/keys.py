@@ -19,7 +19,7 @@ def key_path(key: str) -> str:
 
 
 def fits_in_path(key: str) -> bool:
-    """Return whether a URL path can name this key or prefix. Only transactions and lists reach other keys, such as `a//b`."""
+    """Return whether a URL path always names this key or prefix. The path of `a//b` leads to `a/b` if no such key exists."""
     return is_clean(key_path(key))
 
 

@@ -33,6 +33,8 @@ class ErrorKind(StrEnum):
 
     # --- Access ---
     PERMISSION_DENIED = auto()
+    UNCLEAN_KEY_DENIED = auto()
+    """A key such as `a//b` exists, and the token may read only one of `a//b` and `a/b`. Consul has no such error."""
     CREDENTIALS_REFUSED = auto()
     """An auth method could not verify the credentials of a login."""
     TOKEN_UNKNOWN = auto()
@@ -72,7 +74,12 @@ class ErrorKind(StrEnum):
 
 
 UNKNOWN_TOKEN_KINDS = frozenset({ErrorKind.TOKEN_UNKNOWN, ErrorKind.ACL_OBJECT_MISSING, ErrorKind.NEEDS_BOOTSTRAP})
-REFUSAL_KINDS = UNKNOWN_TOKEN_KINDS | {ErrorKind.PERMISSION_DENIED, ErrorKind.CREDENTIALS_REFUSED, ErrorKind.TOKEN_UNCHECKED}
+REFUSAL_KINDS = UNKNOWN_TOKEN_KINDS | {
+    ErrorKind.PERMISSION_DENIED,
+    ErrorKind.UNCLEAN_KEY_DENIED,
+    ErrorKind.CREDENTIALS_REFUSED,
+    ErrorKind.TOKEN_UNCHECKED,
+}
 """Kinds that reject a request because of a token. Their status is 403."""
 OUTAGE_KINDS = frozenset({ErrorKind.NO_LEADER, ErrorKind.NO_SERVERS, ErrorKind.SERVER_UNREACHABLE})
 """Kinds which show that no server can answer, whatever the request is."""

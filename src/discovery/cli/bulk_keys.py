@@ -61,6 +61,12 @@ def _encode_transaction(changes: Iterable[KeyChange]) -> bytes:
     return json.dumps([{"KV": _build_operation(change)} for change in changes]).encode()
 
 
+def _send_transaction(client: Client, changes: Sequence[KeyChange]) -> None:
+    # Saved data may have names that only earlier releases accepted for new keys.
+    is_restored = any(change.value is not None and not fits_in_path(change.key) for change in changes)
+    client.put("/v1/txn", _encode_transaction(changes), {"restore": is_restored})
+
+
 def _build_operation(change: KeyChange) -> dict[str, object]:
     operation: dict[str, object] = {"Verb": "delete" if change.value is None else "set", "Key": change.key}
     if change.value is not None:
@@ -72,7 +78,7 @@ def _build_operation(change: KeyChange) -> dict[str, object]:
 
 def _write_batch(client: Client, batch: Sequence[KeyChange]) -> Iterator[Sequence[KeyChange]]:
     try:
-        client.put("/v1/txn", _encode_transaction(batch))
+        _send_transaction(client, batch)
     except RequestError as error:
         if len(batch) > 1 and isinstance(error, StatusError) and error.status == _STATUS_TOO_LARGE:
             middle = len(batch) // 2
@@ -100,7 +106,7 @@ def write_change(client: Client, change: KeyChange) -> bool:
     """Write or delete the key with exactly this name. Return False if `if_index` does not match. Raises `RequestError`."""
     if not fits_in_path(change.key):
         try:
-            client.put("/v1/txn", _encode_transaction([change]))
+            _send_transaction(client, [change])
         except StatusError as error:
             # A missing permission has the same status.
             if error.status == _STATUS_CONFLICT and json.loads(error.text)["Errors"][0]["What"].endswith("index is stale"):

@@ -5,8 +5,9 @@ key `a/b`. What follows the path of the route is a name.
 
 A path with doubled slashes or dot segments is *unclean*. Some names in such a path are taken literally, such as the service ID
 `https://a`. For all others, a read is redirected to the clean path, as in Consul, and a write is rejected. `Route.is_literal`
-decides this from the request alone. Preferring the literal name if it exists would bypass ACLs: a token that is denied
-`app/prod/db` could create `app//prod/db`, and so replace the value for all clients that read it with a doubled slash.
+decides this from the request alone. Preferring the literal name if it exists would bypass ACLs: a token that is denied the
+service `db` could create `/db`, and so replace it for all clients that double the slash. Only keys have an ACL rule against that,
+so only their handlers look for the literal name (`endpoints/unclean_keys.py`).
 """
 
 import re
@@ -47,6 +48,10 @@ CATALOG_READS: Final = (
     "/v1/internal/ui/nodes", "/v1/internal/ui/node/", "/v1/internal/ui/services",
 )  # fmt: skip
 """Consul's paths that read nodes, services and checks. Our own routes that show the same data use them as `Route.originals`."""
+
+
+class NotLiteral(Exception):
+    """Error with which a handler declines the name in an unclean path. A read is then redirected, and a write rejected."""
 
 
 class Route(msgspec.Struct, frozen=True):

@@ -61,7 +61,7 @@ from .request_log import FAILURES, RequestLog
 from .request_metrics import Metrics, RequestMetrics
 from .response.reply import warning_headers
 from .router import NotLoaded, Router
-from .routes import Route, decode_path, split_target
+from .routes import NotLiteral, Route, decode_path, split_target
 
 if TYPE_CHECKING:
     from aiohttp.web import StreamResponse
@@ -350,9 +350,11 @@ class HttpServer:
                 context.refuse_namespace()
             if query and request.method != "OPTIONS" and route.path != self._home:
                 check_parameters(context, handler)
-            if is_clean(path) or route.is_literal(request.method, subpath, split_target(request.target)[0]):
+            try:
+                if not (is_clean(path) or route.is_literal(request.method, subpath, split_target(request.target)[0])):
+                    raise NotLiteral
                 reply = await self._call(route, handler, context)
-            else:
+            except NotLiteral:
                 reply = _redirect(self._clean(path), query, request.method)
             if self.api.identities.enabled and isinstance(reply, Reply) and reply.body in EMPTY_BODIES:
                 reply = await mark_if_hidden(context, reply)

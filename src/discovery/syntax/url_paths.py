@@ -12,3 +12,8 @@ def clean_path(path: str) -> str:
 def is_clean(path: str) -> bool:
     """Return whether `clean_path` leaves an absolute path unchanged."""
     return ("//" not in path and "/." not in path) or clean_path(path) == path
+
+
+def clean_key(key: str) -> str:
+    """Return the key or prefix that the clean path of `key` names, such as `a/b` for `a//b`."""
+    return key if is_clean(f"/{key}") else clean_path(key)[1:]

@@ -98,8 +98,6 @@ def run(agent: Agent, *arguments: str) -> Result:
 
 def test_stored_name_does_not_capture_a_redirected_read(agent: Agent) -> None:
     for line, body, target in [
-        ("PUT txn", [{"KV": {"Verb": "set", "Key": "both//a"}}], "kv/both//a"),
-        ("PUT txn", [{"KV": {"Verb": "set", "Key": "both//b/c"}}], "kv/both//b/?recurse"),
         ("PUT catalog/register", {"Node": "n", "Address": "10.0.0.1", "Service": {"Service": "/db"}}, "health/service//db"),
         ("PUT config", {"Kind": "service-defaults", "Name": "/db"}, "config/service-defaults//db"),
     ]:

@@ -16,8 +16,8 @@ FORWARDING = (
 
 
 def test_each_kind_that_can_arrive_as_text_has_a_sample() -> None:
-    of_batches = {"method_not_batched", "malformed_batch", "send_alone"}
-    assert {*ERROR_SAMPLES, *of_batches, "other"} == {kind.value for kind in ErrorKind}
+    only_between_our_agents = {"method_not_batched", "malformed_batch", "send_alone", "unclean_key_denied"}
+    assert {*ERROR_SAMPLES, *only_between_our_agents, "other"} == {kind.value for kind in ErrorKind}
 
 
 @pytest.mark.parametrize("name", ERROR_SAMPLES)

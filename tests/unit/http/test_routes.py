@@ -1,6 +1,7 @@
 """Routing: the handler of each path and method, redirects, and replies for paths without a route."""
 
 import itertools
+from urllib.parse import unquote
 
 import pytest
 
@@ -89,10 +90,12 @@ async def test_key_is_decoded_from_path(api: ApiHarness, target: str, key: str) 
 
 
 @pytest.mark.parametrize(("method", "status"), [("GET", 301), ("PUT", 400), ("DELETE", 400)])
-async def test_unclean_key_path_never_reaches_the_store(api: ApiHarness, method: str, status: int) -> None:
+async def test_unclean_path_of_a_missing_key_is_only_looked_up(api: ApiHarness, method: str, status: int) -> None:
     parts = (("", "a/", "a%2F"), ("", ".", "..", "%2e", ".%2E"), ("/", "%2f"), ("", "b"))
     for key in map("".join, itertools.product(*parts)):
-        assert ((await api.request(method, f"/v1/kv/{key}")).status, api.delegate.calls) == (status, []), key
+        assert (await api.request(method, f"/v1/kv/{key}")).status == status, key
+        assert api.delegate.last_request.key == unquote(key)
+    assert {name for name, _ in api.delegate.calls} == {"KVS.Get"}
 
 
 async def test_service_id_may_contain_encoded_slash(api: ApiHarness) -> None:
@@ -103,7 +106,8 @@ async def test_service_id_may_contain_encoded_slash(api: ApiHarness) -> None:
 
 @pytest.mark.parametrize("target", ["/v1/kv/a%00b", "/v1/kv/a%0Ab", "/v1/kv/%FF"])
 async def test_write_of_unprintable_key_returns_400(api: ApiHarness, target: str) -> None:
-    assert ((await api.put(target)).status, api.delegate.calls) == (400, [])
+    assert (await api.put(target)).status == 400
+    assert {name for name, _ in api.delegate.calls} <= {"KVS.Get"}
 
 
 async def test_invalid_escape_in_path_returns_400(api: ApiHarness) -> None:

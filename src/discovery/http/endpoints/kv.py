@@ -18,18 +18,21 @@ import re
 from typing import Any, Final
 
 from discovery.base.errors import InvalidRequest
+from discovery.base.structs import replace
 from discovery.http.openapi.operation import COMMON, READ, documented
 from discovery.http.request.context import RequestContext, raw_query_reply
 from discovery.http.request.query_string import parse_uint
 from discovery.http.response.cache_policy import CachePolicy
 from discovery.http.response.reply import JSON, NO_TYPE, Reply, to_json
-from discovery.http.routes import Route
+from discovery.http.routes import ANY_NAME, NotLiteral, Route
 from discovery.model.records import DirEntry
 from discovery.model.rpc import methods
 from discovery.model.rpc.requests import IndexedDirEntries, IndexedKeyList, KeyListRequest, KeyRequest, KVSRequest, QueryMeta
 from discovery.syntax.go_text import go_quote
+from discovery.syntax.url_paths import is_clean
 
 from .access import server_decides
+from .unclean_keys import is_stored, require_stored_key, require_stored_prefix
 
 RAW_TYPE: Final = b"Content-Type: text/plain\r\n"
 RAW_HEADERS: Final = b"X-Content-Type-Options: nosniff\r\nContent-Security-Policy: sandbox\r\n"
@@ -51,6 +54,15 @@ _CONDITIONAL_OPERATIONS: Final = {"cas": "cas", "acquire": "lock", "release": "u
     reply=list[DirEntry],
 )
 async def read(context: RequestContext) -> Reply:
+    if is_clean(context.path):
+        return await _read(context)
+    is_list = "keys" in context.params or "recurse" in context.params
+    await (require_stored_prefix if is_list else require_stored_key)(context)
+    # The watch of a cached response does not cover the keys that decide on the redirect.
+    return replace(await _read(context), cache_policy=None)
+
+
+async def _read(context: RequestContext) -> Reply:
     params = context.params
     if "keys" in params:
         return await _list_keys(context)
@@ -106,8 +118,10 @@ def _empty_list_reply(meta: QueryMeta) -> Reply:
 )
 async def write(context: RequestContext) -> Reply:
     key = context.require_subpath(_MISSING_KEY)
-    context.require_addressable(key)
-    if context.api.options.filter_unprintable_paths and _CONTROL_CHARACTER.search(key):
+    if not is_clean(context.path):
+        await require_stored_key(context)
+    elif context.api.options.filter_unprintable_paths and _CONTROL_CHARACTER.search(key) and not await is_stored(context, key):
+        context.require_addressable(key)
         raise InvalidRequest(f"Invalid key {go_quote(key)}: it contains a control character")
     operation, fields = _parse_operation(context) if context.params else ("set", {})
     body = await context.read_body(context.api.options.limits.kv_max_value_size, _TOO_LARGE)
@@ -156,6 +170,10 @@ async def delete(context: RequestContext) -> Reply:
         raise InvalidRequest(f"Conflicting flags: {params.encode()}")
     if not recurse and not context.subpath:
         raise InvalidRequest(_MISSING_KEY)
+    if not is_clean(context.path):
+        if recurse:
+            raise NotLiteral
+        await require_stored_key(context)
     entry = DirEntry(key=context.subpath)
     operation = "delete-tree" if recurse else "delete"
     if "cas" in params:
@@ -165,5 +183,7 @@ async def delete(context: RequestContext) -> Reply:
 
 
 ROUTES: Final = (
-    Route("/v1/kv/", {"GET": read, "PUT": write, "DELETE": delete}, server_decides, refuses_namespace=True, literal_names=None),
+    Route(
+        "/v1/kv/", {"GET": read, "PUT": write, "DELETE": delete}, server_decides, refuses_namespace=True, literal_names=ANY_NAME
+    ),
 )

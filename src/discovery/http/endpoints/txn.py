@@ -35,6 +35,7 @@ from discovery.validation.unsupported_fields import find_service_gaps
 from .access import server_decides
 from .catalog import warn_of_owning_agent
 from .results import MetaInBody, list_meta_fields, nullify_check_lists, nullify_service_lists
+from .unclean_keys import is_stored
 
 MAX_OPERATIONS: Final = 128
 _KV_WRITES: Final = frozenset({"set", "delete", "delete-cas", "delete-tree", "cas", "lock", "unlock"})
@@ -95,7 +96,7 @@ _operation: Final = Decoder(Operation, CATALOG_RULES)
 
 @documented(
     "Executes multiple operations in a single transaction.",
-    params=(*COMMON, *CONSISTENCY),
+    params=(*COMMON, *CONSISTENCY, "restore"),
     body=list[Operation],
     reply=TxnReadReply,
 )
@@ -109,7 +110,7 @@ async def apply(context: RequestContext) -> Reply:
     if any(_is_write(operation) for operation in operations):
         context.warn(warnings)
         for operation in operations:
-            _require_addressable(context, operation)
+            await _require_addressable(context, operation)
             if operation.service is not None and operation.service.verb in _CREATING:
                 context.warn(find_service_gaps(operation.service.service))
                 context.warn(find_catalog_service_warnings(operation.service.service))
@@ -146,21 +147,29 @@ def _count(operations: list[Operation]) -> int:
     )
 
 
-def _require_addressable(context: RequestContext, operation: TxnOp) -> None:
+async def _require_addressable(context: RequestContext, operation: TxnOp) -> None:
     """Reject an operation that may create an object whose name clients could not put into a URL, such as `a/../b`.
 
-    Operations that read or delete an existing object with such a name are allowed.
+    Operations that read or delete an existing object with such a name are allowed. Such a key can also be changed and restored.
     """
     if operation.kv is not None and operation.kv.verb in (*_CREATING, "lock"):
         key = operation.kv.dir_ent.key
-        # The CLI and Consul's Go client remove a leading slash, so they would ask for `a` instead of `/a`.
-        if key.startswith("/"):
-            raise InvalidRequest(f"Invalid key {go_quote(key)}: it must not begin with a slash")
-        context.require_addressable(key)
+        try:
+            _require_addressable_key(context, key)
+        except InvalidRequest:
+            if "restore" not in context.params and not await is_stored(context, key):
+                raise
     elif operation.node is not None and operation.node.verb in _CREATING:
         context.require_addressable(operation.node.node.node)
     elif operation.service is not None and operation.service.verb in _CREATING:
         context.require_addressable(operation.service.service.service)
+
+
+def _require_addressable_key(context: RequestContext, key: str) -> None:
+    # The CLI and Consul's Go client remove a leading slash, so they would ask for `a` instead of `/a`.
+    if key.startswith("/"):
+        raise InvalidRequest(f"Invalid key {go_quote(key)}: it must not begin with a slash")
+    context.require_addressable(key)
 
 
 async def _read(context: RequestContext, operations: list[TxnOp]) -> Reply:

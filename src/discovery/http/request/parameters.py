@@ -113,6 +113,7 @@ PARAMETERS: Final[dict[str, Parameter]] = {
     "recurse": _flag("Applies to all keys under this prefix."),
     "relay-factor": Parameter({"type": "integer", "minimum": 0, "maximum": 5}, "Number of extra nodes that relay each response."),
     "release": Parameter(_TEXT, "ID of the session whose lock on the key to release."),
+    "restore": _flag("Also creates keys whose names are no longer valid for new keys, such as `/a`. For saved data."),
     "replace-existing-checks": _flag("Removes any of the service's existing checks that are not in the request."),
     "revision": Parameter(_UINT64, "The etcd revision at which the value was written."),
     "samples": _flag("Includes metrics for the last hour."),

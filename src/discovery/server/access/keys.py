@@ -2,17 +2,23 @@
 
 A marker has the effect of a deregistration (`model.deregister_everywhere`). So writing it needs the permission to deregister the
 service, and no permission for keys. Nothing but markers can be stored under the reserved keys.
+
+A key such as `app//prod/db` needs the permission for `app/prod/db` too. While it exists, clients that double a slash by mistake
+read it instead of `app/prod/db`, so a token that is denied `app/prod/` must not be able to create it.
 """
 
 from typing import Final
 
 from discovery.acl.identity import PermissionDenied
 from discovery.acl.permissions import KEY, NODE, Access
+from discovery.base.error_kinds import ErrorKind
 from discovery.base.structs import replace
 from discovery.model.deregister_everywhere import build_limited_value, build_marker_prefix, has_marker_value, parse_marker_key
 from discovery.model.records import DirEntry
 from discovery.model.rpc import requests as r
 from discovery.state.store import StateStore
+from discovery.syntax.go_text import go_quote
+from discovery.syntax.url_paths import clean_key
 from discovery.tasks import in_batches, runtime
 
 from .call import READ, WRITE, Call, select_with_store
@@ -63,6 +69,8 @@ def require_key_write(
     marker = parse_marker_key(entry.key)
     if marker is None:
         call.require(KEY, WRITE, entry.key)
+        if (cleaned := clean_key(entry.key)) != entry.key:
+            call.require(KEY, WRITE, cleaned)
         return
     if not _owns_marker(store, call, entry.key):
         require_deregistration(store, call, *marker)
@@ -114,7 +122,16 @@ def require_list(store: StateStore, call: Call[object], prefix: str) -> None:
 
 
 def check_get(store: StateStore, call: Call[r.KeyRequest]) -> None:
-    require_key_read(store, call, call.request.key)
+    key = call.request.key
+    cleaned = clean_key(key)
+    is_stored_unclean = cleaned != key and key in store.kv.rows and parse_marker_key(key) is None
+    # After an ordinary denial, the agent redirects to the clean key, whose value the caller would take for this one's.
+    if is_stored_unclean and call.allows(KEY, READ, key) != call.allows(KEY, READ, cleaned):
+        raise PermissionDenied(
+            f"Permission denied: the key {go_quote(key)} needs 'key:read' on both that name and {go_quote(cleaned)}",
+            kind=ErrorKind.UNCLEAN_KEY_DENIED,
+        )
+    require_key_read(store, call, key)
 
 
 def check_apply(store: StateStore, call: Call[r.KVSRequest]) -> None:
