@@ -46,6 +46,8 @@ class Capability(NamedTuple):
 
     If so, its command tags and section numbers must be `commands.FIRST_DISPOSABLE` or higher.
     """
+    is_pairwise: bool = False
+    """Whether its methods concern only two servers. The caller then checks the other's tags, and older servers do not matter."""
 
 
 DELAYS: Final = Capability("delays", methods=(m.STATUS_DELAYS,), disposable=True)

@@ -189,7 +189,7 @@ class Schema:
         self.capabilities = _unique("capability", ((c.name, c) for f in whole for c in f.capabilities))
         """All capabilities by name."""
         self.capability_of: dict[object, Capability] = {
-            part: each for each in self.capabilities.values() for part in (*each.commands, *each.methods)
+            part: each for each in self.capabilities.values() if not each.is_pairwise for part in (*each.commands, *each.methods)
         }
         """Capability that each type of command and each RPC method needs. The oldest commands and methods need none."""
         self.sections = dict(sorted(_unique("section number", (pair for f in whole for pair in f.sections.items())).items()))
