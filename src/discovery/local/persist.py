@@ -29,7 +29,7 @@ import msgspec
 from discovery.base.identifiers import fold
 from discovery.model.definitions import CheckSpec
 from discovery.model.records import HealthCheck, NodeService, Record
-from discovery.storage.files import TEMPORARY_FILES, atomic_write, make_directory
+from discovery.storage.files import TEMPORARY_FILES, atomic_write, fsync_dir, make_directory
 from discovery.storage.pending_files import Owner, PendingFiles, write_each
 from discovery.syntax.duration import Duration, decode_duration
 from discovery.syntax.field_names import always, new_dict, null
@@ -216,9 +216,31 @@ class RecordStore[T: (SavedService, SavedCheck, SavedState, SavedHeartbeat, Save
         if self._path is not None:
             self._pending.remove(self._path / file_name(key), {self._to_owner(key), *owners})
 
+    def move_now(self, key: str, new_key: str, record: T) -> None:
+        """Write `record` durably, and then delete the file of `key` if the key has changed. Raises `OSError`."""
+        assert self._path is not None
+        atomic_write(target := self._path / file_name(new_key), self._encoder.encode(record))
+        self._pending.add_existing([target])
+        if new_key != key:
+            (self._path / file_name(key)).unlink()
+            fsync_dir(self._path)
+
+    def find_position(self, key: str) -> tuple[int, str]:
+        """Return a value that sorts files by the time of their last write, and then as `load_all` does. Raises `OSError`."""
+        assert self._path is not None
+        return (self._path / file_name(key)).stat().st_mtime_ns, file_name(key)
+
     def has_file(self, key: str) -> bool:
         """Return whether a file exists for `key`, even if it is corrupt."""
         return self._path is not None and (self._path / file_name(key)).exists()
+
+    def list_intact(self) -> list[T]:
+        """Return all readable records, and leave corrupt files to `load_all`."""
+        records = []
+        for path in self._list_files():
+            with suppress(OSError, msgspec.DecodeError, ValueError):
+                records.append(self._decode(path.read_bytes()))
+        return records
 
     def load_by_name(self) -> dict[str, T]:
         """Return all readable records by the `file_name` of their keys. Raises `OSError`."""

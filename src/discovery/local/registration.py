@@ -31,9 +31,9 @@ from .sidecar import create_sidecar, sidecar_id
 _log = logging.getLogger(__name__)
 
 DUPLICATE_PREFIX: Final = "duplicate:"
-"""Prefix that is added to a check's ID if another check already has that ID.
+"""Prefix that is added to the ID of a check or service if another one already has that ID.
 
-This applies to checks from configuration files and from the data directory.
+This applies to checks from configuration files, and to checks and services from the data directory.
 """
 
 

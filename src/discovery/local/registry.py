@@ -133,6 +133,12 @@ class Registry:
             entry.check = msgspec.structs.replace(entry.check, exposed_port=port)
             self._notify(entry.check.service_id, Change())
 
+    def discount_critical_time(self, since: float, now: float) -> None:
+        """Move each `critical_since` back, so that the time from `since` to `now` does not count."""
+        for entry in self.checks.values():
+            if entry.critical_since is not None:
+                entry.critical_since += now - max(since, entry.critical_since)
+
     def remove_check(self, check_id: str) -> None:
         check = self.checks.pop(check_id).check
         service_id = check.service_id

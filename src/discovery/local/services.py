@@ -11,11 +11,11 @@ Source: Consul documentation (agent API, service and check definitions) and the 
 import logging
 import math
 import random
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 
@@ -51,7 +51,7 @@ from .checks.alias import LocalAliases, RemoteAliases
 from .checks.factory import CheckEnvironment, create_probe, create_runner
 from .checks.periodic import FirstRuns, Periodic
 from .checks.result import Probe
-from .checks.ttl import TtlCheck
+from .checks.ttl import TokenAccess, TtlCheck
 from .content_hash import compute_content_hash
 from .definitions import (
     STATUSES,
@@ -61,6 +61,7 @@ from .definitions import (
 )
 from .diff import normalize_service
 from .draining import DrainTimers
+from .duplicate_services import load_unique_services
 from .entries import FILE, LOCAL, REMOTE, Change, CheckEntry, Runner, ServiceEntry, is_proxy
 from .exposed_checks import ExposedChecks
 from .persist import RegistrationStore, SavedCheck, SavedService, list_file_names, list_owners, to_check_owner
@@ -114,10 +115,12 @@ class LocalState:
         rng: random.Random,
         wall_clock: Callable[[], float] = runtime.time,
         require_memory: Callable[[], None] = lambda: None,
+        resolve_token: Callable[[str], Awaitable[object]] | None = None,
     ) -> None:
         """Create the subdirectories of the data directory. Raises `OSError`.
 
         `require_memory` raises if this agent has no memory for new or changed definitions from the API.
+        `resolve_token` raises `TokenUnchecked` while this agent cannot check a token.
         """
         self._require_memory = require_memory
         self._settings = settings
@@ -138,6 +141,7 @@ class LocalState:
         self._refused: FoldedDict[None] = FoldedDict()
         self._wall = wall_clock
         self._tasks = BackgroundTasks()
+        self._token_access = TokenAccess(resolve_token, self._tasks.spawn) if resolve_token and settings.is_acl_enabled else None
         self._renewal_deadline = math.inf
         self.first_runs = FirstRuns()
         self._local_aliases = LocalAliases(self._registry)
@@ -157,10 +161,11 @@ class LocalState:
         """
         self.reload_definitions(services, checks)
         with _refusing_unstorable(), self._exposed.batch():
-            saved_services = list(self._store.services.load_all())
-            dropped = {saved.service.id for saved in saved_services if not self._restore_service(saved)}
+            saved_services = load_unique_services(self._store, self._registry.services)
+            for saved in saved_services:
+                self._restore_service(saved)
             for saved_check in list(self._store.checks.load_all(lambda name: self._substitute_check(name, saved_services))):
-                self._restore_check(saved_check, dropped)
+                self._restore_check(saved_check)
             for entry in [each for each in self._registry.services.values() if each.sidecar and each.source != FILE]:
                 self._restore_default_checks(entry.as_registered)
         self._states.remove_except(set(self._registry.checks))
@@ -268,6 +273,7 @@ class LocalState:
         services = [create_node_service(service.spec) for service in prepared]
         refuse_invalid(*services, *checks)
         permit(services, checks)
+        _refuse_renamed("Service", prepared[0].service_id, self._registry.services)
         for new in services:
             stored = self.registration(new.id)
             refuse_added(list_protections(find_service_gaps(new)), list_protections(find_service_gaps(stored)))
@@ -370,6 +376,7 @@ class LocalState:
         if service_id not in self._registry.services:
             _log.warning("Failed to deregister service", extra=fields(service=service_id, error="Service does not exist"))
             return
+        _refuse_renamed("Service", service_id, self._registry.services)
         service_id = self._registry.services.spelling(service_id)
         self._drains.cancel(service_id)
         self._registered_at.pop(service_id, None)
@@ -464,12 +471,24 @@ class LocalState:
         check = self._create_health_check(spec, get_check_type(spec), status or CRITICAL, output, unset_duration)
         runner = self._create_runner(spec, status, output, source)
         self._store_check(CheckEntry(check, spec, spec.token, source, runner, is_result_restored=stored is not None), save=save)
-        if stored is not None and isinstance(runner, TtlCheck):
-            runner.due_at = runtime.monotonic() + min(runner.ttl, self._states.count_remaining_seconds(spec.check_id))
         if previous is not None and _has_new_target(spec, previous):
             self._states.remove(spec.check_id)
             if isinstance(runner, Periodic) and not spec.initial_delay:
                 self._tasks.spawn(self._run_once(spec.check_id))
+        # Only a report or a registration through the API shows that the application runs, and earns a whole TTL.
+        if isinstance(runner, TtlCheck) and stored is not None:
+            runner.resume(*self._states.count_remaining_seconds(spec.check_id))
+        elif isinstance(runner, TtlCheck) and source == FILE and check.status != CRITICAL:
+            if (
+                previous is not None
+                and isinstance(previous.runner, TtlCheck)
+                and not _is_of_other_service(previous, spec.service_id)
+            ):
+                runner.take_over(previous.runner)
+            self._save_deadline(check, runner)
+
+    def _save_deadline(self, check: HealthCheck, runner: TtlCheck) -> None:
+        self._states.save_ttl(check, check.status, check.output, min(runner.ttl, runner.due_at - runtime.monotonic()))
 
     def _keep_as_duplicate(self, entry: CheckEntry) -> None:
         """Keep a check under a new ID, because a check of another service takes its ID.
@@ -503,7 +522,7 @@ class LocalState:
         for entry in self._registry.checks.values():
             # A status from the registration has not been stored yet.
             if isinstance(entry.runner, TtlCheck) and not entry.has_result and not entry.is_result_restored:
-                self._states.save_ttl(entry.check, entry.check.status, entry.check.output, entry.runner.ttl)
+                self._save_deadline(entry.check, entry.runner)
 
     def renew_results(self, *, is_registered: bool) -> bool:
         """Stop relying on results from before a pause or a restart, and return whether all results are current.
@@ -596,6 +615,8 @@ class LocalState:
             spawn=self._tasks.spawn,
             may_read_locally=may_read_locally,
             reroute=self._exposed.reroute,
+            token_access=self._token_access,
+            default_token=self._settings.tokens.default,
         )
 
     def _store_check(self, entry: CheckEntry, *, save: bool = True) -> None:
@@ -646,30 +667,22 @@ class LocalState:
         """Remove a check. Ignore an unknown ID. Raise `InvalidRequest` if the ID is empty."""
         if not check_id:
             raise InvalidRequest("CheckID missing")
-        entry = self._find_check(check_id)
+        _refuse_renamed("Check", check_id, self._registry.checks)
+        entry = self._registry.checks.get(check_id)
         if entry is None:
             return
         check_id = entry.check.check_id
+        if check_id == NODE_MAINTENANCE and entry.critical_since is not None:
+            self._registry.discount_critical_time(entry.critical_since, running_time.now())
         _stop_runner(entry.runner)
         self._store.checks.remove(check_id, *list_owners(entry.check.service_id))
         self._states.remove(check_id)
         self._registry.remove_check(check_id)
         self._exposed.update(entry.check.service_id)
 
-    def _find_check(self, check_id: str) -> CheckEntry | None:
-        """Return the check with this ID (ignoring case), or None.
-
-        Raise `InvalidRequest` if the check with exactly this spelling was renamed to `duplicate:<ID>`, because the caller would
-        otherwise change a different check.
-        """
-        entry = self._registry.checks.get(check_id)
-        duplicate = self._registry.checks.get(DUPLICATE_PREFIX + check_id)
-        is_other_spelling = entry is not None and entry.check.check_id != check_id
-        if is_other_spelling and duplicate is not None and duplicate.check.check_id == DUPLICATE_PREFIX + check_id:
-            raise InvalidRequest(f'Check "{check_id}" now has the ID "{duplicate.check.check_id}": another check has its own')
-        return entry
-
-    def update_ttl(self, check_id: str, status: str, output: str, *, may_write: Callable[[HealthCheck], bool]) -> bool:
+    def update_ttl(
+        self, check_id: str, status: str, output: str, *, may_write: Callable[[HealthCheck], bool], token: str = ""
+    ) -> bool:
         """Store the result that a service reports for its TTL check. Raises `NotFound` or `InvalidRequest` if there is none.
 
         Some applications give the checks of all their instances one ID. So the result also applies to the checks that were
@@ -694,6 +707,7 @@ class LocalState:
             raise InvalidRequest(f"Invalid check status: '{status}'")
         is_new = False
         for check, runner in targets:
+            runner.token = token
             is_new |= self._states.save_ttl(check, status, runner.update(status, output), runner.ttl)
         return is_new
 
@@ -715,6 +729,7 @@ class LocalState:
         entry = self._registry.services.get(service_id)
         if entry is None:
             raise unknown_id_error("service", service_id)
+        _refuse_renamed("Service", service_id, self._registry.services)
         spec = CheckSpec(
             check_id=SERVICE_MAINTENANCE_PREFIX + entry.service.id,
             name="Service Maintenance Mode",
@@ -782,11 +797,8 @@ class LocalState:
 
     # --- Persisted registrations -------------------------------------------------------------------------------------
 
-    def _restore_service(self, saved: SavedService) -> bool:
-        """Restore a service from disk, unless its ID is already in use.
-
-        Return whether its stored checks should be restored too.
-        """
+    def _restore_service(self, saved: SavedService) -> None:
+        """Restore a service from disk, unless a newer definition has its ID."""
         service_id = saved.service.id
         present = self._registry.services.get(service_id)
         if present is None:
@@ -796,16 +808,15 @@ class LocalState:
             self._activate(entry)
             if saved.refused:
                 self._refused[service_id] = None
-            return True
+            return
         self._store.services.remove(service_id)
-        if present.source == FILE and fold(present.service.service) == fold(saved.service.service):
+        if fold(present.service.service) == fold(saved.service.service):
             _log.debug("service exists, not restoring from disk", extra=fields(service=service_id))
-            return True
-        _log.warning(
-            "service not restored, because another one has its ID (letter case is ignored); register it with a unique ID",
-            extra=fields(service=service_id, other=present.service.id),
-        )
-        return present.service.id == service_id
+        else:
+            _log.warning(
+                "service not restored, because another one has its ID; register it with a unique ID",
+                extra=fields(service=service_id, other=present.service.service),
+            )
 
     def _restore_default_checks(self, sidecar: ServiceEntry) -> None:
         """Add the default checks to a sidecar that was restored from disk.
@@ -836,14 +847,14 @@ class LocalState:
         check = self._create_health_check(spec, "", CRITICAL, _LOST_CHECK_OUTPUT)
         return check_id, SavedCheck(check=check, token=service.token if service else "", source=REMOTE)
 
-    def _restore_check(self, saved: SavedCheck, dropped_services: Collection[str]) -> None:
+    def _restore_check(self, saved: SavedCheck) -> None:
         check = saved.check
         present = self._registry.checks.get(check.check_id)
         is_overridden = present is not None and (
             (present.check.check_id == check.check_id and not _is_of_other_service(present, check.service_id))
             or (present.source == FILE and fold(present.check.service_id) == fold(check.service_id))
         )
-        is_orphan = check.service_id and (check.service_id in dropped_services or check.service_id not in self._registry.services)
+        is_orphan = check.service_id and check.service_id not in self._registry.services
         if is_overridden or is_orphan:
             _log.debug("check not restored from disk", extra=fields(check=check.check_id, service=check.service_id))
             self._store.checks.remove(check.check_id, *list_owners(check.service_id))
@@ -890,6 +901,9 @@ class LocalState:
             self._reap(running_time.now())
 
     def _reap(self, now: float) -> None:
+        # Service maintenance does not count here: applications enter it when they shut down, and rely on the cleanup.
+        if NODE_MAINTENANCE in self._registry.checks:
+            return
         for check_id, entry in list(self._registry.checks.items()):
             service_id = entry.check.service_id
             spec = entry.spec
@@ -913,6 +927,14 @@ def _find_initial_result(spec: CheckSpec, previous: CheckEntry | None, restored:
         is_default = previous.check.status == CRITICAL and not (previous.has_result or previous.is_result_restored or spec.status)
         return "" if is_default else previous.check.status, previous.check.output
     return "" if restored else spec.status, ""
+
+
+def _refuse_renamed(noun: str, given: str, entries: FoldedDict[Any]) -> None:
+    """Raise `InvalidRequest` if the service or check with exactly this ID was renamed, and another one has the ID."""
+    new_id = given
+    while entries.spelling(given) != given and (new_id := DUPLICATE_PREFIX + new_id) in entries:
+        if entries.spelling(new_id) == new_id:
+            raise InvalidRequest(f'{noun} "{given}" now has the ID "{new_id}": another {noun.lower()} has its own')
 
 
 def _has_new_target(spec: CheckSpec, previous: CheckEntry) -> bool:

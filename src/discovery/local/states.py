@@ -4,8 +4,10 @@ The result of a TTL check is valid until the TTL expires, as in Consul. The resu
 restart: the agent was stopped for at most `MAX_DOWNTIME_SECONDS`. No result is valid after a reboot of the machine.
 
 Applications cannot report to a stopped agent, so a TTL does not expire during a short restart that the agent has announced.
+A valid result continues with the part of its TTL that remained when the agent stopped.
 """
 
+import math
 import zlib
 from collections.abc import Callable, Container
 from pathlib import Path
@@ -13,7 +15,7 @@ from typing import Final
 
 from discovery.base.identifiers import fold
 from discovery.model.definitions import CheckSpec
-from discovery.model.records import PASSING, HealthCheck
+from discovery.model.records import CRITICAL, PASSING, HealthCheck
 from discovery.tasks.ticks import sleep_until_tick
 
 from .persist import RegistrationStore, SavedHeartbeat, SavedState, file_name
@@ -41,8 +43,8 @@ class CheckStates:
         has_run_before = self._heartbeats.has_file(_HEARTBEAT_KEY)
         heartbeat = self._heartbeats.load_by_name().get(file_name(_HEARTBEAT_KEY))
         self._is_short_restart = heartbeat is not None and 0 <= self._wall() - heartbeat.at <= MAX_DOWNTIME_SECONDS
-        self._stopped_at = heartbeat.at if heartbeat and heartbeat.is_restarting and self._is_short_restart else None
-        """Time at which the previous process stopped for an announced restart."""
+        self._stopped_at = min(heartbeat.at if heartbeat else math.inf, self._wall())
+        self._is_announced = heartbeat is not None and heartbeat.is_restarting and self._is_short_restart
         self.is_restarting = False
         # A corrupt heartbeat is the sign of a power failure, and so of a reboot.
         if has_run_before and (heartbeat is None or heartbeat.boot != self._boot_id):
@@ -56,12 +58,15 @@ class CheckStates:
             return None
         if result.status == PASSING and result.target not in (None, hash_target(spec)):
             return None
-        is_valid = result.expires > (self._stopped_at or self._wall()) if spec.ttl > 0 else self._is_short_restart
-        return (result.status, result.output) if is_valid else None
+        if spec.ttl > 0 and result.expires <= (self._stopped_at if self._is_announced else self._wall()):
+            # A short restart must not bring back the initial status of the definition.
+            return (CRITICAL, "") if result.expires and spec.status and self._is_short_restart else None
+        return (result.status, result.output) if spec.ttl > 0 or self._is_short_restart else None
 
-    def count_remaining_seconds(self, check_id: str) -> float:
-        """Return the rest of the TTL of a result from before the start. It is negative if the TTL has passed."""
-        return self._restored[check_id].expires - self._wall()
+    def count_remaining_seconds(self, check_id: str) -> tuple[float, float]:
+        """Return the rest of the TTL of a result from before the start: when the agent stopped, and now. Both may be negative."""
+        expires = self._restored[check_id].expires
+        return expires - self._stopped_at, expires - self._wall()
 
     def save_ttl(self, check: HealthCheck, status: str, output: str, ttl: float) -> bool:
         """Store the result of a TTL check in the background, and return whether it is the first one or has a new status.

@@ -139,7 +139,9 @@ class LocalServices(Protocol):
         """Register a check, after `permit` has allowed it. Return warnings about its definition."""
 
     def remove_check(self, check_id: str) -> None: ...
-    def update_ttl(self, check_id: str, status: str, output: str, *, may_write: Callable[[HealthCheck], bool]) -> bool:
+    def update_ttl(
+        self, check_id: str, status: str, output: str, *, may_write: Callable[[HealthCheck], bool], token: str = ""
+    ) -> bool:
         """Report a result for the TTL checks that were registered with this ID, as far as `may_write` allows it.
 
         Return whether the status is new, in which case the caller should `wait_for_results`.

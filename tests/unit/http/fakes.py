@@ -153,7 +153,7 @@ class FakeServices:
     def remove_check(self, check_id: str) -> None:
         self._record_call("remove_check", check_id)
 
-    def update_ttl(self, check_id: str, status: str, output: str, *, may_write: object = None) -> bool:
+    def update_ttl(self, check_id: str, status: str, output: str, *, may_write: object = None, token: str = "") -> bool:
         self._record_call("update_ttl", check_id, status, output)
         return True
 

@@ -219,9 +219,15 @@ class OpenLocalState(LocalState):
         return super().add_check(spec, permit=permit)
 
     def update_ttl(
-        self, check_id: str, status: str, output: str, *, may_write: Callable[[HealthCheck], bool] = lambda _: True
+        self,
+        check_id: str,
+        status: str,
+        output: str,
+        *,
+        may_write: Callable[[HealthCheck], bool] = lambda _: True,
+        token: str = "",
     ) -> bool:
-        return super().update_ttl(check_id, status, output, may_write=may_write)
+        return super().update_ttl(check_id, status, output, may_write=may_write, token=token)
 
 
 def create_local_state(

@@ -643,7 +643,7 @@ def test_agent_starts_with_colliding_ids_on_disk(tmp_path: Path) -> None:
                     len(local.services())
                     == len(local.checks())
                     == len(servers.harness.store.catalog_reads.node_checks(NODE).value)
-                    == 5
+                    == 6
                 )
                 assert not any(servers.history)
                 renamed, other = ("alive", "Alive") if "Alive" in list(local.checks()) else ("Alive", "alive")

@@ -469,7 +469,8 @@ async def update_check(context: RequestContext) -> Reply:
 
 async def _update_ttl_check(context: RequestContext, status: str, output: str) -> Reply:
     services = context.api.services
-    is_new = services.update_ttl(context.subpath, status, output, may_write=await create_check_test(context, Access.WRITE))
+    may_write = await create_check_test(context, Access.WRITE)
+    is_new = services.update_ttl(context.subpath, status, output, may_write=may_write, token=context.token)
     reply = await _reply_when_synced(context)
     if is_new:
         await services.wait_for_results()

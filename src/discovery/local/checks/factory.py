@@ -25,7 +25,7 @@ from .ports import TcpProbe, UdpProbe
 from .result import NotStarted, Probe, Publish, Result, Spawn
 from .script import OsServiceProbe, ScriptProbe
 from .tls import LoadContext, TlsContexts
-from .ttl import TtlCheck
+from .ttl import TokenAccess, TtlCheck
 
 _SIDECAR_PAUSES: Final = (0.5, 0.5, 1.0, 1.0, 2.0, 2.0)
 """Seconds between the first runs of a sidecar's default check.
@@ -62,6 +62,8 @@ class CheckEnvironment(msgspec.Struct):
 
     While a proxy exposes the check, the target is that proxy's listener.
     """
+    token_access: TokenAccess | None = None
+    default_token: str = ""
 
 
 class _ReroutedProbe:
@@ -121,7 +123,9 @@ def create_runner(spec: CheckSpec, status: str, output: str, publish: Publish, e
     check_type = get_check_type(spec)
     limit = _find_output_limit(spec, environment)
     if check_type == "ttl":
-        return TtlCheck(spec.ttl.seconds, limit, publish, output)
+        return TtlCheck(
+            spec.ttl.seconds, limit, publish, output, environment.token_access, spec.token or environment.default_token
+        )
     if check_type == "alias":
         return _create_alias(spec, limit, publish, environment)
     probe = _ReroutedProbe(spec, environment) if check_type in ("http", "grpc") else create_probe(spec, environment)
