@@ -27,6 +27,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
+from msgspec.structs import replace
+
 from discovery.model.rpc.methods import STATUS_PEERS, STATUS_PING
 from discovery.model.rpc.requests import DCSpecificRequest, LivenessReport, PingReply, PingRequest
 from discovery.model.server_members import ALIVE, FAILED, ServerMember
@@ -93,6 +95,7 @@ class ServerContact:
         self._contacts: dict[str, _Contact] = {}
         self._ask_peers_at: float | None = None
         self._expects_servers_at = math.inf
+        self._is_restarting = False
         self.tasks = BackgroundTasks()
 
     def update(self, server: ServerMember) -> None:
@@ -114,6 +117,13 @@ class ServerContact:
         """Return whether gossip works, and has no doubt about the server at `ip:port`."""
         servers = (each.server for each in self._contacts.values() if each.server.rpc_address == address)
         return self._hooks.has_gossip() and not any(map(self._is_lost, servers))
+
+    def announce_restart(self) -> None:
+        """Tell the servers that rely on reports that these will stop for a restart."""
+        self._is_restarting = True
+        for contact in self._contacts.values():
+            if contact.is_accepted:
+                contact.ping = self.tasks.spawn(self._report(contact))
 
     async def run(self) -> None:
         self._expects_servers_at = runtime.monotonic() + _JOIN_SECONDS
@@ -198,7 +208,8 @@ class ServerContact:
 
     async def _report(self, contact: _Contact) -> None:
         server = contact.server
-        request = PingRequest(report=self._hooks.create_report(server.id))
+        report = self._hooks.create_report(server.id)
+        request = PingRequest(report=report and replace(report, is_restarting=self._is_restarting))
         sent_at = runtime.monotonic()
         try:
             reply = await self._pool.call(server.rpc_address, STATUS_PING, request, _TIMEOUT_SECONDS + self._pool.connect_seconds)

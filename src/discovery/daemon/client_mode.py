@@ -133,6 +133,9 @@ class ClientMode:
         await self._forwarder.close()
         await self._pool.close()
 
+    def announce_restart(self) -> None:
+        self._contact.announce_restart()
+
     async def prepare_leave(self) -> None:
         """Do nothing: a client stores no data of the cluster."""
 

@@ -83,6 +83,9 @@ class AgentMode(Protocol):
     async def stop(self) -> None:
         """Stop all work and close all connections."""
 
+    def announce_restart(self) -> None:
+        """Tell the servers that gossip does not reach that this agent restarts."""
+
     async def prepare_leave(self) -> None:
         """Let features move their work to other agents. Called before the agent leaves the cluster."""
 

@@ -120,6 +120,7 @@ class ServerMode:
                 has_leave_intent=lambda name: gossip.lan.has_leave_intent(name),
                 report_past_failure=lambda name: gossip.lan.report_past_failure(name),
                 is_suspect=lambda name: gossip.lan.is_suspect(name),
+                probe_now=lambda name: gossip.lan.probe_now(name),
                 extra_suspicion_seconds=lambda: gossip.lan.extra_suspicion_seconds(),
                 is_healthy=lambda: gossip.lan.is_healthy(),
                 has_udp=lambda: gossip.lan.has_udp(),
@@ -234,6 +235,9 @@ class ServerMode:
         await self._consul_servers.stop()
         await self._server.finish_calls()
         await self._server.stop()
+
+    def announce_restart(self) -> None:
+        """Do nothing, because servers send no liveness reports."""
 
     async def prepare_leave(self) -> None:
         for prepare in self.server.hooks.before_leave:

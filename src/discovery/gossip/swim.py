@@ -321,7 +321,7 @@ class _Probe(msgspec.Struct):
     """Probe that is still waiting for an ack.
 
     `is_indirect` is true once other nodes have been asked to ping the node. `has_successor` is true once the next probe has
-    started in parallel.
+    started in parallel, and for a probe out of turn.
     """
 
     node: Node
@@ -680,7 +680,18 @@ class Swim:
         node = self.members.next_probe_target(now, self._timing.gossip_to_the_dead_time)
         if node is None or any(probe.node is node for probe in self._probes.values()):
             self._schedule_probe(self._current_probe_interval(now), now)
+        else:
+            self._start_probe(node, now)
+
+    def probe_now(self, name: str, now: float) -> None:
+        """Probe a live member out of turn, unless it is being probed, or too many others are."""
+        node = self.members.get(name)
+        if node is None or not self._is_live_peer(node) or len(self._probes) >= _MAX_CONCURRENT_PROBES:
             return
+        if all(probe.node is not node for probe in self._probes.values()):
+            self._start_probe(node, now).has_successor = True
+
+    def _start_probe(self, node: Node, now: float) -> _Probe:
         duration = max(self.awareness.scale(self._timing.probe_interval), _MIN_PROBE_ROUND_TRIPS * node.round_trip)
         probe = _Probe(node, self._next_seq_no(), now, duration)
         self._probes[probe.seq_no] = probe
@@ -690,6 +701,7 @@ class Swim:
             self._timers.call_later(duration, partial(self._on_probe_timeout, probe), now),
         ]
         self._send_probe(probe, now)
+        return probe
 
     def _send_probe(self, probe: _Probe, now: float) -> None:
         node = probe.node
@@ -722,7 +734,7 @@ class Swim:
             self._send(request, relay.address, now)
         if probe.node.protocol_max >= _TCP_PING_MIN_VERSION:
             self._ping_over_tcp(probe, now)
-        if self._is_probing_fast(now) and len(self._probes) < _MAX_CONCURRENT_PROBES:
+        if self._is_probing_fast(now) and not probe.has_successor and len(self._probes) < _MAX_CONCURRENT_PROBES:
             probe.has_successor = True
             self._schedule_probe(0, now)
 

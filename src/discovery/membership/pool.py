@@ -540,6 +540,11 @@ class GossipPool:
         swim.ping((host, port or swim.local_node.address[1]), on_ack)
         self._process_output()
 
+    def probe_now(self, name: str) -> None:
+        """Probe a member out of turn. It becomes suspect if it does not respond."""
+        self._require_core().swim.probe_now(name, runtime.monotonic())
+        self._process_output()
+
     def force_leave(self, name: str, prune: bool = False, *, allow_unknown: bool = False) -> None:
         """Force a failed member into the left state. `prune` also removes it. Raises `UnknownMember` without `allow_unknown`."""
         self._require_core().force_leave(name, prune, runtime.monotonic(), allow_unknown=allow_unknown)

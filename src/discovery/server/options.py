@@ -99,6 +99,8 @@ class Gossip(msgspec.Struct, frozen=True):
     """Tells a live member of the LAN pool that it had been declared failed, so that its agent syncs."""
     is_suspect: Callable[[str], bool] = lambda name: False
     """Returns whether a member of the LAN pool has missed a probe, and has not refuted the suspicion yet."""
+    probe_now: Callable[[str], None] = lambda name: None
+    """Probes a member of the LAN pool out of turn."""
     extra_suspicion_seconds: Callable[[], float] = lambda: 0.0
     """Returns how much longer than a pool of 100 members the LAN pool needs to declare a failure."""
     is_healthy: Callable[[], bool] = lambda: True

@@ -376,6 +376,7 @@ class Server:
                 gossip.extra_suspicion_seconds,
                 gossip.has_udp,
                 gossip.ping,
+                gossip.probe_now,
             ),
             reconnect_timeout=self._options.reconnect_timeout,
             awaits_members=lambda: self.autopilot.hooks.awaits_members(),

@@ -128,6 +128,8 @@ class LivenessReport(Record, frozen=True, kw_only=True):
     node_id: str = ""
     token: str = ""
     synced: int = 0
+    is_restarting: bool = False
+    """Has the meaning of `RESTART_TAG`, which does not reach a server whose gossip is blocked."""
 
 
 class PingRequest(Record, frozen=True, kw_only=True):

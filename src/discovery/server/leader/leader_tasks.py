@@ -156,6 +156,7 @@ class MainLeaderTasks(LeaderTasks):
     def stop(self) -> None:
         super().stop()
         self._reconciler.queue.clear()
+        self.liveness.stopped.clear()
         self._reconciler.batch.clear()
         self._reconciler.is_catalog_restored = False
         self.sessions.stop()

@@ -10,11 +10,15 @@ not, because they cannot report.
 
 An isolated client spreads wrong suspicions, which make other clients report once or twice. So only *lasting* reporters can undo a
 failure. All reporters can prevent one, because the clients do not notice a fault of the servers at the same moment.
+
+A lasting reporter whose report expires has *stopped*. It may be dead, or gossip may work again, so the leader checks which it is.
+It does not wait for its own gossip to declare a failure, which takes up to a minute while that gossip is blocked.
 """
 
 import logging
 from collections import OrderedDict
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from discovery.acl.permissions import NODE, Access
@@ -34,6 +38,7 @@ _VALID_SECONDS: Final = 3.0
 
 In a large pool, the lifetime grows by as much as gossip's suspicion timeout, so that clients can report less often.
 """
+_EXPIRY_CHECK_SECONDS: Final = 0.5
 _MIN_CLIENTS: Final = 3
 _CLIENTS_PER_REPORTER: Final = 10
 
@@ -46,6 +51,13 @@ class _Reporter(NamedTuple):
     first_at: float
 
 
+@dataclass
+class StoppedReporter:
+    is_restarting: bool
+    first_ping_at: float | None = None
+    """Running time at which the leader began to ping the node."""
+
+
 def find_failure_index(store: StateStore, node: str) -> int:
     """Return the index at which a node's `serfHealth` became critical, or 0 if it is not critical."""
     check = store.catalog.find_check(node, SERF_CHECK_ID)
@@ -53,18 +65,18 @@ def find_failure_index(store: StateStore, node: str) -> int:
 
 
 class LivenessReports:
-    """Latest report of each node. On the leader, `on_return` is called with the name of a failed node that reports."""
+    """Latest report of each node. On the leader, `recheck` is called with a failed node that reports, or a node that stops."""
 
     def __init__(
         self,
         replica: Replica,
-        on_return: Callable[[str], None],
+        recheck: Callable[[str], None],
         is_suspect: Callable[[str], bool],
         extra_suspicion_seconds: Callable[[], float],
     ) -> None:
         self._extra_suspicion_seconds = extra_suspicion_seconds
         self._replica = replica
-        self._on_return = on_return
+        self._recheck = recheck
         self._is_suspect = is_suspect
         self._reporters: OrderedDict[str, _Reporter] = OrderedDict()
         """Nodes with a valid report by name, in the order of expiry."""
@@ -72,12 +84,16 @@ class LivenessReports:
         self._alive_clients: set[str] = set()
         self._quiet_clients: set[str] = set()
         """The part of `_alive_clients` that does not report."""
+        self.stopped: dict[str, StoppedReporter] = {}
+        """Stopped reporters by name, on the leader. Each remains until its node shows a sign of life, or is removed."""
+        self._timer: running_time.Timer | None = None
 
     def on_member_changed(self, member: Member) -> None:
         self._alive_clients.discard(member.name)
         self._quiet_clients.discard(member.name)
         if member.status == ALIVE and CAPABILITIES_TAG in member.tags and parse_server(member) is None:
             self._alive_clients.add(member.name)
+            self.stopped.pop(member.name, None)
             if member.name not in self._reporters:
                 self._quiet_clients.add(member.name)
 
@@ -103,10 +119,17 @@ class LivenessReports:
     def _drop_expired(self) -> None:
         now = running_time.now()
         while self._reporters and next(iter(self._reporters.values())).expires_at <= now:
-            name, _ = self._reporters.popitem(last=False)
+            name, reporter = self._reporters.popitem(last=False)
+            if name in self._lasting and self._replica.leader_ready:
+                self.stopped[name] = StoppedReporter(reporter.report.is_restarting)
+                self._recheck(name)
             self._lasting.discard(name)
             if name in self._alive_clients:
                 self._quiet_clients.add(name)
+
+    def _watch_expiry(self) -> None:
+        self._drop_expired()
+        self._timer = running_time.Timer(_EXPIRY_CHECK_SECONDS, self._watch_expiry) if self._lasting else None
 
     async def record(self, identities: Identities, report: LivenessReport) -> PingReply:
         """Record a report if its token may write the node. Such a token could also write `serfHealth` itself."""
@@ -125,11 +148,15 @@ class LivenessReports:
         extra_seconds = self._extra_suspicion_seconds()
         self._reporters[node.node] = _Reporter(report, now + _VALID_SECONDS + extra_seconds, first_at)
         self._quiet_clients.discard(node.node)
+        if self.stopped.pop(node.node, None) is not None:
+            self._recheck(node.node)
         if now - first_at >= _VALID_SECONDS + extra_seconds:
             self._lasting.add(node.node)
+            if self._timer is None:
+                self._watch_expiry()
         failed_at = 0 if self._is_isolated(has_failed=True) else find_failure_index(store, node.node)
         if failed_at and self._replica.leader_ready:
-            self._on_return(node.node)
+            self._recheck(node.node)
         return PingReply(
             is_accepted=True,
             needs_reports=node.node not in self._alive_clients,

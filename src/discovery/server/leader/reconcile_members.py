@@ -3,6 +3,7 @@
 - Alive members are registered with a passing check `serfHealth`. The check of failed members becomes critical, after a
   wait if they have announced a restart.
 - Gossip alone does not fail a server that replies in Raft, or clients that send liveness reports (`liveness.py`).
+- A client whose reports have stopped fails as soon as gossip suspects it and it does not answer a ping.
 - If a failed member returns, the check stays critical until its agent has synced: its services may not have survived.
   An agent that has not noticed its failure is told of it. It must also answer a ping, because one that can only send returns too.
 - A node that stays without a member counts as failed, unless it replies in Raft: a server after a restart of the others, or a
@@ -79,7 +80,7 @@ from discovery.telemetry.rate_limited_log import RateLimitedLog
 from discovery.validation.session_ttl import read_session_ttl
 
 from . import propose
-from .liveness import LivenessReports, find_failure_index
+from .liveness import LivenessReports, StoppedReporter, find_failure_index
 from .member_batch import Change, MemberBatch
 from .member_queue import DRAIN_TIME, MemberQueue
 from .node_claims import NodeClaims
@@ -98,6 +99,10 @@ _JOIN_WAIT: Final = 30.0
 """
 _RESTART_WAIT: Final = 30.0
 """Seconds for which a failed member stays healthy if it has announced a restart."""
+_PING_WAIT: Final = 1.5
+"""Seconds in which a client whose reports have stopped can answer a ping."""
+_PROBE_WAIT: Final = 15.0
+"""Seconds for which the leader probes such a client. One probe takes up to 8 s while the leader's gossip is blocked."""
 _LEAVE_POLL_INTERVAL: Final = 2.0
 """Seconds between two searches for leave intents about unknown nodes. Gossip has no event for them."""
 _RAFT_VERSION_KEY: Final = "raft_version"
@@ -115,6 +120,7 @@ class GossipCalls(NamedTuple):
     extra_suspicion_seconds: Callable[[], float]
     has_udp: Callable[[], bool]
     ping: Callable[[str, int | None, Callable[[], None]], None]
+    probe_now: Callable[[str], None]
 
 
 def has_ttl_session(store: StateStore, node: str) -> bool:
@@ -364,12 +370,14 @@ class Reconciler:
             elif member.status == ALIVE:
                 # The member is queued again when it has been confirmed as a server.
                 return None
-        if member.status != FAILED:
+        stopped = self.liveness.stopped.get(member.name)
+        if member.status != FAILED and stopped is None:
             self._restarting_since.pop(member.name, None)
         if member.status != ALIVE:
             self._differences.pop(member.name, None)
         if member.status == ALIVE:
-            return await self._register_alive(member)
+            is_dead = stopped is not None and self._check_stopped(member, stopped)
+            return await (self._mark_failed(member) if is_dead else self._register_alive(member))
         if member.status == FAILED:
             change = await self._mark_failed(member)
             if server is not None and self._replica.configuration.get(server.id) is not None:
@@ -379,6 +387,30 @@ class Reconciler:
                 await self._deregister_consul_service(member.name)
             return change
         return await self._remove(member, "left") if member.status == LEFT else None
+
+    def _check_stopped(self, member: Member, stopped: StoppedReporter) -> bool:
+        """Return whether a client whose reports have stopped counts as failed, although gossip lists it as alive.
+
+        A missed ping alone is not enough, because gossip may still reach the client through other members or over TCP. A
+        suspicion alone is not enough either, because another member may have spread a wrong one.
+        """
+        now = running_time.now()
+        if stopped.first_ping_at is None:
+            stopped.first_ping_at = now
+        seconds = now - stopped.first_ping_at
+        is_suspect = self._gossip.is_suspect(member.name)
+
+        def forget() -> None:
+            self.liveness.stopped.pop(member.name, None)
+
+        if seconds >= _PROBE_WAIT and not is_suspect:
+            forget()
+            return False
+        self.queue.recheck(member.name)
+        self._gossip.ping(member.address, member.port, forget)
+        if seconds >= _PING_WAIT and not is_suspect:
+            self._gossip.probe_now(member.name)
+        return seconds >= _PING_WAIT and is_suspect
 
     # --- Catalog ---
 
@@ -419,6 +451,9 @@ class Reconciler:
         await self._remove_replaced_node(member)
         request = await self._reader.read(self._build_registration, member, server)
         if await self._reader.read(self._awaits_sync, member):
+            # While gossip does not reach a client, only its reports can show that it has synced.
+            if server is None and self._gossip.is_suspect(member.name) and await self._keep_if_reachable(member.name):
+                return None
             if running_time.now() - self._returned[member.name][1] >= _UNPROMPTED_SYNC_WAIT:
                 self._gossip.report_past_failure(member.name)
             self.queue.postpone(member)
@@ -609,7 +644,9 @@ class Reconciler:
         if status == CRITICAL or not await self._reader.read(self._owns_node, member):
             return None
         now = running_time.now()
-        if RESTART_TAG in member.tags and now < self._restarting_since.setdefault(member.name, now) + _RESTART_WAIT:
+        stopped = self.liveness.stopped.get(member.name)
+        is_restarting = RESTART_TAG in member.tags or (stopped is not None and stopped.is_restarting)
+        if is_restarting and now < self._restarting_since.setdefault(member.name, now) + _RESTART_WAIT:
             self.queue.postpone(member)
             return None
         self._restarting_since.pop(member.name, None)
@@ -631,6 +668,7 @@ class Reconciler:
         self._acked.discard(member.name)
         self._server_ids.pop(fold(member.name), None)
         self._differences.pop(member.name, None)
+        self.liveness.stopped.pop(member.name, None)
         if id_of(member) == self._replica.server_id.lower():
             return None
         server = parse_server(member)
