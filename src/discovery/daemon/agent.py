@@ -284,6 +284,7 @@ class Agent:
             data_dir=data_dir,
             rng=self.rng,
             require_memory=self.server.memory.require_memory if self.server is not None else lambda: None,
+            resolve_token=self.mode.identities.resolve,
         )
         self.events = UserEvents(options.node_name, lambda: self.local.services().values())
         self.syncer = self._create_syncer()
@@ -579,6 +580,7 @@ class Agent:
         # The tags of a server may have no space for both.
         self.gossip.lan.set_tag(SYNCED_TAG, "")
         self.gossip.lan.set_tag(RESTART_TAG, "1")
+        self.mode.announce_restart()
         await asyncio.sleep(_ANNOUNCEMENT_ROUNDS * self.options.gossip_lan.gossip_interval)
 
     async def leave(self) -> None:
