@@ -30,7 +30,7 @@ jobs:
         step: ${{ fromJSON(needs.list.outputs.steps) }}
     # The tests use Debian's packages, and create network and mount namespaces.
     container:
-      image: python:3.11-bookworm
+      image: python:3.15-bookworm
       options: --privileged
     env:
       STEP: ${{ matrix.step }}

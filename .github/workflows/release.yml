@@ -62,7 +62,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - run: scripts/test
 
   build:
@@ -80,6 +80,9 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version-file: .python-version
       - uses: azure/setup-helm@v4
         with:
           version: v4.2.0
@@ -157,6 +160,9 @@ jobs:
         with:
           pattern: "{image-*,release}"
           merge-multiple: true
+      - uses: actions/setup-python@v6
+        with:
+          python-version-file: .python-version
       - uses: azure/setup-helm@v4
         with:
           version: v4.2.0

@@ -12,24 +12,15 @@ jobs:
   short:
     runs-on: ubuntu-latest
     timeout-minutes: 20
-    strategy:
-      matrix:
-        # "3.x" is the newest stable release.
-        python: ["3.11", "3.x"]
-    env:
-      PYTHON: python
     steps:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6
         with:
-          python-version: ${{ matrix.python }}
-          check-latest: true
+          python-version-file: .python-version
       - run: scripts/demo
       - run: scripts/test
       - run: scripts/test --coverage
-        if: matrix.python == '3.11'
       - uses: actions/upload-artifact@v4
-        if: matrix.python == '3.11'
         with:
           name: coverage
           path: build/coverage
@@ -39,7 +30,7 @@ jobs:
     timeout-minutes: 90
     # The tests use Debian's packages, and create network and mount namespaces.
     container:
-      image: python:3.11-bookworm
+      image: python:3.15-bookworm
       options: --privileged
     env:
       DEBIAN_11_MIRROR: ${{ vars.DEBIAN_11_MIRROR }}

@@ -34,8 +34,8 @@ GLIBC_MINOR: Final = int(GLIBC_VERSION.removeprefix("2."))
 GLIBC_VERSIONS: Final = {f"GLIBC_2.{minor}" for minor in range(GLIBC_MINOR + 1)}
 GLIBC_LIBRARIES: Final = {"libc.so.6", "libdl.so.2", "libm.so.6", "libpthread.so.0", "librt.so.1", "libutil.so.1"}
 UNUSED_MODULES: Final = (
-    "__pycache__ config-* curses distutils ensurepip idlelib lib2to3 pydoc_data site-packages test tkinter turtle* venv *.orig "
-    "_crypt.* _ctypes_test.* _curses* _test* _tkinter.* _uuid.* _xx* nis.* readline.* xxlimited*"
+    "__pycache__ config-* curses ensurepip idlelib pydoc_data site-packages test tkinter turtle* venv *.orig "
+    "_ctypes_test.* _curses* _test* _tkinter.* _uuid.* _xx* readline.* xxlimited*"
 )
 AWS_SERVICES: Final = {"ec2", "ecs", "sso", "sso-oidc", "sts"}
 """Those that cloud join and its credentials need. botocore describes about 400."""
@@ -51,7 +51,7 @@ def compile_launcher(packages: Path, architecture: str, binary: Path) -> None:
     """Compile with Zig, which has the headers of each glibc version and architecture, and uses none of this machine."""
     binary.parent.mkdir()
     command = [sys.executable, "-m", "ziglang", "cc", "-target", f"{architecture}-linux-gnu.{GLIBC_VERSION}", "-O2", "-s", "-pie"]
-    command += [f"-I{packages}/python/include/python{PYTHON_VERSION}", "-Wl,-rpath,$ORIGIN/../lib", "-fPIE", "-o", binary]
+    command += ["-std=c23", f"-I{packages}/python/include/python{PYTHON_VERSION}", "-Wl,-rpath,$ORIGIN/../lib", "-fPIE", "-o", binary]
     caches = dict.fromkeys(("ZIG_GLOBAL_CACHE_DIR", "ZIG_LOCAL_CACHE_DIR"), os.fspath(packages.with_name("zig")))
     library = next(packages.glob(f"*/lib/libpython{PYTHON_VERSION}.so.1.0"))
     subprocess.run([*command, HERE / "launcher.c", library], env=caches, check=True)

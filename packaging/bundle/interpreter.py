@@ -17,14 +17,14 @@ from typing import Final
 import rattler
 from rattler.package_streaming import extract
 
-PYTHON_VERSION: Final = "3.11"
+PYTHON_VERSION: Final = (Path(__file__).parents[2] / ".python-version").read_text().strip()
 GLIBC_VERSION: Final = "2.28"
 """Oldest supported glibc, which is that of RHEL 8. packaging/linux/layout.sh reads it from this line."""
 LOCK_FILE: Final = Path(__file__).with_name("interpreter.lock")
 
 _CHANNEL: Final = rattler.Channel(os.environ.get("CONDA_CHANNEL") or "conda-forge")
 _PLATFORMS: Final = {"x86_64": "linux-64", "aarch64": "linux-aarch64"}
-_PACKAGES: Final = "bzip2 icu libexpat libffi libgcc liblzma libpython libsqlite libstdcxx libzlib openssl python readline"
+_PACKAGES: Final = "bzip2 icu libexpat libffi libgcc liblzma libmpdec libsqlite libstdcxx libzlib openssl python readline zstd"
 """Only some builds of SQLite need ICU. readline provides only the text of the GPL, which the packages of GCC omit."""
 _SYSTEM_PATHS: Final = {b"/ssl/certs": b"/etc/ssl/certs", b"/share/zoneinfo": b"/usr/share/zoneinfo"}
 """Replacements for paths below the build prefix."""
@@ -82,7 +82,7 @@ async def _print_lock() -> None:
     ]
     for platform in _PLATFORMS.values():
         # RE2 and DuckDB need the C++ library.
-        wanted = [f"python {PYTHON_VERSION}.*", "libstdcxx"]
+        wanted = [f"python {PYTHON_VERSION}.*", "libstdcxx", "readline"]
         records = await rattler.solve([_CHANNEL], wanted, platforms=[platform, "noarch"], virtual_packages=system)
         for record in sorted(records, key=lambda record: record.file_name):
             if record.name.normalized in _PACKAGES.split():

@@ -22,7 +22,7 @@ int main(int argc, char **argv) {
     config.install_signal_handlers = 1;
     config.write_bytecode = 0;
     /* Python finds its modules relative to this path. argv[0] may be any name. */
-    char *executable = realpath("/proc/self/exe", NULL);
+    char *executable = realpath("/proc/self/exe", nullptr);
     check(executable ? PyConfig_SetBytesString(&config, &config.executable, executable)
                      : PyStatus_Error("cannot read /proc/self/exe; mount /proc"));
     /* The agent starts its helper processes as `sys.executable -P -m MODULE`. */

@@ -132,7 +132,6 @@ def list_release_steps(version: str = VERSION, releases: Iterable[str] = RELEASE
     twins = f"--twins={len({*releases, version}) % _TWIN_SHARES + 1}/{_TWIN_SHARES}"
     yield Step("ci", 30, ".ci/run", needs_setup=False)
     yield from _list_long_tests("'long and not exhaustive'", twins, is_exhaustive=False)
-    yield Step("newest-python", 3, "scripts/support/test-newest-python")
     yield _compare_with_previous_release("varied_load", 3, "--rounds 3 --shrink 10 --seconds 1")
     yield _compare_with_previous_release("client_agent", 2, "--rounds 3")
     scale = 3 if has_changed("src/discovery/features/ranges", "tests/features/ranges") else 1
@@ -151,7 +150,6 @@ def list_exhaustive_steps(label: str) -> Iterator[Step]:
     seed = derive_seed(label)
     yield Step("ci", 30, ".ci/run", needs_setup=False)
     yield from _list_long_tests("long", is_exhaustive=True)
-    yield Step("newest-python", 3, "scripts/support/test-newest-python")
     for part in range(4):
         yield _run_in_virtual_time(f"virtual-seed-{part + 1}", seed + part)
     yield from _simulate_fleets(seed, 4, 15)

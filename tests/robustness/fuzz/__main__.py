@@ -10,15 +10,11 @@ from pathlib import Path
 from tests.robustness.fuzz.target import TARGETS
 
 
-def run(directory: Path, seconds: int, *names: str, seed: int = 0) -> list[Path]:
-    """Fuzz the targets, by default all, for the given time in total. Return the findings, which are files with the input.
-
-    Without a seed, every run generates new inputs.
-    """
-    command = [sys.executable, "-m", "tests.robustness.fuzz.worker", str(directory), str(seconds), str(seed), *names]
+def run(directory: Path, seconds: int, name: str, seed: int) -> list[Path]:
+    """Fuzz a target, and return the findings, which are files with the input. With the seed 0, every run generates new inputs."""
+    command = [sys.executable, "-m", "tests.robustness.fuzz.worker", str(directory), str(seconds), str(seed), name]
     subprocess.run(command, check=True, env={**os.environ, "PYTHONHASHSEED": str(seed)} if seed else None)
-    found = [path for name in names or TARGETS for path in sorted((directory / name / "findings").glob("*"))]
-    return [path for path in found if path.suffix != ".txt"]
+    return [path for path in sorted((directory / name / "findings").glob("*")) if path.suffix != ".txt"]
 
 
 def describe(finding: Path) -> str:
@@ -38,13 +34,14 @@ def count_runs(directory: Path) -> str:
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="scripts/dev/fuzz", description=__doc__)
-    parser.add_argument("target", nargs="?", choices=TARGETS, help="default: all, one after the other")
+    parser.add_argument("target", nargs="?", choices=["all", *TARGETS], default="all", help="default: all, one after the other")
+    parser.add_argument("--seed", type=int, default=0, help="generate the same inputs in every run")
     parser.add_argument("seconds", nargs="?", type=int, default=600, help="time for each target")
     parser.add_argument("--directory", type=Path, default=Path("build/fuzz"), help="generated inputs, used again by the next run")
     arguments = parser.parse_args()
     findings: list[Path] = []
-    for name in [arguments.target] if arguments.target else TARGETS:
-        findings += run(arguments.directory, arguments.seconds, name)
+    for name in TARGETS if arguments.target == "all" else [arguments.target]:
+        findings += run(arguments.directory, arguments.seconds, name, arguments.seed)
         print(f"{name}: {count_runs(arguments.directory / name)} inputs", flush=True)
     for finding in findings:
         print(f"\n{describe(finding)}")

@@ -1,21 +1,18 @@
-"""Fuzzing of all targets for a minute in total. `scripts/dev/fuzz` runs longer, and with new inputs every time."""
+"""Fuzzing of all targets for a few seconds each. `scripts/dev/fuzz` runs longer, and with new inputs every time."""
 
-import importlib.util
+import subprocess
 from pathlib import Path
-from typing import Final
 
 import pytest
 
-from tests.robustness.fuzz.__main__ import describe, run
-
-_SECONDS: Final = 60
-_SEED: Final = 1
-"""Fixed, so that a finding is the result of a change and not of chance."""
+from tests.framework.paths import ROOT
 
 
 @pytest.mark.exhaustive
 @pytest.mark.long
-@pytest.mark.skipif(importlib.util.find_spec("atheris") is None, reason="Atheris is not installed, scripts/setup prints why")
+@pytest.mark.timeout(900)
 def test_fuzzing_finds_no_fault(tmp_path: Path) -> None:
-    findings = run(tmp_path, _SECONDS, seed=_SEED)
-    assert not findings, "\n\n".join(map(describe, findings))
+    # The seed is fixed, so that a finding is the result of a change and not of chance.
+    command = [ROOT / "scripts/dev/fuzz", "all", "3", "--seed=1", f"--directory={tmp_path}"]
+    result = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stdout + result.stderr
