@@ -27,17 +27,17 @@ PRODUCTS: Final = {
     "libffi": "libffi_project:libffi",
     "libgcc": "gnu:gcc",
     "liblzma": "tukaani:xz",
-    "libpython": "python:python",
+    "libmpdec": "bytereef:mpdecimal",
     "libsqlite": "sqlite:sqlite",
     "libstdcxx": "gnu:gcc",
     "libyaml": "pyyaml:libyaml",
     "libzlib": "zlib:zlib",
+    "zstd": "facebook:zstandard",
 }
 """Vendor and product in the vulnerability database, for software outside PyPI and npm. By default, both are the name."""
 EMBEDDED_LIBRARIES: Final = [
     ("libuv", "MIT", "uvloop", "import uvloop.loop as m; print(*m.libuv_get_version().to_bytes(3), sep='.')"),
     ("libyaml", "MIT", "PyYAML", "import yaml._yaml as m; print(m.get_version_string())"),
-    ("mpdecimal", "BSD-2-Clause", "Python", "import decimal as m; print(m.__libmpdec_version__)"),
 ]
 """Libraries that are compiled into other components: the name, the license, that component, and code that prints the version."""
 

@@ -4,9 +4,9 @@
 
 ARCHITECTURE is x86_64 or aarch64, and may differ from this machine's. All files come from the wheel and from locked downloads:
 
-    bin/discovery       the binary, see launcher.c
+    bin/discovery       the interpreter, whose `main` is replaced by that of launcher.c
     discovery, etcd     links to it
-    lib/                shared libraries such as the interpreter, the standard library and the Python distributions
+    lib/                shared libraries such as the launcher, the standard library and the Python distributions
     licenses/           for each conda package, its license texts and package.json, which lists its binaries
 """
 
@@ -14,7 +14,6 @@ import json
 import os
 import platform
 import shutil
-import struct
 import subprocess
 import sys
 import tempfile
@@ -23,12 +22,14 @@ from pathlib import Path
 from typing import Final
 
 import interpreter
+import lief
 from elftools.elf.elffile import ELFFile
-from elftools.elf.enums import ENUM_D_TAG
 from interpreter import GLIBC_VERSION, PYTHON_VERSION
 
 HERE: Final = Path(__file__).resolve().parent
 PROJECT: Final = HERE.parents[1]
+BINARY: Final = "bin/discovery"
+LAUNCHER: Final = "liblauncher.so"
 STANDARD_LIBRARY: Final = f"lib/python{PYTHON_VERSION}"
 GLIBC_MINOR: Final = int(GLIBC_VERSION.removeprefix("2."))
 GLIBC_VERSIONS: Final = {f"GLIBC_2.{minor}" for minor in range(GLIBC_MINOR + 1)}
@@ -47,19 +48,20 @@ def copy_standard_library(package: Path, bundle: Path) -> None:
         module.write((HERE / "ssl_addition.txt").read_text())
 
 
-def compile_launcher(packages: Path, architecture: str, binary: Path) -> None:
-    """Compile with Zig, which has the headers of each glibc version and architecture, and uses none of this machine."""
-    binary.parent.mkdir()
-    command = [sys.executable, "-m", "ziglang", "cc", "-target", f"{architecture}-linux-gnu.{GLIBC_VERSION}", "-O2", "-s", "-pie"]
-    command += ["-std=c23", f"-I{packages}/python/include/python{PYTHON_VERSION}", "-Wl,-rpath,$ORIGIN/../lib", "-fPIE", "-o", binary]
+def create_binary(packages: Path, architecture: str, bundle: Path) -> None:
+    """Copy the interpreter, and make it load the launcher. Its RPATH names `lib`, and also applies to the wheels' binaries.
+
+    The launcher is compiled with Zig, which has the headers of each glibc version and architecture, and uses none of this machine.
+    """
+    command = [sys.executable, "-m", "ziglang", "cc", "-target", f"{architecture}-linux-gnu.{GLIBC_VERSION}", "-std=c23", "-O2"]
+    command += ["-s", "-shared", "-fPIC", f"-I{packages}/python/include/python{PYTHON_VERSION}", "-o", bundle / "lib" / LAUNCHER]
     caches = dict.fromkeys(("ZIG_GLOBAL_CACHE_DIR", "ZIG_LOCAL_CACHE_DIR"), os.fspath(packages.with_name("zig")))
-    library = next(packages.glob(f"*/lib/libpython{PYTHON_VERSION}.so.1.0"))
-    subprocess.run([*command, HERE / "launcher.c", library], env=caches, check=True)
-    # Zig always writes a RUNPATH. Only an RPATH also applies to the wheels' binaries, and takes precedence over LD_LIBRARY_PATH.
-    with binary.open("rb") as file:
-        [tag] = ELFFile(file).get_section_by_name(".dynamic").iter_tags("DT_RUNPATH")
-    old, new = (struct.pack("<qQ", ENUM_D_TAG[name], tag["d_val"]) for name in ("DT_RUNPATH", "DT_RPATH"))
-    binary.write_bytes(binary.read_bytes().replace(old, new))
+    subprocess.run([*command, HERE / "launcher.c"], env=caches, check=True)
+    (bundle / "bin").mkdir()
+    binary = lief.parse(packages / f"python/bin/python{PYTHON_VERSION}")
+    binary.add_library(LAUNCHER)
+    binary.write(bundle / BINARY)
+    (bundle / BINARY).chmod(0o755)
 
 
 def install_distributions(wheel: Path, architecture: str, target: Path) -> None:
@@ -97,11 +99,11 @@ def is_binary(path: Path) -> bool:
 
 
 def copy_libraries(packages: Path, bundle: Path) -> dict[Path, list[str]]:
-    """Copy the libraries that the binaries need into `lib`, where the launcher's RPATH finds them.
+    """Copy the libraries that the binaries need into `lib`, where the interpreter's RPATH finds them.
 
     Return the new files by the directory of their package. Exits if a binary needs anything else from the system.
     """
-    copied = defaultdict(list, {packages / "python": []})
+    copied = defaultdict(list, {packages / "python": [BINARY]})
     binaries = [path for path in bundle.rglob("*") if path.is_file() and is_binary(path)]
     # The list grows, because libraries need other libraries.
     for binary in binaries:
@@ -138,13 +140,13 @@ def build(wheel: Path, architecture: str, bundle: Path, scratch: Path) -> None:
         interpreter.unpack(each, scratch / each)
     packages = scratch / architecture
     copy_standard_library(packages / "python", bundle)
-    compile_launcher(packages, architecture, bundle / "bin/discovery")
+    create_binary(packages, architecture, bundle)
     install_distributions(wheel, architecture, bundle / STANDARD_LIBRARY / "site-packages")
     for package, binaries in copy_libraries(packages, bundle).items():
         copy_licenses(package, binaries, bundle)
     compile_modules(scratch / platform.machine(), bundle)
     for name in ("discovery", "etcd"):
-        (bundle / name).symlink_to("bin/discovery")
+        (bundle / name).symlink_to(BINARY)
 
 
 if __name__ == "__main__":

@@ -1,8 +1,10 @@
-/* The binary `discovery` of the bundle. It runs the agent in the bundled Python, which ignores the environment and leaves it unchanged.
+/* The `main` of the binary `discovery`. It runs the agent in the bundled Python, which ignores the environment and leaves it unchanged.
  *
  * A shell script cannot do this: it would drop variables such as `app.mode`, and `pgrep consul` would not find the process.
+ * conda-forge's Python is one executable without a shared library, so this is a library that the executable loads first.
  */
 #include <Python.h>
+#include <dlfcn.h>
 
 static void check(PyStatus status) {
     if (PyStatus_Exception(status)) {
@@ -10,7 +12,7 @@ static void check(PyStatus status) {
     }
 }
 
-int main(int argc, char **argv) {
+static int run_agent(int argc, char **argv, char **) {
     PyPreConfig preconfig;
     PyPreConfig_InitIsolatedConfig(&preconfig);
     /* Services and containers often have no locale. */
@@ -33,4 +35,10 @@ int main(int argc, char **argv) {
     check(PyConfig_SetBytesArgv(&config, argc, argv));
     check(Py_InitializeFromConfig(&config));
     return Py_RunMain();
+}
+
+/* The executable passes its own `main` to this function of glibc. The Linux Standard Base specifies the parameters. */
+int __libc_start_main(typeof(run_agent) *, int argc, char **argv, void (*init)(), void (*fini)(), void (*rtld_fini)(), void *stack) {
+    typeof(__libc_start_main) *start = dlsym(RTLD_NEXT, "__libc_start_main");
+    return start(run_agent, argc, argv, init, fini, rtld_fini, stack);
 }
