@@ -1,6 +1,6 @@
 module connectionmanager
 
-go 1.26.7
+go 1.27
 
 require (
 	github.com/hashicorp/consul-server-connection-manager v0.1.12
