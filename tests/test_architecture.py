@@ -321,7 +321,7 @@ def test_public_functions_of_the_core_say_what_they_raise() -> None:
 
 
 def test_no_field_hides_a_type_from_the_annotations_of_its_class() -> None:
-    """From Python 3.14 on, annotations are evaluated when they are read, so such a name means the field (PEP 649)."""
+    """Annotations are evaluated when they are read, so such a name means the field (PEP 649)."""
     hidden = []
     for module in MODULES:
         for node in list_nodes(parse(module)):
@@ -332,19 +332,6 @@ def test_no_field_hides_a_type_from_the_annotations_of_its_class() -> None:
                 used = {each.id for field in fields for each in ast.walk(field.annotation) if isinstance(each, ast.Name)}
                 hidden += [f"{module}.{node.name}.{name}" for name in members & used]
     assert hidden == []
-
-
-def test_no_pattern_repeats_a_group_possessively() -> None:
-    """Before Python 3.11.5, such a pattern can keep what a failed repetition has read (gh-106052). Debian 12 has 3.11.2.
-
-    An atomic group around the repetition has the same meaning, and works with every release.
-    """
-    assert [
-        f"{module}:{node.lineno}"
-        for module in MODULES
-        for node in list_nodes(parse(module))
-        if isinstance(node, ast.Constant) and re.search(r"(?<![\\(])\)(?:[*+?]|\{[\d,]+\})\+", str(node.value))
-    ] == []
 
 
 ERROR_TEXT = re.compile(

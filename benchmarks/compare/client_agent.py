@@ -61,9 +61,7 @@ class Target:
         """Times of the requests, by their path."""
         context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
         context.load_cert_chain(*Ca(directory, "target-ca").issue("target"))
-        # Debian's Python 3.11.2 cannot name this curve. Its OpenSSL 3.0 prefers X25519 anyway.
-        with contextlib.suppress(ssl.SSLError):
-            context.set_ecdh_curve("X25519")
+        context.set_ecdh_curve("X25519")
         loop = start_loop(uvloop.new_event_loop)
         for port, tls in ((TARGET_PORT, None), (TARGET_TLS_PORT, context)):
             listening = asyncio.start_server(self._reply, self.address, port, ssl=tls, backlog=4096)

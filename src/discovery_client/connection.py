@@ -234,7 +234,7 @@ def _create_tls_context() -> ssl.SSLContext:
     for file in Path(directory).iterdir() if (directory := get("CONSUL_CAPATH")) else ():
         if file.is_file():
             context.load_verify_locations(file)
-    # Python 3.13 sets this flag, which rejects certificates that Consul's own clients accept.
+    # This flag rejects certificates that Consul's own clients accept.
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT
     if certificate := get("CONSUL_CLIENT_CERT"):
         context.load_cert_chain(certificate, get("CONSUL_CLIENT_KEY") or None)

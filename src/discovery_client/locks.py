@@ -298,7 +298,7 @@ class Contender:
         self._deadline = math.inf
         if error := await self._try_to_release():
             log.warning("cannot release the lock %s, will retry every %g s: %s", self._key, _RETRY_SECONDS, error)
-            # Python 3.12 starts no thread while the interpreter exits.
+            # Python starts no thread while the interpreter exits.
             with suppress(RuntimeError):
                 self._runtime.start(self._keep_releasing())
 

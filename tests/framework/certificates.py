@@ -54,7 +54,7 @@ class Ca:
         return self._write(f"{name}.pem", certificate.sign(self._key, hashes.SHA256())), str(key_file)
 
     def create_context(self, purpose: ssl.Purpose = ssl.Purpose.SERVER_AUTH) -> ssl.SSLContext:
-        """Return a context that trusts this CA. By default, Python 3.13 would require key identifiers, unlike the agent."""
+        """Return a context that trusts this CA. By default, Python would require key identifiers, unlike the agent."""
         context = ssl.create_default_context(purpose, cafile=self.file)
         context.verify_flags &= ~ssl.VERIFY_X509_STRICT
         return context

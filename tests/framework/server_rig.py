@@ -198,7 +198,6 @@ class Node:
     # --- Requests of clients ---
 
     async def call[Request: msgspec.Struct, Reply](self, method: Method[Request, Reply], request: Request) -> Reply:
-        # Not `wait_for`: in Python 3.11 it may swallow a cancellation.
         async with asyncio.timeout(TIMEOUT):
             return await asyncio.create_task(self.server.call(method, request))
 

@@ -1,1 +1,1 @@
-"""Checks of the interfaces between components. The ordinary mypy run does most of the work."""
+"""Checks of the interfaces between components. mypy does most of the work, in `scripts/dev/check`."""

@@ -33,7 +33,7 @@ class _Lexer(Lexer):
         return t
 
     def t_string(self, t: Any) -> Any:
-        r'"(?>(?:[^"\\\n]++|\\.)*)"'
+        r'"(?:[^"\\\n]++|\\.)*+"'
         t.type = "STRING"
         try:
             t.value = clean_text(json.loads(t.value, strict=False)) if "\\" in t.value else t.value[1:-1]

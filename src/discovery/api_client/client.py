@@ -18,7 +18,6 @@ import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from http.client import BadStatusLine, HTTPConnection, HTTPException, HTTPResponse, IncompleteRead
 from pathlib import Path
-from types import MappingProxyType
 from typing import IO, TYPE_CHECKING, Any, Final, NamedTuple, Protocol, TypedDict, cast
 from urllib.parse import quote, urlencode
 
@@ -137,7 +136,7 @@ class AgentDescription(TypedDict, total=False):
 
 class Client(NamedTuple):
     endpoint: Endpoint
-    scope: Params = MappingProxyType({})
+    scope: Params = frozendict()
     """Parameters of every request: datacenter, namespace and partition."""
     stale: bool = False
     count_bytes: Callable[[int], None] | None = None

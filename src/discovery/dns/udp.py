@@ -18,8 +18,6 @@ from .wire import MAX_MESSAGE_BYTES
 
 MAX_BATCH: Final = 64
 """Maximum number of datagrams that are read in one iteration of the event loop."""
-_IP_PKTINFO: Final = 8
-"""Number of the socket option `IP_PKTINFO` on Linux. The `socket` module of Python 3.11 does not define it."""
 _PACKET_INFO: Final = struct.Struct("=i4s4s")
 _PACKET_INFO_6: Final = struct.Struct("=16si")
 _ANCILLARY_BYTES: Final = socket.CMSG_SPACE(_PACKET_INFO_6.size)
@@ -89,7 +87,7 @@ class WildcardListener(UdpListener[_WildcardClient]):
         if udp.family == socket.AF_INET6:
             udp.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_RECVPKTINFO, 1)
         else:
-            udp.setsockopt(socket.IPPROTO_IP, _IP_PKTINFO, 1)
+            udp.setsockopt(socket.IPPROTO_IP, socket.IP_PKTINFO, 1)
         super().__init__(udp, handler)
         self._receive = self._receive_with_destination
         self._send = self._send_from_destination
@@ -105,7 +103,7 @@ class WildcardListener(UdpListener[_WildcardClient]):
 
 def _to_source_address(level: int, kind: int, data: bytes) -> tuple[int, int, bytes]:
     """Convert ancillary data with the destination of a query to data that sets the source address of the response."""
-    if level == socket.IPPROTO_IP and kind == _IP_PKTINFO:
+    if level == socket.IPPROTO_IP and kind == socket.IP_PKTINFO:
         _, local, _ = _PACKET_INFO.unpack(data)
         return level, kind, _PACKET_INFO.pack(0, local, bytes(4))
     return level, kind, data

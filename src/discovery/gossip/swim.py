@@ -498,7 +498,7 @@ class Swim:
     def exchange_records(self, destination: Address) -> OutboundStream:
         """Return a short push/pull stream. The caller runs it, and then joins if the stream has `needs_join`.
 
-        Consul and 0.6.0 respond as to a periodic push/pull.
+        Consul responds as to a periodic push/pull.
         """
 
         def on_response(response: StreamMessage, now: float) -> None:
@@ -1128,7 +1128,7 @@ class Swim:
     def _respond(self, source: Address, message: StreamMessage, now: float) -> bytes:
         if isinstance(message, PushPull):
             if (reason := self._delegate.check_cluster(message.nodes)) is not None:
-                # Consul and older releases would merge the usual response.
+                # Consul would merge the usual response.
                 self._reject("push/pull", source, reason, now)
                 return self._protection.encode_stream(encode_error(reason))
             if message.is_short:

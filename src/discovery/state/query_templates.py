@@ -35,9 +35,9 @@ _MATCH: Final = re.compile(r"match\((\d+)\)")
 _VARIABLE_NAMES: Final = frozenset({"name.full", "name.prefix", "name.suffix", "agent.segment"})
 
 _CONSUL_VARIABLE: Final = "|".join([*map(re.escape, sorted(_VARIABLE_NAMES)), r"match\((?:0|[1-9][0-9]{0,8})\)"])
-_CONSUL_TEXT: Final = re.compile(rf"(?>(?:[^$]++|\$\$|\$(?!\{{)|\$\{{[ \t\n]*+(?:{_CONSUL_VARIABLE})[ \t\n]*+\}})*)")
+_CONSUL_TEXT: Final = re.compile(rf"(?:[^$]++|\$\$|\$(?!\{{)|\$\{{[ \t\n]*+(?:{_CONSUL_VARIABLE})[ \t\n]*+\}})*+")
 """Pattern for the template texts that Consul accepts too. Consul reads `$$` as one character, and a leading zero as octal."""
-_CONSUL_PATTERN: Final = re.compile(r"(?>(?:(?!\\C|\\[pP]\{\^?\w{3}|\(\?<|\(\?P<\w*+[^\w>])\\?+.)*)", re.ASCII | re.DOTALL)
+_CONSUL_PATTERN: Final = re.compile(r"(?:(?!\\C|\\[pP]\{\^?\w{3}|\(\?<|\(\?P<\w*+[^\w>])\\?+.)*+", re.ASCII | re.DOTALL)
 r"""Pattern for the regular expressions that every release of Consul can compile.
 
 Go does not have `\C` and group names outside of ASCII. Support for `(?<name>` and for names of Unicode scripts depends on Go's

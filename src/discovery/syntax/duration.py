@@ -22,7 +22,7 @@ _UNITS_WITH_DAYS: Final = {**_UNITS, "d": 24 * _UNITS["h"]}
 _PART: Final = re.compile(r"(\d+\.?\d*|\.\d+)([^\d.]*)", re.ASCII)
 _MIN: Final = -(2**63)
 _MAX: Final = 2**63 - 1
-_DURATION: Final = re.compile(r"(?>(?:(?:\d++\.?\d*+|\.\d++)[^\d.]*+)+)", re.ASCII)
+_DURATION: Final = re.compile(r"(?:(?:\d++\.?\d*+|\.\d++)[^\d.]*+)++", re.ASCII)
 """Pattern for a sequence of numbers with units.
 
 The quantifiers must be possessive. Otherwise the time to reject an invalid text doubles with each digit, and a client could use

@@ -61,8 +61,7 @@ def agent(tmp_path: Path) -> Iterator[Agent]:
 def list_libraries(agent: Agent, thread: str = "") -> set[str]:
     """Return the installed libraries that a thread has imported. Empty: any thread."""
     imported = set(re.findall(rf"imported (\w+)\S* {thread}", agent.log()))
-    # Libraries use `typing_extensions` depending on the version of Python.
-    return (imported & list_installed_packages()) - {"discovery", "typing_extensions"}
+    return (imported & list_installed_packages()) - {"discovery"}
 
 
 def assert_loaded_in_thread(agent: Agent, library: str) -> None:

@@ -1,6 +1,6 @@
 """Counts of the work of all agents in virtual time. They depend neither on the machine nor on the version of Python.
 
-Libraries and built-in functions are not counted. Neither are comprehensions, which Python 3.12 inlines, nor the resumptions of
+Libraries and built-in functions are not counted. Neither are comprehensions, which Python inlines, nor the resumptions of
 generators and coroutines, which depend on how asyncio is written. So a loop that calls none of our functions costs nothing here.
 """
 
@@ -55,7 +55,7 @@ class Work:
 @cache
 def _find_start(code: CodeType) -> int:
     """Return the offset at which a call begins. A generator or coroutine that is resumed has a higher one."""
-    # In Python 3.15, a generator expression has an earlier RESUME with another argument, which is not traced.
+    # A generator expression has an earlier RESUME with another argument, which is not traced.
     return next(each.offset for each in dis.get_instructions(code) if each.opname == "RESUME" and each.arg == 0)
 
 

@@ -21,7 +21,6 @@ def create_flask() -> Any:
 
     app = Flask(__name__)
     app.add_url_rule("/", "pid", lambda: str(os.getpid()))
-    # Flask adds middleware by replacing this method, which mypy rejects. The test must use the form that users write.
     app.wsgi_app = register_wsgi(app.wsgi_app, SERVICE)  # type: ignore[method-assign, assignment]
     return app
 

@@ -75,8 +75,7 @@ class DelayingProxy:
 
     async def _relay_connection(self, target: str, port: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         source = writer.get_extra_info("peername")[0]
-        # The callback of `start_server` must not end with a cancellation, which Python 3.11 would log as an error.
-        with contextlib.ExitStack() as stack, contextlib.suppress(OSError, asyncio.CancelledError):
+        with contextlib.ExitStack() as stack, contextlib.suppress(OSError):
             self._track(stack, writer)
             # TCP's handshake takes a round trip before the first byte can be sent.
             await asyncio.sleep(2 * self._get_delay(source, target))

@@ -85,7 +85,7 @@ def report(path: Path) -> None:
     while signal.sigwait({signal.SIGURG}):
         if os.environ.get("KEEP_GARBAGE"):
             gc.disable()
-            # mypy forbids replacing a method. This process must not collect, and the agent has no setting for that.
+            # This process must not collect, and the agent has no setting for that.
             CollectionSchedule.is_due = lambda *_: False  # type: ignore[method-assign]
         unfinished = path.with_suffix(".new")
         unfinished.write_bytes(msgspec.json.encode(collect()))

@@ -40,7 +40,7 @@ def run_on_machines(commands: str, directory: Path, *, host: str | None = "10.0.
 def _provide_files(machines: Path) -> None:
     """Provide Python, the libraries of the tests, and the files that `install_agent` copies."""
     (machines / "bin").mkdir(parents=True)
-    (machines / "bin/python3.11").symlink_to(Path(sys.executable).resolve())
+    (machines / "bin/python3.15").symlink_to(Path(sys.executable).resolve())
     (machines / "libraries").mkdir()
     for library in Path(pytest.__file__).parents[1].iterdir():
         if "discovery" not in library.name:

@@ -20,7 +20,7 @@ discovery acl policy create -name=shop -rules='key_prefix "shop/" { policy = "wr
 discovery acl token create -service-identity=shop -policy-name=shop -format=json | jq -r .SecretID >shop.token
 scp shop.token "$repository/tests/release/docs/busy_shop.py" root@$clients:/opt/
 settings="PYTHONPATH+=:$repository/src CONSUL_HTTP_TOKEN_FILE=/opt/shop.token"
-ssh root@$clients "$settings exec python3.11 /opt/busy_shop.py" &>>shop.log &
+ssh root@$clients "$settings exec python3.15 /opt/busy_shop.py" &>>shop.log &
 shop_pid=$!
 cp -r . ../former
 """

@@ -48,8 +48,8 @@ web.run_app(register_aiohttp(web.Application(), Service("shop", port=8080)), por
 END
 discovery acl token create -service-identity=shop -format=json | jq -r .SecretID >shop.token
 scp shop.py shop.token discovery_agent_client-*.whl root@10.0.0.5:/opt/
-ssh root@10.0.0.5 python3.11 -m venv --without-pip /opt/shop
-ssh root@10.0.0.5 'python3.11 -m pip --python /opt/shop install -q aiohttp /opt/*.whl'
+ssh root@10.0.0.5 python3.15 -m venv --without-pip /opt/shop
+ssh root@10.0.0.5 'python3.15 -m pip --python /opt/shop install -q aiohttp /opt/*.whl'
 ssh root@10.0.0.5 'CONSUL_HTTP_TOKEN_FILE=/opt/shop.token exec /opt/shop/bin/python /opt/shop.py' &>shop.log &
 retry 'ssh root@10.0.0.5 dig @127.0.0.1 -p 8600 +short shop.service.consul | grep -x 10.0.0.5'
 expect_in_browser consul

@@ -131,7 +131,7 @@ END
 start_agent $clients $clients
 discovery intention create web api
 discovery kv put kept 'since the first day'
-ssh root@$clients 'cd /opt && exec python3.11 -m http.server 8080' &>/dev/null &
+ssh root@$clients 'cd /opt && exec python3.15 -m http.server 8080' &>/dev/null &
 repeat get $clients agent/connect/ca/leaf/api >/dev/null
 repeat ssh root@$clients CONSUL_HTTP_TOKEN=$mesh_token discovery connect proxy -sidecar-for api &>api-proxy.log &
 ssh root@$clients CONSUL_HTTP_TOKEN=$mesh_token discovery connect proxy -service web -upstream api:9191 &>web-proxy.log &

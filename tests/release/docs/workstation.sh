@@ -46,7 +46,7 @@ copy_files() {
 
 # Usage: add_web_service ADDRESS. Start a web server, and register it with a file and a token of its own.
 add_web_service() {
-    ssh "root@$1" 'cd /opt && exec python3.11 -m http.server 8081' &>/dev/null &
+    ssh "root@$1" 'cd /opt && exec python3.15 -m http.server 8081' &>/dev/null &
     cat >"$1/web.hcl" <<END
 service {
   name  = "web"

@@ -9,6 +9,7 @@ import json
 import platform
 import socket
 import subprocess
+import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
@@ -62,8 +63,7 @@ def prepare_system(directory: Path) -> None:
     with package_registries(), ThreadPoolExecutor() as threads:
         system = threads.submit(bootstrap, directory / "root", suite, mirror, *_PACKAGES, *_TOOLS)
         for name, project in (("current", ROOT), ("previous", source)):
-            # The build of 0.6.0 rejects conda's Python, which `.ci/run` may choose for the tests.
-            run("env", "--unset=PYTHON", project / "scripts/release", "--deb", directory / name)
+            run("env", f"PYTHON={sys.executable}", project / "scripts/release", "--deb", directory / name)
         system.result()
 
 

@@ -6,7 +6,6 @@ message. `FILE` stands for the path of the file.
 
 import json
 import re
-import sys
 from pathlib import Path
 
 import msgspec
@@ -43,8 +42,6 @@ def test_invalid_file_yields_expected_message(path: Path) -> None:
     with pytest.raises(ConfigError) as caught:
         load_file(path)
     expected = path.with_name(f"{path.name}.txt").read_text()
-    if path.name == "json_trailing_comma.json" and sys.version_info >= (3, 13):
-        expected = "failed to parse FILE: Illegal trailing comma before end of object (FILE:2:35)\n"
     assert str(caught.value).replace(str(path), "FILE").rstrip("\n") + "\n" == expected
 
 

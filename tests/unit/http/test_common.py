@@ -322,7 +322,7 @@ async def test_a_socket_file_with_an_unknown_owner_is_not_served(api: ApiHarness
 
 async def test_stale_unix_socket_is_replaced(api: ApiHarness, tmp_path: Path) -> None:
     path = tmp_path / "api.sock"
-    # Since Python 3.13, an asyncio server deletes its socket file when it closes.
+    # An asyncio server deletes its socket file when it closes.
     with socket.socket(socket.AF_UNIX) as stale:
         stale.bind(str(path))
     assert path.exists()

@@ -523,7 +523,7 @@ def _go_syntax_error(text: str, error: json.JSONDecodeError) -> str:
     if error.pos >= len(text):
         return "unexpected EOF"
     if error.msg.startswith("Illegal trailing comma"):
-        # Python 3.13 and later report the comma, and Go the bracket after it.
+        # Python reports the comma, and Go the bracket after it.
         closing = text[error.pos + 1 :].lstrip(_WHITESPACE)[0]
         return f"invalid character '{closing}' looking for beginning of {'object key string' if closing == '}' else 'value'}"
     context = next((go_text for start, go_text in _SYNTAX_ERRORS.items() if error.msg.startswith(start)), "in JSON")

@@ -25,8 +25,6 @@ _CIPHERS: Final = "HIGH:!aNULL:!PSK:!SRP:!kDHE"
 Python's default does not have ciphers that Consul offers: those with SHA-1 as MAC or with RSA key exchange. Consul does not offer
 DHE, so a server that prefers it works with Consul even if OpenSSL rejects its parameters.
 """
-_OP_LEGACY_SERVER_CONNECT: Final = 0x4
-"""Option that accepts servers without secure renegotiation (RFC 5746). `ssl` has a name for it from Python 3.12."""
 
 
 class AgentTls(msgspec.Struct, frozen=True):
@@ -93,7 +91,8 @@ class TlsContexts:
         # Accept the servers that Consul accepts. Level 1 is the lowest that rejects certificates signed with MD5 or SHA-1.
         context.set_ciphers(f"{_CIPHERS}:@SECLEVEL={0 if skip_verify else 1}")
         context.minimum_version = ssl.TLSVersion.TLSv1_2
-        context.options |= _OP_LEGACY_SERVER_CONNECT
+        # As in Consul, servers may lack secure renegotiation (RFC 5746).
+        context.options |= ssl.OP_LEGACY_SERVER_CONNECT
         context.verify_flags = context.verify_flags & ~ssl.VERIFY_X509_STRICT | ssl.VERIFY_X509_PARTIAL_CHAIN
         if agent.cert_file:
             context.load_cert_chain(agent.cert_file, agent.key_file or None)

@@ -82,7 +82,6 @@ class MemberQueue:
         while (deadline := min(until, *self._due.values(), math.inf)) > asyncio.get_running_loop().time():
             self._changed.clear()
             try:
-                # Not `wait_for`: in Python 3.11 it may swallow a cancellation.
                 async with asyncio.timeout_at(deadline):
                     await self._changed.wait()
             except TimeoutError:

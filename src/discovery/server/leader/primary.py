@@ -62,7 +62,7 @@ from .copying import Copier, Replication
 
 _DOMAIN: Final = "domain-"
 _BATCH: Final = 1000
-_OLDER_RELEASE_SECONDS: Final = 600.0
+_UNKNOWN_METHOD_SECONDS: Final = 600.0
 """Seconds for which this server avoids calling `Internal.Origin` after the primary datacenter did not know that method.
 
 Consul's servers do not know the method, and would log an error for each call.
@@ -149,7 +149,7 @@ class Primary:
         """Whether the last check has recognized the primary datacenter as the same cluster, and no call has failed since."""
         self._origin_matched = asyncio.Event()
         """Event that is set whenever a check finds that the primary datacenter's identifying marks are all stored here."""
-        self._is_older_until = 0.0
+        self._lacks_method_until = 0.0
         self._change_lock = asyncio.Lock()
         metrics.replication_primary_replaced.read = lambda: float(self._is_replaced)
 
@@ -289,7 +289,7 @@ class Primary:
 
         The calls do not use the replication token, because that token may not exist in a new cluster.
         """
-        if runtime.monotonic() < self._is_older_until:
+        if runtime.monotonic() < self._lacks_method_until:
             marks = await self._fetch_token_marks()
             if marks and marks[0] in known:
                 return marks
@@ -298,7 +298,7 @@ class Primary:
         except DiscoveryError as error:
             if not is_unavailable(error):
                 raise
-        self._is_older_until = runtime.monotonic() + _OLDER_RELEASE_SECONDS
+        self._lacks_method_until = runtime.monotonic() + _UNKNOWN_METHOD_SECONDS
         return await self._fetch_token_marks()
 
     async def _fetch_token_marks(self) -> list[str]:

@@ -9,7 +9,7 @@ For example:
 3. The client stops reading for minutes. The history no longer reaches back to index 11, so it gets a new snapshot.
 
 A subscription is a stale read, so it continues without a leader. Our agents then move to a server that has one, if there is any.
-Consul's agents and 0.6.0 do not, so their subscriptions end.
+Consul's agents do not, so their subscriptions end.
 """
 
 import asyncio

@@ -7,10 +7,9 @@ import os
 import pwd
 import socket
 import stat
-import sys
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import Any, Final
+from typing import Final
 
 from discovery.tasks import ThreadPool
 
@@ -18,8 +17,6 @@ from .options import Listener
 from .tls_listener import NamedService, TlsListener
 
 _UNLINK_SECONDS: Final = 1.0
-_KEEP_SOCKET_FILE: Final[dict[str, Any]] = {"cleanup_socket": False} if sys.version_info >= (3, 13) else {}
-"""Option that keeps the event loop from deleting the socket file itself, which could block it."""
 _BACKLOG: Final = 1024
 _KEEPALIVE: Final = {"TCP_KEEPIDLE": 30, "TCP_KEEPINTVL": 15, "TCP_KEEPCNT": 8}
 """Options that close a quiet connection 150 s after its host has disappeared.
@@ -126,6 +123,7 @@ class ListenerSet:
             family = socket.AF_INET6 if ":" in listener.host else socket.AF_INET
             bound = socket.create_server((listener.host, listener.port), family=family, backlog=_BACKLOG)
         if listener.tls_context is None:
-            return await loop.create_unix_server(factory, sock=bound, backlog=_BACKLOG, **_KEEP_SOCKET_FILE)
+            # Deleting the socket file could block the event loop.
+            return await loop.create_unix_server(factory, sock=bound, backlog=_BACKLOG, cleanup_socket=False)
         bound.listen(_BACKLOG)
         return TlsListener(bound, factory, listener.tls_context, listener.handshake_timeout, self._tls_name, self._named)

@@ -14,8 +14,8 @@ It must extend the window of the stream as it reads. Consul's servers reply with
 `Health.Heartbeat` takes a `HeartbeatRequest`. It replies at once, and then every `HEARTBEAT_SECONDS`, with `KnownLeader` and
 `LastContact`. A connection needs one for all its subscriptions and stale blocking queries.
 
-Both calls end with "No cluster leader" if the server's state is frozen. Without `CanMove`, or at a 0.6.0 server, they also end
-when the server has lost the leader.
+Both calls end with "No cluster leader" if the server's state is frozen. Without `CanMove`, they also end when the server has
+lost the leader.
 """
 
 import asyncio

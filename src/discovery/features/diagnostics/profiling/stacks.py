@@ -1,7 +1,6 @@
 """Current stacks of threads and tasks. They name code only, never the values of variables."""
 
 import asyncio
-import gc
 import sys
 import threading
 from collections import Counter
@@ -14,14 +13,7 @@ from .formats import Frame, Profile, Stack, StackSample
 
 def list_threads(own_frame: FrameType | None) -> list[tuple[threading.Thread, FrameType]]:
     """Return the threads with their innermost frames. `own_frame` stands for the calling thread, and None omits it."""
-    was_enabled = gc.isenabled()
-    # Python 3.11 can deadlock if a collection starts during this call.
-    gc.disable()
-    try:
-        frames = sys._current_frames()
-    finally:
-        if was_enabled:
-            gc.enable()
+    frames = sys._current_frames()
     del frames[threading.get_ident()]
     if own_frame is not None:
         frames[threading.get_ident()] = own_frame

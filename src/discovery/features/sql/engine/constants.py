@@ -41,7 +41,7 @@ _UNITS: Final = {
     for name in names.split()
 }
 _INTERVAL_PART: Final = re.compile(r"\s*(?:([-+]?)(\d+):([0-5]\d)(?::([0-5]\d(?:\.\d+)?))?|([-+]?\d+(?:\.\d+)?)\s*([a-z]+|$))")
-_ARRAY_ITEM: Final = re.compile(r'\s*+(?:"((?>(?:[^"\\]++|\\.)*))"|([^"\\{},]++))\s*(?:,(?!$)|$)', re.DOTALL)
+_ARRAY_ITEM: Final = re.compile(r'\s*+(?:"((?:[^"\\]++|\\.)*+)"|([^"\\{},]++))\s*(?:,(?!$)|$)', re.DOTALL)
 _RELATIVE_DAYS: Final = {"yesterday": -1, "today": 0, "tomorrow": 1}
 
 

@@ -12,7 +12,7 @@ from .values import Value, get_constant, make_value, quote, refuse
 
 _TOKEN: Final = re.compile(
     r"""\\[dDsSwWntr] | \\[^0-9A-Za-z]
-    | \[\^?\]?(?>(?: \[:[a-z]+:\] | \\[dswntr] | \\[^0-9A-Za-z] | (?!\[[.=:])[^]\\] )*)\]
+    | \[\^?\]?(?: \[:[a-z]+:\] | \\[dswntr] | \\[^0-9A-Za-z] | (?!\[[.=:])[^]\\] )*+\]
     | \(\?: | \((?!\?) | (?:[*+?] | \{\d+(?:,\d*)?\})\?? | [^\\[({]""",
     re.VERBOSE | re.DOTALL,
 )

@@ -1,7 +1,7 @@
 # In a terminal, curl shows no progress meter.
 echo no-progress-meter >~/.curlrc
 start_cluster
-ssh root@10.0.0.6 python3.11 -m http.server 5432 >db.log 2>&1 &
+ssh root@10.0.0.6 python3.15 -m http.server 5432 >db.log 2>&1 &
 #: after $ discovery acl token create
 token=$(<"$scratch/last")
 #: after file /etc/discovery/site.hcl

@@ -1,6 +1,6 @@
 start_cluster
 for host in 10.0.0.5 10.0.0.6; do
-    ssh root@$host 'cd "$(mktemp -d)" && hostname >index.html && exec python3.11 -m http.server 8080' >>web.log 2>&1 &
+    ssh root@$host 'cd "$(mktemp -d)" && hostname >index.html && exec python3.15 -m http.server 8080' >>web.log 2>&1 &
 done
 discovery services register -name=web -port=8080
 discovery services register -name=web -id=web2 -address=10.0.0.6 -port=8080

@@ -2,7 +2,7 @@ clients="10.0.0.5 10.0.0.6" start_cluster
 # The service takes a second to start. Its check runs so rarely that it keeps the old result meanwhile.
 cat >restart-web <<'END'
 test ! -e /run/web.pid || kill "$(cat /run/web.pid)"
-(sleep 1 && exec python3.11 -m http.server -d /run 8080) >/dev/null 2>&1 &
+(sleep 1 && exec python3.15 -m http.server -d /run 8080) >/dev/null 2>&1 &
 echo $! >/run/web.pid
 END
 echo "service { name = \"web\", port = 8080, token = \"$CONSUL_HTTP_TOKEN\"

@@ -13,7 +13,7 @@ from .codec import Codec
 _SPACE: Final = " \t\n\r\v\f"
 _NEEDS_QUOTES: Final = re.compile(r'[{},"\\\s]|\A(?:null)?\Z', re.IGNORECASE | re.ASCII)
 _ELEMENT: Final = re.compile(
-    r'\s*+(?:"(?P<quoted>(?>(?:[^"\\]++|\\.)*))"|(?P<plain>(?>(?:\s*+(?:[^{},"\\\s]++|\\.))+)))\s*+,', re.DOTALL | re.ASCII
+    r'\s*+(?:"(?P<quoted>(?:[^"\\]++|\\.)*+)"|(?P<plain>(?:\s*+(?:[^{},"\\\s]++|\\.))++))\s*+,', re.DOTALL | re.ASCII
 )
 _ESCAPE: Final = re.compile(r"\\(.)", re.DOTALL)
 
