@@ -157,7 +157,13 @@ PRELOADED_IMPORTS = {
 
 
 def list_blocking_imports(module: str, tree: ast.AST) -> Iterator[str]:
-    """Yield our modules that a function imports, unless `load_module` has loaded them directly before the imports."""
+    """Yield our modules that a function imports, unless `load_module` has loaded them directly before the imports.
+
+    A `lazy import` counts too, because it runs wherever its name is first used.
+    """
+    for node in list_nodes(tree):
+        if isinstance(node, ast.Import | ast.ImportFrom) and node.is_lazy:
+            yield from list_own_imports(module, node)
     functions = [node for node in list_nodes(tree) if isinstance(node, Function) and list_own_imports(module, node)]
     nodes = (node for function in functions for node in list_nodes(function))
     for block in (value for node in nodes for _, value in ast.iter_fields(node) if isinstance(value, list)):
@@ -192,6 +198,10 @@ def test_lazy_imports_do_not_block_the_event_loop() -> None:
 def test_import_without_a_matching_load_is_found(before: str) -> None:
     tree = ast.parse(f"async def f():\n {before}\n from discovery.syntax import hcl")
     assert list(list_blocking_imports("daemon.run", tree)) == ["syntax.hcl"]
+
+
+def test_lazy_import_of_our_own_module_is_found() -> None:
+    assert list(list_blocking_imports("daemon.run", ast.parse("lazy from discovery.syntax import hcl"))) == ["syntax.hcl"]
 
 
 LOADERS_OF_PARTS = {

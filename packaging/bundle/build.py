@@ -51,7 +51,7 @@ def copy_standard_library(package: Path, bundle: Path) -> None:
 def create_binary(packages: Path, architecture: str, bundle: Path) -> None:
     """Copy the interpreter, and make it load the launcher. Its RPATH names `lib`, and also applies to the wheels' binaries.
 
-    The launcher is compiled with Zig, which has the headers of each glibc version and architecture, and uses none of this machine.
+    Zig compiles the launcher. It has the headers of each glibc version and architecture, and uses none of this machine.
     """
     command = [sys.executable, "-m", "ziglang", "cc", "-target", f"{architecture}-linux-gnu.{GLIBC_VERSION}", "-std=c23", "-O2"]
     command += ["-s", "-shared", "-fPIC", f"-I{packages}/python/include/python{PYTHON_VERSION}", "-o", bundle / "lib" / LAUNCHER]

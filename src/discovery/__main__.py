@@ -5,21 +5,15 @@ import gc
 import sys
 from collections.abc import Sequence
 from functools import cache
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from discovery.model.feature import Schema
+lazy from discovery.cli.main import run_program
+lazy from discovery.features import FEATURES
+lazy from discovery.model.feature import Schema
 
 
 @cache
 def load_schema() -> Schema:
-    """Return the schema, which combines the declarations of the core and of all features.
-
-    The imports are in this function because commands such as `kv get` never need the schema.
-    """
-    from discovery.features import FEATURES
-    from discovery.model.feature import Schema
-
+    """Return the schema, which combines the declarations of the core and of all features."""
     return Schema(FEATURES)
 
 
@@ -36,9 +30,6 @@ def main(arguments: Sequence[str] | None = None) -> int:
         # Collections during the imports and at the exit find almost nothing. An agent sets its own thresholds later.
         gc.set_threshold(200_000)
         atexit.register(gc.freeze)
-    # Imported here, because it uses signals that Windows does not have.
-    from discovery.cli.main import run_program
-
     return run_program(load_schema, arguments)
 
 

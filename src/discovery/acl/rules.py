@@ -10,6 +10,7 @@ from bisect import bisect_right
 from collections.abc import Iterable, Iterator
 from enum import Enum
 from typing import Final, NoReturn
+lazy import difflib
 
 import msgspec
 
@@ -354,8 +355,6 @@ def _is_lower(field: Entry, rule: Rule) -> bool:
 
 def _find_similar(word: str, known: Iterable[str]) -> str:
     """Return the name in `known` that is most similar to `word`, or an empty text if none is similar."""
-    import difflib
-
     return next(iter(difflib.get_close_matches(word.lower(), known, n=1)), "")
 
 

@@ -8,6 +8,7 @@ import sys
 from collections.abc import Callable, Mapping, Sequence
 from importlib import import_module
 from typing import NamedTuple, cast
+lazy import difflib
 
 from discovery.api_client.errors import EndpointError
 
@@ -169,8 +170,6 @@ class Group(NamedTuple):
 
         Print nothing if `name` is empty, `help` or a flag.
         """
-        import difflib
-
         if not name or name == "help" or name.startswith("-"):
             return False
         similar = difflib.get_close_matches(name.lower(), self.with_features(load_schema).commands, n=1)

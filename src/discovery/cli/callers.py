@@ -12,6 +12,8 @@ from discovery.api_client.client import Client, Params, RequestError, Response
 from discovery.api_client.errors import EndpointError
 from discovery.base.identifiers import fold
 from discovery.model.read_purposes import COUNTING_HEADER
+lazy from discovery.api_client.replies import decode_reply
+lazy from discovery.model.records import CheckServiceNode
 
 from .flags import program_name
 from .output import escape_unprintable
@@ -80,10 +82,6 @@ class _LastInstances:
 
     def _list_healthy_tags(self, node: str, response: Response) -> tuple[list[list[str]] | None, list[list[str]]]:
         """Return the tags of the changed and of the other healthy instances, whether or not the catalog has the change yet."""
-        # These imports are slow, and most runs of `maint` do not get here.
-        from discovery.api_client.replies import decode_reply
-        from discovery.model.records import CheckServiceNode
-
         added = "_service_maintenance:" if self._ids else "_node_maintenance"
         changed = []
         left = []

@@ -10,16 +10,15 @@ import sys
 from collections.abc import Callable, Mapping, Sequence
 from enum import StrEnum
 from pathlib import PurePath
-from typing import TYPE_CHECKING, Final, NamedTuple, NoReturn
+from typing import Final, NamedTuple, NoReturn
+lazy import textwrap
 
 from discovery.syntax.duration import Duration, InvalidDuration
 from discovery.syntax.go_text import parse_bool
+lazy from discovery.model.feature import Schema
 
 from .empty_results import EmptyResults
 from .errors import CommandError
-
-if TYPE_CHECKING:
-    from discovery.model.feature import Schema
 
 
 class FlagType(StrEnum):
@@ -295,9 +294,6 @@ def format_examples(examples: Sequence[str]) -> str:
 
 
 def _wrap(text: str, indent: str, width: int) -> str:
-    # Only help pages need this module, which takes long to import.
-    import textwrap
-
     return textwrap.fill(text, width, initial_indent=indent, subsequent_indent=indent, break_on_hyphens=False)
 
 

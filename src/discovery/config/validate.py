@@ -9,6 +9,7 @@ import stat
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
+lazy from logging.handlers import SysLogHandler
 
 from discovery.base.identifiers import join_host_port
 from discovery.model.records import Weights
@@ -214,12 +215,10 @@ def _format_value(key: str, value: float) -> str:
 
 
 def _validate_syslog(options: Options, errors: ErrorCollector) -> None:
-    if options.enable_syslog and options.syslog_facility:
-        from logging.handlers import SysLogHandler
-
-        if options.syslog_facility.lower() not in SysLogHandler.facility_names:
-            text = f"invalid syslog_facility {options.syslog_facility}, expected a name such as LOCAL0 or DAEMON"
-            errors.add(text, "syslog_facility")
+    facility = options.syslog_facility
+    if options.enable_syslog and facility and facility.lower() not in SysLogHandler.facility_names:
+        text = f"invalid syslog_facility {facility}, expected a name such as LOCAL0 or DAEMON"
+        errors.add(text, "syslog_facility")
 
 
 def _validate_log_levels(options: Options, errors: ErrorCollector) -> None:

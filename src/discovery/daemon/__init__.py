@@ -7,6 +7,7 @@
 client updates its list of servers. `gossip/retry_join.py` joins whenever the mode reports missing servers. `certificates.py` owns
 all TLS contexts: a reload reads and checks all files first, and then replaces the contexts at once.
 
-The core is imported at the start. Features and large libraries are loaded with their first use, in a thread (`load_module`). So
+The core is imported at the start. Features and large libraries are loaded with their first use, in a thread (`load_module`). A
+`lazy import` is only for a library that is small, or that is first used in a thread or before the event loop starts. Either way,
 an agent must be restarted after an upgrade of its files, or it may load modules of two versions.
 """

@@ -6,6 +6,7 @@ Only Linux has these settings. On other systems, the functions do nothing. Sourc
 import signal
 import sys
 from typing import Final
+lazy import ctypes
 
 _PR_SET_PDEATHSIG: Final = 1
 _PR_SET_CHILD_SUBREAPER: Final = 36
@@ -26,6 +27,4 @@ def adopt_orphans() -> None:
 
 def _control_process(option: int, value: int) -> None:
     if sys.platform == "linux":
-        import ctypes
-
         ctypes.CDLL(None).prctl(option, ctypes.c_ulong(value), 0, 0, 0)

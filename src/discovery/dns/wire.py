@@ -8,14 +8,13 @@ module. Names are tuples of labels without the root, in the sender's letter case
 import functools
 import struct
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
+lazy import dnslib
+lazy from dnslib import DNSRecord
 
 from discovery.validation.dns_names import MAX_LABEL_BYTES, MAX_NAME_BYTES, Name
-
-if TYPE_CHECKING:
-    from dnslib import DNSRecord
 
 A: Final = 1
 NS: Final = 2
@@ -172,8 +171,6 @@ def _parse_plain_name(encoded: bytes) -> Name | None:
 
 
 def _parse_message(packet: bytes) -> DNSRecord:
-    import dnslib
-
     if len(packet) > MAX_MESSAGE_BYTES:
         raise MalformedMessage(f"message has {len(packet)} bytes, expected at most {MAX_MESSAGE_BYTES}")
     try:
@@ -211,8 +208,6 @@ def parse_response(packet: bytes) -> Response:
 
     `DNSRecord` is not used, because it decodes the data of a record without regard to the length that the record states.
     """
-    import dnslib
-
     try:
         _, flags, questions, answers, authorities, _ = HEADER.unpack_from(packet)
         response = Response(rcode=flags & RCODE, answer=[], authority=[], additional=[])

@@ -7,16 +7,14 @@ bytes are the additional authenticated data. Packets have none.
 
 import random
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
+lazy from cryptography.exceptions import InvalidTag
+lazy from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from .codec import compress_message
 from .messages import Kind
-
-if TYPE_CHECKING:
-    from cryptography.hazmat.primitives.ciphers.aead import AESGCM
-
 
 ENCRYPTION_OVERHEAD: Final = 29
 """Bytes that version 1 adds to a packet."""
@@ -67,9 +65,6 @@ class Keyring:
 
     def add(self, key: bytes) -> None:
         """Install a key, so that messages encrypted with it are accepted."""
-        # Only agents with encryption need the library. They add their first key while they start.
-        from cryptography.hazmat.primitives.ciphers.aead import AESGCM
-
         check_key(key)
         self._ciphers.setdefault(key, AESGCM(key))
 
@@ -103,8 +98,6 @@ class Keyring:
         return _remove_padding(plaintext) if version == _VERSION_PADDED else plaintext
 
     def _try_keys(self, nonce: bytes, ciphertext: bytes, additional: bytes) -> bytes:
-        from cryptography.exceptions import InvalidTag
-
         for cipher in self._ciphers.values():
             try:
                 return cipher.decrypt(nonce, ciphertext, additional)

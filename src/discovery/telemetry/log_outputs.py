@@ -12,6 +12,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Final, TextIO
+lazy from logging.handlers import SysLogHandler
 
 from discovery.tasks import runtime
 
@@ -177,8 +178,6 @@ class Syslog:
     """Output to the local syslog daemon. Unlike `SysLogHandler`, it reports its errors."""
 
     def __init__(self, facility: str) -> None:
-        from logging.handlers import SysLogHandler
-
         if facility.lower() not in SysLogHandler.facility_names:
             raise ValueError(f"invalid syslog_facility {facility}, expected a name such as LOCAL0 or DAEMON")
         self.name = f"syslog at {_SYSLOG_ADDRESS}"

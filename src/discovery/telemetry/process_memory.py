@@ -9,6 +9,7 @@ from contextlib import suppress
 from functools import cache
 from pathlib import Path
 from typing import Final
+lazy import ctypes
 
 LOW_MEMORY_PROBLEM: Final = "its memory is low"
 """Text with which a server reports to `doctor` that it has reached the mark for writes."""
@@ -58,8 +59,6 @@ def measure_used_bytes() -> int:
 
 def _read_allocator_reports() -> bytes:
     """Return the output of malloc_info(3) and `sys._debugmallocstats`, the only statistics of Python's allocator in bytes."""
-    import ctypes
-
     # Unlike `CDLL`, this keeps the interpreter lock. Otherwise a busy thread would delay each call by 5 ms.
     libc = ctypes.PyDLL(None)
     libc.fmemopen.restype = ctypes.c_void_p
@@ -121,7 +120,4 @@ def release_free_memory(*, is_urgent: bool = False) -> None:
 
 @cache
 def _find_c_function(name: str) -> Callable[..., int] | None:
-    # Imported here, because a client agent starts without ctypes.
-    import ctypes
-
     return getattr(ctypes.CDLL(None), name, None)

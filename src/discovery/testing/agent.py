@@ -4,6 +4,7 @@ import json
 import os
 from contextlib import closing
 from typing import IO, Any, Final, NamedTuple
+lazy from http.client import HTTPConnection
 
 HOST: Final = "127.0.0.1"
 
@@ -52,9 +53,6 @@ class Agent:
 
         A `body` of bytes or text is sent as it is, any other as JSON. Raises `ApiError` and `OSError`.
         """
-        # This import loads `ssl` and `email`, which would delay test runs that start no agent.
-        from http.client import HTTPConnection
-
         if body is not None and not isinstance(body, bytes):
             body = (body if isinstance(body, str) else json.dumps(body)).encode()
         with closing(HTTPConnection(self.host, self.ports.http, timeout=timeout_seconds)) as connection:

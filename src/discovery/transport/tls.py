@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Final
 
 import msgspec
+lazy from cryptography import x509
 
 from discovery.base.bounded_map import BoundedMap
 from discovery.tasks import runtime
@@ -312,9 +313,6 @@ def _check_own_name(options: TlsOptions) -> None:
     """Raise `InvalidTls` if other servers with the same options would reject the Raft connections of this one."""
     if not (options.has_raft_peers and options.verify_incoming and options.verify_raft_hostname):
         return
-    # Only servers with TLS need this module, which takes long to load.
-    from cryptography import x509
-
     certificate = x509.load_pem_x509_certificate(Path(options.cert_file).read_bytes())
     name = _server_name(options)
     try:

@@ -6,6 +6,7 @@ import socket
 from pathlib import Path
 
 import msgspec
+lazy import psutil
 
 type IpAddress = ipaddress.IPv4Address | ipaddress.IPv6Address
 
@@ -27,9 +28,6 @@ class InterfaceAddress(msgspec.Struct, frozen=True):
 
 def list_interfaces() -> list[InterfaceAddress]:
     """Return the addresses of all interfaces, grouped by interface in the system's order. Raises `OSError`."""
-    # Imported here, because an agent with explicit addresses does not need it.
-    import psutil
-
     default = _find_default_interface()
     found = []
     try:

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Final
 
 import msgspec
+lazy from cryptography import x509
 
 from discovery.config.sources.read import read_file_versions
 from discovery.config.sources.tree import ConfigError
@@ -173,9 +174,6 @@ def read_expiry(path: Path) -> list[Expiry]:
 
 
 def _parse_expiry(data: bytes, file: str) -> list[Expiry]:
-    # Only agents with certificates need this module, which takes long to load.
-    from cryptography import x509
-
     certificates = x509.load_pem_x509_certificates(data) if BEGIN_CERTIFICATE in data else []
     return [
         Expiry(

@@ -4,11 +4,12 @@ import asyncio
 import re
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Iterable, Mapping
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import Any, Final, Protocol
 
 import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
+lazy from aiohttp.web import StreamResponse
 
 from discovery.acl.identity import Identity, PermissionDenied
 from discovery.acl.permissions import Access
@@ -42,10 +43,6 @@ from .json_body import DecodeError, Decoder, UnknownField, find_dropped_fields, 
 from .owners import AcquiredLocks
 from .query_string import NO_PARAMS, Params, blocking_options, consistency_options
 from .read_cache import ReadCache
-
-if TYPE_CHECKING:
-    from aiohttp.web import StreamResponse
-
 
 _SHORT_BODY_BYTES: Final = 64 * 1024
 """Maximum size of a request body that is read without first checking that the token has some write permission."""
@@ -555,9 +552,6 @@ class RequestContext:
 
     async def start_stream(self, content_type: str, headers: Mapping[str, str]) -> StreamResponse:
         """Send the head of a response without a fixed length, and return the response to write to."""
-        # The connection has loaded aiohttp for this request.
-        from aiohttp.web import StreamResponse
-
         configured = self.api.options.response_headers
         response = StreamResponse(headers={**configured, **headers, **({"Content-Type": content_type} if content_type else {})})
         if self.request.head.is_http_1_0:

@@ -7,6 +7,7 @@ median of the distances to their servers. Source: Consul documentation (`catalog
 import math
 from collections.abc import Callable, Iterable
 from typing import Protocol
+lazy import statistics
 
 import msgspec
 
@@ -67,8 +68,6 @@ class Datacenters:
 
     def list_by_distance(self) -> list[str]:
         """Return all known datacenters, nearest first."""
-        import statistics
-
         origin = self._pool.coordinate_of(self._own_name)
         distances: dict[str, list[float]] = {self._own: [0.0]}
         for name, server in self._servers():

@@ -6,14 +6,13 @@ a value. Parsing takes linear time.
 
 import re
 from functools import cache
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import Any, Final, cast
 
 import msgspec
+lazy from lark import Lark, Transformer, UnexpectedCharacters, UnexpectedInput, UnexpectedToken
+lazy from lark.lexer import PatternRE, TerminalDef
 
 from discovery.base.errors import InvalidRequest
-
-if TYPE_CHECKING:
-    from lark import Lark, UnexpectedInput
 
 MAX_LENGTH: Final = 8192
 MAX_DEPTH: Final = 64
@@ -91,8 +90,6 @@ Expression = Comparison | Not | And | Or
 
 def parse_filter(text: str) -> Expression:
     """Parse an expression. Raises `FilterError` with the position of the first syntax error."""
-    from lark import UnexpectedInput
-
     if len(text) > MAX_LENGTH:
         raise FilterError(f"the expression is longer than {MAX_LENGTH} characters")
     try:
@@ -108,8 +105,6 @@ def parse_filter(text: str) -> Expression:
 @cache
 def get_parser() -> Lark:
     """Return the parser. It is created on first use, because importing lark takes longer than most agents need to start."""
-    from lark import Lark, Transformer
-    from lark.lexer import PatternRE, TerminalDef
 
     def require_whole_word(terminal: TerminalDef) -> None:
         """Make a keyword match only as a whole word, so that `in` does not match the start of `index`.
@@ -194,8 +189,6 @@ def _unquote(text: str) -> str:
 
 def _format_syntax_error(text: str, error: UnexpectedInput) -> str:
     """Return line, column and offset of a syntax error, and the terminals that were expected there."""
-    from lark import UnexpectedCharacters, UnexpectedToken
-
     offset = len(text)
     allowed: set[str] = set()
     if isinstance(error, UnexpectedCharacters):

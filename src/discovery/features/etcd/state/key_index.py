@@ -10,6 +10,7 @@ from functools import cache
 from importlib.util import find_spec
 from operator import attrgetter
 from typing import Final
+lazy import ctypes
 
 from discovery.state.containers.tables import Steps
 
@@ -227,7 +228,4 @@ def _load_untrack() -> Callable[[object], None]:
     # Python can be built without ctypes. The collections then only take longer.
     if find_spec("_ctypes") is None:
         return lambda _: None
-    # Imported here, because an agent starts without ctypes.
-    import ctypes
-
     return ctypes.PYFUNCTYPE(None, ctypes.py_object)(("PyObject_GC_UnTrack", ctypes.pythonapi))

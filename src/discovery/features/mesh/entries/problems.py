@@ -9,6 +9,9 @@ from contextlib import suppress
 from itertools import chain
 from typing import Final
 
+lazy from cryptography import exceptions, x509
+lazy from cryptography.hazmat.primitives.asymmetric.rsa import RSAPublicKey
+
 from discovery.base.identifiers import fold
 from discovery.model.mesh.config_entries import (
     GLOBAL,
@@ -186,10 +189,6 @@ def _check_hosts(hosts: list[str]) -> _Problems:
 
 
 def _check_certificate(entry: ConfigEntry) -> _Problems:
-    # No other kind needs this library, which takes long to load.
-    from cryptography import exceptions, x509
-    from cryptography.hazmat.primitives.asymmetric.rsa import RSAPublicKey
-
     try:
         key = x509.load_pem_x509_certificate(entry.get("Certificate", "").encode()).public_key()
     except ValueError, x509.InvalidVersion, exceptions.UnsupportedAlgorithm:

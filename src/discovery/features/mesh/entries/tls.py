@@ -2,6 +2,9 @@
 
 from typing import Final
 
+lazy from cryptography import exceptions, x509
+lazy from cryptography.hazmat.primitives.serialization import load_pem_private_key
+
 from discovery.base.errors import InvalidRequest
 from discovery.model.records import is_empty
 from discovery.syntax.field_names import always
@@ -53,10 +56,6 @@ class InlineCertificate(NewerEntry, frozen=True, kw_only=True):
     private_key: str = ""
 
     def validate(self) -> None:
-        # No other kind needs this library, which takes long to load.
-        from cryptography import exceptions, x509
-        from cryptography.hazmat.primitives.serialization import load_pem_private_key
-
         try:
             public_key = x509.load_pem_x509_certificate(self.certificate.encode()).public_key()
         except ValueError, x509.InvalidVersion, exceptions.UnsupportedAlgorithm:
