@@ -244,7 +244,7 @@ def test_request_to_another_datacenter_waits_in_silence_and_fails_at_a_cut(tmp_p
     with contextlib.ExitStack() as stack:
         for agent in (primary, secondary):
             stack.callback(agent.start().kill)
-            until(lambda agent=agent: agent.status_of("GET", "/v1/kv/key")[0] == 404, "the token")  # type: ignore[misc]
+            until(lambda agent=agent: agent.status_of("GET", "/v1/kv/key")[0] == 404, "the token")
         assert primary.put("key", b"1")
         until(lambda: secondary.get("key", "&dc=dc1"), "a route to the primary datacenter")
 

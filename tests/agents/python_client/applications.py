@@ -21,7 +21,7 @@ def create_flask() -> Any:
 
     app = Flask(__name__)
     app.add_url_rule("/", "pid", lambda: str(os.getpid()))
-    app.wsgi_app = register_wsgi(app.wsgi_app, SERVICE)  # type: ignore[method-assign, assignment]
+    app.wsgi_app = register_wsgi(app.wsgi_app, SERVICE)
     return app
 
 

@@ -20,7 +20,7 @@ SUSPECT, ALIVE, DEAD, LEAVE_INTENT = b"\x03", b"\x04", b"\x05", b"\x08\x00"
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     with running(Cluster(tmp_path_factory.mktemp("agents"), 3, clients=1)) as started:
         for agent in started.agents:
-            until(lambda agent=agent: len(agent.http("GET", "/v1/agent/members")) == 4, "all members")  # type: ignore[misc]
+            until(lambda agent=agent: len(agent.http("GET", "/v1/agent/members")) == 4, "all members")
         yield started
 
 

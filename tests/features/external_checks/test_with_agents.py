@@ -85,7 +85,7 @@ def test_checks_pause_while_consul_esm_passes(server: Agent) -> None:
     until(lambda: count_running(server), "the check to start")
     for status, count in (("passing", 0), ("critical", 1)):
         register(server, {}, Node="other", NodeMeta={}, Service={"Service": "consul-esm"}, Check={"Name": "up", "Status": status})
-        until(lambda count=count: count_running(server) == count, f"{count} checks")  # type: ignore[misc]
+        until(lambda count=count: count_running(server) == count, f"{count} checks")
 
 
 def test_clients_share_checks_with_their_token_until_they_end(server: Agent, tmp_path: Path) -> None:

@@ -47,7 +47,7 @@ async def test_claims_become_attributes() -> None:
     )
     expected = {"user": "Ann", "team": "db/x", "admin": "true", "missing": "", "second": "2"}
     assert attributes.variables == {f"value.{name}": value for name, value in expected.items()}
-    assert attributes.fields.list == {"groups": ["a", "3"], "users": ["Ann"]}  # type: ignore[union-attr]
+    assert attributes.fields.list == {"groups": ["a", "3"], "users": ["Ann"]}
 
 
 @pytest.mark.parametrize(

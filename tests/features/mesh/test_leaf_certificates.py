@@ -46,8 +46,8 @@ class Rig:
         self.signed = 0
         self.deleted_tokens: set[str] = set()
         self.now = time.time()
-        self.cache = ReadCache(self, identities=UNRESTRICTED)  # type: ignore[arg-type]
-        self.certificates = LeafCertificates(self, self.cache, "dc1", Soon(), lambda: self.now)  # type: ignore[arg-type]
+        self.cache = ReadCache(self, identities=UNRESTRICTED)
+        self.certificates = LeafCertificates(self, self.cache, "dc1", Soon(), lambda: self.now)
 
     async def call(self, method: Any, request: Any) -> Any:
         if method == CONNECT_CA_SIGN:

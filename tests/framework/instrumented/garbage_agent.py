@@ -86,7 +86,7 @@ def report(path: Path) -> None:
         if os.environ.get("KEEP_GARBAGE"):
             gc.disable()
             # This process must not collect, and the agent has no setting for that.
-            CollectionSchedule.is_due = lambda *_: False  # type: ignore[method-assign]
+            CollectionSchedule.is_due = lambda *_: False
         unfinished = path.with_suffix(".new")
         unfinished.write_bytes(msgspec.json.encode(collect()))
         unfinished.replace(path)

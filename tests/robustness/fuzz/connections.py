@@ -32,18 +32,18 @@ class Loop(asyncio.SelectorEventLoop):
     def time(self) -> float:
         return self._now
 
-    def call_soon(self, callback: Any, *arguments: Any, context: Any = None) -> asyncio.Handle:  # type: ignore[override]
+    def call_soon(self, callback: Any, *arguments: Any, context: Any = None) -> asyncio.Handle:
         self._callbacks += 1
         return super().call_soon(callback, *arguments, context=context)
 
-    def call_at(self, when: float, callback: Any, *arguments: Any, context: Any = None) -> asyncio.TimerHandle:  # type: ignore[override]
+    def call_at(self, when: float, callback: Any, *arguments: Any, context: Any = None) -> asyncio.TimerHandle:
         if when - self._now > self._instant_seconds:
             return super().call_at(when, callback, *arguments, context=context)
         return cast(asyncio.TimerHandle, self.call_soon(callback, *arguments, context=context))
 
     async def create_server(self, protocol_factory: Any, *arguments: object, **options: object) -> Any:
         self.make_connection = protocol_factory
-        return asyncio.Server(self, [], protocol_factory, None, 1, None)  # type: ignore[call-arg]
+        return asyncio.Server(self, [], protocol_factory, None, 1, None)
 
     def exchange(self, packets: Iterable[bytes], wait_seconds: float = 0) -> bytes:
         """Send the packets on a new connection, wait, and close it. Return the output.

@@ -70,7 +70,7 @@ class Clock:
 
 
 def create(servers: Servers, clock: Clock, **options: object) -> ClientIdentityResolver:
-    access = AccessOptions(enabled=True, allow_by_default=False, **options)  # type: ignore[arg-type]
+    access = AccessOptions(enabled=True, allow_by_default=False, **options)
     return ClientIdentityResolver(access, datacenter="dc1", read=servers.read, wait=servers.wait, clock=clock, wall_clock=clock)
 
 

@@ -32,7 +32,7 @@ class Upstream(asyncio.DatagramProtocol):
     def address(self) -> str:
         return f"{HOST}:{self.port}"
 
-    def connection_made(self, transport: asyncio.DatagramTransport) -> None:  # type: ignore[override]
+    def connection_made(self, transport: asyncio.DatagramTransport) -> None:
         self.transport = transport
 
     def datagram_received(self, data: bytes, addr: tuple[str, int]) -> None:

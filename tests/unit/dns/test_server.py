@@ -91,7 +91,7 @@ async def test_alias_is_returned_if_target_cannot_be_resolved(caplog: pytest.Log
 
 async def test_unexpected_exception_is_servfail_and_logged(caplog: pytest.LogCaptureFixture) -> None:
     catalog = reference_catalog()
-    catalog.failure = ZeroDivisionError()  # type: ignore[assignment]
+    catalog.failure = ZeroDivisionError()
     async with running_server(catalog) as client:
         packet = await exchange_raw_udp(client, encode_query(number=7))
         assert dns.message.from_wire(packet).rcode() == dns.rcode.SERVFAIL

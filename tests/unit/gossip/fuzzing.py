@@ -45,18 +45,18 @@ class Recorder:
                 self.streams.append(data)
                 return receive(data, now)
 
-            stream.receive = record  # type: ignore[method-assign]
+            stream.receive = record
             return stream
 
-        target.core.receive_packet = receive_packet  # type: ignore[method-assign]
-        target.core.accept_stream = accept_stream  # type: ignore[method-assign,assignment]
+        target.core.receive_packet = receive_packet
+        target.core.accept_stream = accept_stream
         for number, peer in enumerate(pool):
             peer.core.update_tags({"id": peer.name, "round": "2"}, pool.now)
             peer.core.send_user_event(f"event{number}", bytes(number), bool(number % 2), pool.now)
             pool.process_output(peer)
         pool.run(150)
-        target.core.receive_packet = original_receive  # type: ignore[method-assign]
-        target.core.accept_stream = original_accept  # type: ignore[method-assign]
+        target.core.receive_packet = original_receive
+        target.core.accept_stream = original_accept
 
 
 class Attacker:

@@ -265,6 +265,6 @@ def deliver(pool: SimulatedPool, target: Peer, *messages: Message | SerfMessage)
     """Deliver forged messages to one member, each in its own packet."""
     for message in messages:
         is_serf = isinstance(message, LeaveIntent | JoinIntent | SerfState | UserEventMessage)
-        data = bytes((Kind.USER,)) + serf_messages.encode(message) if is_serf else encode(message)  # type: ignore[arg-type]
+        data = bytes((Kind.USER,)) + serf_messages.encode(message) if is_serf else encode(message)
         target.core.receive_packet(data, EVIL_ADDRESS, pool.now)
     pool.process_output(target)

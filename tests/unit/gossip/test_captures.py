@@ -76,7 +76,7 @@ def check_message(message: bytes) -> str:
     if kind == Kind.USER:
         return check_serf_message(body)
     value = decode_struct(body, STRUCT_TYPES[kind])
-    assert encode(value)[0] == kind  # type: ignore[arg-type]
+    assert encode(value)[0] == kind
     if isinstance(value, Ack) and value.payload:
         assert unpack_value(encode_payload(decode_payload(value.payload))[1:]) == unpack_value(value.payload[1:])
     if hasattr(value, "meta"):
@@ -93,7 +93,7 @@ def check_serf_message(message: bytes) -> str:
         assert (header_again, inner_again) == (header, inner)
         return SerfKind(kind).name
     value = decode_struct(body, SERF_STRUCT_TYPES[kind])
-    assert serf_messages.encode(value)[0] == kind  # type: ignore[arg-type]
+    assert serf_messages.encode(value)[0] == kind
     payload = getattr(value, "payload", None)
     if isinstance(value, Query | QueryResponse) and payload and payload[0] in (SerfKind.KEY_REQUEST, SerfKind.KEY_RESPONSE):
         check_serf_message(payload)

@@ -97,7 +97,7 @@ def test_captured_serf_message_reencodes_to_same_bytes(packet: bytes, expected: 
     (message,) = decode_packet(packet)
     assert message[0] == 8
     assert unpack(message[2:], type(expected)) == expected
-    assert serf_messages.encode(expected) == message[1:]  # type: ignore[arg-type]
+    assert serf_messages.encode(expected) == message[1:]
     if packet[0] == 0x0C:
         assert codec.add_crc(message) == packet
 

@@ -137,7 +137,7 @@ def test_node_that_is_declared_dead_is_told_at_once() -> None:
     victim.receive(Dead(1, LOCAL_NAME, LOCAL_NAME), Ping(7, LOCAL_NAME))
     answer = [message for destination, message in victim.take_sent() if destination == address_of("n2")]
     assert [type(message) for message in answer] == [Ack, Alive]
-    assert is_newer(answer[1].incarnation, 1)  # type: ignore[attr-defined]
+    assert is_newer(answer[1].incarnation, 1)
 
 
 def test_refuted_death_is_reported_and_cancels_leave_intent() -> None:
@@ -239,7 +239,7 @@ def test_live_member_keeps_its_address_after_forged_leave() -> None:
         deliver(pool, peers[0], stolen, msgspec.structs.replace(stolen, incarnation=MAX_INCARNATION))
         pool.run(0.1)
     assert have_converged(peers, peers)
-    assert {peer.core.member("n1").address for peer in peers} == {peers[1].address[0]}  # type: ignore[union-attr]
+    assert {peer.core.member("n1").address for peer in peers} == {peers[1].address[0]}
 
 
 def refuse_duplicate_ids(members: Sequence[Member]) -> None:

@@ -454,7 +454,7 @@ def test_query_response_is_also_sent_through_relays() -> None:
     rig = create_rig("n2", "n3", "n4")
     rig.receive_serf(query("any", flags=1, relay_factor=2))
     direct_response = serf_messages.encode(QueryResponse(5, 99, LOCAL_NAME, 1, None))
-    sent = [(destination, message) for destination, message in rig.take_sent() if message[:1] != bytes((SerfKind.QUERY,))]  # type: ignore[index]
+    sent = [(destination, message) for destination, message in rig.take_sent() if message[:1] != bytes((SerfKind.QUERY,))]
     assert (address_of("n2"), direct_response) in sent
     header = pack(RelayHeader(RelayAddress(pack_ip("10.0.0.2"), 7946), "n2"))
     relayed = [(destination, message) for destination, message in sent if message != direct_response]
@@ -462,7 +462,7 @@ def test_query_response_is_also_sent_through_relays() -> None:
     assert {message for _, message in relayed} == {bytes((SerfKind.RELAY,)) + header + direct_response}
     # In a cluster that is hardly larger than the number of relays, responses are not relayed.
     rig.receive_serf(query("any", id=100, flags=1, relay_factor=4))
-    assert [message[0] for _, message in rig.take_sent() if message[0] == SerfKind.RELAY] == []  # type: ignore[index]
+    assert [message[0] for _, message in rig.take_sent() if message[0] == SerfKind.RELAY] == []
 
 
 def test_key_query_contains_relay_factor() -> None:

@@ -199,7 +199,7 @@ def test_restarted_node_overrides_its_old_incarnation(seed: int) -> None:
     pool.join(again, peers[0])
     all_peers = [*peers[:4], again]
     assert pool.run_until(lambda: have_converged(all_peers, all_peers), 10)
-    assert pool.run_until(lambda: all(peer.core.member("n4").tags == {"life": "second"} for peer in all_peers), 10)  # type: ignore[union-attr]
+    assert pool.run_until(lambda: all(peer.core.member("n4").tags == {"life": "second"} for peer in all_peers), 10)
 
 
 def test_member_can_rejoin_after_leave() -> None:

@@ -364,7 +364,7 @@ def test_healthy_node_probes_faster_after_suspicion() -> None:
         assert count_probes(rig, 10.0) in (9, 10, 11)
         rig.receive(Suspect(1, "n2", "n3"))
         rig.swim.awareness.add(score)
-        rig.swim.awareness.add = lambda delta: None  # type: ignore[method-assign]
+        rig.swim.awareness.add = lambda delta: None
         assert least <= count_probes(rig, 3.0) <= most
         rig.receive(alive("n2", 2))
         assert count_probes(rig, 10.0) in (9, 10, 11)
@@ -661,7 +661,7 @@ def test_ip_addresses_round_trip() -> None:
 def test_timers_run_once_in_order() -> None:
     timers, ran = Timers(), []
     for when in (3.0, 1.0, 2.0):
-        timers.call_later(when, lambda now, when=when: ran.append((when, now)), 0.0)  # type: ignore[misc]
+        timers.call_later(when, lambda now, when=when: ran.append((when, now)), 0.0)
     timers.call_later(1.5, lambda now: ran.append((1.5, now)), 0.0).cancel()
     timers.run_due(2.5)
     timers.postpone(10, 12.5)

@@ -90,7 +90,7 @@ async def test_restarted_member_of_a_large_pool_reconnects_to_one_member_at_a_ti
     snapshot.write_text("".join(f"alive: other-{number} 127.0.0.1:{1 + number}\n" for number in range(50)))
     pool = await pools.start("restarted", timing=QUIET, snapshot_path=snapshot, has_join_addresses=True)
     names: list[str] = []
-    pool.gossip._require_core().reconnect = lambda name, address: names.append(name)  # type: ignore[method-assign]
+    pool.gossip._require_core().reconnect = lambda name, address: names.append(name)
     await wait_until(lambda: names, "the first reconnect")
     assert len(names) < 16
 

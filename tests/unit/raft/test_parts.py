@@ -215,7 +215,7 @@ def test_unknown_message_and_entry_kinds_are_refused() -> None:
     with pytest.raises(msgspec.DecodeError):
         m.decode(msgspec.msgpack.encode([[99, "a", "b", 3]]))
     with pytest.raises(msgspec.DecodeError):
-        m.decode(m.encode([m.AppendEntries("a", "b", 3, 4, 2, 4, (m.Entry(5, 3, 9, b""),))]))  # type: ignore[arg-type]
+        m.decode(m.encode([m.AppendEntries("a", "b", 3, 4, 2, 4, (m.Entry(5, 3, 9, b""),))]))
 
 
 def test_additional_message_fields_are_ignored() -> None:

@@ -84,8 +84,8 @@ def test_hcl_text_yields_expected_value(text: str, value: object) -> None:
 
 
 def test_integers_and_floats_remain_distinct() -> None:
-    assert type(parse_value("a = 1")["a"]) is int  # type: ignore[index]
-    assert type(parse_value("a = 1.0")["a"]) is float  # type: ignore[index]
+    assert type(parse_value("a = 1")["a"]) is int
+    assert type(parse_value("a = 1.0")["a"]) is float
 
 
 @pytest.mark.parametrize(

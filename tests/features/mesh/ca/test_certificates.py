@@ -119,5 +119,5 @@ def test_renewal_is_due_between_60_and_90_percent_of_the_lifetime() -> None:
             return low + (high - low) * self._part
 
     lifetime = leaf.valid_before - leaf.valid_after
-    times = [choose_renewal_time(leaf, Fixed(part)) for part in (0, 1)]  # type: ignore[arg-type]
+    times = [choose_renewal_time(leaf, Fixed(part)) for part in (0, 1)]
     assert [round((time - leaf.valid_after) / lifetime, 6) for time in times] == [0.6, 0.9]

@@ -364,7 +364,7 @@ def test_ingress_gateway_serves_tcp_http_and_tls(mesh: Mesh) -> None:
         connection.connect()
         connection.sock = trust_active_root(mesh).wrap_socket(connection.sock, server_hostname="shop.example")
         assert request(connection, Host=f"shop.example:{secure}") == "api-v1"
-        names = {name for kind, name in connection.sock.getpeercert()["subjectAltName"] if kind == "DNS"}  # type: ignore
+        names = {name for kind, name in connection.sock.getpeercert()["subjectAltName"] if kind == "DNS"}
         assert names == {
             "shop.example",
             *(f"*.ingress.{domain}" for domain in ("consul", "dc1.consul", "alt.test", "dc1.alt.test")),

@@ -71,7 +71,7 @@ def _check(data: bytes) -> None:
     receiver = _Receiver()
     for piece in pieces:
         receiver.data_received(piece)
-        if receiver.transport.aborted:  # type: ignore[attr-defined]
+        if receiver.transport.aborted:
             break
     else:
         assert receiver.frames == _split(stream)

@@ -62,8 +62,8 @@ class Client:
             if found == REFUSED:
                 self._on_refused()
                 return
-            operation.result, operation.index = found or (None, 0)  # type: ignore[misc]
-            self._cluster.read_values[key].append(found)  # type: ignore[arg-type]
+            operation.result, operation.index = found or (None, 0)
+            self._cluster.read_values[key].append(found)
             self._on_returned(operation)
 
         node.schedule(0, lambda: node.read(key, respond), for_client=True)

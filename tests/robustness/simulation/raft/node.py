@@ -90,7 +90,7 @@ class Node:
         self._installing = False
         self._was_leader = False
         # The simulated disk has the methods of both stores that `recover` calls, but inherits from neither.
-        recovered = recover(self.disk, self.disk, recent_bytes=self.cluster.plan.options.recent_bytes)  # type: ignore[arg-type]
+        recovered = recover(self.disk, self.disk, recent_bytes=self.cluster.plan.options.recent_bytes)
         self.machine = Machine()
         if recovered.snapshot is not None:
             self.cluster.counters["starts from a snapshot"] += 1

@@ -43,7 +43,7 @@ def test_ignored_configured_key_is_reported(tmp_path: Path, caplog: pytest.LogCa
     keyring.load(file, encoded(FIRST), pool="WAN")
     (record,) = caplog.records
     assert record.getMessage() == "keyring doesn't include key provided with -encrypt, using keyring"
-    shown = record.fields  # type: ignore[attr-defined]
+    shown = record.fields
     assert (shown["keyring"], shown["file"]) == ("WAN", file)
     assert encoded(FIRST) not in str(shown)
 

@@ -76,7 +76,7 @@ def test_duplicate_node_id_is_logged_with_solution(caplog: pytest.LogCaptureFixt
         RULES.validate_lan([member("original", {"id": OTHER_ID}), replace(member("copy", {"id": OTHER_ID}), port=8311)])
     (record,) = caplog.records
     assert "delete the file node-id in the data_dir" in record.getMessage()
-    shown = record.fields  # type: ignore[attr-defined]
+    shown = record.fields
     assert (shown["node"], shown["other_node"]) == ("copy", "original")
 
 

@@ -28,7 +28,7 @@ def _set_value(api: ApiHarness, value: bytes) -> None:
 
 async def _get(client: Client) -> str:
     client.send(GET)
-    return (await client.receive()).json()[0]["Value"]  # type: ignore[no-any-return]
+    return (await client.receive()).json()[0]["Value"]
 
 
 @pytest.fixture
@@ -343,7 +343,7 @@ CONSISTENT_GET = encode_request("GET", "/v1/kv/a?consistent")
 
 async def _read_consistently(client: Client) -> str:
     client.send(CONSISTENT_GET)
-    return (await client.receive()).json()[0]["Value"]  # type: ignore[no-any-return]
+    return (await client.receive()).json()[0]["Value"]
 
 
 async def test_consistent_read_uses_cache_after_quorum_confirmation(api: ApiHarness, client: Client) -> None:

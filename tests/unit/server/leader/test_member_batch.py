@@ -35,7 +35,7 @@ async def test_members_that_change_together_share_log_entries(
         scans: list[None] = []
         entries: list[int] = []
         list_members = leader_tasks._reconciler._members
-        monkeypatch.setattr(leader_tasks._reconciler, "_members", lambda: scans.append(None) or list_members())  # type: ignore[func-returns-value]
+        monkeypatch.setattr(leader_tasks._reconciler, "_members", lambda: scans.append(None) or list_members())
         only.server.replica.reader.follow(lambda store: entries.append(store.index))
         for status, check_status in ((FAILED, "critical"), (ALIVE, "passing")):
             entries.clear()
