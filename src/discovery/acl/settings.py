@@ -89,6 +89,11 @@ class AccessOptions(msgspec.Struct, frozen=True, kw_only=True):
     tokens: TokenSlots = msgspec.field(default_factory=TokenSlots)
 
     @property
+    def is_open(self) -> bool:
+        """Whether a request without a token may do more than the policies of the anonymous token grant."""
+        return not self.enabled or self.allow_by_default or self.report_only or bool(self.tokens.default)
+
+    @property
     def default_policy(self) -> str:
         return "allow" if self.allow_by_default else "deny"
 

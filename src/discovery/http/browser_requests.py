@@ -4,6 +4,9 @@ A browser lets any web page send requests to this API. A page can also let its o
 (DNS rebinding), so that the request looks like one of the same origin. Browsers state the origin of the page in the header
 `Origin` of each write. Other clients do not send it, so they are not affected.
 
+The browser hides the response to a read from a page of another origin, but not from a rebound one. Such a read has no `Origin`,
+and without TLS no `Sec-Fetch-Site` either. So its other headers reveal it (`request/browsers.py`), and its `Host` decides.
+
 Sources: Fetch standard, section "`Origin` header"; Fetch Metadata Request Headers.
 """
 
@@ -22,7 +25,7 @@ _ANY: Final = "*"
 
 
 class BrowserRequests:
-    """Policy that decides which web pages may send write requests.
+    """Policy that decides which web pages may send write requests, and which may read an open agent.
 
     Pages of the configured origins may write. So may this agent's own pages, if the browser reaches the agent by an IP address,
     `localhost`, its node name, or a name in one of its DNS domains. Under any other name they need a valid token, which a foreign
@@ -34,6 +37,8 @@ class BrowserRequests:
     ) -> None:
         cors = [value for name, value in response_headers.items() if name.lower() == "access-control-allow-origin"]
         self._allowed_origins = frozenset(origin.lower().rstrip("/") for origin in (*allowed_origins, *cors))
+        allowed = filter(None, map(_ORIGIN.fullmatch, self._allowed_origins))
+        self._allowed_names = frozenset(_split_port(origin[2])[0] for origin in allowed)
         self._node_name = node_name.lower()
         self._domains = tuple("." + domain.lower().strip(".") for domain in (*dns_domains, "localhost") if domain.strip("."))
 
@@ -58,6 +63,20 @@ class BrowserRequests:
                 "http_config.allowed_origins on this agent."
             )
         return None
+
+    def find_read_refusal(self, headers: CIMultiDictProxy[str], *, has_token: bool = False) -> str | None:
+        """Return the error text if a browser sent a read under a host name that may be rebound, else None."""
+        host = headers.get("Host", "").lower()
+        name = _split_port(host)[0]
+        if has_token or not host or name in self._allowed_names or self._is_own_name(name):
+            return None
+        if not self._allowed_origins.isdisjoint((_ANY, headers.get("Origin", _ANY).lower())):
+            return None
+        return (
+            f"Web pages must not read data through the host name {host}, which is not a name of this agent. "
+            f'Use the IP address of the agent, send a valid ACL token, or add "http://{host}" or "https://{host}" to '
+            "http_config.allowed_origins on this agent."
+        )
 
     def _is_own_name(self, name: str) -> bool:
         if name in ("localhost", self._node_name) or name.endswith(self._domains):

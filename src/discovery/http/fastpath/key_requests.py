@@ -419,7 +419,7 @@ class KeyRequests:
         options = self._api.options
         if not head.keep_alive or head.is_http_1_0 or head.is_chunked or head.expects_continue:
             return False
-        if head.is_from_browser or head.namespace or "Cache-Control" in request.headers:
+        if head.may_be_browser or head.namespace or "Cache-Control" in request.headers:
             return False
         return head.content_length <= (options.limits.kv_max_value_size if request.method == "PUT" else 0)
 

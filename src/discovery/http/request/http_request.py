@@ -18,8 +18,8 @@ class Headers(msgspec.Struct, frozen=True, gc=False):
 
     `content_length` is 0 without a body, and `is_chunked` means that the body's length is unknown. `response_variant` contains
     the headers that may affect the response to a GET request, or is None if the response must not be cached. `is_from_browser`
-    means that the request names the origin of a web page. `token` and `namespace` are the ACL token and the Consul namespace in
-    the headers.
+    means that the request names the origin of a web page, as each write of a browser does. `may_be_browser` also covers its
+    reads. `token` and `namespace` are the ACL token and the Consul namespace in the headers.
     """
 
     fields: CIMultiDictProxy[str]
@@ -30,6 +30,7 @@ class Headers(msgspec.Struct, frozen=True, gc=False):
     expects_continue: bool
     accepts_gzip: bool
     is_from_browser: bool
+    may_be_browser: bool
     token: str
     namespace: str
     response_variant: str | None

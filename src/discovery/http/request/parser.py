@@ -21,6 +21,7 @@ from multidict import CIMultiDict, CIMultiDictProxy
 from discovery.http.response.reply import accepts_gzip
 from discovery.syntax.go_text import clean_text
 
+from .browsers import may_be_browser
 from .http_request import Headers, HttpRequest
 
 MAX_LINE_BYTES: Final = 64 * 1024
@@ -189,6 +190,8 @@ def _parse_headers(lines: bytes, is_http_1_0: bool) -> Headers:
     is_chunked = "Transfer-Encoding" in headers
     expects_continue = headers.get("Expect", "").lower() == "100-continue"
     is_cacheable = collector.keep_alive and not (is_http_1_0 or content_length or is_chunked or "Expect" in headers)
+    # The response cache ignores `Host`, and would bypass the check of a browser's requests.
+    is_browser = may_be_browser(headers)
     return Headers(
         fields=CIMultiDictProxy(headers),
         is_http_1_0=is_http_1_0,
@@ -198,9 +201,10 @@ def _parse_headers(lines: bytes, is_http_1_0: bool) -> Headers:
         expects_continue=expects_continue,
         accepts_gzip=accepts_gzip(headers.get("Accept-Encoding", "")),
         is_from_browser="Origin" in headers or "Sec-Fetch-Site" in headers,
+        may_be_browser=is_browser,
         token=clean_text(_find_token(headers)),
         namespace=headers.get("X-Consul-Namespace", ""),
-        response_variant=_response_variant(headers) if is_cacheable else None,
+        response_variant=_response_variant(headers) if is_cacheable and not is_browser else None,
         size=len(lines) + _FIELD_BYTES * len(headers),
     )
 
