@@ -2,8 +2,8 @@
 
 import json
 import re
-from collections.abc import Iterable
-from typing import Final
+from collections.abc import Iterable, Sequence
+from typing import Final, NamedTuple
 
 HIDDEN: Final = "hidden"
 """Replacement for a secret, same as in Consul."""
@@ -29,6 +29,50 @@ _HEADER: Final = re.compile(
 
 _PRIVATE_KEY: Final = re.compile(r"(PRIVATE KEY-----)(?:[A-Za-z0-9+/=\s]|\\[nr])+")
 _KEY_BLOCK: Final = re.compile(r"-----BEGIN [A-Z ]{0,20}PRIVATE KEY-----.*?(?:-----END [A-Z ]{0,40}-----\s*|\Z)", re.DOTALL)
+_URL: Final = re.compile(
+    r"([a-z][a-z0-9+.-]*://|)"
+    # A password with an unescaped `/`, `?` or `#` makes the port invalid. The user then extends to the last `@`.
+    r"(?:([^/?#@\[:]*:(?!\d*(?:[/?#]|\Z))[^/?#@]*[/?#].*|[^/?#]*)@)?"
+    r"([^?#]*)(.*)",
+    re.IGNORECASE | re.DOTALL,
+)
+_URL_IN_TEXT: Final = re.compile(r"https?://\S+", re.IGNORECASE)
+_PROGRAM: Final = re.compile(r"[^\s=]*")
+
+
+class UrlParts(NamedTuple):
+    """URL that may be invalid, split by where credentials can be: in `user` and `query`."""
+
+    scheme: str
+    """Scheme with `://`."""
+    user: str
+    """User and password, without `@`."""
+    location: str
+    """Host, port and path."""
+    query: str
+    """Query and fragment, with the first `?` or `#`."""
+
+
+def split_url(url: str) -> UrlParts:
+    parts = _URL.match(url)
+    assert parts is not None, "each part of the pattern is optional"
+    return UrlParts(*parts.groups(""))
+
+
+def strip_url(url: str) -> str:
+    """Return the scheme, host and path of a URL, which is all that a text may show of a URL that a user has configured."""
+    parts = split_url(url)
+    return parts.scheme + parts.location
+
+
+def strip_urls(text: str) -> str:
+    """Return `text` with `strip_url` applied to each HTTP URL in it."""
+    return _URL_IN_TEXT.sub(lambda url: strip_url(url[0]), text)
+
+
+def hide_arguments(command: Sequence[str], hidden: str = HIDDEN) -> list[str]:
+    """Return the program of a command, and `hidden` for each argument. A whole command line counts as an argument."""
+    return [word if position == 0 and _PROGRAM.fullmatch(word) else hidden for position, word in enumerate(command)]
 
 
 def remove_private_keys(pem: str) -> str:

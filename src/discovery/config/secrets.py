@@ -5,7 +5,7 @@ from collections.abc import Callable, Mapping
 from functools import cache
 from typing import Any, Final
 
-from discovery.base.redaction import HIDDEN, hide_credentials
+from discovery.base.redaction import HIDDEN, hide_arguments, hide_credentials, strip_url, strip_urls
 from discovery.model.settings.sections import Section
 from discovery.model.settings.value_types import ValueType
 from discovery.syntax.field_names import go_name
@@ -19,6 +19,7 @@ from .schema import known_keys
 _SECRET_NAME: Final = re.compile(
     r"token|secret|passw|encrypt|credential|authorization|cookie|header|api_?key|access_?key|private_?key$|^jwt$", re.IGNORECASE
 )
+_COMMAND_NAME: Final = re.compile(r"(?:script_?)?args|handler", re.IGNORECASE)
 _BLOCK: Final = re.compile(r"(?:([\w.\"-]+)\s*[=:]?\s*)?\{|\}")
 _KEY: Final = re.compile(r"([\w.-]+)\"?\s*[=:]")
 _WORD: Final = re.compile(r"\"?([^\s\"',;{}\[\]]{4,})")
@@ -44,8 +45,18 @@ def _hide_in_section(section: Section, prefix: str) -> dict[str, object]:
             value = _hide_in_section(value, f"{prefix}{name}.")
         elif key is not None:
             value = _replace(key.value_type, value, lambda _secret: HIDDEN)
-        shown[name] = value
+        shown[name] = _hide_if_command(name, value)
     return shown
+
+
+def _hide_if_command(name: str, value: Any) -> Any:
+    """Return only the program if the key `name` has a command.
+
+    Any argument may be a password. But most are ordinary words, so `find_secrets` does not report them for removal from logs.
+    """
+    if not (value and _COMMAND_NAME.fullmatch(name)):
+        return value
+    return hide_arguments([str(word) for word in value]) if isinstance(value, list | tuple) else hide_arguments([str(value)])[0]
 
 
 def find_secrets(settings: Settings) -> frozenset[str]:
@@ -75,7 +86,7 @@ def _replace(field_type: FieldType, value: Any, hide: Hide) -> Any:
         case ValueType.SECRET:
             return hide(value)
         case ValueType.URL:
-            return hide_credentials(value)
+            return strip_url(value)
         case ValueType.HEADERS:
             return {name: [hide(text) for text in texts] for name, texts in value.items()}
         case ValueType.HOSTS:
@@ -90,7 +101,10 @@ def _replace_in_definition(shape: str, document: Any, hide: Hide) -> Any:
     if not isinstance(document, Mapping):
         return document
     fields = _fields_by_api_name(shape)
-    return {name: _replace(fields[name], value, hide) if name in fields else value for name, value in document.items()}
+    return {
+        name: _hide_if_command(name, _replace(fields[name], value, hide) if name in fields else value)
+        for name, value in document.items()
+    }
 
 
 @cache
@@ -101,11 +115,14 @@ def _fields_by_api_name(shape: str) -> Mapping[str, FieldType]:
 def _replace_in_block(value: Any, hide: Hide, *, secret: bool) -> Any:
     """Replace the secrets in a block with unknown keys. The names of the keys determine which values are secret."""
     if isinstance(value, Mapping):
-        return {name: _replace_in_block(item, hide, secret=secret or is_secret_name(name)) for name, item in value.items()}
+        return {
+            name: _hide_if_command(name, _replace_in_block(item, hide, secret=secret or is_secret_name(name)))
+            for name, item in value.items()
+        }
     if isinstance(value, list | tuple):
         return [_replace_in_block(item, hide, secret=secret) for item in value]
     if isinstance(value, str):
-        return hide(value) if secret else hide_credentials(value)
+        return hide(value) if secret else hide_credentials(strip_urls(value))
     return value
 
 

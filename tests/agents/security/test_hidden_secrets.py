@@ -21,7 +21,7 @@ from tests.unit.http.conftest import ROUTES
 
 MARK = "mArKer"
 GOSSIP_KEY = base64.b64encode(f"{MARK}-of-32-bytes".ljust(32, "-").encode()).decode()
-URL = f"http://user:{MARK}@127.0.0.1:1/?token={MARK}"
+URL = f"http://{MARK}:{MARK}@127.0.0.1:1/?key={MARK}"
 ENDLESS = ("/v1/agent/metrics/stream", "/v1/agent/monitor", "/v1/events/stream")
 SHOWS_KEYS = "/v1/operator/keyring"
 """To list the gossip keys is what it is for."""
@@ -32,7 +32,7 @@ def secret_values() -> dict[str, Any]:
     samples: dict[ValueType, Any] = {
         ValueType.SECRET: f"{MARK}-secret",
         ValueType.OBJECT: {"token": f"{MARK}-object", "headers": {"Authorization": [f"Bearer {MARK}"]}},
-        ValueType.OBJECTS: [{"type": "key", "key": "a", "token": f"{MARK}-blocks", "args": ["/bin/true"]}],
+        ValueType.OBJECTS: [{"type": "key", "key": "a", "token": f"{MARK}-blocks", "args": ["/bin/true", MARK]}],
         ValueType.SERVICES: [
             {"name": "web", **secret_fields("service"), "check": {"interval": "1s", **secret_fields("service_check")}}
         ],
@@ -88,7 +88,9 @@ def test_schema_yields_the_known_secrets() -> None:
 
 
 def test_no_endpoint_log_line_or_metric_shows_a_configured_secret(agent: Agent) -> None:
-    until(lambda: "user:***@" in agent.http("GET", "/v1/agent/checks")["service:web"]["Output"], "the check to have run")
+    until(
+        lambda: "http://127.0.0.1:1/" in agent.http("GET", "/v1/agent/checks")["service:web"]["Output"], "the check to have run"
+    )
     paths = [
         route.path + ("web" if route.path.endswith("/") else "") + route.suffix for route in ROUTES if "GET" in route.methods
     ]

@@ -7,7 +7,7 @@ from typing import Final
 
 from discovery.base.identifiers import join_host_port
 from discovery.base.limits import MAX_PORT
-from discovery.base.redaction import hide_credentials
+from discovery.base.redaction import strip_url
 from discovery.model.definitions import CheckSpec
 from discovery.validation.check_targets import HttpError, Url
 
@@ -33,7 +33,7 @@ class HttpProbe:
         self._limit = limit
         self._method = spec.method or "GET"
         self._context = context or partial(TlsContexts().load, spec)
-        self._displayed_url = hide_credentials(spec.http)
+        self._displayed_url = strip_url(spec.http)
         self._first_request: Request | None = None
 
     async def run(self) -> Result:

@@ -116,7 +116,7 @@ async def test_method_headers_and_body_are_sent_as_configured() -> None:
         *("post / HTTP/1.1", "Host: web", "authorization: t", "X: ä", "X: b", "user-agent: me"),
         *("Accept: text/plain, text/*, */*", "Content-Length: 2", "Accept-Encoding: gzip", "Connection: close", "", "ä"),
     ]
-    assert result.output == target.fill("HTTP post http://u:***@127.0.0.1:PORT: 200 OK Output: ok")
+    assert result.output == target.fill("HTTP post http://127.0.0.1:PORT: 200 OK Output: ok")
 
 
 @pytest.mark.parametrize(
@@ -200,7 +200,7 @@ async def test_https_check_uses_a_tunnel(monkeypatch: pytest.MonkeyPatch, tmp_pa
     async with tcp_server(handle) as address:
         monkeypatch.setenv("HTTPS_PROXY", f"http://u:p@{address}")
         result = await HttpProbe(CheckSpec(http="https://a.test/?%2F"), TIMEOUT, 10, context).run()
-    assert result == ("passing", "HTTP GET https://a.test/?%2F: 200 OK Output: ok")
+    assert result == ("passing", "HTTP GET https://a.test/: 200 OK Output: ok")
     assert heads[0].startswith(b"CONNECT a.test:443 ")
     assert b"Proxy-Authorization: Basic dTpw\r\n" in heads[0]
     assert target.requests[0].startswith(b"GET /?%2F ")

@@ -11,7 +11,7 @@ import msgspec
 
 from discovery.base.errors import InvalidRequest, RequestFailed
 from discovery.base.extras import format_install_command
-from discovery.base.redaction import HIDDEN, has_private_key, hide_credentials, remove_private_keys
+from discovery.base.redaction import HIDDEN, has_private_key, remove_private_keys, strip_url
 from discovery.syntax.duration import MAX_DURATION_LENGTH, Duration, InvalidDuration
 
 PROVIDER: Final = "consul"
@@ -135,7 +135,7 @@ class VaultUnavailable(RequestFailed):
 
     def __init__(self, address: str, reason: str) -> None:
         super().__init__(
-            f"Vault at {hide_credentials(address)} is unavailable, so no certificates are signed: {reason}; "
+            f"Vault at {strip_url(address)} is unavailable, so no certificates are signed: {reason}; "
             "unseal it, or check the connection from the leader"
         )
 
