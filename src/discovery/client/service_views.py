@@ -56,6 +56,7 @@ from typing import ClassVar, Final, NamedTuple
 
 from msgspec.structs import replace
 
+from discovery.acl.check_secrets import list_secret_checks, may_write_check, protect_row
 from discovery.acl.identity import Identity, is_refusal
 from discovery.acl.instances import may_hide_instances, may_read_instance, reads_all_instances
 from discovery.acl.permissions import SERVICE, Access
@@ -68,6 +69,7 @@ from discovery.base.errors import DiscoveryError, NoLeader, RequestFailed, ViewI
 from discovery.base.identifiers import fold
 from discovery.config.options import Options
 from discovery.model.blocking_waits import ask_leader_at_once, draw_wait
+from discovery.model.check_secrets import is_masked
 from discovery.model.query_results import Topic
 from discovery.model.records import CheckServiceNode
 from discovery.model.rpc.delegate import LatestContact, WatchedReply
@@ -252,6 +254,12 @@ class _View:
                 other._keys = list(compress(other._keys, readable))
                 other.instances = list(compress(other.instances, readable))
                 status = replace(status, cursor="", results_filtered_by_acls=not identity.is_anonymous)
+        # With credentials, the cursor is valid only for the same permissions, so a snapshot replaces these instances.
+        if secret := [check async for batch in in_batches(other.instances) for check in list_secret_checks(batch)]:
+            is_other_token = other.request.token != self.request.token
+            if is_other_token and any(is_masked(check.definition) and may_write_check(authorizer, check) for check in secret):
+                return
+            other.instances = [protect_row(authorizer, each) async for batch in in_batches(other.instances) for each in batch]
         if other.instances:
             self._keys = other._keys
             self.instances = other.instances

@@ -1,11 +1,15 @@
 """Filters for replies with nodes, services and checks.
 
-An instance is visible to a token that may read its node and its service.
+An instance is visible to a token that may read its node and its service. Credentials in its checks need more
+(`acl/check_secrets.py`). Masking them does not mark a reply as filtered, because no row is missing.
 """
 
 from collections.abc import Callable
+from typing import Final
 
 from discovery.acl import instances
+from discovery.acl.authorizer import Authorizer
+from discovery.acl.check_secrets import list_secret_checks, protect_checks, protect_row
 from discovery.acl.permissions import NODE, SERVICE
 from discovery.base.structs import replace
 from discovery.model.records import CheckServiceNode, HealthCheck, Node, NodeCoordinate, NodeService, ServiceNode, ServiceSummary
@@ -14,9 +18,11 @@ from discovery.model.service_summaries import SummaryBuilder
 from discovery.state.catalog_state import CatalogState
 from discovery.state.containers.chunks import Chunks
 from discovery.state.containers.tables import Steps
-from discovery.tasks import Pauses
+from discovery.tasks import Pauses, in_batches
 
 from .call import READ, Call, select
+
+_ROWS_WITHOUT_PAUSE: Final = 1000
 
 
 def sees_node(call: Call[object], row: Node | NodeCoordinate) -> bool:
@@ -39,6 +45,36 @@ def sees_check(call: Call[object], check: HealthCheck) -> bool:
     return call.allows(NODE, READ, check.node) and (not check.service_name or call.allows(SERVICE, READ, check.service_name))
 
 
+async def protect_rows[Row: (CheckServiceNode, r.NodeInfo)](authorizer: Authorizer | None, rows: list[Row]) -> list[Row]:
+    """Return the rows with the credentials that a token may see, or `rows` itself if it may see all of them."""
+    if len(rows) <= _ROWS_WITHOUT_PAUSE:
+        secret = list_secret_checks(rows)
+    else:
+        secret = [check async for batch in in_batches(rows) for check in list_secret_checks(batch)]
+    if not secret or await _protect_checks(authorizer, secret) is secret:
+        return rows
+    return [protect_row(authorizer, row) async for batch in in_batches(rows) for row in batch]
+
+
+async def _protect_checks(authorizer: Authorizer | None, checks: list[HealthCheck]) -> list[HealthCheck]:
+    shown: list[HealthCheck] = []
+    is_changed = False
+    async for batch in in_batches(checks):
+        given = list(batch)
+        shown += (protected := protect_checks(authorizer, given))
+        is_changed = is_changed or protected is not given
+    return shown if is_changed else checks
+
+
+async def filter_checks(call: Call[object], reply: r.IndexedHealthChecks) -> r.IndexedHealthChecks:
+    if not call.sees_all((NODE, SERVICE)):
+        visible = await select(call, reply.health_checks, sees_check)
+        if len(visible) < len(reply.health_checks):
+            reply = call.mark_filtered(replace(reply, health_checks=visible))
+    shown = await _protect_checks(call.identity.authorizer, reply.health_checks)
+    return reply if shown is reply.health_checks else replace(reply, health_checks=shown)
+
+
 def check_instances(_store: CatalogState, call: Call[r.ServiceSpecificRequest]) -> None:
     """Raise `PermissionDenied` for a health query for the proxies or gateways of a service that the token may not read.
 
@@ -49,8 +85,21 @@ def check_instances(_store: CatalogState, call: Call[r.ServiceSpecificRequest]) 
 
 
 async def filter_instances(call: Call[r.ServiceSpecificRequest], reply: r.IndexedCheckServiceNodes) -> r.IndexedCheckServiceNodes:
-    visible = await _select_instances(call, reply.nodes, sees_instance)
-    return reply if len(visible) == len(reply.nodes) else call.mark_filtered(replace(reply, nodes=visible))
+    return await _show_instances(call, reply, await _select_instances(call, reply.nodes, sees_instance))
+
+
+async def filter_service_dump(call: Call[object], reply: r.IndexedCheckServiceNodes) -> r.IndexedCheckServiceNodes:
+    visible = reply.nodes if call.sees_all((NODE, SERVICE)) else await select(call, reply.nodes, sees_instance)
+    return await _show_instances(call, reply, visible)
+
+
+async def _show_instances(
+    call: Call[object], reply: r.IndexedCheckServiceNodes, visible: list[CheckServiceNode]
+) -> r.IndexedCheckServiceNodes:
+    shown = await protect_rows(call.identity.authorizer, visible)
+    if len(visible) < len(reply.nodes):
+        return call.mark_filtered(replace(reply, nodes=shown))
+    return reply if shown is visible else replace(reply, nodes=shown)
 
 
 async def filter_service_nodes(call: Call[r.ServiceSpecificRequest], reply: r.IndexedServiceNodes) -> r.IndexedServiceNodes:
@@ -124,6 +173,8 @@ async def filter_node_service_list(call: Call[object], reply: r.IndexedNodeServi
 
 async def filter_node_dump(call: Call[object], reply: r.IndexedNodeDump) -> r.IndexedNodeDump:
     """Remove the nodes that the token may not see, and the hidden services and checks of the remaining nodes."""
+    if (shown := await protect_rows(call.identity.authorizer, reply.dump)) is not reply.dump:
+        reply = replace(reply, dump=shown)
     if call.sees_all((NODE, SERVICE)):
         return reply
     pauses = Pauses()

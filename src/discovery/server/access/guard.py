@@ -22,7 +22,7 @@ from discovery.state.store import StateStore
 from discovery.tasks import authors, interrupted_by, release_in_steps
 
 from .call import Call, CatalogRule, Rule, identify_query, select
-from .catalog_reads import sees_instance
+from .catalog_reads import protect_rows, sees_instance
 from .keys import sees_key
 
 
@@ -182,16 +182,20 @@ class Guard:
         (await self._identify(token)).require(resource, access)
 
     async def filter_instances(
-        self, instances: list[CheckServiceNode], request: ServiceSpecificRequest
+        self, instances: list[CheckServiceNode], request: ServiceSpecificRequest, *, is_lent: bool
     ) -> IndexedCheckServiceNodes:
-        """Return the instances of a prepared query that the token may see. `request` states how they were selected."""
+        """Return the instances of a prepared query that the token may see. `request` states how they were selected.
+
+        `is_lent` means that the token is the query's own. Any caller can use that token, so it reveals no credentials.
+        """
         call = await self._identify(request.token, request)
         if request.peer_name:
             call = call.for_imports()
         visible = await select(call, instances, sees_instance)
         may_hide = may_hide_instances(call.identity.authorizer, request)
         is_filtered = len(visible) < len(instances) if may_hide is None else may_hide
-        return call.report_filtering(IndexedCheckServiceNodes(nodes=visible), is_filtered)
+        shown = await protect_rows(None if is_lent else call.identity.authorizer, visible)
+        return call.report_filtering(IndexedCheckServiceNodes(nodes=shown), is_filtered)
 
 
 async def _translate_index(

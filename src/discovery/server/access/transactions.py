@@ -2,6 +2,7 @@
 
 from typing import Final
 
+from discovery.acl.check_secrets import protect_check
 from discovery.acl.identity import PermissionDenied
 from discovery.acl.permissions import NODE, SERVICE, Access
 from discovery.acl.registrations import RegistrationRules
@@ -9,6 +10,7 @@ from discovery.base.structs import replace
 from discovery.model.rpc import requests as r
 from discovery.state.containers.tables import Steps
 from discovery.state.store import StateStore
+from discovery.tasks import in_batches
 
 from .call import Call, after_write, select_with_store
 from .catalog_reads import sees_node, sees_service
@@ -67,15 +69,30 @@ def _check_key(store: StateStore, call: Call[object], op: r.TxnKVOp) -> None:
         require_key_write(store, call, op.verb, op.dir_ent, is_in_transaction=True)
 
 
-async def filter_results(call: Call[object], reply: r.TxnResponse) -> r.TxnResponse:
+async def filter_results(call: Call[r.TxnRequest], reply: r.TxnResponse) -> r.TxnResponse:
     with after_write():
         visible = await select_with_store(call, reply.results or (), _sees_result)
-    return reply if len(visible) == len(reply.results or ()) else replace(reply, results=visible)
+    shown = await _protect_results(call, visible)
+    return reply if shown is visible and len(visible) == len(reply.results or ()) else replace(reply, results=shown)
 
 
-async def filter_read_results(call: Call[object], reply: r.TxnReadResponse) -> r.TxnReadResponse:
+async def filter_read_results(call: Call[r.TxnReadRequest], reply: r.TxnReadResponse) -> r.TxnReadResponse:
     visible = await select_with_store(call, reply.results or (), _sees_result)
-    return reply if len(visible) == len(reply.results or ()) else call.mark_filtered(replace(reply, results=visible))
+    shown = await _protect_results(call, visible)
+    if len(visible) < len(reply.results or ()):
+        return call.mark_filtered(replace(reply, results=shown))
+    return reply if shown is visible else replace(reply, results=shown)
+
+
+async def _protect_results(call: Call[r.TxnRequest | r.TxnReadRequest], results: list[r.TxnResult]) -> list[r.TxnResult]:
+    if not [op for op in call.request.ops if op.check is not None]:
+        return results
+    authorizer = call.identity.authorizer
+    return [
+        result if result.check is None else replace(result, check=protect_check(authorizer, result.check))
+        async for batch in in_batches(results)
+        for result in batch
+    ]
 
 
 def may_hide(store: StateStore, call: Call[r.TxnReadRequest]) -> bool:

@@ -12,6 +12,7 @@ from discovery.acl.permissions import NODE, SERVICE
 from discovery.base.errors import InvalidRequest, RequestFailed
 from discovery.base.identifiers import fold, normalize_host
 from discovery.model import commands as c
+from discovery.model.check_secrets import MASK, is_masked, remove_secrets_from_output
 from discovery.model.commands import RegisterMany, encode_registration
 from discovery.model.mesh.service_kinds import GATEWAYS
 from discovery.model.mesh.virtual_ips import without_virtual_ips
@@ -129,7 +130,7 @@ def install(server: ServerContext) -> None:
         lambda reply: reply.health_checks,
         _catalog_read(lambda reads, q: reads.checks_in_state(q.state, q.node_meta_filters, with_times=q.with_times)),
         rule=CatalogRule(
-            filter=keep(lambda reply: reply.health_checks, catalog_reads.sees_check, NODE, SERVICE),
+            filter=catalog_reads.filter_checks,
             may_hide=when_selecting(lambda request: request.node_meta_filters or request.state != ANY, NODE, SERVICE),
         ),
         selection=_CHECK_SELECTION,
@@ -139,7 +140,7 @@ def install(server: ServerContext) -> None:
         lambda reply: reply.health_checks,
         _node_checks,
         rule=CatalogRule(
-            filter=keep(lambda reply: reply.health_checks, catalog_reads.sees_check, NODE, SERVICE),
+            filter=catalog_reads.filter_checks,
             may_hide=catalog_reads.may_hide_on_node,
         ),
         selection=_CHECK_SELECTION,
@@ -149,7 +150,7 @@ def install(server: ServerContext) -> None:
         lambda reply: reply.health_checks,
         lambda s, q: s.reads_of(q.peer_name).service_checks(q.service_name, q.node_meta_filters),
         rule=CatalogRule(
-            filter=keep(lambda reply: reply.health_checks, catalog_reads.sees_check, NODE, SERVICE),
+            filter=catalog_reads.filter_checks,
             may_hide=catalog_reads.may_hide_instances,
         ),
         selection=_CHECK_SELECTION,
@@ -186,7 +187,7 @@ def install(server: ServerContext) -> None:
             lambda s, q: q.with_times or not (q.use_service_kind and q.service_kind in GATEWAYS),
         ),
         rule=CatalogRule(
-            filter=keep(lambda reply: reply.nodes, catalog_reads.sees_instance, NODE, SERVICE),
+            filter=catalog_reads.filter_service_dump,
             may_hide=when_selecting(lambda request: request.use_service_kind, NODE, SERVICE),
         ),
         selection=Selection(filter_rows(lambda reply: reply.nodes, CheckServiceNode)),
@@ -350,18 +351,25 @@ def _normalize_check(check: HealthCheck, node: str) -> HealthCheck:
     """Fill in the defaults of a health check."""
     if check.node and check.node != node:
         raise InvalidRequest(f'check node "{check.node}" does not match node "{node}"')
-    validate_check_id(check)
-    return replace(check, node=node, check_id=check.check_id or check.name, status=check.status or "critical")
+    validate_check(check)
+    return replace(
+        remove_secrets_from_output(check), node=node, check_id=check.check_id or check.name, status=check.status or "critical"
+    )
 
 
-def validate_check_id(check: HealthCheck) -> None:
-    """Raise `InvalidRequest` if a check misuses an ID that is reserved for the agent.
+def validate_check(check: HealthCheck) -> None:
+    """Raise `InvalidRequest` if a check has masks instead of its credentials, or misuses an ID that is reserved for the agent.
 
     For example, the leader removes a node that has the check `serfHealth` but no agent.
     """
     check_id = check.check_id or check.name
     if misuses_reserved_id(check_id, check.service_id):
         raise InvalidRequest(f'Check ID "{check_id}" is reserved for the agent. Choose another ID.')
+    if is_masked(check.definition):
+        raise InvalidRequest(
+            f'The definition of the check "{check_id}" has {MASK} instead of a credential. '
+            "Read it with a token that may write the check, or set the real value."
+        )
 
 
 # --- Many registrations in one command: all of them are applied, or none ---

@@ -23,6 +23,7 @@ from discovery.base.errors import InvalidRequest, LowMemory, RequestFailed, TooL
 from discovery.base.identifiers import fold
 from discovery.model import commands as c
 from discovery.model.authors import Author
+from discovery.model.check_secrets import remove_secrets_from_output
 from discovery.model.mesh.virtual_ips import without_virtual_ips
 from discovery.model.query_results import QueryResult
 from discovery.model.records import DirEntry, refuse_imported, without_peer_meta
@@ -40,7 +41,7 @@ from discovery.state.store import StateStore
 from discovery.state.txn import is_read
 from discovery.tasks import join_in_steps
 
-from .catalog import validate_check_id, wait_for_virtual_ips
+from .catalog import validate_check, wait_for_virtual_ips
 
 KV_OPERATIONS: Final = frozenset({"set", "delete", "delete-cas", "delete-tree", "cas", "lock", "unlock"})
 _FREE_REPEATS: Final = 4
@@ -222,6 +223,7 @@ async def _write_transaction(server: GroupContext, prepare: Prepare, request: r.
     for admit in server.hooks.before_key_write:
         await admit(op.kv.dir_ent for op in request.ops if op.kv is not None)
     ops = [op if op.service is None else _without_server_fields(op, op.service) for op in request.ops]
+    ops = [op if op.check is None else _without_quoted_secrets(op, op.check) for op in ops]
     if any(op.kv is not None and op.kv.verb == "lock" for op in ops):
         await server.dispatcher.wait_until_readable()
     # Other deletions free their rows as they go. This one would kill all servers, and again when they replay the log.
@@ -243,7 +245,7 @@ def _find_errors(store: StateStore, server: GroupContext, ops: list[r.TxnOp], ha
     errors = []
     for number, op in enumerate(ops):
         if op.check is not None and op.check.verb in ("set", "cas"):
-            validate_check_id(op.check.check)
+            validate_check(op.check.check)
         if refusal := judge_operation(store, op.service):
             errors.append(r.TxnError(op_index=number, what=refusal))
         if op.kv is not None:
@@ -264,6 +266,10 @@ async def _build_response(outcome: c.TxnOutcome) -> r.TxnResponse:
 
 def _without_server_fields(op: r.TxnOp, change: r.TxnServiceOp) -> r.TxnOp:
     return replace(op, service=replace(change, service=without_peer_meta(without_virtual_ips(change.service))))
+
+
+def _without_quoted_secrets(op: r.TxnOp, change: r.TxnCheckOp) -> r.TxnOp:
+    return replace(op, check=replace(change, check=remove_secrets_from_output(change.check)))
 
 
 async def _read_transaction(server: GroupContext, request: r.TxnReadRequest) -> r.TxnReadResponse:

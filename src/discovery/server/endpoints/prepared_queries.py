@@ -131,7 +131,7 @@ class PreparedQueryExecutor:
                 peer_name=wanted.peer,
                 tag_filter=bool(wanted.tags or wanted.service_meta or wanted.node_meta),
             )
-            visible = await self.guard.filter_instances(matching, selector)
+            visible = await self.guard.filter_instances(matching, selector, is_lent=bool(query.token))
             matching = visible.nodes
             is_filtered = visible.results_filtered_by_acls
         self.rng.shuffle(matching)

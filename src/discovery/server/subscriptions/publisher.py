@@ -65,9 +65,12 @@ class _Cursors:
         self._sees_service = call.sees_all((NODE,)) and sees_service(call, call.request.service_name)
         self._complete = self._hash("complete")
         self._partial = self._hash(f"permissions {call.identity.authorizer.key}")
+        self._with_secrets = self._hash(f"secrets {call.identity.authorizer.key}")
 
-    def create(self, digest: int, *, has_hidden: bool) -> str:
+    def create(self, digest: int, *, has_hidden: bool, has_secrets: bool) -> str:
+        """Return a cursor. If instances are hidden, or checks have credentials, it is valid only for the same permissions."""
         permissions = self._complete if self._sees_service and not has_hidden else self._partial
+        permissions = self._with_secrets if has_secrets else permissions
         return permissions + self._hash(f"{permissions} {digest} {self._name}")
 
     def is_complete(self, cursor: str) -> bool:
@@ -100,6 +103,9 @@ class Subscription:
         self._cursors = _Cursors(call, cluster_id) if call is not None and cluster_id else None
         self._digest = 0
         self._hidden_count = 0
+        self._authorizer = None if call is None else call.identity.authorizer
+        self._has_secrets = False
+        """Whether an update since the last snapshot had a check with credentials."""
         self._missed: Update | None = None
         """Changes that a resuming subscriber has missed and that the topic's history does not have.
 
@@ -116,7 +122,9 @@ class Subscription:
 
         Empty if it cannot resume.
         """
-        return self._cursors.create(self._digest, has_hidden=bool(self._hidden_count)) if self._cursors else ""
+        if self._cursors is None:
+            return ""
+        return self._cursors.create(self._digest, has_hidden=bool(self._hidden_count), has_secrets=self._has_secrets)
 
     def is_filtered(self) -> bool:
         """Return the value of `results_filtered_by_acls` that an ordinary read with the subscriber's token would report."""
@@ -158,8 +166,9 @@ class Subscription:
         """
         update = self._missed or self._topic.history.get(self.index) or self._topic.take_snapshot()
         hidden = await update.find_hidden(self._visibility)
-        messages = await update.encode(form, hidden, lowest_index)
+        messages = await update.encode(form, hidden, lowest_index, self._authorizer)
         self.raise_if_ended()
+        self._has_secrets = update.has_secrets or (self._has_secrets and not update.is_snapshot)
         self._hidden_count = (0 if update.is_snapshot else self._hidden_count) + update.count_growth(hidden)
         self.index = update.index
         self._digest = update.digest
@@ -182,14 +191,17 @@ class Subscription:
         index = request.min_query_index
         if cursors is None or index <= 0:
             return
+        # This may pause, so it precedes the comparison with the topic.
+        has_secrets = bool(await topic.take_snapshot().list_secret_checks())
+        create_cursor = partial(cursors.create, has_secrets=has_secrets)
         updates = topic.list_changes(index)
         missed = None
         digest = (updates[0].former_digest or 0) if updates else topic.digest
-        if not updates and cursor in (cursors.create(digest, has_hidden=False), cursors.create(digest, has_hidden=True)):
+        if not updates and cursor in (create_cursor(digest, has_hidden=False), create_cursor(digest, has_hidden=True)):
             # The instances are the same, even if a restore has changed their index.
             index = topic.index
         if not updates and index != topic.index:
-            if index > topic.index or request.connect or not cursors.is_complete(cursor):
+            if index > topic.index or request.connect or has_secrets or not cursors.is_complete(cursor):
                 return
             missed = await call.reader.catalog.read(find_missed, topic, request.service_name, index, partial(sees_service, call))
             if missed is None:
@@ -200,11 +212,12 @@ class Subscription:
             hidden_count = snapshot.count_growth(await snapshot.find_hidden(self._visibility))
             for update in updates:
                 hidden_count -= update.count_growth(await update.find_hidden(self._visibility))
-        is_valid = not hidden_count if missed else cursor == cursors.create(digest, has_hidden=bool(hidden_count))
+        is_valid = not hidden_count if missed else cursor == create_cursor(digest, has_hidden=bool(hidden_count))
         if is_valid:
             self.index = index
             self._digest = digest
             self._hidden_count = hidden_count
+            self._has_secrets = has_secrets
             self._missed = missed
         self.raise_if_ended()
 

@@ -14,8 +14,10 @@ from typing import Final
 
 import msgspec
 
+from discovery.acl.authorizer import Authorizer
+from discovery.acl.check_secrets import list_secret_checks, may_write_check, protect_row
 from discovery.base.errors import DiscoveryError, ViewInvalid
-from discovery.model.records import CheckServiceNode
+from discovery.model.records import CheckServiceNode, HealthCheck
 from discovery.state.catalog.tables import Key
 from discovery.tasks import OrderedSet, Pauses, get_scheduler, in_batches, runtime
 from discovery.wire import go_msgpack
@@ -95,7 +97,8 @@ class Update:
         self.size = len(entries)
         self.created_at = runtime.monotonic()
         self._entries = entries
-        self._messages: dict[tuple[Format, bytes, int], list[bytes]] = {}
+        self._messages: dict[tuple[Format, bytes, bytes, int], list[bytes]] = {}
+        self._secret_checks: list[HealthCheck] | None = None
         self._encoding = asyncio.Lock()
 
     @cached_property
@@ -106,6 +109,18 @@ class Update:
         service name of its own.
         """
         return list({entry.instance.service.service: entry.instance for entry in self._entries}.values())
+
+    @property
+    def has_secrets(self) -> bool:
+        """Whether an instance has a check with credentials. Valid after `list_secret_checks`, or `encode` with an authorizer."""
+        return bool(self._secret_checks)
+
+    async def list_secret_checks(self) -> list[HealthCheck]:
+        """Return the checks with credentials, which subscribers get in different forms."""
+        if self._secret_checks is None:
+            batches = ([entry.instance for entry in batch] async for batch in in_batches(self._entries))
+            self._secret_checks = [check async for batch in batches for check in list_secret_checks(batch)]
+        return self._secret_checks
 
     async def find_hidden(self, visibility: Visibility | None) -> bytes:
         """Return a mask of the instances that a subscriber may not see: one byte for each entry, 1 if hidden and 0 if visible.
@@ -128,31 +143,38 @@ class Update:
         """
         return hidden.count(1) if self.is_snapshot else sum(entry.growth for entry in compress(self._entries, hidden))
 
-    async def encode(self, form: Format, hidden: bytes, lowest_index: int = 0) -> Sequence[bytes]:
+    async def encode(self, form: Format, hidden: bytes, lowest_index: int, authorizer: Authorizer | None) -> Sequence[bytes]:
         """Return the encoded messages of this update, without the instances that the mask `hidden` marks.
 
         Removed instances come first. The messages have the index of the update, or `lowest_index` if that is higher.
+        `authorizer` decides which credentials they have. It is None if another datacenter has decided that.
         """
         index = max(self.index, lowest_index)
-        key = (form, hidden, index)
+        masked = b""
+        if authorizer is not None and self._secret_checks != [] and (checks := await self.list_secret_checks()):
+            masked = bytes([not may_write_check(authorizer, check) async for batch in in_batches(checks) for check in batch])
+        key = (form, hidden, masked, index)
         if key in self._messages:
             return self._messages[key]
         async with self._encoding:
             if key not in self._messages:
-                parts = await self._encode_instances(form, hidden)
+                parts = await self._encode_instances(form, hidden, authorizer if 1 in masked else None)
                 if len(self._messages) == _MAX_ENCODINGS:
                     del self._messages[next(iter(self._messages))]
                 self._messages[key] = form.encode_messages(index, parts, self.is_snapshot)
             return self._messages[key]
 
-    async def _encode_instances(self, form: Format, hidden: bytes) -> list[bytes]:
+    async def _encode_instances(self, form: Format, hidden: bytes, authorizer: Authorizer | None) -> list[bytes]:
         pauses = Pauses()
         parts = []
         for position, entry in enumerate(self._entries):
             if not (hidden and hidden[position]):
-                if form not in entry.encodings:
-                    entry.encodings[form] = form.encode_instance(entry.instance, entry.growth < 0)
-                parts.append(entry.encodings[form])
+                if authorizer is not None and (shown := protect_row(authorizer, entry.instance)) is not entry.instance:
+                    parts.append(form.encode_instance(shown, entry.growth < 0))
+                else:
+                    if form not in entry.encodings:
+                        entry.encodings[form] = form.encode_instance(entry.instance, entry.growth < 0)
+                    parts.append(entry.encodings[form])
             await pauses.pause_if_due()
         return parts
 

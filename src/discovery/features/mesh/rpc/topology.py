@@ -29,7 +29,7 @@ from discovery.features.mesh.state import State as MeshState
 from discovery.features.mesh.state.intentions import DestinationRules
 from discovery.model.mesh.config_entries import CHAIN_KINDS, WILDCARD
 from discovery.model.mesh.gateway_services import DESTINATION_KIND, INGRESS, TERMINATING, list_gateway_services
-from discovery.model.records import CRITICAL, PASSING, WARNING, HealthCheck, MeshGateway, NodeService, Upstream
+from discovery.model.records import CRITICAL, NO_DEFINITION, PASSING, WARNING, HealthCheck, MeshGateway, NodeService, Upstream
 from discovery.model.rpc import methods
 from discovery.model.rpc.requests import ServiceDumpRequest
 from discovery.server.access.call import READ, Rule, requires
@@ -268,7 +268,7 @@ class _TopologyReader:
                 return None
         counts = Counter(map(_find_state, checks))
         worst = min(checks, key=_rank_check, default=None)
-        problem = replace(worst, output=worst.output[:_MAX_OUTPUT]) if worst else None
+        problem = replace(worst, output=worst.output[:_MAX_OUTPUT], definition=NO_DEFINITION) if worst else None
         return EndpointHealth(passing=counts[PASSING], warning=counts[WARNING], critical=counts[CRITICAL], problem=problem)
 
     def _list_worst_checks(self, keys: Iterable[Key]) -> Steps[list[HealthCheck | None]]:
