@@ -6,7 +6,6 @@ import os
 import random
 import re
 import sqlite3
-from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
@@ -20,59 +19,11 @@ from discovery.features.history import records as r
 from discovery.features.history.recording import recorder
 from discovery.features.history.recording.erasure import overwrite_removed
 from discovery.features.history.recording.limits import check_free_space
-from discovery.features.history.recording.writer import CATALOG_TABLES, Position, Progress, Writer
+from discovery.features.history.recording.writer import CATALOG_TABLES
 from discovery.features.history.schema import Erasure, Erasures
 from discovery.features.history.store import HistoryStore, HistoryUnavailable
 from discovery.features.history.tables import FOREVER
-
-NOW = 1_800_000_000 * r.SECOND
-DAY = 86_400 * r.SECOND
-MIB = 1 << 20
-
-
-class File:
-    """History file whose clock the test sets."""
-
-    def __init__(self, path: Path, connection: sqlite3.Connection) -> None:
-        self.path = path
-        self.connection = connection
-        self.now = NOW
-        self.start()
-
-    def start(self, **options: Any) -> None:
-        self.writer = Writer(self.connection, History(retention=30 * 86_400, **options))
-        self.writer.start(self.now)
-
-    def advance(self) -> Progress:
-        self.now += r.SECOND
-        return Progress(Position(self.now // r.SECOND, self.now), self.now)
-
-    def add_checks(self, *rows: r.CheckRow, state: list[r.CheckRow] | None = None) -> None:
-        reply = r.CatalogChanges(changes=r.CatalogRows(list(rows)), state=None if state is None else r.CatalogRows(state))
-        self.writer.add_catalog(reply, self.advance(), self.writer.read_position(CATALOG_TABLES))
-
-    def put(self, key: str, value: bytes, flags: int = 0) -> None:
-        action = r.MODIFIED if self.connection.execute("SELECT 1 FROM kv WHERE key = ?", [key]).fetchone() else r.CREATED
-        self.writer.add_keys([r.KeyRow(state_index=1, action=action, key=key, value=value, flags=flags)], self.advance())
-
-    def read_bytes(self) -> bytes:
-        return b"".join(path.read_bytes() for path in self.path.parent.glob("history.db*"))
-
-    def select(self, text: str) -> list[Any]:
-        return self.connection.execute(f"SELECT {text}").fetchall()
-
-
-@pytest.fixture
-async def file(tmp_path: Path) -> AsyncIterator[File]:
-    store = HistoryStore(tmp_path / "history.db")
-    yield File(tmp_path / "history.db", await store.run(lambda connection: connection))
-    await store.close()
-
-
-def check(name: str, status: str = "passing", action: str = r.MODIFIED, output: str = "") -> r.CheckRow:
-    return r.CheckRow(
-        state_index=1, action=action, node="N", service="Web", service_id="w", check_id=name, status=status, output=output
-    )
+from tests.features.history.files import DAY, MIB, NOW, File, check
 
 
 def test_state_that_differs_at_a_recorded_index_gives_a_gap_and_the_differences(file: File) -> None:
@@ -120,7 +71,7 @@ def test_rows_beyond_the_limit_are_replaced_by_one_gap(file: File) -> None:
     assert file.select("count(*) FROM checks") == file.select("sum(rows) FROM totals") == [(100,)]
     assert file.select("check_id FROM checks ORDER BY id LIMIT 1") == [("steady",)]
     ((oldest,),) = file.select("min(time) FROM checks WHERE check_id = 'flapping'")
-    assert file.select("reason, tables, start_time, end_time FROM gaps") == [("size_limit", "checks", NOW + r.SECOND, oldest)]
+    assert file.select("reason, tables, start_time, end_time FROM gaps") == [("size_limit", "checks", NOW + 2 * r.SECOND, oldest)]
 
 
 def test_large_values_stay_within_the_size_and_displace_no_checks(file: File) -> None:

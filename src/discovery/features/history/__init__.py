@@ -6,7 +6,7 @@ with `history.retention` set therefore reads the servers' change feed and stores
 
 Package layout:
 
-- `records.py` defines the rows. `tables.py` and `store.py` define the file.
+- `records.py` defines the rows. `tables.py`, `writer_totals.py` and `store.py` define the file.
 - `recording/` writes to the file. Start with `recording/followers.py`.
 - `reading/` serves the queries that arrive through `http.py`. `commands/` implements the CLI.
 - `erasures.py` and `state.py` let an operator erase a key's values from every recorder's file.

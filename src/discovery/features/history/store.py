@@ -11,6 +11,7 @@ from discovery.storage.sqlite_file import SqliteFile
 
 from . import tables
 from .records import Gap
+from .writer_totals import add_totals
 
 FILE_NAME: Final = "history.db"
 _READ_SECONDS: Final = 60.0
@@ -65,6 +66,7 @@ class HistoryStore(SqliteFile):
         if is_new:
             connection.executescript(tables.build_script())
         tables.add_columns(connection)
+        add_totals(connection)
         self.load_id(connection)
 
     def load_id(self, connection: sqlite3.Connection) -> None:

@@ -29,8 +29,6 @@ from .records import CATALOG, CHECKS, DELETED, KV, OBJECTS, CatalogRow, CheckRow
 FORMAT_VERSION: Final = 2
 FOREVER: Final = 2**62
 """Value of `ended` in the row that holds an item's current state."""
-PROTECTED_VERSIONS: Final = 2
-"""Minimum number of versions to keep when a frequently changed key is trimmed to free up space. A rollback needs two."""
 
 ROW_TYPES: Final[dict[str, type[Row]]] = {CHECKS: CheckRow, CATALOG: CatalogRow, KV: KeyRow, OBJECTS: ObjectRow}
 _ROW_OVERHEAD_BYTES: Final = 200
@@ -81,8 +79,6 @@ END;
 _KEY_TOTALS: Final = f"""
 INSERT INTO meta VALUES ('displaced bytes', 0);
 CREATE TABLE key_totals (key TEXT PRIMARY KEY, rows INTEGER, bytes INTEGER) WITHOUT ROWID;
-CREATE INDEX key_totals_rows ON key_totals (rows) WHERE rows > {PROTECTED_VERSIONS};
-CREATE INDEX key_totals_bytes ON key_totals (bytes) WHERE rows > {PROTECTED_VERSIONS};
 CREATE TRIGGER key_totals_insert AFTER INSERT ON {KV} BEGIN
     INSERT INTO key_totals VALUES (NEW.key, 1, NEW.bytes)
         ON CONFLICT (key) DO UPDATE SET rows = rows + 1, bytes = bytes + NEW.bytes;

@@ -143,12 +143,12 @@ class HistoryReader:
     async def _find_cursor_secret(self, request: HistoryRequest) -> str:
         """Return the secret for a request's cursors, which is normally the file's id.
 
-        A client that reads keys oldest first maintains its own copy of the rows. It cannot tell when the size limits remove
-        versions of a frequently changed key, so its copy would grow without bound. To prevent that, its secret changes each time
-        another `max_bytes` of such versions has been removed. The client then receives `Reset` and starts a new copy.
+        A client that reads oldest first maintains its own copy of the rows. It cannot tell when the size limits remove rows of a
+        busy writer, so its copy would grow without bound. To prevent that, its secret changes each time another `max_bytes` of
+        such rows has been removed. The client then receives `Reset` and starts a new copy.
         """
-        is_copy = request.table == KV and request.is_ascending
-        generation = await self._run(read_displaced_bytes) // self._max_bytes if is_copy else 0
+        displaced = await self._run(partial(read_displaced_bytes, table=request.table)) if request.is_ascending else 0
+        generation = displaced // self._max_bytes
         return f"{self._store.id}{generation or ''}"
 
     async def _read_health(self, request: HistoryRequest, visibility: Visibility) -> HistoryReply:

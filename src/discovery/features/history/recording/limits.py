@@ -7,9 +7,8 @@ from pathlib import Path
 from typing import Final
 
 from discovery.config.options import History
-from discovery.features.history.records import KV, OBJECTS, SECOND, TABLES, Gap, Reason
-from discovery.features.history.tables import PROTECTED_VERSIONS
-from discovery.model.authors import SESSION_KIND
+from discovery.features.history.records import KV, SECOND, TABLES, Gap, Reason
+from discovery.features.history.writer_totals import PROTECTED_ROWS, WriterTotal, find_largest, skip_removed
 from discovery.storage.disk import SpaceReserve, measure_space
 
 _RESERVE_FACTOR: Final = 4
@@ -17,8 +16,6 @@ _RESERVE_FACTOR: Final = 4
 _SPARE_BYTES: Final = 1 << 20
 """Portion of `max_bytes` that is reserved for gap rows and index growth."""
 _MAX_REMOVED_ROWS: Final = 2000
-_BUSY_SHARE: Final = 0.01
-"""Fraction of the `kv` table's rows or bytes above which a key counts as *busy*. Busy keys are trimmed first in a full file."""
 
 
 def check_free_space(directory: Path, new_bytes: int = 0) -> None:
@@ -29,12 +26,16 @@ def check_free_space(directory: Path, new_bytes: int = 0) -> None:
         raise OSError(errno.ENOSPC, f"the disk has {free} bytes left, expected at least {required}")
 
 
-def read_displaced_bytes(connection: sqlite3.Connection) -> int:
-    """Return the total size in bytes of all versions that have been trimmed from busy keys.
+def read_displaced_bytes(connection: sqlite3.Connection, table: str) -> int:
+    """Return the total size in bytes of all rows that have been trimmed from the busy writers of a table.
 
     Trimming does not change the history's start time, so a client cannot detect it by watching that time.
     """
-    return int(connection.execute("SELECT value FROM meta WHERE name = 'displaced bytes'").fetchone()[0])
+    return int(connection.execute("SELECT total(value) FROM meta WHERE name = ?", [_name_displaced(table)]).fetchone()[0])
+
+
+def _name_displaced(table: str) -> str:
+    return "displaced bytes" if table == KV else f"displaced bytes of {table}"
 
 
 class Limits:
@@ -70,71 +71,50 @@ class Limits:
 
         Return the resulting gap, or None if there is nothing to remove. Call this repeatedly until it returns None.
 
-        Rows are taken from the largest table, so that a flood of one kind of change cannot evict all the others. For the same
-        reason, the busiest key is trimmed before other keys.
+        The largest writer loses its oldest rows, so that a flood of changes cannot evict the changes of the other writers.
         """
-        totals = self._connection.execute("SELECT name, rows, bytes, complete_since FROM totals").fetchall()
+        totals = self._connection.execute("SELECT name, rows, bytes FROM totals").fetchall()
         excess_rows = sum(total[1] for total in totals) - self._options.max_rows
         # Count the new bytes twice, because pages may be only half full.
         excess_bytes = self._measure_used_bytes() + 2 * new_bytes + _SPARE_BYTES - self._options.max_bytes
-        table, rows, size, start = max(totals, key=lambda total: total[2] if excess_bytes > 0 else total[1])
+        table, rows, size = max(totals, key=lambda total: total[2] if excess_bytes > 0 else total[1])
         if not rows or (excess_rows <= 0 and excess_bytes <= 0):
             return None
-        if table == KV and (gap := self._reduce_busiest_key(excess_rows, excess_bytes, rows, size)):
-            return gap
+        if writer := find_largest(self._connection, "bytes" if excess_bytes > 0 else "rows"):
+            table, rows, size = writer.table, writer.rows, writer.bytes
         count = math.ceil(excess_bytes / (size / rows)) if excess_bytes > 0 else excess_rows
         count = min(count, math.ceil(rows / 8), _MAX_REMOVED_ROWS)
-        if table == OBJECTS and (gap := self._remove_sessions(count)):
-            return gap
-        start = start or self._read_number(f"SELECT min(time) FROM {table}")
+        if writer and writer.depth:
+            return self._trim(writer, min(count, rows - PROTECTED_ROWS))
+        start = self._read_start(table) or self._read_number(f"SELECT min(time) FROM {table}")
         self._remove(table, count)
-        end = self._read_number(f"SELECT complete_since FROM totals WHERE name = '{table}'")
-        return Gap(start_time=start, end_time=end, reason=Reason.SIZE_LIMIT, tables=(table,))
+        return Gap(start_time=start, end_time=self._read_start(table), reason=Reason.SIZE_LIMIT, tables=(table,))
 
-    def _remove_sessions(self, count: int) -> Gap | None:
-        """Remove the oldest session rows and return the resulting gap, or None if there are no session rows.
-
-        Sessions change often, and must not evict the much rarer changes to other objects.
-        """
+    def _trim(self, writer: WriterTotal, count: int) -> Gap:
+        """Remove the oldest `count` rows of a busy group or item, and return the resulting gap."""
         execute = self._connection.execute
-        oldest = "SELECT id, time FROM objects WHERE kind = ? ORDER BY id LIMIT ?"
-        last_id, start, end = execute(f"SELECT max(id), min(time), max(time) FROM ({oldest})", [SESSION_KIND, count]).fetchone()
-        if last_id is None:
-            return None
-        complete_since = self._read_number("SELECT complete_since FROM totals WHERE name = 'objects'")
-        execute("DELETE FROM objects WHERE kind = ? AND id <= ?", [SESSION_KIND, last_id])
-        execute("UPDATE totals SET complete_since = ? WHERE name = 'objects'", [complete_since])
-        # End the gap at the next session row, so that the next removal extends this gap instead of adding a new one.
-        following = execute(oldest, [SESSION_KIND, 1]).fetchone()
-        return Gap(
-            start_time=start, end_time=max(end, following[1]) if following else end, reason=Reason.SIZE_LIMIT, tables=(OBJECTS,)
-        )
+        table = writer.table
+        condition, parameters = writer.build_condition()
+        oldest = f"FROM {table} WHERE {condition} ORDER BY ended, id LIMIT"
+        removed = f"SELECT id, time, ended, bytes {oldest} {count}"
+        start, end, size = execute(f"SELECT min(time), max(ended), sum(bytes) FROM ({removed})", parameters).fetchone()
+        if table == KV:
+            successor = "SELECT min(id) FROM kv AS next WHERE next.key = kv.key AND next.id > kv.id"
+            execute(f"UPDATE kv SET previous_index = NULL WHERE id IN (SELECT ({successor}) {oldest} {count})", parameters)
+        # Preserve `complete_since`, which the delete trigger advances, because the other writers lose nothing.
+        complete_since = self._read_start(table)
+        execute(f"DELETE FROM {table} WHERE id IN (SELECT id {oldest} {count})", parameters)
+        execute("UPDATE totals SET complete_since = ? WHERE name = ?", [complete_since, table])
+        displaced = read_displaced_bytes(self._connection, table) + size
+        execute("INSERT OR REPLACE INTO meta VALUES (?, ?)", [_name_displaced(table), displaced])
+        skip_removed(self._connection, writer, end)
+        # End the gap at the writer's next row, so that the next removal extends this gap instead of adding a new one.
+        (following,) = execute(f"SELECT time {oldest} 1", parameters).fetchone()
+        reason = Reason.OVERWRITTEN if table == KV and writer.is_item else Reason.SIZE_LIMIT
+        return Gap(start_time=start, end_time=max(end, following), reason=reason, tables=(table,))
 
-    def _reduce_busiest_key(self, excess_rows: int, excess_bytes: int, all_rows: int, all_bytes: int) -> Gap | None:
-        """Remove the oldest versions of the key with the most rows or bytes, and return the resulting gap.
-
-        Return None if no key is busy.
-        """
-        execute = self._connection.execute
-        column, total = ("bytes", all_bytes) if excess_bytes > 0 else ("rows", all_rows)
-        busy = f"SELECT key, rows, bytes FROM key_totals WHERE rows > {PROTECTED_VERSIONS} AND {column} > ?"
-        if not (found := execute(f"{busy} ORDER BY {column} DESC LIMIT 1", [total * _BUSY_SHARE]).fetchone()):
-            return None
-        key, rows, size = found
-        count = math.ceil(excess_bytes / (size / rows)) if excess_bytes > 0 else excess_rows
-        count = min(count, math.ceil((rows - PROTECTED_VERSIONS) / 8), _MAX_REMOVED_ROWS)
-        oldest = "SELECT id, time, ended, bytes FROM kv WHERE key = ? ORDER BY id LIMIT ?"
-        summary = f"SELECT max(id), min(time), max(ended), sum(bytes) FROM ({oldest})"
-        last_id, start, end, removed_bytes = execute(summary, [key, count]).fetchone()
-        # Preserve `complete_since`, which the delete trigger advances, because the other keys lose nothing.
-        complete_since = self._read_number("SELECT complete_since FROM totals WHERE name = 'kv'")
-        execute("DELETE FROM kv WHERE key = ? AND id <= ?", [key, last_id])
-        execute("UPDATE totals SET complete_since = ? WHERE name = 'kv'", [complete_since])
-        execute("UPDATE meta SET value = value + ? WHERE name = 'displaced bytes'", [removed_bytes])
-        first = "(SELECT min(id) FROM kv WHERE key = ?)"
-        (following,) = execute(f"SELECT time FROM kv WHERE id = {first}", [key]).fetchone()
-        execute(f"UPDATE kv SET previous_index = NULL WHERE id = {first}", [key])
-        return Gap(start_time=start, end_time=max(end, following), reason=Reason.OVERWRITTEN, tables=(KV,))
+    def _read_start(self, table: str) -> int:
+        return self._read_number(f"SELECT complete_since FROM totals WHERE name = '{table}'")
 
     def _remove(self, table: str, count: int, ended_before: float = math.inf) -> int:
         statement = f"DELETE FROM {table} WHERE id IN (SELECT id FROM {table} WHERE ended < ? ORDER BY ended LIMIT ?)"
