@@ -162,7 +162,7 @@ HTTP API and web UI:
   http_config.block_endpoints: Path prefixes to block with status 403.
   http_config.response_headers: Headers to add to every response, such as CORS headers.
   http_config.allow_write_http_from: Networks (CIDR) that may send write requests. Defaults to all.
-  http_config.allowed_origins: Web origins that may send write requests from a browser.
+  http_config.allowed_origins: Web origins that may write from a browser, and read an agent that needs no token.
   http_config.use_cache: Serves requests with `?cached` from the agent's cache.
   ui: Enables the [web UI](../guides/web-ui.md). `-dev` enables it too.
   ui_content_path: URL path of the web UI.

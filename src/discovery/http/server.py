@@ -339,6 +339,11 @@ class HttpServer:
             self._log_reply(request, found, None)
             return found
         route, path, subpath, query = found
+        # The files of the web UI load under any name, so that it can show the rejection of its reads.
+        is_read_by_browser = request.head.may_be_browser and request.method in ("GET", "HEAD") and route.path != self._home
+        if is_read_by_browser and self.api.access.is_open and (refusal := await self._refuse_foreign_page(request)):
+            self._log_reply(request, refusal, None)
+            return refusal
         started = self.api.clock.perf_counter()
         handler = route.methods.get(request.method)
         context = None
@@ -382,13 +387,15 @@ class HttpServer:
         return self._record(reply, request, route, context, started)
 
     async def _refuse_foreign_page(self, request: HttpRequest) -> Reply | None:
-        """Return the rejection of a write that a browser has sent for a foreign web page, else None."""
-        text = self._browser_requests.find_refusal(request.headers)
+        """Return the rejection of a request that a browser has sent for a foreign web page, else None."""
+        is_read = request.method in SAFE_METHODS
+        find_refusal = self._browser_requests.find_read_refusal if is_read else self._browser_requests.find_refusal
+        text = find_refusal(request.headers)
         if text is None:
             return None
-        secret = request.head.token
+        secret = find_token(request) if is_read else request.head.token
         is_own_token = secret not in ("", self.api.access.tokens.default)
-        if is_own_token and self._browser_requests.find_refusal(request.headers, has_token=True) is None:
+        if is_own_token and find_refusal(request.headers, has_token=True) is None:
             try:
                 identity = await self.api.identities.resolve(secret)
             except TokenUnknown:
