@@ -336,12 +336,13 @@ class RequestContext:
             )
 
     async def decode_body[T](
-        self, decoder: Decoder[T], prefix: str = "Request decode failed: ", *, to_catalog: bool = False
+        self, decoder: Decoder[T], prefix: str = "Request decode failed: ", *, to_catalog: bool = False, min_limit: int = 0
     ) -> T:
         """Read and decode the JSON body. Raises `InvalidRequest` with `prefix` and Go's error text if it is not valid.
 
-        With `to_catalog`, the reply gets a warning for each field that the catalog drops.
+        With `to_catalog`, the reply gets a warning for each field that the catalog drops. `min_limit` raises the size limit.
         """
+        limit = max(min_limit, self.api.options.max_body_size)
 
         def decode_and_warn(body: bytes) -> T:
             result = decoder.convert(value := parse_json(body))
@@ -349,7 +350,7 @@ class RequestContext:
             return result
 
         try:
-            return await run_decoder(decode_and_warn if to_catalog else decoder.decode, await self.read_body())
+            return await run_decoder(decode_and_warn if to_catalog else decoder.decode, await self.read_body(limit))
         except UnknownField as error:
             hint = f" - {_ENTERPRISE}" if error.field == "Namespace" and self.path.startswith("/v1/catalog/") else ""
             raise InvalidRequest(f"{prefix}{error}{hint}") from None
