@@ -39,7 +39,7 @@ Converter = Callable[[Any, str], Any]
 
 _GO_NAMES: Final = {bool: "bool", int: "number", float: "number", str: "string", list: "array", dict: "object"}
 MAX_VALUES: Final = 131_072
-"""Maximum number of commas in a body, and also of its lists and objects, so that decoding does not delay other requests.
+"""Maximum number of a body's values, and also of its lists and objects, so that decoding does not delay other requests.
 
 The limit is high enough for a node with thousands of checks.
 """
@@ -484,8 +484,9 @@ def parse_json(body: bytes, max_values: int = MAX_VALUES) -> Any:
     if not text:
         raise DecodeError("EOF")
     containers = text.count("{") + text.count("[")
+    # The quick counts include the content of strings, such as a log in the output of a check.
     if text.count(",") >= max_values or containers > max_values:
-        raise DecodeError(f"the body has more than {max_values} values")
+        _check_count(body, max_values)
     if containers > MAX_NESTING:
         _check_depth(body)
     try:
@@ -497,19 +498,32 @@ def parse_json(body: bytes, max_values: int = MAX_VALUES) -> Any:
     return value
 
 
-def _check_depth(body: bytes) -> None:
-    """Reject a body with too many nested levels before any object is created. Malformed bodies are left to the parser.
-
-    The body is processed in parts. Even in a thread, a single call for a long body would stop the event loop.
-    """
-    depth = deepest = 0
+def _strip_strings(body: bytes) -> Iterator[bytes]:
+    """Yield a body without its strings, in parts. Even in a thread, a single call for a long body would stop the event loop."""
     in_string = is_escaped = False
     for start in range(0, len(body), _PART_BYTES):
         part = body[start + is_escaped : start + _PART_BYTES].replace(b"\\\\", b"")
         is_escaped = part.endswith(b"\\")
         texts = part.replace(b'\\"', b"").split(b'"')
-        brackets = b"".join(texts[in_string::2]).translate(_BRACKETS, _NO_BRACKETS)
+        yield b"".join(texts[in_string::2])
         in_string ^= len(texts) % 2 == 0
+
+
+def _check_count(body: bytes, max_values: int) -> None:
+    """Reject a body with too many values before any object is created."""
+    commas = containers = 0
+    for part in _strip_strings(body):
+        commas += part.count(b",")
+        containers += part.count(b"{") + part.count(b"[")
+        if commas >= max_values or containers > max_values:
+            raise DecodeError(f"the body has more than {max_values} values")
+
+
+def _check_depth(body: bytes) -> None:
+    """Reject a body with too many nested levels before any object is created. Malformed bodies are left to the parser."""
+    depth = deepest = 0
+    for part in _strip_strings(body):
+        brackets = part.translate(_BRACKETS, _NO_BRACKETS)
         depths = list(accumulate(map(_STEPS.__getitem__, brackets), initial=depth))
         deepest_before = list(accumulate(depths, max, initial=deepest))
         # A value that is closed has as many levels as its closing brackets go up from the deepest one.
