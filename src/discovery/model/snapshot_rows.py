@@ -36,6 +36,13 @@ class RestoreRow(msgspec.Struct, frozen=True, gc=False):
     data: bytes
 
 
+class LockDelayRow(msgspec.Struct, frozen=True, gc=False):
+    """Lock-delay that was running when a server took a Raft snapshot. Backups have none. `name` identifies the key."""
+
+    name: str
+    remaining_ns: int
+
+
 class ScopeRow(msgspec.Struct, frozen=True, omit_defaults=True):
     """Row that marks a snapshot as partial, and says what it replaces.
 
@@ -73,6 +80,7 @@ CORE_SECTIONS: Final[Mapping[int, tuple[str, Any]]] = {
     21: ("acl_bootstrap", IndexRow),
     24: ("scope", ScopeRow),
     132: ("origin", Origin),
+    150: ("lock_delays", LockDelayRow),
 }
 """Name and row type of each section by its number. Features have the numbers that are missing here.
 

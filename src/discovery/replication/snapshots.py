@@ -27,14 +27,14 @@ older snapshots and the log before the new one.
 
 import asyncio
 import logging
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 
 import msgspec
 
 from discovery.base.errors import RequestFailed
 from discovery.raft.messages import InstallSnapshot, SnapshotMeta, SnapshotProgress
-from discovery.state.snapshot import InvalidSnapshot, Snapshot
+from discovery.state.snapshot import InvalidSnapshot, Rows, Snapshot
 from discovery.state.store import StateStore, pass_verified, verify_snapshot
 from discovery.storage.errors import CorruptSnapshot
 from discovery.storage.snapshots import Receiver, SnapshotStore
@@ -89,6 +89,8 @@ class Snapshots:
         self._store = store
         self._files = files
         self.policy = policy
+        self.capture_lock_delays: Callable[[], Rows] = lambda: tuple
+        """Hook that returns the running lock-delays, which depend on the clock and so are not in the store."""
         self._metrics = metrics
         self._log = log
         self._progress_log = RateLimitedLog(log)
@@ -262,6 +264,7 @@ class Snapshots:
         state = self._measure_state()
         view = self._store.capture()
         view.is_restored = self._store.is_restored
+        view.add_section("lock_delays", self.capture_lock_delays())
         captured = clock()
         drops = self._store.drops
         try:

@@ -126,6 +126,7 @@ class Group[IdentitiesT: Identities]:
         )
         self.lock_delays = LockDelays(partial(replica.freshness.may_apply_old_entries, MAX_DELAY))
         replica.reader.follow(self.lock_delays.update)
+        self.raft_node.snapshots.capture_lock_delays = self.lock_delays.capture
         self.dispatcher = Dispatcher(
             datacenter=options.datacenter,
             replica=replica,

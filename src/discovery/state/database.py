@@ -250,6 +250,7 @@ class SnapshotLoader:
         """Chunks of a restore that was unfinished when the snapshot was taken. Only old snapshots have them."""
         self.scopes: list[ScopeRow] = []
         """Description of the data that a partial snapshot replaces. The list is empty for a full snapshot."""
+        self.lock_delays: list[tuple[str, int]] = []
         self._pool = ValuePool()
         # A reference cycle would keep the database in memory. So the functions of the sections are not stored either.
         self._reader = SnapshotReader(schema, partial(SnapshotLoader._load_rows, weakref.proxy(self)))
@@ -316,6 +317,7 @@ class SnapshotLoader:
             "checks": lambda rows: catalog.load_checks(rows, self._pool.fold),
             "restore": self.restore.extend,
             "scope": self.scopes.extend,
+            "lock_delays": lambda rows: self.lock_delays.extend((row.name, row.remaining_ns) for row in rows),
         }
 
     def _load_topics(self, rows: list[TopicRow]) -> None:
@@ -354,6 +356,7 @@ class SnapshotVerifier(SnapshotLoader):
             "nodes": self._record_nodes,
             "topics": lambda _rows: None,
             "topic_tombstones": lambda _rows: None,
+            "lock_delays": lambda _rows: None,
             "kv": lambda rows: self._check_order("kv", (row.key for row in rows)),
             "key_tombstones": lambda rows: self._check_order("key_tombstones", (row.name for row in rows)),
             "tree_tombstones": lambda rows: self._check_order("tree_tombstones", (row.name for row in rows)),

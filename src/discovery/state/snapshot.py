@@ -108,6 +108,9 @@ class Snapshot:
         self._sections = sections
         self._views = views
 
+    def add_section(self, section: str, rows: Rows) -> None:
+        self._sections = {**self._sections, section: rows}
+
     def rows(self, section: str) -> Iterable[Any]:
         return self._sections.get(section, tuple)()
 

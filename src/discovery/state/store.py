@@ -510,7 +510,10 @@ class StateStore(CatalogState):
         return all(catalog.find_check(node, check.check_id) is not None for check in request.checks or ())
 
     def take_released_locks(self) -> list[tuple[str, int]]:
-        """Return the keys that ended sessions have unlocked since the last call, each with its lock-delay in nanoseconds."""
+        """Return the keys that ended sessions have unlocked since the last call, each with its lock-delay in nanoseconds.
+
+        They include the delays of a snapshot that was loaded since then.
+        """
         released = self._changes.released_locks
         self._changes.released_locks = []
         return released
@@ -579,6 +582,7 @@ class StateStore(CatalogState):
         restore = yield from _resume_restore(self.schema, loader.restore)
         self.index = index
         self.is_restored = loader.is_restored
+        self._changes.released_locks += loader.lock_delays
         steps = self._replace_database(loader.database)
         self._restore = restore
         yield from steps

@@ -33,7 +33,7 @@ from tests.unit.state.store_helpers import check, deregistration, encode_snapsho
 
 FRAME_BYTES: Final = 256 * 1024
 REQUEST_BYTES: Final = 512 * 1024
-NOT_WRITTEN: Final = {"restore", "scope"}
+NOT_WRITTEN: Final = {"lock_delays", "restore", "scope"}
 SMALL: Final = {"autopilot", "acl_bootstrap", "virtual_ip_cursor"}
 """Tables with a single row that has nothing to enlarge."""
 SECTIONS: Final = [name for name, _ in SCHEMA.sections.values() if name not in NOT_WRITTEN | SMALL]

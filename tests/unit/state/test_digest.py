@@ -145,7 +145,7 @@ def test_each_lost_row_changes_the_digest_of_its_section() -> None:
                 compared.add(name)
     assert {name for name, _ in SCHEMA.sections.values()} - compared == {
         *("topics", "topic_tombstones", "key_tombstones", "tree_tombstones"),
-        *("agent_commands", "origin", "replication_source", "restore", "scope"),
+        *("agent_commands", "lock_delays", "origin", "replication_source", "restore", "scope"),
         *("history_erasures", "history_recorders", "virtual_ip_cursor", "virtual_ips"),
     }
 

@@ -55,4 +55,4 @@ def test_fixed_logs_have_every_command_and_section() -> None:
     assert {type(command) for block in blocks for command in block} | {c.RestoreChunk} == set(SCHEMA.commands.values())
     snapshots = [take_last_snapshot()[1], *([snapshot] for log in FEATURE_LOGS for snapshot in take_snapshots(log))]
     written = {name for snapshot in snapshots for name, _ in read_rows(SCHEMA, snapshot)}
-    assert {name for name, _ in SCHEMA.sections.values()} - written == {"restore", "scope"}
+    assert {name for name, _ in SCHEMA.sections.values()} - written == {"lock_delays", "restore", "scope"}

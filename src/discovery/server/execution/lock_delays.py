@@ -5,19 +5,18 @@ the end of the session, so the delay survives a change of leader. Source: Consul
 60 seconds.
 
 The log does not contain the times at which sessions ended. So a server that replays its log after a restart, or that catches up,
-starts each delay again in full, however old the entry is. Consul does the same. Snapshots do not contain the delays, so a server
-that gets the end of a session only as part of a snapshot has no delay for it.
+starts each delay again in full, however old the entry is. Consul does the same. A Raft snapshot has the rest of each running
+delay, and a server that loads the snapshot starts that rest. It ignores the snapshot's age, because clocks may be wrong.
 
 The delays outlive their keys, and no caller can delete them. So each has a small, fixed size, and a replay keeps only the latest
 ones. A server that follows the log never drops a delay early, so that a caller cannot displace the delays of others.
 """
 
 import hashlib
-from collections.abc import Callable
-from itertools import chain
+from collections.abc import Callable, Iterator
 from typing import Final
 
-from discovery.base.identifiers import prefix_end
+from discovery.model.snapshot_rows import LockDelayRow
 from discovery.state.store import StateStore
 from discovery.tasks import runtime
 
@@ -62,23 +61,19 @@ class LockDelays:
             self._recent[_shorten(key)] = until = now + min(delay_ns / 1e9, MAX_DELAY)
             self._recent_until = max(self._recent_until, until)
 
-    def list_remaining(self, store: StateStore, start: str, end: str) -> dict[str, int]:
+    def list_remaining(self, start: str, end: str) -> dict[str, int]:
         """Return the remaining delays in nanoseconds of the keys from `start` to `end`, for the `update` of another Raft group.
 
-        A long key is listed under its short name. It is also listed in full while it has an entry or a tombstone, because servers
-        of release 0.6.0 do not know the short names.
+        A long key is listed under its short name.
         """
+        rows = self.capture()()
+        return {row.name: row.remaining_ns for row in rows if start[:_HEAD_LENGTH] <= row.name[:_HEAD_LENGTH] < end}
+
+    def capture(self) -> Callable[[], Iterator[LockDelayRow]]:
+        """Return a function that yields the delays that are running now. Another thread may call it."""
         now = runtime.monotonic()
-        remaining = {
-            name: int((until - now) * 1e9)
-            for name, until in (self._older | self._recent).items()
-            if until > now and start[:_HEAD_LENGTH] <= name[:_HEAD_LENGTH] < end
-        }
-        for head in sorted({name[:_HEAD_LENGTH] for name in remaining if len(name) == _NAME_LENGTH}):
-            limits = max(head, start), min(prefix_end(head) or end, end)
-            keys = chain(store.kv.ordered.keys_between(*limits), store.kv.graveyard.keys.ordered.keys_between(*limits))
-            remaining |= {key: remaining[name] for key in keys if (name := _shorten(key)) in remaining}
-        return remaining
+        delays = self._older | self._recent
+        return lambda: (LockDelayRow(name, int((until - now) * 1e9)) for name, until in delays.items() if until > now)
 
     def is_delayed(self, store: StateStore, key: str) -> bool:
         """Return whether a key has a lock-delay now. Raises `Moved` if this Raft group may not write the key.

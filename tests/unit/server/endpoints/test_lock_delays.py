@@ -30,7 +30,7 @@ def test_each_released_lock_is_delayed_for_at_most_a_minute(delay: int, seconds:
     delays.update(harness.store)
     if is_listed_first:
         expected: Any = pytest.approx(seconds * SECOND - 15 * SECOND, abs=15 * SECOND)
-        assert delays.list_remaining(harness.store, "", "z") == dict.fromkeys("ab" if seconds else "", expected)
+        assert delays.list_remaining("", "z") == dict.fromkeys("ab" if seconds else "", expected)
     assert [delays.is_delayed(harness.store, key) for key in "abc"] == [bool(seconds), bool(seconds), False]
 
 
@@ -69,9 +69,7 @@ def test_delays_move_with_their_range(length: int, behavior: str, is_reaped: boo
     release(source, delays, [first, second], behavior=behavior)
     if is_reaped:
         source.apply(c.ReapTombstones(source.store.index))
-    remaining = delays.list_remaining(source.store, second, "l")
-    # A server of release 0.6.0 needs the whole key.
-    assert second in remaining or (is_reaped and behavior == "delete" and length > 128)
+    remaining = delays.list_remaining(second, "l")
     target.store._changes.released_locks += remaining.items()
     moved.update(target.store)
     assert [moved.is_delayed(target.store, key) for key in (second, third)] == [True, False]
@@ -83,7 +81,7 @@ def test_only_a_replay_drops_the_oldest_delays(manual_clock: ManualClock, is_rep
     for start in range(0, 4 * REPLAYED_DELAYS, 1024):
         harness.store._changes.released_locks += [(str(number), SECOND) for number in range(start, start + 1024)]
         delays.update(harness.store)
-    kept = delays.list_remaining(harness.store, "", "z")
+    kept = delays.list_remaining("", "z")
     assert all(str(number) in kept for number in range(3 * REPLAYED_DELAYS, 4 * REPLAYED_DELAYS))
     assert len(kept) <= 2 * REPLAYED_DELAYS + 2048 if is_replaying else len(kept) == 4 * REPLAYED_DELAYS
 

@@ -119,7 +119,7 @@ class LeaderLink:
         if chunk is not None:
             self._throttle.on_chunk(state, chunk)
         if chunk is not None and chunk.is_last and (move := state.move) is not None:
-            remaining = self._context.lock_delays.list_remaining(store, move.span.start, move.span.end)
+            remaining = self._context.lock_delays.list_remaining(move.span.start, move.span.end)
             delays = [s.LockDelay(key, nanoseconds) for key, nanoseconds in remaining.items()]
             chunk = replace(chunk, delays=delays)
         return chunk
