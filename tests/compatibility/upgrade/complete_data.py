@@ -51,6 +51,7 @@ WITHOUT_SAMPLE = {
     "range_changed_keys": "exists only while keys move between groups",
     "range_loaded_rows": "exists only while keys move between groups",
     "range_move_sessions": "exists only while keys move between groups",
+    "lock_delays": "a delay ends after at most a minute, is disposable, and is in no backup",
     "agent_commands": "a command ends after 30 seconds, and is disposable",
     "origin": "needs a second datacenter: test_secondary_datacenter.py lets the previous release write it",
     "replication_source": "needs a second datacenter: test_secondary_datacenter.py lets the previous release write it",

@@ -23,6 +23,7 @@ from discovery.syntax.go_text import clean_text
 
 from .browsers import may_be_browser
 from .http_request import Headers, HttpRequest
+from .long_reports import cut_note, may_have_long_note
 
 MAX_LINE_BYTES: Final = 64 * 1024
 """Maximum size of the request line and of each header. Keys and filters may be long."""
@@ -82,7 +83,7 @@ class RequestParser:
 
     def parse(self, head: bytes, remote: str) -> HttpRequest:
         """Parse `head`, which ends before the empty line. Raises `MalformedRequest`."""
-        if len(head) > MAX_HEAD_BYTES:
+        if len(head) > MAX_LINE_BYTES and len(head := cut_note(head)) > MAX_HEAD_BYTES:
             raise MalformedRequest(f"head longer than {MAX_HEAD_BYTES} bytes", 431)
         line, _, lines = head.partition(b"\r\n")
         if len(line) > MAX_LINE_BYTES:
@@ -119,7 +120,7 @@ class RequestParser:
         """
         if b"\n\n" in data or b"\n\r\n" in data:
             raise MalformedRequest("line ends without a carriage return")
-        if len(data) > MAX_HEAD_BYTES:
+        if len(data) > MAX_HEAD_BYTES and not may_have_long_note(data):
             raise MalformedRequest(f"head longer than {MAX_HEAD_BYTES} bytes", 431)
         try:
             HttpRequestParser(None).feed_data(_escape(data[:_START_BYTES]))
