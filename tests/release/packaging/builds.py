@@ -28,11 +28,9 @@ def require(*programs: str) -> None:
 
 
 def prepare_targets(build: Path, suite: str, mirror: str) -> None:
-    """Create a Debian system in `root`. The one in `installers` also has Python, rpm, and the agent's libraries in `/wheels`."""
+    """Create a Debian system in `root`, and one that also has rpm in `installers`."""
     bootstrap(build / "root", suite, mirror)
-    bootstrap(build / "installers", suite, mirror, "python3-venv", "rpm")
-    lock = ROOT / "requirements/agent.lock"
-    run(sys.executable, "-m", "pip", "wheel", "--requirement", lock, "--wheel-dir", build / "installers/wheels")
+    bootstrap(build / "installers", suite, mirror, "rpm")
 
 
 def require_debian() -> tuple[str, str]:

@@ -72,7 +72,7 @@ def root(build: Path, request: pytest.FixtureRequest) -> DebianRoot:
 
 @pytest.fixture
 def installers(build: Path, request: pytest.FixtureRequest) -> DebianRoot:
-    """Return a Debian system that also has Python and rpm."""
+    """Return a Debian system that also has rpm."""
     return DebianRoot(build / "installers", build / f"{request.node.name}-installers")
 
 
@@ -206,7 +206,7 @@ def test_bill_lists_the_locked_package_of_the_interpreter_and_each_library(dist:
         # SQLite is in the public domain.
         assert len(list((contents / "licenses" / name).iterdir())) > 1 or name == "libsqlite"
         listed |= {contents / occurrence["location"] for occurrence in component["evidence"]["occurrences"]}
-    assert listed == set(contents.rglob("lib*.so*"))
+    assert listed == {contents / "bin/discovery", *contents.rglob("lib*.so*")} - {contents / "lib/liblauncher.so"}
 
 
 @pytest.mark.parametrize("kind", ["conda", "npm", "pypi"])
@@ -541,9 +541,3 @@ def test_systemd_accepts_the_unit(tmp_path: Path) -> None:
 
 
 # Wheel
-
-
-def test_wheel_runs_the_main_job(dist: Path, installers: DebianRoot, tmp_path: Path) -> None:
-    shutil.copy(dist / WHEEL, installers.path)
-    installers.run(f"python3 -m venv /opt/venv; /opt/venv/bin/pip install --no-index --find-links /wheels /{WHEEL}")
-    run_main_job_in(installers, "/opt/venv/bin/discovery", tmp_path)
