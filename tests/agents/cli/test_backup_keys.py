@@ -69,10 +69,6 @@ def test_one_key_is_restored_without_its_neighbours(server: Agent, run: Run) -> 
     server.http("DELETE", "/v1/kv/shop/db")
     before = json.loads(run("kv", "export").out)
 
-    refused = run("snapshot", "restore", "-only=kv/shop/db", "file")
-    assert refused.code == 1
-    assert "-key=shop/db" in refused.err
-    assert "Will delete: shop/db2\n" in refused.err
     for absent in ("shop/db2", "shop/", ""):
         assert "has no key" in run("snapshot", "restore", f"-key={absent}", "file").err
     assert json.loads(run("kv", "export").out) == before
@@ -80,8 +76,26 @@ def test_one_key_is_restored_without_its_neighbours(server: Agent, run: Run) -> 
     result = run("snapshot", "restore", "-key=shop/db", "file")
     assert result == (0, "Restored keys: 1 written, 0 deleted, 0 unchanged\n", "Will write: shop/db\n")
     assert json.loads(run("kv", "export").out) == [before[0], json.loads(saved)[0], *before[1:]]
-    assert run("snapshot", "restore", "-only=kv/shop/db", "-yes", "file").code == 0
-    assert run("kv", "export", "shop/db").out == saved
+
+
+@pytest.mark.parametrize(
+    ("path", "written", "deleted"),
+    [
+        ("shop/db", ["shop/db", "shop/db/pool"], ["shop/db/new"]),
+        ("shop/db/", ["shop/db/pool"], ["shop/db/new"]),
+        ("shop/db/pool", ["shop/db/pool"], []),
+        ("shop", ["shop/db", "shop/db-replica", "shop/db/pool"], ["shop/db/new", "shop/db2"]),
+        ("", ["shop/db", "shop/db-replica", "shop/db/pool"], ["shop/db/new", "shop/db2", "shopping/order"]),
+    ],
+)
+def test_only_selects_whole_path_segments(server: Agent, run: Run, path: str, written: list[str], deleted: list[str]) -> None:
+    keys = ["shop/db", "shop/db-replica", "shop/db/new", "shop/db/pool", "shop/db2", "shopping/order"]
+    for key in keys:
+        server.put(key, b"new")
+    assert "no keys that begin with" in run("snapshot", "restore", "-only=kv/sho", "file").err
+    result = json.loads(run("snapshot", "restore", f"-only=kv/{path}", "-format=json", "file").out)
+    assert (result["Written"], result["Deleted"]) == (written, deleted)
+    assert {key for key in keys if server.get(key) != b"new"} == {*written, *deleted}
 
 
 def test_long_list_of_changes_is_shortened(run: Run) -> None:

@@ -5,7 +5,6 @@ import hashlib
 import io
 import os
 import secrets
-import shlex
 import sys
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -329,7 +328,6 @@ def _restore_keys(args: Arguments, path: str) -> None:
         print(_list_keys("Skipped (locked by a session)", sorted(locked), None), end="", file=sys.stderr)
         if is_done and (written or deleted):
             print(_list_keys("Will write", written), _list_keys("Will delete", deleted), sep="", end="", file=sys.stderr)
-            _check_prefixes(args, [each for each in prefixes if each in saved or each in current], written + deleted)
             _confirm(args, f"write {len(written)} and delete {len(deleted)} keys")
             _write(client, read_entries(), set(written), deleted, current)
     if is_done:
@@ -348,20 +346,13 @@ def _list_keys(label: str, keys: Sequence[str], limit: int | None = _MAX_LISTED_
     return "".join(lines)
 
 
-def _check_prefixes(args: Arguments, prefixes: Iterable[str], changed: Sequence[str]) -> None:
-    """Warn if a prefix of `-only` without a final slash would also change longer keys, such as `app2` for `-only=app`.
+def _is_below(key: str, prefix: str) -> bool:
+    """Return whether `-only` selects a key. It compares whole path segments: `app` selects `app` and `app/a`, but not `apple`."""
+    return not prefix or key == prefix or key.startswith(prefix if prefix.endswith("/") else f"{prefix}/")
 
-    The user may have meant only the key `app`. If the user cannot be asked for a confirmation, raise `CommandError` instead. With
-    `-yes`, do nothing.
-    """
-    for prefix in prefixes:
-        if args.flag("yes") or prefix.endswith("/") or not any(key != prefix and key.startswith(prefix) for key in changed):
-            continue
-        option = escape_unprintable(shlex.quote(f"-key={prefix}"))
-        advice = f'-only also changes the other keys that begin with "{escape_unprintable(prefix)}". For one key, use {option}'
-        if not _asks(args):
-            raise CommandError(f"Error! {advice} instead. To restore all of them, add -yes. Nothing was changed.")
-        print(f"Warning: {advice} instead.", file=sys.stderr)
+
+def _is_selected(key: str, keys: set[str], prefixes: tuple[str, ...]) -> bool:
+    return key in keys or any(_is_below(key, prefix) for prefix in prefixes)
 
 
 def _parse_prefix(part: str) -> str:
@@ -406,7 +397,7 @@ def _open_entries(schema: Schema, file: BinaryIO) -> Callable[[], Iterator[DirEn
 
 def _digest_saved_keys(entries: Iterable[DirEntry], keys: set[str], prefixes: tuple[str, ...]) -> dict[str, bytes]:
     """Return the digests of the selected keys. Raises `CommandError` if a key or prefix selects none."""
-    selected = (each for each in entries if each.key in keys or each.key.startswith(prefixes))
+    selected = (each for each in entries if _is_selected(each.key, keys, prefixes))
     saved = {each.key: _digest(each.flags, each.value or b"") for each in selected}
     if missing := keys - saved.keys():
         raise CommandError(
@@ -414,8 +405,11 @@ def _digest_saved_keys(entries: Iterable[DirEntry], keys: set[str], prefixes: tu
             "or use another backup. Nothing was changed."
         )
     for prefix in prefixes:
-        if not any(key.startswith(prefix) for key in saved):
-            raise CommandError(f'The snapshot has no keys that begin with "{prefix}". Check the prefix. Nothing was changed.')
+        if not any(_is_below(key, prefix) for key in saved):
+            raise CommandError(
+                f'The snapshot has no keys that begin with "{prefix}" as whole path segments. Check the prefix. '
+                "Nothing was changed."
+            )
     return saved
 
 
@@ -439,7 +433,7 @@ def _read_current_keys(client: Client, keys: set[str], prefixes: tuple[str, ...]
     return {
         pair["Key"]: _StoredKey(_digest(pair["Flags"], decode_value(pair)), pair["ModifyIndex"], bool(pair.get("Session")))
         for pair in pairs
-        if pair["Key"] in keys or pair["Key"].startswith(prefixes)
+        if _is_selected(pair["Key"], keys, prefixes)
     }
 
 
@@ -504,8 +498,8 @@ SNAPSHOT: Final = Group(
                 Flag(
                     "only",
                     FlagType.LIST,
-                    "Prefix of the keys to restore. Keys with this prefix that are not in the snapshot are deleted. "
-                    "All other data is left unchanged. May be repeated.",
+                    "Path of the keys to restore: kv/app selects app and app/port, but not apple. Selected keys that are not in "
+                    "the snapshot are deleted. All other data is left unchanged. May be repeated.",
                     metavar="kv/prefix",
                 ),
                 Flag("dry-run", FlagType.BOOL, "List the changes that -key or -only would make, without applying them."),
