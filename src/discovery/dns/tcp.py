@@ -56,6 +56,7 @@ class TcpConnection(asyncio.Protocol):
         self._buffer = bytearray()
         self._pending = 0
         self._writable = True
+        self._is_half_closed = False
         self._active_at = 0.0
         self._transport: asyncio.Transport | None = None
         self._timer: asyncio.TimerHandle | None = None
@@ -87,6 +88,12 @@ class TcpConnection(asyncio.Protocol):
         self._buffer += data
         self._active_at = self._loop.time()
         self._process_buffer()
+
+    def eof_received(self) -> bool:
+        """Keep the connection open until all complete queries are answered, because the client may still be reading."""
+        self._is_half_closed = True
+        self._process_buffer()
+        return True
 
     def pause_writing(self) -> None:
         self._writable = False
@@ -137,7 +144,10 @@ class TcpConnection(asyncio.Protocol):
     def _update_flow_control(self) -> None:
         if self._transport is None or self._transport.is_closing():
             return
-        if self._can_read:
+        if self._is_half_closed:
+            if self._writable and not self._pending:
+                self._transport.close()
+        elif self._can_read:
             self._transport.resume_reading()
         else:
             self._transport.pause_reading()

@@ -22,6 +22,8 @@ from . import runtime
 
 _MAX_LAG_SECONDS: Final = 0.25
 """Part of each delay that counts as running time, so that the clock also advances on an overloaded event loop."""
+_LONG_PAUSE_SECONDS: Final = 0.25
+"""Length from which a pause, without its `_MAX_LAG_SECONDS`, may have made callers time out."""
 _RESOLUTION_SECONDS: Final = 0.001
 """Resolution of the event loop's timers."""
 
@@ -33,6 +35,7 @@ class RunningClock:
         self.paused_seconds = 0.0
         """Total duration of the pauses before the last call of `expect_wake_up`."""
         self._stops_at = math.inf
+        self._long_pause_at = -math.inf
 
     def now(self) -> float:
         return min(runtime.monotonic(), self._stops_at) - self.paused_seconds
@@ -41,9 +44,15 @@ class RunningClock:
         """Return the total duration of all pauses so far."""
         return self.paused_seconds + max(0.0, runtime.monotonic() - self._stops_at)
 
+    def measure_since_pause(self) -> float:
+        """Return the running time since the last long pause, which is infinite if there was none."""
+        return 0.0 if runtime.monotonic() - self._stops_at >= _LONG_PAUSE_SECONDS else self.now() - self._long_pause_at
+
     def expect_wake_up(self, seconds: float) -> None:
         """Expect the next call in `seconds`, which may be infinite, and count its delay as a pause."""
         now = runtime.monotonic()
+        if now - self._stops_at >= _LONG_PAUSE_SECONDS:
+            self._long_pause_at = self.now()
         self.paused_seconds += max(0.0, now - self._stops_at)
         self._stops_at = now + seconds + _MAX_LAG_SECONDS
 

@@ -1,4 +1,9 @@
-"""What all HTTP/1 connections share: deadlines, flow control in both directions, and the way they close."""
+"""What all HTTP/1 connections share: deadlines, flow control in both directions, and the way they close.
+
+A client that has given up looks the same as one that has only closed its sending side, as `nc` does, and still waits. The rule: a
+complete request gets its response, except that a write is not started if it has waited for a paused agent and its client has
+closed. That client has probably timed out and written a newer value elsewhere, which the late write would undo.
+"""
 
 import asyncio
 import logging
@@ -8,9 +13,10 @@ from collections.abc import Callable, Iterable
 from typing import Final, cast
 
 from discovery.http.request.parser import RequestParser
-from discovery.tasks import Pauses
+from discovery.tasks import Pauses, running_time
 from discovery.tasks.request_budget import Reservation
 from discovery.tasks.response_memory import LARGE_BYTES
+from discovery.tasks.socket_state import is_closed_by_peer, measure_data_age
 from discovery.telemetry import fields
 
 _log = logging.getLogger(__name__)
@@ -27,6 +33,13 @@ WRITE_TIMEOUT_SECONDS: Final = 60.0
 """Time after which a connection is closed if its client reads nothing of a response."""
 REFUSAL_TIMEOUT_SECONDS: Final = 5.0
 """Time that a rejected client has to send its request, and then to read the response and to disconnect."""
+HALF_CLOSED_SECONDS: Final = 10.0
+"""Time for which a client that has closed its sending side can wait for a response. It exceeds the default hold time."""
+LATE_WRITE: Final = "The request was not executed, because the agent was paused and the client has closed the connection. Retry."
+_BACKLOG_SECONDS: Final = 60.0
+"""Time after a pause in which the agent may still find requests that arrived during the pause."""
+_IN_TRANSIT_SECONDS: Final = 1.0
+"""Time after a pause in which the rest of such a request may arrive, because the socket buffers were full."""
 
 
 class BaseConnection(asyncio.Protocol, ABC):
@@ -36,8 +49,9 @@ class BaseConnection(asyncio.Protocol, ABC):
     """
 
     __slots__ = (
-        "_accepts_requests", "_deadline", "_drain_waiter", "_loop", "_reading_paused", "_reservation", "_timer",
-        "_timer_due", "_transport", "_unread", "_write_timer", "certificate_end", "idle_since", "is_writable", "remote",
+        "_accepts_requests", "_deadline", "_drain_waiter", "_is_half_closed", "_loop", "_reading_paused", "_reservation",
+        "_running_clock", "_timer", "_timer_due", "_transport", "_unread", "_write_timer", "certificate_end", "idle_since",
+        "is_writable", "remote",
     )  # fmt: skip
 
     _transport: asyncio.Transport
@@ -63,7 +77,8 @@ class BaseConnection(asyncio.Protocol, ABC):
         """
         self._unread = b""
         """Received data that was not processed yet."""
-        self._reading_paused = False
+        self._reading_paused = self._is_half_closed = False
+        self._running_clock = running_time.get_clock(self._loop)
         self._deadline = self._timer_due = math.inf
         self._timer: asyncio.TimerHandle | None = None
         self._write_timer: asyncio.TimerHandle | None = None
@@ -91,6 +106,32 @@ class BaseConnection(asyncio.Protocol, ABC):
                 timer.cancel()
         if self._drain_waiter is not None and not self._drain_waiter.done():
             self._drain_waiter.set_exception(ConnectionResetError("the client has disconnected"))
+
+    def eof_received(self) -> bool:
+        # The event loop cannot keep a TLS connection half open.
+        self._is_half_closed = self._transport.can_write_eof()
+        if self._is_half_closed:
+            self._close_if_answered()
+        return self._is_half_closed
+
+    def _close_if_answered(self) -> None:
+        """Close a half-closed connection, or limit the wait if a response is due. Call it again after each response."""
+        if self._is_response_due():
+            self._set_deadline(HALF_CLOSED_SECONDS)
+        else:
+            self.close()
+
+    @abstractmethod
+    def _is_response_due(self) -> bool:
+        """Return whether a complete request has no response yet. Blocking queries and streams do not count."""
+
+    def _is_abandoned(self) -> bool:
+        """Return whether the received data has waited for a pause of this process, and the client has closed its side."""
+        since_pause = self._running_clock.measure_since_pause()
+        if since_pause > _BACKLOG_SECONDS:
+            return False
+        sock = None if self._transport.is_closing() else self._transport.get_extra_info("socket")
+        return sock is None or (is_closed_by_peer(sock) and since_pause - measure_data_age(sock) < _IN_TRANSIT_SECONDS)
 
     def close(self) -> None:
         """Close the connection when the client has read what was written."""

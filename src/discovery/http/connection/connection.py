@@ -71,7 +71,7 @@ from discovery.telemetry.rate_limited_log import RateLimitedLog
 from discovery.transport.listeners.tls_listener import measure_connection
 
 from .aiohttp_bridge import AiohttpBridge, LazyServer, encode_part, encode_start
-from .base import HEAD_TIMEOUT_SECONDS, IDLE_TIMEOUT_SECONDS, BaseConnection
+from .base import HEAD_TIMEOUT_SECONDS, IDLE_TIMEOUT_SECONDS, LATE_WRITE, BaseConnection
 from .exchange import Exchange, ResponseState
 from .limits import ConnectionLimits
 
@@ -316,7 +316,25 @@ class Connection(BaseConnection):
             return False
         return not self.exchange.uses_aiohttp or self.exchange.state is ResponseState.PENDING
 
+    def _is_response_due(self) -> bool:
+        exchange = self.exchange
+        if exchange is None:
+            return self._record is not None or (bool(self._unread) and (self._reading_paused or not self.is_writable))
+        request = exchange.request
+        if exchange.body is not None:
+            return bool(self._unread)
+        if request.method in SAFE_METHODS and exchange.uses_aiohttp:
+            return False
+        return exchange.state is not ResponseState.PENDING or not is_blocking_query(request.method, request.target)
+
     def _on_deadline(self) -> None:
+        if self._is_half_closed:
+            # A response that is being sent has the deadline for writing instead.
+            if self.is_writable and (self.exchange is None or self.exchange.state is ResponseState.PENDING):
+                self.close()
+            else:
+                self._close_if_answered()
+            return
         is_incomplete = bool(self._unread) if self.exchange is None else self.exchange.body is not None
         if self._accepts_requests and is_incomplete:
             if self._reading_paused:
@@ -504,7 +522,7 @@ class Connection(BaseConnection):
                         fast_path.count_lookup(cached.uses, self.remote)
                     self.send_cached(cached, response, data)
                     return
-            if (key_requests := self._shared.key_requests) is not None:
+            if (key_requests := self._shared.key_requests) is not None and (is_read or not self._is_abandoned()):
                 request = key_requests.start_read(data, self) if is_read else key_requests.start_write(data, self)
                 if request is not None:
                     self.exchange = Exchange(request)
@@ -546,6 +564,8 @@ class Connection(BaseConnection):
         body_bytes = 0 if exchange is None else max(exchange.body_bytes * _BODY_FACTOR, exchange.reserved_bytes)
         if self._unread or body_bytes or self._counted_bytes:
             self._count_memory(body_bytes + len(self._unread) if self._accepts_requests else 0)
+        if self._is_half_closed:
+            self._close_if_answered()
 
     def _process_unread(self) -> None:
         """Continue with the buffered data, after a pause for other connections."""
@@ -591,6 +611,8 @@ class Connection(BaseConnection):
         exchange = self.exchange = Exchange(request)
         if self._guard.audit is not None and self._event is None:
             self._event = self._guard.audit.begin(request)
+        if self._refuse_if_late(request):
+            return 0
         head = request.head
         start = head_end + len(_END_OF_HEAD)
         end = start + head.content_length
@@ -610,6 +632,13 @@ class Connection(BaseConnection):
             self.read(request)
         return end - position
 
+    def _refuse_if_late(self, request: HttpRequest) -> bool:
+        """Reject a write that could undo newer ones (see `base.py`). Return whether it was rejected."""
+        if request.method in SAFE_METHODS or not self._is_abandoned():
+            return False
+        self._refuse(503, LATE_WRITE)
+        return True
+
     def _receive_body(self, exchange: Exchange, data: bytes) -> int:
         """Add `data` to the request's body, and return the number of bytes consumed. A long body is passed on to aiohttp."""
         try:
@@ -621,6 +650,8 @@ class Connection(BaseConnection):
         is_complete = exchange.body is None
         if not is_complete:
             self._await_body()
+        elif self._refuse_if_late(request):
+            return 0
         if self._aiohttp is not None and exchange.uses_aiohttp:
             self._aiohttp.feed(encode_part(request, part, is_last=is_complete))
             is_pending = exchange.state is ResponseState.PENDING
@@ -780,6 +811,9 @@ class Connection(BaseConnection):
             self.close()
         elif self._unread:
             self._process(self._unread)
+        elif self._is_half_closed:
+            # The caller may be `_process`, with further requests that are not in the buffer.
+            self._loop.call_soon(self._close_if_answered)
 
     # --- Requests that aiohttp processes -----------------------------------------------------------------------------
 

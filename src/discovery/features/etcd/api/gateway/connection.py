@@ -9,7 +9,7 @@ from http import HTTPStatus
 from typing import Final
 
 from discovery.features.etcd.state.errors import STOPPED, EtcdError
-from discovery.http.connection.base import BaseConnection
+from discovery.http.connection.base import LATE_WRITE, BaseConnection
 from discovery.http.request.parser import MAX_HEAD_BYTES, ChunkedBody, MalformedRequest, SizedBody
 from discovery.http.response.reply import date_header
 from discovery.tasks import cancel_task, start_task
@@ -91,8 +91,13 @@ class HttpConnection(BaseConnection):
             self._call.fail(EtcdError(STOPPED))
             self.close()
 
+    def _is_response_due(self) -> bool:
+        if self._request is None:
+            return self._is_scheduled
+        return not isinstance(self._call, StreamCall) and (self._body is None or self._is_scheduled)
+
     def _on_deadline(self) -> None:
-        if self._awaits_response:
+        if self._awaits_response and not self._is_half_closed:
             # The client repeats its pipelined requests when the connection closes (RFC 9112, section 9.3.2).
             self._keep_alive = False
             self._control_reading()
@@ -140,6 +145,8 @@ class HttpConnection(BaseConnection):
             self._control_reading()
         if self._unread or self._reservation.size or self._body is not None:
             self.count_memory()
+        if self._is_half_closed:
+            self._close_if_answered()
 
     def _refuse_malformed(self, error: MalformedRequest) -> None:
         if self._call is None:
@@ -214,7 +221,9 @@ class HttpConnection(BaseConnection):
 
     def _answer(self, request: Request, body: bytes) -> None:
         target = request.target
-        if isinstance(target, Endpoint):
+        if isinstance(target, Endpoint) and self._is_abandoned():
+            self.reply(Reply(503, LATE_WRITE.encode()))
+        elif isinstance(target, Endpoint):
             message = decode_request(target.method.request, body, self._gateway.max_json_values)
             self._call = (StreamCall if target.method.streams_responses else JsonCall)(self, target)
             self._call.feed(message)
@@ -281,6 +290,8 @@ class HttpConnection(BaseConnection):
             self.close()
         else:
             self._close_after_request()
+        if self._is_half_closed:
+            self._close_if_answered()
 
     def pause_writing(self) -> None:
         super().pause_writing()
