@@ -86,7 +86,7 @@ class Control:
             sections["rejected_requests"] = rejections
         if dropped := agent.logs.count_dropped_lines():
             sections["logs"] = {"dropped_lines": str(dropped)}
-        return sections
+        return sections | {name: section for name, read in agent.feature_stats.items() if (section := read())}
 
     async def set_token(self, slot: str, secret: str) -> None:
         await self._agent.set_token(slot, secret)

@@ -82,6 +82,8 @@ class AgentContext(Protocol):
     """
     readiness_checks: list[Callable[[], str]]
     """Functions that each return why a feature is not ready, or an empty text if it is ready."""
+    feature_stats: dict[str, Callable[[], dict[str, str]]]
+    """Functions that return further sections of `Stats` in `/v1/agent/self`, by name. An empty section is left out."""
     lookups: LookupCounter | None
     """Counts the lookups of proxies and configured watches. A feature may set it, together with those of `http` and `dns`."""
 

@@ -206,6 +206,7 @@ class Replica:
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = math.inf
         metrics.raft_applied_index.read = lambda: float(raft.applied_index)
+        self.has_started_uninitialized = self.is_uninitialized
         metrics.raft_last_index.read = lambda: float(raft.last_index)
         metrics.raft_peers.read = lambda: float(len(raft.configuration.servers))
 

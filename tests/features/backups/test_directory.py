@@ -38,5 +38,5 @@ def test_retention_deletes_only_own_old_backups(tmp_path: Path, retain: int, del
     directory = BackupDirectory(SCHEMA, tmp_path, "dc1-a")
     newest = add(directory, VALID)
     directory.delete_old(retain, newest)
-    assert {path.name for path in tmp_path.iterdir()} == {newest.name, *own[deleted:], *others}
+    assert {path.name for path in tmp_path.iterdir()} == {newest.name, *own[deleted:], *others, ".dc1-a.clusters"}
     assert newest.stat().st_mode & 0o777 == 0o600

@@ -4,6 +4,7 @@ import asyncio
 import logging
 import os
 from collections.abc import Awaitable, Callable
+from datetime import timedelta
 from pathlib import Path
 from typing import Final
 
@@ -19,6 +20,7 @@ from discovery.telemetry import Metrics, fields
 
 from . import CONSECUTIVE_FAILURES, LAST_SAVED, OVERDUE_SECONDS, SIZE_BYTES
 from .directory import BackupDirectory, BackupFile
+from .retention import list_earlier
 
 _log = logging.getLogger(__name__)
 
@@ -41,7 +43,10 @@ class _FileSink:
 
 
 class BackupSchedule:
-    """Backups of the server `owner`. `save` writes an archive of its state. `is_current` returns whether that has all writes."""
+    """Backups of the server `owner`. `save` writes an archive of its state. `is_current` returns whether that has all writes.
+
+    `name_cluster` returns a name for the server's cluster, which is empty while it has no ID.
+    """
 
     def __init__(
         self,
@@ -52,15 +57,25 @@ class BackupSchedule:
         *,
         is_current: Callable[[], Awaitable[bool]],
         save: Callable[[ArchiveSink], Awaitable[None]],
+        name_cluster: Callable[[], str],
+        is_new_server: bool,
     ) -> None:
         self._options = options
-        self._directory = BackupDirectory(schema, Path(options.directory), owner)
+        self._directory = BackupDirectory(schema, Path(options.directory), owner, is_new_server=is_new_server)
+        self._name_cluster = name_cluster
         self._metrics = metrics
         self._is_current = is_current
         self._save = save
         self._due_at = runtime.monotonic()
         metrics.gauge(OVERDUE_SECONDS).read = lambda: max(0.0, runtime.monotonic() - self._due_at)
         metrics.gauge(CONSECUTIVE_FAILURES).set(0)
+
+    def describe_earlier_clusters(self) -> dict[str, str]:
+        """Return the path of each earlier cluster's last backup, with the time span of that cluster's backups."""
+        current = self._name_cluster()
+        earlier = list_earlier(self._directory.clusters, current) if current else []
+        directory = Path(self._options.directory).absolute()
+        return {str(directory / each.files[-1]): str(timedelta(seconds=each.last - each.first)) for each in earlier}
 
     async def run(self) -> None:
         """Make backups until cancelled."""
@@ -78,6 +93,7 @@ class BackupSchedule:
     async def _resume(self) -> None:
         """Continue from the newest file, so that frequent restarts neither prevent backups nor replace all old ones."""
         try:
+            await _THREAD.run(self._directory.update_clusters)
             newest = await _THREAD.run(self._directory.find_newest)
         except OSError as error:
             _log.warning("earlier backups cannot be read, making a new one", extra=fields(error=error))
@@ -114,7 +130,7 @@ class BackupSchedule:
     async def _delete_old(self, newest: BackupFile) -> bool:
         """Apply `retain`, and return whether that succeeded."""
         try:
-            await _THREAD.run(self._directory.delete_old, self._options.retain, newest.path)
+            await _THREAD.run(self._directory.delete_old, self._options.retain, newest.path, self._name_cluster())
         except OSError as error:
             _log.error("old backup not deleted, will retry after the next backup", extra=fields(error=error))
             return False
