@@ -46,7 +46,8 @@ class RunningClock:
 
     def measure_since_pause(self) -> float:
         """Return the running time since the last long pause, which is infinite if there was none."""
-        return 0.0 if runtime.monotonic() - self._stops_at >= _LONG_PAUSE_SECONDS else self.now() - self._long_pause_at
+        now = runtime.monotonic()
+        return 0.0 if now - self._stops_at >= _LONG_PAUSE_SECONDS else now - self.paused_seconds - self._long_pause_at
 
     def expect_wake_up(self, seconds: float) -> None:
         """Expect the next call in `seconds`, which may be infinite, and count its delay as a pause."""

@@ -611,7 +611,8 @@ class Connection(BaseConnection):
         exchange = self.exchange = Exchange(request)
         if self._guard.audit is not None and self._event is None:
             self._event = self._guard.audit.begin(request)
-        if self._refuse_if_late(request):
+        if request.method not in SAFE_METHODS and self._is_abandoned():
+            self._refuse(503, LATE_WRITE)
             return 0
         head = request.head
         start = head_end + len(_END_OF_HEAD)
@@ -632,13 +633,6 @@ class Connection(BaseConnection):
             self.read(request)
         return end - position
 
-    def _refuse_if_late(self, request: HttpRequest) -> bool:
-        """Reject a write that could undo newer ones (see `base.py`). Return whether it was rejected."""
-        if request.method in SAFE_METHODS or not self._is_abandoned():
-            return False
-        self._refuse(503, LATE_WRITE)
-        return True
-
     def _receive_body(self, exchange: Exchange, data: bytes) -> int:
         """Add `data` to the request's body, and return the number of bytes consumed. A long body is passed on to aiohttp."""
         try:
@@ -650,7 +644,8 @@ class Connection(BaseConnection):
         is_complete = exchange.body is None
         if not is_complete:
             self._await_body()
-        elif self._refuse_if_late(request):
+        elif request.method not in SAFE_METHODS and self._is_abandoned():
+            self._refuse(503, LATE_WRITE)
             return 0
         if self._aiohttp is not None and exchange.uses_aiohttp:
             self._aiohttp.feed(encode_part(request, part, is_last=is_complete))
