@@ -1,6 +1,6 @@
 """Choice of the backups to delete.
 
-Servers that come back empty form a new cluster, whose backups would replace those that the operator now needs. So a server records
+Servers that come back empty form a new cluster, whose backups would replace those that the operator needs. So a server records
 which cluster each of its backups is from. The rule: the newest `retain` backups remain, and so do the last ones of each earlier
 cluster. If there are too many earlier clusters, the shortest-lived ones lose that protection, so that a server which comes back
 empty again and again cannot displace the original cluster.
