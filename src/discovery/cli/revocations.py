@@ -24,7 +24,7 @@ def describe_remains(client: Client) -> str:
     """Return a note about the ways in which a deleted secret can still work. Raises `RequestError`."""
     text = (
         "Note: remove the deleted secret from all configuration files. In acl.tokens.agent_recovery, it still works at that"
-        " agent.\nOlder backups still contain it, so their restore revives it."
+        " agent.\nOlder backups still contain it, so their restore into a new cluster revives it."
     )
     if servers := list_consul_servers(client):
         text += (

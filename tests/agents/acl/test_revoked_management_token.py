@@ -133,7 +133,7 @@ def test_restore_of_an_older_backup_warns_about_the_revived_token(server: Agent,
     run_command(server, "snapshot", "save", older)
     deletion = run_command(server, "acl", "token", "delete", f"-id={find_path(server, LEAKED).rpartition('/')[2]}")
     run_command(server, "snapshot", "save", newer)
-    assert "are valid again" in run_command(server, "snapshot", "restore", older).err
+    assert "are valid again" in run_command(server, "snapshot", "restore", "-revive-tokens", older).err
     restart(server)
     assert is_management(server, LEAKED)
     run_command(server, "snapshot", "restore", newer)

@@ -8,7 +8,7 @@ import secrets
 import sys
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from functools import partial
 from importlib import import_module
 from itertools import chain, islice
@@ -25,6 +25,7 @@ from discovery.cli.endpoint import SERVER_FLAGS
 from discovery.cli.errors import CommandError, format_file_error
 from discovery.cli.flags import Arguments, Flag, FlagType, program_name
 from discovery.cli.output import FORMAT, escape_unprintable, format_table, is_json, print_result
+from discovery.cli.restored_tokens import apply_changes, compare_tokens, write_temporary
 from discovery.cli.terminal import Progress, confirm
 from discovery.cli.values import require_arguments
 from discovery.model.feature import Schema, SnapshotFormat
@@ -43,6 +44,10 @@ _MISSING_FILE: Final = "Missing FILE argument"
 _REVIVED: Final = (
     "Warning: tokens and permissions that were revoked after this snapshot was saved are valid again. Revoke them again:"
     " `acl token list` shows the tokens.\n"
+)
+_REVIVED_PERMISSIONS: Final = (
+    "Warning: permissions that were revoked from policies, roles and remaining tokens after this snapshot was saved are valid"
+    " again. Revoke them again.\n"
 )
 _REVIVED_PEERINGS: Final = (
     "Warning: peerings that were deleted after this snapshot was saved are back, and peering tokens that were used or replaced"
@@ -266,16 +271,28 @@ def _confirm(args: Arguments, effect: str) -> None:
 
 
 def _restore_all(args: Arguments, name: str) -> None:
-    with open_archive(name) as archive, error_context("Error restoring snapshot"):
+    with ExitStack() as files, error_context("Error restoring snapshot"):
+        sent = archive = files.enter_context(open_archive(name))
         _confirm(args, "replace all keys, services, sessions and tokens")
-        with Progress("Restoring snapshot", "bytes sent", os.fstat(archive.fileno()).st_size) as progress:
-            create_client(args).with_progress(progress.advance).put("/v1/snapshot", archive)
         schema = args.load_schema()
+        changes = None
+        if not args.flag("revive-tokens"):
+            with Progress("Comparing tokens with the snapshot", "bytes"):
+                if not archive.seekable():
+                    sent = archive = files.enter_context(write_temporary(iter(partial(archive.read, 1 << 20), b"")))
+                changes = compare_tokens(create_client(args)._replace(stale=False), schema, archive)
+                if changes and (changes.deleted or changes.added):
+                    sent = files.enter_context(write_temporary(apply_changes(schema, archive, changes)))
+            archive.seek(0)
+        with Progress("Restoring snapshot", "bytes sent", os.fstat(sent.fileno()).st_size) as progress:
+            create_client(args).with_progress(progress.advance).put("/v1/snapshot", sent)
         conversion = _convert(schema, archive)
         report, text = _describe_conversion(schema, archive, conversion)
         # Without tokens in the snapshot, the leader creates those of its files again. Other formats may leave ACLs unchanged.
         replaces_acls = conversion is None and create_client(args).endpoint.token
-        if replaces_acls or (archive.seekable() and _has_tokens(schema, archive, conversion)):
+        if changes is not None:
+            text += changes.describe() + _REVIVED_PERMISSIONS
+        elif replaces_acls or (archive.seekable() and _has_tokens(schema, archive, conversion)):
             text += _REVIVED
         if conversion is None and archive.seekable() and _has_peerings(schema, archive):
             text += _REVIVED_PEERINGS
@@ -502,6 +519,11 @@ SNAPSHOT: Final = Group(
                     "the snapshot are deleted. All other data is left unchanged. May be repeated.",
                     metavar="kv/prefix",
                 ),
+                Flag(
+                    "revive-tokens",
+                    FlagType.BOOL,
+                    "Restore exactly the tokens of the snapshot, including those that this cluster has deleted since.",
+                ),
                 Flag("dry-run", FlagType.BOOL, "List the changes that -key or -only would make, without applying them."),
                 Flag(
                     "yes",
@@ -510,8 +532,8 @@ SNAPSHOT: Final = Group(
                 ),
             ),
             "To restore one deleted key, use -key. With -key or -only, the command first lists the keys it will change. "
-            "Otherwise, it replaces all server state, so any tokens, users and permissions revoked after the snapshot was "
-            "saved become valid again.",
+            "Otherwise, it replaces all server state, so any users and permissions revoked after the snapshot was saved become "
+            "valid again. Tokens that this cluster has deleted stay deleted, and your token and the agents' tokens remain.",
             examples=("backup.snap", "-key=app/port backup.snap", "-only=kv/app/ -dry-run backup.snap"),
         ),
         "inspect": Action(

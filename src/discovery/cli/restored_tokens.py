@@ -1,0 +1,218 @@
+"""Tokens that `snapshot restore` does not take from the snapshot.
+
+A token that was deleted after a leak is still in older backups. The rule: a restore into the cluster that has deleted a token
+leaves it deleted, and locks out neither the operator nor the agents, whose tokens may be newer than the backup.
+
+The command changes the tokens in a copy of the archive. Deleting them after the restore would not work: they would be valid
+meanwhile, and forever if the command were interrupted.
+"""
+
+import tempfile
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack
+from importlib import import_module
+from typing import BinaryIO, Final, NamedTuple
+
+from msgspec.structs import replace
+
+from discovery.acl.identities import BUILTIN_POLICIES
+from discovery.acl.identity import ANONYMOUS_ACCESSOR
+from discovery.acl.permissions import NODE, Access
+from discovery.acl.rules import InvalidRules, parse
+from discovery.api_client.client import Client, StatusError
+from discovery.api_client.replies import decode_reply
+from discovery.base.errors import RequestFailed
+from discovery.base.identifiers import fold
+from discovery.model.acl import AclPolicy, AclRole, AclToken, TokenRow, build_token_row
+from discovery.model.feature import Schema
+from discovery.state.snapshot import NewerSnapshot, read_rows, split_snapshots
+from discovery.state.snapshot_edit import replace_section
+from discovery.tasks import runtime
+from discovery.wire.archive import pack, read_start, read_state, verify
+
+from .errors import CommandError
+from .output import escape_unprintable
+
+_MAX_LISTED: Final = 20
+_AGENT_TEMPLATES: Final = ("builtin/node", "builtin/dns")
+
+
+class TokenChanges(NamedTuple):
+    """Tokens of a snapshot, those of them that the cluster has deleted, and the newer ones that must keep working."""
+
+    saved: list[TokenRow]
+    deleted: list[TokenRow]
+    added: list[TokenRow]
+
+    def describe(self) -> str:
+        text = f"Kept these newer tokens:\n{_list_tokens(self.added)}" if self.added else ""
+        if self.deleted:
+            text += "Left out these tokens, which this cluster no longer has (-revive-tokens restores them):\n"
+        return text + _list_tokens(self.deleted)
+
+
+class _SavedAcls(NamedTuple):
+    tokens: list[TokenRow]
+    linkable: set[str]
+    """IDs of the policies and roles, and names of the auth methods."""
+    is_converted: bool
+
+
+def compare_tokens(client: Client, schema: Schema, file: BinaryIO) -> TokenChanges | None:
+    """Return the changes that a restore needs, or None if the snapshot has no tokens of this cluster.
+
+    Raises `RequestError`, and `CommandError` if the rule of this module cannot be kept.
+    """
+    try:
+        saved = _read_saved(schema, file)
+    except NewerSnapshot as error:
+        raise _offer_choice(f"The tokens cannot be compared: {error.reason}.\n") from None
+    except RequestFailed:
+        # The servers reject a corrupt file, and report why.
+        return None
+    origin = next((row for row in saved.tokens if row.accessor == ANONYMOUS_ACCESSOR), None)
+    if origin is None:
+        return None
+    try:
+        response = client.get("/v1/acl/tokens")
+    except StatusError as error:
+        if error.status == 401:
+            return None
+        if error.status == 403:
+            raise
+        raise _offer_choice(f"The tokens of the cluster cannot be read: {error}\n") from None
+    current = [_to_row(token) for token in decode_reply(response, list[AclToken])]
+    # The first leader creates the anonymous token, so it identifies the cluster.
+    identity = (origin.accessor, origin.created, origin.create_index)
+    if not any((row.accessor, row.created, row.create_index) == identity for row in current):
+        return None
+
+    # Old releases of Consul list no secrets.
+    in_use = {row.secret or row.accessor for row in current}
+    now = runtime.time_ns()
+    deleted = [
+        row
+        for row in saved.tokens
+        if in_use.isdisjoint((row.secret, row.accessor))
+        and not 0 < row.expires <= now
+        # After the restore of an older backup, the cluster may never have had a token.
+        and row.create_index <= response.index
+    ]
+    known = {key for row in saved.tokens for key in (row.secret, row.accessor)}
+    added = _select_needed(client, [row for row in current if (row.secret or row.accessor) not in known], deleted)
+    if saved.is_converted and (deleted or added):
+        problem = "This snapshot is from another product, so these tokens cannot stay as they are now"
+        raise _offer_choice(f"{problem}:\n{_list_tokens(deleted + added)}")
+    if broken := [row for row in added if not saved.linkable >= {*row.policies, *row.roles, fold(row.auth_method)}]:
+        problem = "These tokens would stop working, because the snapshot does not have their policies, roles or auth method"
+        raise _offer_choice(f"{problem}:\n{_list_tokens(broken)}")
+    return TokenChanges(saved.tokens, deleted, added)
+
+
+def _offer_choice(problem: str) -> CommandError:
+    return CommandError(
+        f"Error! {problem}Nothing was restored. To restore exactly the tokens of the snapshot, add -revive-tokens. "
+        "Deleted tokens are then valid again, and newer ones stop working."
+    )
+
+
+def _read_saved(schema: Schema, file: BinaryIO) -> _SavedAcls:
+    """Verify a snapshot, and return its ACL objects. Raises `RequestFailed`."""
+    foreign = schema.find_format(read_start(file))
+    saved = _SavedAcls([], {"", *(policy.id for policy in BUILTIN_POLICIES)}, is_converted=foreign is not None)
+
+    def collect(state: Iterator[bytes]) -> None:
+        for section, rows in read_rows(schema, next(split_snapshots(state))):
+            if section == "acl_tokens":
+                saved.tokens.extend(rows)
+            elif section in ("acl_policies", "acl_roles"):
+                saved.linkable.update(row.id for row in rows)
+            elif section == "acl_auth_methods":
+                saved.linkable.update(fold(row.name) for row in rows)
+
+    if foreign:
+        collect(import_module(foreign.module).Conversion(file).encode())
+    else:
+        verify(file, collect)
+    return saved
+
+
+def _to_row(token: AclToken) -> TokenRow:
+    return replace(build_token_row(token), create_index=token.create_index, modify_index=token.modify_index)
+
+
+def _select_needed(client: Client, newer: list[TokenRow], deleted: list[TokenRow]) -> list[TokenRow]:
+    """Return the caller's token, the tokens for nodes and DNS, and the replacements of the deleted tokens."""
+    if not newer:
+        return []
+    own = client.get("/v1/acl/token/self").json()["AccessorID"]
+    replaced = set(map(_describe_purpose, deleted))
+    roles = {role.id: role for role in decode_reply(client.get("/v1/acl/roles"), list[AclRole])}
+    agent_policies: dict[str, bool] = {policy.id: False for policy in BUILTIN_POLICIES}
+
+    def is_agent_policy(key: str) -> bool:
+        if key not in agent_policies:
+            agent_policies[key] = _can_register_nodes(decode_reply(client.get(f"/v1/acl/policy/{key}"), AclPolicy))
+        return agent_policies[key]
+
+    def is_for_agents(row: TokenRow) -> bool:
+        linked = [roles[key] for key in row.roles if key in roles]
+        holders: list[TokenRow | AclRole] = [row, *linked]
+        return (
+            any(holder.node_identities for holder in holders)
+            or any(each.template_name in _AGENT_TEMPLATES for holder in holders for each in holder.templated_policies or ())
+            or any(map(is_agent_policy, (*row.policies, *(link.id for role in linked for link in role.policies or ()))))
+        )
+
+    return [row for row in newer if row.accessor == own or _describe_purpose(row) in replaced or is_for_agents(row)]
+
+
+def _describe_purpose(row: TokenRow) -> str:
+    """Return a text that is equal for a token and its clones."""
+    return repr((row.description, row.policies, row.roles, row.service_identities, row.node_identities, row.templated_policies))
+
+
+def _can_register_nodes(policy: AclPolicy) -> bool:
+    try:
+        return any(rule.resource == NODE and rule.access is Access.WRITE for rule in parse(policy.rules, strict=False).rules)
+    except InvalidRules:
+        return False
+
+
+def _list_tokens(rows: list[TokenRow]) -> str:
+    lines = [f"  {row.accessor} {escape_unprintable(row.description)}".rstrip() + "\n" for row in rows[:_MAX_LISTED]]
+    return "".join(lines) + (f"  and {len(rows) - len(lines)} more\n" if len(rows) > len(lines) else "")
+
+
+def apply_changes(schema: Schema, file: BinaryIO, changes: TokenChanges) -> Iterator[bytes]:
+    """Yield a copy of the archive `file` with the changed tokens."""
+    dropped = {row.accessor for row in changes.deleted}
+    tokens = {row.accessor: row for row in changes.saved if row.accessor not in dropped}
+    tokens |= {row.accessor: row for row in changes.added}
+    rows = [tokens[accessor] for accessor in sorted(tokens)]
+
+    def edit(state: Iterator[bytes]) -> Iterator[bytes]:
+        return replace_section(schema, state, "acl_tokens", rows, len(changes.saved))
+
+    sizes: list[int] = []
+    file.seek(0)
+    try:
+        meta = verify(file, lambda state: sizes.append(sum(map(len, edit(state)))))
+        file.seek(0)
+        yield from pack(replace(meta, size=sizes[0]), edit(read_state(file)))
+    except RequestFailed as error:
+        raise CommandError(f"Error verifying snapshot: {error}") from None
+
+
+def write_temporary(chunks: Iterable[bytes]) -> BinaryIO:
+    """Return a file without a name that contains `chunks`. Raises `CommandError`."""
+    try:
+        with ExitStack() as cleanup:
+            file = cleanup.enter_context(tempfile.TemporaryFile())
+            file.writelines(chunks)
+            file.seek(0)
+            cleanup.pop_all()
+    except OSError as error:
+        reason = f"{error.strerror}. Set TMPDIR to a directory with more space"
+        raise CommandError(f"Error writing a temporary copy of the snapshot: {reason}. Nothing was restored.") from None
+    return file
