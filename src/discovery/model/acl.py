@@ -18,6 +18,8 @@ from .rpc.requests import QueryMeta, QueryOptions, Request
 
 REVOCATION_PREFIX: Final = "builtin/revoked-"
 """Start of the names of the roles that record revoked secrets (`server.leader.revocations`)."""
+CAS_UNSUPPORTED: Final = "This request does not support the condition ?cas, and was not executed"
+"""Whole response to `?cas` for an ACL object, if the agent or a server is too old for it."""
 
 
 class AclLink(Record, frozen=True):
@@ -251,14 +253,30 @@ class TokenResponse(QueryMeta, frozen=True, kw_only=True):
     source_datacenter: str = always(str)
 
 
-class TokenSetRequest(Request, frozen=True, kw_only=True):
+class Condition(Record, frozen=True, kw_only=True):
+    """Version of an ACL object that a write expects. An `index` of 0 means that the object must not exist.
+
+    Each datacenter has its own indexes. So a secondary one checks `index` itself, and passes on the `digest` of its copy.
+    """
+
+    index: int = 0
+    digest: bytes | None = None
+
+
+class ConditionalRequest(Request, frozen=True, kw_only=True):
+    """Write of one ACL object. With a `condition`, it must be sent to the method's `conditional` variant."""
+
+    condition: Condition | None = None
+
+
+class TokenSetRequest(ConditionalRequest, frozen=True, kw_only=True):
     """Request to create or update a token. With `create`, a token with the given accessor ID must not exist yet."""
 
     acl_token: AclToken = msgspec.field(name="ACLToken", default_factory=AclToken)
     create: bool = always(bool)
 
 
-class TokenDeleteRequest(Request, frozen=True, kw_only=True):
+class TokenDeleteRequest(ConditionalRequest, frozen=True, kw_only=True):
     token_id: str = always(str)
 
 
@@ -300,11 +318,11 @@ class PolicyResponse(QueryMeta, frozen=True, kw_only=True):
     policy: AclPolicy | None = always(null)
 
 
-class PolicySetRequest(Request, frozen=True, kw_only=True):
+class PolicySetRequest(ConditionalRequest, frozen=True, kw_only=True):
     policy: AclPolicy = always(AclPolicy)
 
 
-class PolicyDeleteRequest(Request, frozen=True, kw_only=True):
+class PolicyDeleteRequest(ConditionalRequest, frozen=True, kw_only=True):
     policy_id: str = always(str)
 
 
@@ -333,11 +351,11 @@ class RoleResponse(QueryMeta, frozen=True, kw_only=True):
     role: AclRole | None = always(null)
 
 
-class RoleSetRequest(Request, frozen=True, kw_only=True):
+class RoleSetRequest(ConditionalRequest, frozen=True, kw_only=True):
     role: AclRole = always(AclRole)
 
 
-class RoleDeleteRequest(Request, frozen=True, kw_only=True):
+class RoleDeleteRequest(ConditionalRequest, frozen=True, kw_only=True):
     role_id: str = always(str)
 
 

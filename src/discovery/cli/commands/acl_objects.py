@@ -8,6 +8,7 @@ from typing import Any, Final
 
 from discovery.acl.lint import find_warnings
 from discovery.acl.rules import InvalidRules
+from discovery.api_client.acl_objects import edit_object
 from discovery.api_client.client import Client, Params, StatusError
 from discovery.api_client.replies import decode_reply
 from discovery.cli.acl_output import (
@@ -270,17 +271,22 @@ class Resource:
         changes = self.build_body(args, client)
         appended = self.build_body(args, client, _APPEND)
         changes |= appended
-        if _has_flag(args, "no-merge") and args.flag("no-merge"):
-            current = {name: current[name] for name in (self.id_field, "Name", "Type", "AuthMethod") if name in current}
-        for field, value in changes.items():
-            if field == "Config" and isinstance(value, dict) and not args.text("config"):
-                # The flags for Kubernetes change single settings.
-                changes[field] = {**(current.get(field) or {}), **value}
-            if isinstance(value, list) and (field in appended or self.is_merged(args, field)):
-                present = current.get(field) or []
-                changes[field] = [*present, *(item for item in value if not _contains(present, item))]
+
+        def edit(stored: dict[str, Any]) -> dict[str, Any]:
+            if _has_flag(args, "no-merge") and args.flag("no-merge"):
+                stored = {name: stored[name] for name in (self.id_field, "Name", "Type", "AuthMethod") if name in stored}
+            edited = stored | changes
+            for field, value in changes.items():
+                if field == "Config" and isinstance(value, dict) and not args.text("config"):
+                    # The flags for Kubernetes change single settings.
+                    edited[field] = {**(stored.get(field) or {}), **value}
+                if isinstance(value, list) and (field in appended or self.is_merged(args, field)):
+                    present = stored.get(field) or []
+                    edited[field] = [*present, *(item for item in value if not _contains(present, item))]
+            return edited
+
         with error_context(f"Error updating {self.display_name} {current.get(self.id_field) or current.get('Name')}"):
-            self.print_object(args, client.put(path, {**current, **changes}).json())
+            self.print_object(args, edit_object(client, path, current, edit))
 
     def is_merged(self, args: Arguments, field: str) -> bool:
         """Return whether an update adds items to a list, instead of replacing it."""

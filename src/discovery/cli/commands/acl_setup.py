@@ -5,6 +5,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from discovery.acl.identities import INITIAL_POLICIES
+from discovery.api_client.acl_objects import edit_object
 from discovery.api_client.client import Client, RequestError, StatusError
 from discovery.api_client.replies import decode_reply
 from discovery.base.error_texts import find_reset_index
@@ -95,9 +96,12 @@ def _init(args: Arguments) -> None:
 def _allow_anonymous_reads(client: Client) -> None:
     """Attach the policy for DNS to the anonymous token, in addition to its other policies, and print a note about it."""
     path = f"/v1/acl/token/{_ANONYMOUS_ACCESSOR}"
-    anonymous = client.get(path).json()
-    others = [policy for policy in anonymous.get("Policies") or () if policy.get("Name") != "dns"]
-    client.put(path, {**anonymous, "Policies": [*others, {"Name": "dns"}]})
+
+    def add_policy(anonymous: dict[str, Any]) -> dict[str, Any]:
+        others = [policy for policy in anonymous.get("Policies") or () if policy.get("Name") != "dns"]
+        return {**anonymous, "Policies": [*others, {"Name": "dns"}]}
+
+    edit_object(client, path, client.get(path).json(), add_policy)
     print('Added the policy "dns" to the anonymous token: requests without a token may read what DNS may read.', file=sys.stderr)
 
 

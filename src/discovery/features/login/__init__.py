@@ -26,7 +26,8 @@ FEATURE: Final = Feature(
         schema.ACL_BINDING_RULE_LIST,
         schema.ACL_LOGIN,
         schema.ACL_LOGOUT,
+        *schema.CONDITIONAL_METHODS,
         *schema.OIDC_METHODS,
     ),
-    capabilities=(schema.OIDC_LOGIN,),
+    capabilities=(schema.CONDITIONAL_WRITES, schema.OIDC_LOGIN),
 )

@@ -90,7 +90,7 @@ def _list_methods(acl: AccessControl, _request: schema.AuthMethodListRequest) ->
 
 async def _set_method(service: AclService, request: schema.AuthMethodSetRequest) -> AuthMethod:
     _require_local_tokens(service)
-    return await service.write(await _complete_method(service, request.auth_method))
+    return await service.write(await _complete_method(service, request.auth_method), request.condition)
 
 
 def _require_local_tokens(service: AclService) -> None:
@@ -139,7 +139,7 @@ async def _delete_method(service: AclService, request: schema.AuthMethodDeleteRe
     """Delete a method with its rules and tokens. Return whether it existed."""
     if await service.read(_find_method, request.auth_method_name) is None:
         return False
-    await service.delete(AclDelete(auth_methods=[request.auth_method_name]))
+    await service.delete(AclDelete(auth_methods=[request.auth_method_name]), request.condition)
     return True
 
 
@@ -161,7 +161,7 @@ def _rules_of(acl: AccessControl, method: str) -> list[BindingRule]:
 
 async def _set_rule(service: AclService, request: schema.BindingRuleSetRequest) -> BindingRule:
     _require_local_tokens(service)
-    return await service.write(await _complete_rule(service, request.binding_rule))
+    return await service.write(await _complete_rule(service, request.binding_rule), request.condition)
 
 
 async def _complete_rule(service: AclService, rule: BindingRule) -> BindingRule:
@@ -190,7 +190,7 @@ async def _delete_rule(service: AclService, request: schema.BindingRuleDeleteReq
     require_uuid(request.binding_rule_id, "acl binding rule")
     if await service.read(_find_rule, request.binding_rule_id) is None:
         return False
-    await service.delete(AclDelete(binding_rules=[request.binding_rule_id]))
+    await service.delete(AclDelete(binding_rules=[request.binding_rule_id]), request.condition)
     return True
 
 

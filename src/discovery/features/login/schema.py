@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from discovery.model.acl import AclToken, AuthMethod, BindingRule
+from discovery.model.acl import AclToken, AuthMethod, BindingRule, ConditionalRequest
 from discovery.model.capabilities import Capability
 from discovery.model.records import Record
 from discovery.model.rpc.methods import Method
@@ -32,11 +32,11 @@ class AuthMethodResponse(QueryMeta, frozen=True, kw_only=True):
     auth_method: AuthMethod | None = always(null)
 
 
-class AuthMethodSetRequest(Request, frozen=True, kw_only=True):
+class AuthMethodSetRequest(ConditionalRequest, frozen=True, kw_only=True):
     auth_method: AuthMethod = always(AuthMethod)
 
 
-class AuthMethodDeleteRequest(Request, frozen=True, kw_only=True):
+class AuthMethodDeleteRequest(ConditionalRequest, frozen=True, kw_only=True):
     auth_method_name: str = always(str)
 
 
@@ -56,11 +56,11 @@ class BindingRuleResponse(QueryMeta, frozen=True, kw_only=True):
     binding_rule: BindingRule | None = always(null)
 
 
-class BindingRuleSetRequest(Request, frozen=True, kw_only=True):
+class BindingRuleSetRequest(ConditionalRequest, frozen=True, kw_only=True):
     binding_rule: BindingRule = always(BindingRule)
 
 
-class BindingRuleDeleteRequest(Request, frozen=True, kw_only=True):
+class BindingRuleDeleteRequest(ConditionalRequest, frozen=True, kw_only=True):
     binding_rule_id: str = always(str)
 
 
@@ -143,6 +143,11 @@ ACL_BINDING_RULE_DELETE: Final = Method("ACL.BindingRuleDelete", BindingRuleDele
 ACL_BINDING_RULE_LIST: Final = Method("ACL.BindingRuleList", BindingRuleListRequest, BindingRuleListResponse)
 ACL_LOGIN: Final = Method("ACL.Login", LoginRequest, AclToken, write=True)
 ACL_LOGOUT: Final = Method("ACL.Logout", LogoutRequest, bool, write=True)
+CONDITIONAL_METHODS: Final = tuple(
+    each.add_conditional()
+    for each in (ACL_AUTH_METHOD_SET, ACL_AUTH_METHOD_DELETE, ACL_BINDING_RULE_SET, ACL_BINDING_RULE_DELETE)
+)
+CONDITIONAL_WRITES: Final = Capability("lcas", methods=CONDITIONAL_METHODS, disposable=True)
 OIDC_LIST: Final = Method("OIDC.List", AuthMethodListRequest, OidcMethodsResponse)
 OIDC_AUTH_URL: Final = Method("OIDC.AuthURL", AuthUrlRequest, AuthUrl)
 OIDC_CALLBACK: Final = Method("OIDC.Callback", CallbackRequest, AclToken, write=True)

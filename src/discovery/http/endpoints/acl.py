@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import wraps
-from typing import Any
+from typing import Any, Final
 
 from msgspec.structs import replace
 
@@ -14,12 +14,16 @@ from discovery.base.errors import DiscoveryError, InvalidRequest, NotFound
 from discovery.http.openapi.operation import COMMON, READ, documented
 from discovery.http.request.context import RequestContext, raw_query_reply
 from discovery.http.request.json_body import Decoder
+from discovery.http.request.query_string import parse_uint
 from discovery.http.response.reply import ERROR_TEXT, Reply
-from discovery.model.acl import AclPolicy
+from discovery.model.acl import CAS_UNSUPPORTED, AclPolicy, Condition, ConditionalRequest
+from discovery.model.capabilities import is_unavailable
 from discovery.model.rpc.methods import Method
 from discovery.model.rpc.requests import QueryMeta
 
 AclHandler = Callable[[RequestContext], Awaitable[Reply]]
+WRITE: Final = (*COMMON, "cas")
+"""Parameters of a write that uses `call_write`."""
 
 
 def requires_acl(handler: AclHandler) -> AclHandler:
@@ -51,6 +55,21 @@ def match_id(context: RequestContext, given: str, what: str) -> str:
     if given not in ("", context.subpath):
         raise InvalidRequest(f"{what} in URL and payload do not match")
     return context.subpath
+
+
+async def call_write[Request: ConditionalRequest, Result](
+    context: RequestContext, method: Method[Request, Result], request: Request
+) -> Result:
+    """Write an object, with the condition of `?cas` if there is one. Raises `DiscoveryError`, with status 409 for a conflict."""
+    if "cas" not in context.params:
+        return await context.call(method, request)
+    request = replace(request, condition=Condition(index=parse_uint(context.params.get("cas"))))
+    try:
+        return await context.call(method.select_variant(request), request)
+    except DiscoveryError as error:
+        if is_unavailable(error):
+            raise InvalidRequest(CAS_UNSUPPORTED) from error
+        raise
 
 
 class AclObjects:
@@ -92,7 +111,7 @@ class AclObjects:
         If the body already has an ID, the handler raises `InvalidRequest` with the text `refusal`.
         """
 
-        @documented(summary, params=COMMON, body=self._kind, reply=self._kind)
+        @documented(summary, params=WRITE, body=self._kind, reply=self._kind)
         @requires_acl
         async def create(context: RequestContext) -> Reply:
             value = await self._decode(context)
@@ -105,7 +124,7 @@ class AclObjects:
     def updater(self, summary: str, method: Method[Any, Any]) -> AclHandler:
         """Return a handler that replaces the object in the path."""
 
-        @documented(summary, subpath=self._subpath, params=COMMON, body=self._kind, reply=self._kind)
+        @documented(summary, subpath=self._subpath, params=WRITE, body=self._kind, reply=self._kind)
         @requires_acl
         async def update(context: RequestContext) -> Reply:
             require_name(context, self._key_text)
@@ -118,12 +137,12 @@ class AclObjects:
     def deleter(self, summary: str, method: Method[Any, Any]) -> AclHandler:
         """Return a handler that deletes the object in the path. It raises `NotFound` if there is none."""
 
-        @documented(summary, subpath=self._subpath, params=COMMON, reply=bool)
+        @documented(summary, subpath=self._subpath, params=WRITE, reply=bool)
         @requires_acl
         async def delete(context: RequestContext) -> Reply:
             fields = {f"{self._field}_{self._key}": require_name(context, self._key_text)}
             try:
-                has_existed = bool(await context.call(method, method.request_type(**fields, **context.request_fields())))
+                has_existed = bool(await call_write(context, method, method.request_type(**fields, **context.request_fields())))
             except DiscoveryError as error:
                 # Servers of Consul 1.15 and later report a missing object with an error.
                 if error.kind is not ErrorKind.ACL_OBJECT_MISSING:
@@ -140,7 +159,7 @@ class AclObjects:
 
     async def _write(self, context: RequestContext, method: Method[Any, Any], value: Any) -> Reply:
         request = method.request_type(**{self._field: value}, **context.request_fields())
-        stored = await context.call(method, request)
+        stored = await call_write(context, method, request)
         if isinstance(stored, AclPolicy):
             # The servers decide which rules are valid, and may be of a later release.
             with suppress(InvalidRules):

@@ -16,7 +16,7 @@ from discovery.model.rpc import methods
 from discovery.tasks import in_batches
 
 from .access import server_decides
-from .acl import AclObjects, match_id, require_name, requires_acl, unknown_token_reply
+from .acl import WRITE, AclObjects, call_write, match_id, require_name, requires_acl, unknown_token_reply
 
 _body: Final = Decoder(a.AclToken)
 _DECODING_FAILED: Final = "Token decoding failed: "
@@ -80,14 +80,14 @@ async def list_all(context: RequestContext) -> Reply:
     return await context.query_reply(tokens, reply)
 
 
-@documented("Creates a token.", params=COMMON, body=a.AclToken, reply=a.AclToken)
+@documented("Creates a token.", params=WRITE, body=a.AclToken, reply=a.AclToken)
 @requires_acl
 async def create(context: RequestContext) -> Reply:
     token = await context.decode_body(_body, _DECODING_FAILED)
     return await _write(context, token, create=True)
 
 
-@documented("Updates a token.", subpath="{accessor}", params=COMMON, body=a.AclToken, reply=a.AclToken)
+@documented("Updates a token.", subpath="{accessor}", params=WRITE, body=a.AclToken, reply=a.AclToken)
 @requires_acl
 async def update(context: RequestContext) -> Reply:
     require_name(context, "token ID")
@@ -98,7 +98,7 @@ async def update(context: RequestContext) -> Reply:
 
 async def _write(context: RequestContext, token: a.AclToken, *, create: bool) -> Reply:
     request = a.TokenSetRequest(acl_token=token, create=create, **context.request_fields())
-    return context.json_reply(await context.call(methods.ACL_TOKEN_SET, request))
+    return context.json_reply(await call_write(context, methods.ACL_TOKEN_SET, request))
 
 
 @documented(

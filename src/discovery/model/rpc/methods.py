@@ -25,6 +25,8 @@ class Method[Request: msgspec.Struct, Reply](str):
     - `servers_only`: only the servers of one datacenter call the method on each other.
     - `crosses_datacenters`: the method is a read for which the server may pass the token to a datacenter that the request does
       not name.
+    - `conditional`: variant of an ACL write for check-and-set. It has its own name, so that servers which would ignore the
+      condition reject the request.
     """
 
     request_type: type[Request]
@@ -34,6 +36,7 @@ class Method[Request: msgspec.Struct, Reply](str):
     batched: bool
     servers_only: bool
     crosses_datacenters: bool
+    conditional: Method[Request, Reply] | None = None
 
     def __new__(
         cls,
@@ -56,6 +59,15 @@ class Method[Request: msgspec.Struct, Reply](str):
         method.servers_only = servers_only
         method.crosses_datacenters = crosses_datacenters
         return method
+
+    def add_conditional(self) -> Method[Request, Reply]:
+        """Create and return the variant for check-and-set."""
+        self.conditional = Method(f"Internal.{self.partition('.')[2]}If", self.request_type, self.reply_type, write=True)
+        return self.conditional
+
+    def select_variant(self, request: Request) -> Method[Request, Reply]:
+        """Return the method to which `request` must be sent."""
+        return self.conditional if self.conditional and getattr(request, "condition", None) else self
 
 
 STATUS_PING: Final = Method("Status.Ping", r.PingRequest, r.PingReply)
@@ -166,6 +178,10 @@ ACL_LEGACY_APPLY: Final = Method("ACL.Apply", a.LegacyApplyRequest, str, write=T
 ACL_LEGACY_GET: Final = Method("ACL.Get", a.LegacyReadRequest, a.LegacyResponse, crosses_datacenters=True)
 ACL_LEGACY_LIST: Final = Method("ACL.List", a.LegacyReadRequest, a.LegacyResponse, crosses_datacenters=True)
 ACL_PERMISSIONS: Final = Method("Internal.Permissions", a.PermissionsRequest, a.Permissions)
+CONDITIONAL_METHODS: Final[tuple[Method[Any, Any], ...]] = tuple(
+    each.add_conditional()
+    for each in (ACL_TOKEN_SET, ACL_TOKEN_DELETE, ACL_POLICY_SET, ACL_POLICY_DELETE, ACL_ROLE_SET, ACL_ROLE_DELETE)
+)
 
 PEER_READS: Final = frozenset({
     CATALOG_LIST_NODES, CATALOG_LIST_SERVICES, CATALOG_SERVICE_NODES, CATALOG_NODE_SERVICES, CATALOG_NODE_SERVICE_LIST,
@@ -174,4 +190,7 @@ PEER_READS: Final = frozenset({
 })  # fmt: skip
 """Methods that read the catalog of a cluster peer if their request has a `peer_name`."""
 
-CORE_METHODS: Final[tuple[Method[Any, Any], ...]] = tuple(each for each in list(globals().values()) if isinstance(each, Method))
+CORE_METHODS: Final[tuple[Method[Any, Any], ...]] = (
+    *(each for each in list(globals().values()) if isinstance(each, Method)),
+    *CONDITIONAL_METHODS,
+)

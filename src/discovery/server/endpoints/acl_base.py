@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
 from discovery.acl.identity import Identity, TokenUnknown
 from discovery.acl.permissions import ACL, Access
@@ -27,6 +28,8 @@ from discovery.server.context import ServerContext
 from discovery.state.acl import ANONYMOUS_SECRET, AccessControl
 from discovery.state.containers.tables import with_indexes
 from discovery.tasks import authors, runtime
+
+from .acl_conditions import Conflict, Key, check_condition, find_target, identify, pin_to_content
 
 
 class AclDisabled(DiscoveryError):
@@ -62,7 +65,8 @@ class AclService:
                 raise AclDisabled
             return await handler(self, request)
 
-        self.server.add_endpoint(method, handle, rule=SELF_CHECKED, allow_stale=allow_stale, for_catalog=for_catalog)
+        for each in filter(None, (method, method.conditional)):
+            self.server.add_endpoint(each, handle, rule=SELF_CHECKED, allow_stale=allow_stale, for_catalog=for_catalog)
 
     def add_read[ReplyT: QueryMeta, QueryT: QueryOptions](
         self,
@@ -126,36 +130,45 @@ class AclService:
         authors.set_token(identity.known_accessor, identity.description)
         return identity
 
-    async def write[Row: AclRow](self, row: Row) -> Row:
+    async def check(self, key: Key, condition: a.Condition | None) -> None:
+        """Raise `Conflict` unless an object fulfills `condition`, and no change of it is on its way through the log."""
+        if condition is not None:
+            await self.read(check_condition, key, condition)
+            if self.server.access_task.writes[key] or self.server.access_task.deletions[key]:
+                raise Conflict(key)
+
+    async def write[Row: AclRow](self, row: Row, condition: a.Condition | None = None) -> Row:
         """Store one ACL object, and return it as stored. Raises `DiscoveryError`, with status 409 if it is being deleted.
 
         `AclSet` creates an object that is missing. So an update that follows a deletion in the log would undo that deletion,
         although the object still existed when the update was checked. Callers must not `await` anything between their check and
         this call.
         """
+        keys = [own := identify(row)]
+        await self.check(own, condition)
         match row:
             case a.TokenRow():
                 command = AclSet(tokens=[row])
-                keys = [("token", row.accessor), ("auth method", fold(row.auth_method))]
+                keys.append(("auth method", fold(row.auth_method)))
             case a.AclPolicy():
                 command = AclSet(policies=[row])
-                keys = [("policy", row.id)]
             case a.AclRole():
                 command = AclSet(roles=[row])
-                keys = [("role", row.id)]
             case a.AuthMethod():
                 command = AclSet(auth_methods=[row])
-                keys = [("auth method", fold(row.name))]
             case a.BindingRule():
                 command = AclSet(binding_rules=[row])
-                keys = [("binding rule", row.id)]
         for kind, key in keys:
             if key and self.server.access_task.deletions[kind, key]:
                 raise DiscoveryError(f"Cannot write: another request is deleting the {kind} {key}", status=409)
-        (stored,) = await self.server.propose(command)
+        self.server.access_task.writes[own] += 1
+        try:
+            (stored,) = await self.server.propose(command)
+        finally:
+            self.server.access_task.writes -= Counter([own])
         return with_indexes(row, stored.create_index, stored.modify_index)
 
-    async def delete(self, command: AclDelete) -> None:
+    async def delete(self, command: AclDelete, condition: a.Condition | None = None) -> None:
         """Delete objects, and reject writes to them meanwhile. Raises `DiscoveryError`."""
         keys = Counter([
             *(("token", accessor) for accessor in command.tokens),
@@ -164,6 +177,8 @@ class AclService:
             *(("auth method", fold(name)) for name in command.auth_methods),
             *(("binding rule", key) for key in command.binding_rules),
         ])  # fmt: skip
+        for key in keys:
+            await self.check(key, condition)
         self.server.access_task.deletions += keys
         try:
             await self.server.propose(command)
@@ -183,7 +198,13 @@ class AclService:
         After a write, wait until the change has been replicated to this datacenter, so that the client can read it here.
         """
         assert self.server.primary is not None
-        reply = await self.server.primary.call(method, request)
+        if isinstance(request, a.ConditionalRequest) and request.condition is not None:
+            key = find_target(request)
+            # Without copies, the client has read the token from the primary datacenter.
+            if key[0] != "token" or self.has_local_tokens:
+                await self.authorize(request, WRITE)
+                request = replace(request, condition=await self.read(pin_to_content, key, request.condition))
+        reply = await self.server.primary.call(method.select_variant(request), request)
         if method.write and self.replicator is not None:
             await self.replicator.catch_up(method, request, reply)
         return reply

@@ -17,6 +17,7 @@ from discovery.state.acl import POLICIES, ROLES, AccessControl, with_hash
 from discovery.state.lookup import require_uuid
 
 from .acl_base import AclService, summarize
+from .acl_conditions import identify
 
 
 def install(service: AclService) -> None:
@@ -66,10 +67,11 @@ async def _set_policy(service: AclService, request: a.PolicySetRequest) -> AclPo
     if existing is None or existing.rules != policy.rules:
         await asyncio.to_thread(parse, policy.rules)
     if existing is not None:
+        await service.check(identify(existing), request.condition)
         await service.server.access_task.revocations.record_holders(existing, policy)
     # It may have been deleted meanwhile.
     policy = await service.read(complete_policy, request.policy)
-    return await service.write(with_hash(policy))
+    return await service.write(with_hash(policy), request.condition)
 
 
 async def _delete_policy(service: AclService, request: a.PolicyDeleteRequest) -> str:
@@ -79,8 +81,9 @@ async def _delete_policy(service: AclService, request: a.PolicyDeleteRequest) ->
     if policy is None:
         return ""
     check_policy_deletion(policy)
+    await service.check(identify(policy), request.condition)
     await service.server.access_task.revocations.record_holders(policy, None)
-    await service.delete(AclDelete(policies=[policy.id]))
+    await service.delete(AclDelete(policies=[policy.id]), request.condition)
     return policy.name
 
 
@@ -119,10 +122,11 @@ def _resolve_roles(service: AclService, acl: AccessControl, request: a.RoleBatch
 async def _set_role(service: AclService, request: a.RoleSetRequest) -> AclRole:
     role = await service.read(complete_role, request.role)
     if (existing := await service.read(lambda acl: acl.roles.rows.get(role.id))) is not None:
+        await service.check(identify(existing), request.condition)
         await service.server.access_task.revocations.record_holders(existing, role)
         # It may have been deleted meanwhile.
         role = await service.read(complete_role, request.role)
-    stored = await service.write(with_hash(role))
+    stored = await service.write(with_hash(role), request.condition)
     return await service.show_written(AccessControl.show_role, stored)
 
 
@@ -133,6 +137,7 @@ async def _delete_role(service: AclService, request: a.RoleDeleteRequest) -> str
     if role is None:
         return ""
     check_role_change(role)
+    await service.check(identify(role), request.condition)
     await service.server.access_task.revocations.record_holders(role, None)
-    await service.delete(AclDelete(roles=[role.id]))
+    await service.delete(AclDelete(roles=[role.id]), request.condition)
     return role.name

@@ -24,6 +24,7 @@ from discovery.state.lookup import is_uuid, require_uuid
 from discovery.tasks import join_in_steps, runtime
 
 from .acl_base import AclService
+from .acl_conditions import identify
 
 HIDDEN: Final = "<hidden>"
 """Text that replaces a token's secret in replies to callers who may not see the secret."""
@@ -168,18 +169,19 @@ async def _set(service: AclService, request: a.TokenSetRequest) -> a.AclToken:
     if not service.has_local_tokens or not (service.is_primary or token.local):
         return await service.forward_to_primary(methods.ACL_TOKEN_SET, request)
     await service.authorize(request, WRITE)
-    return await _write(service, token, is_new=request.create or not token.accessor_id)
+    return await _write(service, token, is_new=request.create or not token.accessor_id, condition=request.condition)
 
 
-async def _write(service: AclService, token: a.AclToken, *, is_new: bool) -> a.AclToken:
+async def _write(service: AclService, token: a.AclToken, *, is_new: bool, condition: a.Condition | None = None) -> a.AclToken:
     now = int(runtime.time() * 1e9)
     row = await service.read(create_token if is_new else update_token, token, now)
     old = await service.read(lambda acl: acl.tokens.rows.get(row.accessor))
     if old is not None:
+        await service.check(identify(old), condition)
         await service.server.access_task.revocations.record_if_demoted(old, row)
         # The token may have been deleted meanwhile, and must not return.
         row = await service.read(update_token, token, now)
-    stored = await service.write(row)
+    stored = await service.write(row, condition)
     await service.server.access_task.revocations.allow(row)
     return await service.show_written(AccessControl.show_token, stored)
 
@@ -223,6 +225,7 @@ async def _delete(service: AclService, request: a.TokenDeleteRequest) -> str:
         return await service.forward_to_primary(methods.ACL_TOKEN_DELETE, request)
     if row is None:
         return ""
+    await service.check(identify(row), request.condition)
     await service.server.access_task.revocations.record(row)
-    await service.delete(AclDelete(tokens=[row.accessor]))
+    await service.delete(AclDelete(tokens=[row.accessor]), request.condition)
     return row.accessor

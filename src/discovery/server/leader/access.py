@@ -59,6 +59,8 @@ class AccessTask:
         self._ready = asyncio.Event()
         self.deletions: Counter[tuple[str, str]] = Counter()
         """Type and key of each ACL object whose deletion is proposed, but not applied yet."""
+        self.writes: Counter[tuple[str, str]] = Counter()
+        """The same for the objects that are being created or updated."""
         self.revocations = Revocations(
             replica, secret=options.initial_management, datacenter=datacenter, is_primary=self._is_primary, log=log
         )

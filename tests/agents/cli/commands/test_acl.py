@@ -162,8 +162,8 @@ def test_create_sends_only_given_fields(fake_agent: FakeAgent) -> None:
     [((), ["p2"]), (("-merge-policies", "-policy-name=p1"), ["p1", "p2"])],
 )
 def test_token_update_replaces_or_merges_policies(flags: tuple[str, ...], names: list[str], fake_agent: FakeAgent) -> None:
-    for method in ("GET", "PUT"):
-        fake_agent.set_response(f"{method} /v1/acl/token/{ACCESSOR}", TOKEN)
+    fake_agent.set_response(f"GET /v1/acl/token/{ACCESSOR}", TOKEN)
+    fake_agent.set_response(f"PUT /v1/acl/token/{ACCESSOR}?cas=8", TOKEN)
     assert fake_agent.run("acl", "token", "update", f"-id={ACCESSOR}", "-policy-name=p2", *flags).code == 0
     body = sent_body(fake_agent)
     assert [policy["Name"] for policy in body["Policies"]] == names

@@ -144,8 +144,14 @@ export async function editObject(kind, id) {
   async function prepare(fields) {
     const stored = id && (await readStored());
     const next = { ...stored, ...fields };
-    return { stored, next, write: () => send("PUT", target, next) };
+    return { stored, next, write: () => (stored ? replace(stored, next) : send("PUT", target, next)) };
   }
+  const replace = (stored, next) =>
+    send("PUT", `${target}?cas=${stored.ModifyIndex}`, next).catch((error) => {
+      // Servers of older releases and of Consul cannot check the condition.
+      if (!error.message.startsWith("This request does not support the condition ?cas")) throw error;
+      return send("PUT", target, next);
+    });
   openForm({
     title: `${id ? "Edit" : "New"} ${kind}`,
     noun: kind,
