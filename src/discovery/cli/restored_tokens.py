@@ -10,8 +10,7 @@ meanwhile, and forever if the command were interrupted.
 import tempfile
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack
-from importlib import import_module
-from typing import BinaryIO, Final, NamedTuple
+from typing import Any, BinaryIO, Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -28,7 +27,7 @@ from discovery.model.feature import Schema
 from discovery.state.snapshot import NewerSnapshot, read_rows, split_snapshots
 from discovery.state.snapshot_edit import replace_section
 from discovery.tasks import runtime
-from discovery.wire.archive import pack, read_start, read_state, verify
+from discovery.wire.archive import pack, read_state, verify
 
 from .errors import CommandError
 from .output import escape_unprintable
@@ -55,16 +54,16 @@ class _SavedAcls(NamedTuple):
     tokens: list[TokenRow]
     linkable: set[str]
     """IDs of the policies and roles, and names of the auth methods."""
-    is_converted: bool
 
 
-def compare_tokens(client: Client, schema: Schema, file: BinaryIO) -> TokenChanges | None:
+def compare_tokens(client: Client, schema: Schema, file: BinaryIO, conversion: Any) -> TokenChanges | None:
     """Return the changes that a restore needs, or None if the snapshot has no tokens of this cluster.
 
-    Raises `RequestError`, and `CommandError` if the rule of this module cannot be kept.
+    `conversion` is set for the snapshot of another product. Raises `RequestError`, and `CommandError` if the rule of this
+    module cannot be kept.
     """
     try:
-        saved = _read_saved(schema, file)
+        saved = _read_saved(schema, file, conversion)
     except NewerSnapshot as error:
         raise _offer_choice(f"The tokens cannot be compared: {error.reason}.\n") from None
     except RequestFailed:
@@ -100,7 +99,7 @@ def compare_tokens(client: Client, schema: Schema, file: BinaryIO) -> TokenChang
     ]
     known = {key for row in saved.tokens for key in (row.secret, row.accessor)}
     added = _select_needed(client, [row for row in current if (row.secret or row.accessor) not in known], deleted)
-    if saved.is_converted and (deleted or added):
+    if conversion and (deleted or added):
         problem = "This snapshot is from another product, so these tokens cannot stay as they are now"
         raise _offer_choice(f"{problem}:\n{_list_tokens(deleted + added)}")
     if broken := [row for row in added if not saved.linkable >= {*row.policies, *row.roles, fold(row.auth_method)}]:
@@ -116,10 +115,9 @@ def _offer_choice(problem: str) -> CommandError:
     )
 
 
-def _read_saved(schema: Schema, file: BinaryIO) -> _SavedAcls:
+def _read_saved(schema: Schema, file: BinaryIO, conversion: Any) -> _SavedAcls:
     """Verify a snapshot, and return its ACL objects. Raises `RequestFailed`."""
-    foreign = schema.find_format(read_start(file))
-    saved = _SavedAcls([], {"", *(policy.id for policy in BUILTIN_POLICIES)}, is_converted=foreign is not None)
+    saved = _SavedAcls([], {"", *(policy.id for policy in BUILTIN_POLICIES)})
 
     def collect(state: Iterator[bytes]) -> None:
         for section, rows in read_rows(schema, next(split_snapshots(state))):
@@ -130,8 +128,8 @@ def _read_saved(schema: Schema, file: BinaryIO) -> _SavedAcls:
             elif section == "acl_auth_methods":
                 saved.linkable.update(fold(row.name) for row in rows)
 
-    if foreign:
-        collect(import_module(foreign.module).Conversion(file).encode())
+    if conversion:
+        collect(conversion.encode())
     else:
         verify(file, collect)
     return saved
@@ -185,7 +183,7 @@ def _list_tokens(rows: list[TokenRow]) -> str:
 
 
 def apply_changes(schema: Schema, file: BinaryIO, changes: TokenChanges) -> Iterator[bytes]:
-    """Yield a copy of the archive `file` with the changed tokens."""
+    """Yield a copy of the archive `file` with the changed tokens. Raises `CommandError`."""
     dropped = {row.accessor for row in changes.deleted}
     tokens = {row.accessor: row for row in changes.saved if row.accessor not in dropped}
     tokens |= {row.accessor: row for row in changes.added}

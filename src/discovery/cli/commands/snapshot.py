@@ -275,18 +275,19 @@ def _restore_all(args: Arguments, name: str) -> None:
         sent = archive = files.enter_context(open_archive(name))
         _confirm(args, "replace all keys, services, sessions and tokens")
         schema = args.load_schema()
-        changes = None
+        changes = conversion = None
         if not args.flag("revive-tokens"):
             with Progress("Comparing tokens with the snapshot", "bytes"):
                 if not archive.seekable():
                     sent = archive = files.enter_context(write_temporary(iter(partial(archive.read, 1 << 20), b"")))
-                changes = compare_tokens(create_client(args)._replace(stale=False), schema, archive)
+                conversion = _convert(schema, archive)
+                changes = compare_tokens(create_client(args)._replace(stale=False), schema, archive, conversion)
                 if changes and (changes.deleted or changes.added):
                     sent = files.enter_context(write_temporary(apply_changes(schema, archive, changes)))
             archive.seek(0)
         with Progress("Restoring snapshot", "bytes sent", os.fstat(sent.fileno()).st_size) as progress:
             create_client(args).with_progress(progress.advance).put("/v1/snapshot", sent)
-        conversion = _convert(schema, archive)
+        conversion = conversion or _convert(schema, archive)
         report, text = _describe_conversion(schema, archive, conversion)
         # Without tokens in the snapshot, the leader creates those of its files again. Other formats may leave ACLs unchanged.
         replaces_acls = conversion is None and create_client(args).endpoint.token

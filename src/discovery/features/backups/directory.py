@@ -82,7 +82,8 @@ class BackupDirectory:
             clusters = msgspec.json.decode(stored, type=Clusters)
             unrecorded = lost if clusters else UNNAMED
         except msgspec.DecodeError:
-            clusters, unrecorded = {}, lost
+            clusters = {}
+            unrecorded = lost
         # An empty file must not take the place of a cluster's last backup.
         files = {path.name for path in self._list() if path != newest and path.stat().st_size}
         for cluster in clusters.values():

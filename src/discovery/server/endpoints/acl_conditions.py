@@ -36,7 +36,7 @@ def identify(row: AclRow) -> Key:
 
 
 def find_target(request: a.ConditionalRequest) -> Key:
-    """Return the object of a write that the primary datacenter executes."""
+    """Return the object of a write that the primary datacenter executes. Raises `TypeError` for other writes."""
     match request:
         case a.TokenSetRequest():
             return "token", request.acl_token.accessor_id
