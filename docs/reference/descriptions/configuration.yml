@@ -200,7 +200,7 @@ ACLs and audit log:
   acl.policy_ttl: How long the agent caches policies. They are cached with their tokens, so this also caps `acl.token_ttl`.
   acl.role_ttl: How long the agent caches roles. They are cached with their tokens, so this also caps `acl.token_ttl`.
   acl.enable_key_list_policy: Requires the `list` permission to list KV keys.
-  acl.enable_token_persistence: Saves tokens set with `discovery acl set-agent-token` in `data_dir`, so that they survive a restart.
+  acl.enable_token_persistence: Saves tokens set with `discovery acl set-agent-token` in `data_dir`, so that they survive a restart. If the configured token changes later, it wins.
   acl.enable_token_replication: Replicates global tokens to this secondary datacenter.
   acl.tokens.default: Token used for requests that don't provide one.
   acl.tokens.agent: Token for the agent's internal operations, such as registering its node. Defaults to `acl.tokens.default`.

@@ -1,9 +1,14 @@
 """Tokens that the agent uses itself: from the configuration, and set over the API.
 
 With `acl.enable_token_persistence`, tokens that were set over the API are stored in the data directory, in Consul's format. Then
-they have precedence over the configuration, also after a reload or a restart. Otherwise a reload uses those of the configuration.
+they have precedence over the configuration, also after a reload or a restart, until the configured token changes: the later
+change wins. Otherwise a reload uses those of the configuration.
+
+To notice such a change, the file also has a digest of the configured token that each stored one replaces. Consul and earlier
+releases ignore these keys. A stored token without a digest replaces the token that is configured when it is first read.
 """
 
+import hashlib
 import hmac
 import logging
 from functools import cached_property
@@ -41,6 +46,8 @@ _SLOTS: Final = {
 """Field of `TokenSlots` for each token name that the API or the file may use, including the names of older releases."""
 _STORED_NAMES: Final = {"agent_recovery": "agent_master"}
 """Name under which the file stores a token, for each field of `TokenSlots` that has a different name there."""
+_REPLACED_SUFFIX: Final = "_replaces_sha256"
+"""End of the file's key for the digest of a configured token. The key begins with the field of `TokenSlots`."""
 
 
 class AgentTokens:
@@ -50,7 +57,7 @@ class AgentTokens:
         """Read the stored tokens. Raises `OSError` and `ValueError`."""
         self.slots = TokenSlots()
         self._file = None if directory is None else directory / FILE_NAME
-        self._set: dict[str, str] = {} if self._file is None else _read(self._file)
+        self._set, self._replaced = ({}, {}) if self._file is None else _read(self._file)
         self._pending = PendingFiles("agent tokens")
         self.configure(configured)
 
@@ -65,9 +72,12 @@ class AgentTokens:
     def configure(self, configured: TokenSlots) -> None:
         """Apply the tokens of the configuration.
 
-        If a token was also set over the API, that token wins with `acl.enable_token_persistence`. Without persistence, it is used
-        only if the configured token is empty.
+        If a token was also set over the API, that token wins with `acl.enable_token_persistence`, unless the configured one has
+        changed since. Without persistence, it is used only if the configured token is empty.
         """
+        self._configured = configured
+        if self._file is not None:
+            self._drop_outdated()
         for name in configured.__struct_fields__:
             secret = getattr(configured, name)
             stored = self._set.get(name, "")
@@ -83,13 +93,32 @@ class AgentTokens:
         name = _SLOTS.get(slot)
         if name is None:
             raise NotFound(f'Token "{slot}" is unknown')
-        changed = {key: value for key, value in {**self._set, name: secret}.items() if value}
-        if self._file is not None:
-            stored = {_STORED_NAMES.get(name, name): secret for name, secret in changed.items()}
-            self._pending.write(self._file, msgspec.json.encode(stored))
-        self._set = changed
+        self._set = {key: value for key, value in {**self._set, name: secret}.items() if value}
+        self._replaced[name] = _digest(getattr(self._configured, name))
+        self._store()
         setattr(self.slots, name, secret)
         _log.info("token of the agent changed", extra=fields(slot=name))
+
+    def _drop_outdated(self) -> None:
+        """Forget each stored token whose configured token has changed. Removing a configured token does not count."""
+        has_changed = False
+        for name in list(self._set):
+            secret = getattr(self._configured, name)
+            if name not in self._replaced:
+                self._replaced[name] = _digest(secret)
+                has_changed = True
+            elif secret and self._replaced[name] != _digest(secret):
+                del self._set[name]
+                has_changed = True
+                _log.info("configured token has changed, and replaces the one set over the API", extra=fields(slot=name))
+        if has_changed:
+            self._store()
+
+    def _store(self) -> None:
+        if self._file is not None:
+            stored = {_STORED_NAMES.get(name, name): secret for name, secret in self._set.items()}
+            stored |= {name + _REPLACED_SUFFIX: self._replaced[name] for name in self._set}
+            self._pending.write(self._file, msgspec.json.encode(stored))
 
     async def wait_until_stored(self) -> None:
         """Wait until the current tokens would survive a power failure. Raises `NotStored`."""
@@ -100,15 +129,20 @@ class AgentTokens:
         await self._pending.close()
 
 
-def _read(file: Path) -> dict[str, str]:
-    """Return the stored tokens by the name of their field. Raises `OSError` and `ValueError`."""
+def _digest(secret: str) -> str:
+    return hashlib.sha256(secret.encode(errors="replace")).hexdigest()
+
+
+def _read(file: Path) -> tuple[dict[str, str], dict[str, str]]:
+    """Return the stored tokens, and the digests of those that they replace, by field. Raises `OSError` and `ValueError`."""
     if not file.exists():
-        return {}
+        return {}, {}
     try:
         stored = msgspec.json.decode(file.read_bytes(), type=dict[str, str])
     except msgspec.DecodeError:
         raise ValueError(f"{file} is corrupt. Delete it, start the agent, and set its tokens again") from None
-    return {_SLOTS[name]: secret for name, secret in stored.items() if name in _SLOTS}
+    tokens = {_SLOTS[name]: secret for name, secret in stored.items() if name in _SLOTS}
+    return tokens, {name: stored[key] for name in tokens if (key := name + _REPLACED_SUFFIX) in stored}
 
 
 class AgentIdentities:

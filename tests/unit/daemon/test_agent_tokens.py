@@ -1,5 +1,7 @@
 """Tokens that the agent uses itself: configuration, API, and storage in the data directory."""
 
+import itertools
+import json
 from pathlib import Path
 
 import pytest
@@ -18,9 +20,40 @@ async def test_stored_tokens_override_configuration_after_restart(tmp_path: Path
     tokens.set("agent_recovery", "r")
     await tokens.wait_until_stored()
     file = tmp_path / FILE_NAME
-    assert (file.read_text(), file.stat().st_mode & 0o777) == ('{"default":"new","agent_master":"r"}', 0o600)
+    stored = json.loads(file.read_text())
+    assert (stored["default"], stored["agent_master"], file.stat().st_mode & 0o777) == ("new", "r", 0o600)
+    assert "configured" not in file.read_text()
     restarted = AgentTokens(TokenSlots(default="configured", agent="a"), tmp_path)
     assert restarted.slots == TokenSlots(default="new", agent="a", agent_recovery="r")
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+async def test_later_change_of_a_token_wins(restarts: bool, tmp_path: Path) -> None:
+    for number, changes in enumerate(itertools.product(["api", "a", "b"], repeat=3)):
+        directory = tmp_path / str(number)
+        directory.mkdir()
+        configured = expected = "a"
+        tokens = AgentTokens(TokenSlots(dns=configured), directory)
+        for change in changes:
+            if change == "api":
+                tokens.set("dns", expected := change)
+            elif change != configured:
+                configured = expected = change
+            if restarts:
+                await tokens.close()
+                tokens = AgentTokens(TokenSlots(dns=configured), directory)
+            else:
+                tokens.configure(TokenSlots(dns=configured))
+            assert tokens.slots.dns == expected, changes
+        await tokens.close()
+
+
+async def test_token_stored_by_consul_wins_until_the_configured_one_changes(tmp_path: Path) -> None:
+    (tmp_path / FILE_NAME).write_text('{"agent": "api", "dns": "api"}')
+    for configured, expected in (("a", "api"), ("", "api"), ("a", "api"), ("b", "b"), ("a", "a")):
+        tokens = AgentTokens(TokenSlots(agent=configured, dns="unchanged"), tmp_path)
+        await tokens.close()
+        assert (tokens.slots.agent, tokens.slots.dns) == (expected, "api")
 
 
 async def test_cleared_token_is_that_of_the_configuration_after_restart(tmp_path: Path) -> None:
