@@ -32,6 +32,7 @@ from discovery.config.sources.tree import ConfigError
 from discovery.gossip.snapshot import Snapshot
 from discovery.membership.pool import split_address
 from discovery.model.feature import Feature
+from discovery.storage.files import atomic_write, read_surviving_text
 from discovery.tasks.resolver import get_family
 from discovery.telemetry import fields
 
@@ -40,6 +41,8 @@ from .gossip.pools import LAN_SNAPSHOT
 _log = logging.getLogger(__name__)
 
 REMEDY: Final = "Set bind_addr to the address at which other agents reach this machine, and restart the agent"
+_ADDRESS_FILE: Final = "advertise-address"
+"""File in the data directory with the address of the previous run. It does not depend on the node's name."""
 _RETRY_SECONDS: Final = 1.0
 _ATTEMPTS_PER_LOG_LINE: Final = 30
 _MAX_AMBIGUOUS_ATTEMPTS: Final = 10
@@ -116,10 +119,26 @@ def find_previous_address(loaded: LoadedConfig) -> str:
         candidates = (options.advertise_addr, options.bind_addr)
         own = {str(each.address) for each in _list_own()}
         return next((each for each in candidates if each in own), "")
+    with suppress(OSError):
+        if is_ip(stored := read_surviving_text(Path(options.data_dir, _ADDRESS_FILE))):
+            return stored
+    # Consul and earlier releases have the address only in the list of members, under the node's name.
     snapshot = Snapshot(keep_on_leave=True)
     with suppress(OSError, ValueError), Path(options.data_dir, LAN_SNAPSHOT).open(encoding="utf-8", errors="replace") as file:
         snapshot.read(file)
     return snapshot.nodes.get(options.node_name, ("", 0))[0]
+
+
+def store_address(loaded: LoadedConfig) -> None:
+    """Store the address of a started agent for `find_previous_address`, if it uses or has used `GetRouteIP`. Blocks."""
+    options = loaded.options
+    file = Path(options.data_dir, _ADDRESS_FILE)
+    try:
+        stored = read_surviving_text(file) if file.exists() else None
+        if stored != options.advertise_addr and (loaded.route_ip_keys or stored is not None):
+            atomic_write(file, f"{options.advertise_addr}\n".encode())
+    except OSError as error:
+        _log.warning("cannot store the address of this node, so a restart may change it", extra=fields(file=file, error=error))
 
 
 def list_servers(options: Options) -> list[str]:

@@ -25,7 +25,7 @@ from discovery.config.sources.tree import ConfigError
 from discovery.model.feature import Schema
 from discovery.storage.errors import StorageError
 from discovery.storage.files import atomic_write
-from discovery.tasks import CONFIG_THREADS, BackgroundTasks, load_module, stop_agent_on_failure
+from discovery.tasks import CONFIG_THREADS, DATA_THREADS, BackgroundTasks, load_module, stop_agent_on_failure
 from discovery.tasks.event_loop import EventLoop
 from discovery.telemetry import Logs, fields
 from discovery.telemetry.logs import JsonFormatter
@@ -38,7 +38,7 @@ from .errors import StartFailed
 from .gossip.keyring import KeyringError
 from .identity import IdentityError
 from .monitors.garbage_collection import configure_collector
-from .route_address import load_with_address
+from .route_address import load_with_address, store_address
 
 _log = logging.getLogger(__name__)
 
@@ -134,6 +134,8 @@ class _Process:
             print(f"==> Error starting agent: pid_file {options.pid_file} can't be written: {error.strerror}", file=sys.stderr)
             await agent.stop()
             return 1
+        if options.data_dir and not options.dev_mode:
+            await DATA_THREADS.run(store_address, self._loaded)
         if is_restart:
             # The previous agent has reference cycles, and its state would remain in memory alongside the new one.
             gc.collect()

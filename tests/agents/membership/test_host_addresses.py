@@ -221,6 +221,17 @@ def test_new_files_keep_the_address_of_a_node_until_the_machine_loses_it(client:
     assert f"the address of this node has changed: old={BRIDGE} new={CLIENT}" in client.log()
 
 
+def test_renamed_node_keeps_its_address(client: Host) -> None:
+    client.add_interface("lan0", "192.168.1.5/24")
+    initialize(client, SERVER)
+    client.configure("-4 addr flush dev eth0")
+    assert client.start().wait_for_address() == "192.168.1.5"
+    client.stop()
+    client.configure(f"addr add {CLIENT}/24 dev eth0")
+    client.set_site('node_name = "renamed"')
+    assert client.start().wait_for_address() == "192.168.1.5"
+
+
 def test_restart_waits_for_the_late_interface_of_the_previous_address(client: Host) -> None:
     client.add_interface("lan0", "192.168.1.5/24")
     client.configure("route add default via 192.168.1.1")
