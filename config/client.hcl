@@ -27,6 +27,9 @@ tls {
 acl {
   enabled        = true
   default_policy = "deny"
+
+  # A token from "discovery acl set-agent-token" survives restarts, until that token changes in these files.
+  enable_token_persistence = true
 }
 
 # Metrics for Prometheus at /v1/agent/metrics?format=prometheus.
@@ -49,4 +52,7 @@ leave_on_terminate = false
 dns_config {
   # While no server responds, return the last known instances, up to this age. By default, DNS returns an error (SERVFAIL).
   serve_stale_for = "72h"
+
+  # If the instances do not fit into a UDP response, tell the DNS client to retry over TCP.
+  enable_truncate = true
 }

@@ -27,6 +27,9 @@ tls {
 acl {
   enabled        = true
   default_policy = "deny"
+
+  # A token from "discovery acl set-agent-token" survives restarts, until that token changes in these files.
+  enable_token_persistence = true
 }
 
 # Metrics for Prometheus at /v1/agent/metrics?format=prometheus.
@@ -65,6 +68,11 @@ backup {
   directory = "/var/lib/discovery/backups"
   interval  = "1h"
   retain    = 48
+}
+
+# If the instances do not fit into a UDP response, tell the DNS client to retry over TCP.
+dns_config {
+  enable_truncate = true
 }
 
 # Changes of checks and registrations.

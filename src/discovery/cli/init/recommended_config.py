@@ -71,6 +71,9 @@ bind_addr = {address}
 acl {{
   enabled        = true
   default_policy = "deny"
+
+  # A token from "discovery acl set-agent-token" survives restarts, until that token changes in these files.
+  enable_token_persistence = true
 {replication}}}
 
 # Metrics for Prometheus at /v1/agent/metrics?format=prometheus.
@@ -112,6 +115,11 @@ backup {{
   retain    = 48
 }}
 
+# If the instances do not fit into a UDP response, tell the DNS client to retry over TCP.
+dns_config {{
+  enable_truncate = true
+}}
+
 # Changes of checks and registrations.
 history {{
   retention = "30d"
@@ -127,12 +135,16 @@ leave_on_terminate = false
 dns_config {
   # While no server responds, return the last known instances, up to this age. By default, DNS returns an error (SERVFAIL).
   serve_stale_for = "72h"
+
+  # If the instances do not fit into a UDP response, tell the DNS client to retry over TCP.
+  enable_truncate = true
 }
 """
 _SITE: Final = """\
 # This file is yours: "discovery init" creates it once, and keeps your settings.
 # The agent reads it after {role}.hcl and secrets.hcl. A value here replaces theirs, and a list is added to theirs.
 # To use a suggestion, remove the "#" before it, and restart the agent. Write each block, such as backup, only once.
+# Git may track this file, so put tokens in tokens.hcl instead, which the agent also reads and git ignores.
 
 # Address for other agents, if the agent cannot choose one, or should use another.
 #bind_addr = "{{{{ GetInterfaceIP `eth0` }}}}"
