@@ -87,11 +87,17 @@ class Ca:
 
     def has_issued(self, certificate: x509.Certificate) -> bool:
         """Return whether this CA itself signed a certificate, rather than another CA with the same root."""
-        try:
-            certificate.verify_directly_issued_by(self.certificate)
-        except ValueError, TypeError, InvalidSignature:
-            return False
-        return True
+        return _is_issued_by(certificate, self.certificate)
+
+    def is_trusted_by(self, trusted: bytes) -> bool:
+        """Return whether this CA chains to one in `trusted`, the content of a `ca.pem`."""
+        return chains_to([self.certificate, *self.intermediates], trusted)
+
+    def find_distrust(self) -> tuple[bytes, str] | None:
+        """Return the content and the path of an agent's `ca.pem` that has only other CAs, if this CA's chain is complete."""
+        if not self.is_trusted_by(encode_certificates(*self.roots)):
+            return None
+        return next(((trusted, path) for trusted, path in self.trust_files.items() if not self.is_trusted_by(trusted)), None)
 
     def encode_with_chain(self, certificate: x509.Certificate) -> bytes:
         """Return the content of the file for a certificate from this CA."""
@@ -99,6 +105,23 @@ class Ca:
 
 
 # --- CAs ----------------------------------------------------------------------------------------------------
+
+
+def chains_to(chain: Sequence[x509.Certificate], trusted: bytes) -> bool:
+    """Return whether a CA in the PEM text `trusted` has issued a certificate of `chain`. Expiry is ignored."""
+    try:
+        anchors = x509.load_pem_x509_certificates(trusted)
+    except ValueError:
+        return False
+    return any(_is_issued_by(one, anchor) for one in chain for anchor in anchors)
+
+
+def _is_issued_by(certificate: x509.Certificate, issuer: x509.Certificate) -> bool:
+    try:
+        certificate.verify_directly_issued_by(issuer)
+    except ValueError, TypeError, InvalidSignature:
+        return False
+    return True
 
 
 def create_ca(common_name: str, days: int, permitted_domains: Sequence[str] = (), uri: str = "") -> Ca:

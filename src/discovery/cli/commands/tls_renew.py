@@ -15,6 +15,7 @@ from discovery.cli.action import Action
 from discovery.cli.certificates import (
     BROWSER_FILE,
     Ca,
+    chains_to,
     encode_for_browser,
     load_ca,
     load_key,
@@ -42,7 +43,8 @@ def _renew(args: Arguments) -> None:
     limit = args.number("expires-within")
     latest = runtime.now() + datetime.timedelta(days=limit)
     due = {path: one for path, one in certificates.items() if not limit or _find_end([one, *_read_all(Path(path))]) <= latest}
-    if not args.positional and (foreign := [path for path, former in due.items() if not ca.has_issued(former)]):
+    foreign = [path for path, former in due.items() if not ca.has_issued(former) and not _has_switched_to(ca, Path(path))]
+    if foreign and not args.positional:
         raise CommandError(
             f"{foreign[0]} is from {due[foreign[0]].issuer.rfc4514_string()}, not from the CA in {ca.name}. "
             "No files were changed. Renew it with the CA that issued it. To switch to this CA instead, name the files: "
@@ -67,6 +69,13 @@ def _renew(args: Arguments) -> None:
     for path, reason in others.items():
         print(f"==> Not renewed: {path} {reason}", file=sys.stderr)
     print_result(args, "\n".join(lines), rows)
+
+
+def _has_switched_to(ca: Ca, certificate: Path) -> bool:
+    """Return whether the `ca.pem` next to a certificate trusts `ca`, and no longer trusts that certificate."""
+    path = certificate.with_name("ca.pem")
+    trusted = read_file(str(path), "Error reading the trusted CAs") if path.is_file() else b""
+    return ca.is_trusted_by(trusted) and not chains_to(_read_all(certificate), trusted)
 
 
 def _find_end(chain: Sequence[x509.Certificate]) -> datetime.datetime:
@@ -159,6 +168,6 @@ RENEW: Final = Action(
         Flag("key", help="CA private key file.", default="consul-agent-ca-key.pem"),
     ),
     "Without FILE, it renews all of the cluster's certificates in this directory and its subdirectories, and lists any it "
-    "skips. It replaces a certificate from another CA only if you pass it as FILE, and writes nothing that the agents in this "
-    "directory would reject. Agents pick up renewed certificates without a restart.",
+    "skips. It replaces a certificate from another CA only if you pass it as FILE, or if its ca.pem trusts the new CA instead. "
+    "It writes nothing that the agents in this directory would reject. Agents pick up renewed certificates without a restart.",
 )

@@ -28,7 +28,7 @@ from discovery.cli.certificates import (
     write_new_file,
 )
 from discovery.cli.errors import CommandError, UsageError
-from discovery.cli.init.recommended_config import Cluster
+from discovery.cli.init.recommended_config import SITE_FILE, Cluster
 from discovery.cli.values import read_file
 from discovery.tasks import runtime
 
@@ -59,6 +59,7 @@ _IGNORED: Final = b"""\
 !/*/site.hcl
 !/*/dashboard.json
 """
+_SECRET_SETTING: Final = re.compile(rb"(?m)^(?![ \t]*(?:#|//)).*\b(?:\w*tokens?|encrypt)\s*[={]")
 
 Files = dict[Path, bytes]
 
@@ -120,6 +121,18 @@ def open_ca(domain: str, *, may_create: bool) -> tuple[Ca, Files]:
     return ca, {key: encode_key(ca.key), certificate: encode_certificates(ca.certificate)}
 
 
+def list_certificate_names(cluster: Cluster, directory: str, role: str) -> list[str]:
+    """Return the names and addresses for a directory's certificate, the common name first. Raises `CommandError`."""
+    common_name = f"{role}.{cluster.datacenter}.{cluster.domain}"
+    if role == "cli":
+        return [common_name]
+    is_own_name = role == "server" and f".{directory}".endswith(f".{common_name}")
+    if not is_own_name and f".{directory}".endswith(f".{cluster.domain}") and "server" in directory.split("."):
+        agent = "a client agent act as a server" if role == "client" else "it act as a server of another datacenter"
+        raise CommandError(f"A certificate for {directory} would let {agent}. Use its address.")
+    return [common_name, "localhost", "127.0.0.1", *([] if directory == SHARED_CLIENT + cluster.suffix else [directory])]
+
+
 def create_tls_files(cluster: Cluster, ca: Ca, directory: str, role: str, days: int, *, for_browser: bool = False) -> Files:
     """Return the TLS files to write to a host's directory. Raises `CommandError`.
 
@@ -138,21 +151,14 @@ def create_tls_files(cluster: Cluster, ca: Ca, directory: str, role: str, days: 
         raise CommandError(f"{directory}/tls has only one of agent.pem and agent-key.pem. Delete it to get a new pair.")
     if key_path.exists():
         return files
-    common_name = f"{role}.{cluster.datacenter}.{cluster.domain}"
-    hosts = [common_name]
-    if role != "cli":
-        hosts += ["localhost", "127.0.0.1", *([] if directory == SHARED_CLIENT + cluster.suffix else [directory])]
-    is_own_name = role == "server" and f".{directory}".endswith(f".{common_name}")
-    if role != "cli" and not is_own_name and f".{directory}".endswith(f".{cluster.domain}") and "server" in directory.split("."):
-        agent = "a client agent act as a server" if role == "client" else "it act as a server of another datacenter"
-        raise CommandError(f"A certificate for {directory} would let {agent}. Use its address.")
+    hosts = list_certificate_names(cluster, directory, role)
     names = create_alternative_names([host for host in hosts if not is_ip(host)], filter(is_ip, hosts))
     key = create_key()
     try:
         _ = ca.key
     except CommandError as error:
         raise CommandError(f"{error}\n{directory} needs a new certificate, so provide the CA key for this run.") from None
-    certificate = sign_certificate(ca, create_name(common_name), names, USAGES[role], key.public_key(), days)
+    certificate = sign_certificate(ca, create_name(hosts[0]), names, USAGES[role], key.public_key(), days)
     files |= {key_path: encode_key(key), certificate_path: ca.encode_with_chain(certificate)}
     if for_browser:
         files[Path(directory, BROWSER_FILE)] = encode_for_browser(certificate, key, ca)
@@ -181,6 +187,21 @@ def ignore_secrets(*, has_secret_settings: bool = False) -> None:
         "      These files need a backup of their own. If git already tracks any, untrack them and rotate their secrets.",
         file=sys.stderr,
     )
+
+
+def ignore_site_secrets() -> None:
+    """Add each `site.hcl` that has a token or a key to `.gitignore`, unless that file names it. Raises `CommandError`."""
+    rules = read_file(str(_IGNORE_FILE), "Error reading the ignored files")
+    for path in sorted(Path().glob(f"*/{SITE_FILE}")):
+        rule = os.fsencode(f"/{path}")
+        if rule not in rules and _SECRET_SETTING.search(read_file(str(path), "Error reading the settings")):
+            rules = rules.removesuffix(b"\n") + b"\n" + rule + b"\n"
+            replace_file(_IGNORE_FILE, rules)
+            print(
+                f"Note: {path} has a secret, so {_IGNORE_FILE} now makes git ignore it. To share the file, move the secret to\n"
+                "      tokens.hcl and remove that rule. If git already tracks the file, untrack it and rotate the secret.",
+                file=sys.stderr,
+            )
 
 
 def write_new_files(files: Files) -> None:

@@ -46,7 +46,9 @@ from discovery.cli.init.cluster_files import (
     create_gossip_key,
     create_tls_files,
     ignore_secrets,
+    ignore_site_secrets,
     is_ip,
+    list_certificate_names,
     list_hosts,
     open_ca,
     read_setting,
@@ -57,6 +59,7 @@ from discovery.cli.init.copy_script import COPY_SCRIPT
 from discovery.cli.init.generated_files import (
     CHECKSUM_FILE,
     describe_edits,
+    describe_possible_edits,
     find_edits,
     list_settings,
     read_checksums,
@@ -199,6 +202,7 @@ def _init(args: Arguments) -> None:
     else:
         _write_datacenter(args, former)
     ignore_secrets()
+    ignore_site_secrets()
 
 
 def _write_datacenter(args: Arguments, former: _Record | None) -> None:
@@ -208,11 +212,11 @@ def _write_datacenter(args: Arguments, former: _Record | None) -> None:
     datacenters = _find_datacenters(former)
     cluster, clients = _parse_arguments(args, former, datacenters)
     _check_directory(cluster, list(clients))
-    _reject_old_files(cluster)
     comparison = _compare(cluster, former, datacenters) if former else Comparison("", {})
     current = former and msgspec.structs.replace(former, gossip_key=comparison.gossip_key, tokens=comparison.tokens)
     record, ca, files = _open_cluster(cluster, current)
-    files |= _create_initial_files(cluster, clients, ca, args.number("days"))
+    initial, certificate_steps = _create_initial_files(cluster, clients, ca, args.number("days"))
+    files |= initial
     # Tokens of earlier runs are left alone, because the operator may have deleted them on purpose.
     earlier = _list_tokens(record)
     changes = _write_files(args, cluster, clients, files, record, former)
@@ -237,7 +241,7 @@ def _write_datacenter(args: Arguments, former: _Record | None) -> None:
             f"{cluster.datacenter} keeps the tokens, policies and intentions that it last replicated. After the promotion,"
             " reapply any revocations and denials that may not have reached it."
         )
-    for step in changes.steps:
+    for step in (*changes.steps, *certificate_steps):
         print(f"Note: {step}", file=sys.stderr)
 
 
@@ -612,15 +616,31 @@ def _list_roles(cluster: Cluster, clients: Mapping[str, str]) -> dict[str, str]:
     return dict.fromkeys(cluster.servers, "server") | dict.fromkeys(clients, "client")
 
 
-def _create_initial_files(cluster: Cluster, clients: Mapping[str, str], ca: Ca, days: int) -> Files:
-    """Return the files that are written only if they are missing: the certificates and the operator's files."""
+def _create_initial_files(cluster: Cluster, clients: Mapping[str, str], ca: Ca, days: int) -> tuple[Files, list[str]]:
+    """Return the files that are written only if they are missing: the certificates and the operator's files.
+
+    If agents do not trust `ca`, the operator issues the certificates. The second result then has a step for each missing one.
+    """
     files = {Path(_PROMETHEUS + cluster.suffix, "prometheus.yml"): format_prometheus(cluster).encode()}
-    for host, role in _list_roles(cluster, clients).items():
-        files |= create_tls_files(cluster, ca, host, role, days)
-        files[Path(host, SITE_FILE)] = format_site(role).encode()
-    for name in (_OPERATOR, _PROMETHEUS):
-        files |= create_tls_files(cluster, ca, name + cluster.suffix, "cli", days, for_browser=name == _OPERATOR)
-    return files
+    roles = _list_roles(cluster, clients)
+    files |= {Path(host, SITE_FILE): format_site(role).encode() for host, role in roles.items()}
+    operator = _OPERATOR + cluster.suffix
+    foreign = ca.find_distrust()
+    steps = []
+    for directory, role in (roles | dict.fromkeys((operator, _PROMETHEUS + cluster.suffix), "cli")).items():
+        if not foreign:
+            files |= create_tls_files(cluster, ca, directory, role, days, for_browser=directory == operator)
+            continue
+        trusted, path = foreign
+        files[Path(directory, "tls/ca.pem")] = trusted
+        if not Path(directory, "tls/agent.pem").exists():
+            steps.append(
+                f"{directory}/tls/agent.pem is MISSING, because agents that trust {path} would reject a certificate from "
+                f"{ca.name}. Before you copy the directory, save a certificate from their CA there, and its key as "
+                f"agent-key.pem. It needs the usages {'serverAuth and ' * (role == 'server')}clientAuth, "
+                f"and the names {', '.join(list_certificate_names(cluster, directory, role))}."
+            )
+    return files, steps
 
 
 def _format_settings(cluster: Cluster, clients: Mapping[str, str], record: _Record) -> Files:
@@ -682,10 +702,12 @@ def _write_files(
     found = _read_existing(settings)
     secrets = _reproduce_secrets(former) if former else {}
     edits = find_edits(found, settings, [secrets, *_reproduce_settings(cluster, clients, former)]) if former else {}
-    if overwrites and edits and not args.flag("discard-edits"):
-        raise CommandError(describe_edits(edits))
-    # Files without a checksum get one while the values that they were written from are still known.
     checksums = read_checksums()
+    unverifiable = _list_unverifiable(cluster, found, checksums)
+    certain_edits = {path: changes for path, changes in edits.items() if path not in unverifiable}
+    if overwrites and certain_edits and not args.flag("discard-edits"):
+        raise CommandError(describe_edits(certain_edits))
+    # Files without a checksum get one while the values that they were written from are still known.
     others = _read_existing(path for path in secrets if path not in settings)
     unedited = {path: data for path, data in found.items() if path not in edits}
     for path, data in others.items():
@@ -703,6 +725,8 @@ def _write_files(
     write_new_files(new)
     if overwrites and edits:
         steps.append(f"The edited files were saved: {' '.join(map(str, save_copies(edits)))}")
+        if possible_edits := {path: changes for path, changes in edits.items() if path in unverifiable}:
+            steps.append(describe_possible_edits(possible_edits))
     record_checksums(unedited | {path: data for path, data in new.items() if path in settings}, replaced)
     for path, data in ((stored if former else {}) | replaced).items():
         replace_file(path, data)
@@ -769,19 +793,23 @@ def _describe_missing_settings(roles: Mapping[str, str], new: Files) -> list[str
 # --- Output of earlier runs -----------------------------------------------------------------------------------------
 
 
-def _reject_old_files(cluster: Cluster) -> None:
-    """Raise `CommandError` if the datacenter's files predate checksums and `site.sh`, because they would all look edited."""
-    for path, data in _read_existing([Path(_OPERATOR + cluster.suffix, "env.sh")]).items():
-        if b"site.sh" not in data and str(path) not in read_checksums():
-            raise CommandError(
-                f"{path} was written before release 0.5.0. No files were changed. "
-                "Run this command with release 0.5.0 and -overwrite first, then rerun it with this release."
-            )
+def _list_unverifiable(cluster: Cluster, found: Files, checksums: Mapping[str, str]) -> list[Path]:
+    """Return the files in `found` that predate checksums and `site.sh`, and so look edited whether they are or not.
+
+    The files with secrets are not among them, because their layout has never changed.
+    """
+    script = Path(_OPERATOR + cluster.suffix, "env.sh")
+    if script not in found or b"site.sh" in found[script] or str(script) in checksums:
+        return []
+    return [path for path in found if str(path) not in checksums and path.name != "secrets.hcl" and path.suffix != ".token"]
 
 
 def _read_former_servers(suffix: str) -> tuple[str, ...]:
     """Return the servers of the run that last wrote `env.sh` in a datacenter's directory for the operator."""
     urls = read_setting(Path(_OPERATOR + suffix, "env.sh"), f"export {SERVERS_VARIABLE}")
+    if not urls:
+        # Before release 0.4.0, that file named only the first server.
+        return _read_hosts(Path(SHARED_CLIENT + suffix, "client.hcl"), "retry_join")
     return tuple(url.removeprefix("https://").rpartition(":")[0].strip("[]") for url in urls.split())
 
 

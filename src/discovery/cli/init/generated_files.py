@@ -142,16 +142,31 @@ def _list_with_blocks(data: bytes) -> list[str]:
 
 def describe_edits(edits: Mapping[Path, Sequence[str]]) -> str:
     """Return the message with which a run stops, with the place for each edit."""
-    lines = ["These generated files have edits that would be overwritten. No files were changed.", ""]
+    heading = "These generated files have edits that would be overwritten. No files were changed."
+    ending = "Then rerun the command with -discard-edits. It keeps a copy of each of these files."
+    return "\n".join([heading, *_list_edits(edits), ending])
+
+
+def describe_possible_edits(edits: Mapping[Path, Sequence[str]]) -> str:
+    """Return the differences of replaced files, in which the operator's edits look like changes between releases."""
+    heading = 'These files were from before release 0.5.0, and have been replaced. Lines with "+" are only in the old file.'
+    ending = "If you wrote any of these lines yourself, move them as described before you copy the directories."
+    # Settings are shown in full, because this is the only occasion to notice a lost one.
+    return "\n".join([heading, *_list_edits(edits, unlimited_suffix=".hcl"), ending])
+
+
+def _list_edits(edits: Mapping[Path, Sequence[str]], unlimited_suffix: str = "") -> list[str]:
+    lines = [""]
     for path, changes in edits.items():
-        lines += [f"  {path}", *(f"      {line}" for line in changes[:_MAX_SHOWN_LINES])]
-        if len(changes) > _MAX_SHOWN_LINES:
-            lines.append(f"      and {len(changes) - _MAX_SHOWN_LINES} more lines")
+        shown = changes if path.suffix == unlimited_suffix else changes[:_MAX_SHOWN_LINES]
+        lines += [f"  {path}", *(f"      {line}" for line in shown)]
+        if len(changes) > len(shown):
+            lines.append(f"      and {len(changes) - len(shown)} more lines")
         lines.append(f"    {_ADVICE[path.suffix].format(directory=path.parent)}")
         if path.name == "secrets.hcl":
             lines.append("    A new gossip key or shared token belongs in cluster.json.")
         lines.append("")
-    return "\n".join([*lines, "Then rerun the command with -discard-edits. It keeps a copy of each of these files."])
+    return lines
 
 
 def save_copies(paths: Iterable[Path]) -> list[Path]:

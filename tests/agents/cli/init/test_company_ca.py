@@ -85,9 +85,12 @@ def test_unused_ca_signs_nothing_for_agents_that_trust_the_company(root: Ca) -> 
         for source, name in zip((root.file, *root.issue(directory, SERVER_NAME)), ("ca", "agent", "agent-key"), strict=True):
             shutil.copy(source, f"{directory}/tls/{name}.pem")
     assert "a/tls/agent.pem is from CN=root, not from the CA in consul-agent-ca.pem" in fail_without_changes(*RENEW)
-    for command in ((*RENEW, "a/tls/agent.pem"), ("init", "-client=web", "a"), ("tls", "cert", "create", "-cli")):
+    for command in ((*RENEW, "a/tls/agent.pem"), ("tls", "cert", "create", "-cli")):
         assert "Agents that trust a/tls/ca.pem would reject" in fail_without_changes(*command)
     succeed("init", "-overwrite", "a")
+    Path("consul-agent-ca-key.pem").unlink()
+    assert "agents that trust a/tls/ca.pem would reject" in succeed("init", "-client=web", "a").err
+    assert not Path("web/tls/agent.pem").exists()
 
 
 def test_renewal_changes_the_issuer_only_of_named_files_once_all_agents_trust_it(root: Ca) -> None:

@@ -367,18 +367,6 @@ def test_copy_stops_at_a_conflict_and_removes_only_its_own_stale_files() -> None
     assert {path.name for path in machine.glob("*.hcl")} == {"mine.hcl", "secrets.hcl", "server.hcl", "site.hcl"}
 
 
-@pytest.mark.parametrize("flags", [[], ["-overwrite"]])
-def test_files_from_before_checksums_are_rejected_unchanged(flags: list[str], capsys: pytest.CaptureFixture[str]) -> None:
-    assert INIT(SERVERS) == 0
-    Path("checksums.json").unlink()
-    script = Path("operator/env.sh")
-    script.write_text(re.sub(r".*site\.sh.*\n", "", script.read_text()))
-    before = read_working_directory()
-    assert INIT([*flags, *SERVERS, "10.77.0.4"]) == 1
-    assert "with release 0.5.0 and -overwrite first" in capsys.readouterr().err
-    assert read_working_directory() == before
-
-
 def test_first_copy_shows_an_edit_on_the_machine() -> None:
     assert INIT(SERVERS) == 0
     machine = shutil.copytree("prometheus", Path("../machines/prometheus"))

@@ -54,6 +54,19 @@ def test_git_stages_no_secret(tmp_path: Path) -> None:
     assert list_staged(tmp_path) >= shared | {".gitignore", "checksums.json", "operator/env.sh"}
 
 
+@pytest.mark.parametrize("setting", ['acl {{\n  tokens {{ agent = "{}" }}\n}}', 'service {{ name = "a", token = "{}" }}'])
+def test_git_stages_no_site_file_with_a_token(setting: str, tmp_path: Path) -> None:
+    host = fresh_address()
+    init(tmp_path, host)
+    token = (tmp_path / "operator/management.token").read_text().strip()
+    for name in ("client/site.hcl", f"{host}/tokens.hcl"):
+        (tmp_path / name).write_text(setting.format(token))
+    (tmp_path / host / "site.hcl").write_text('# token = "example"\nacl { enable_token_replication = true }')
+    assert "client/site.hcl has a secret" in init(tmp_path, host).err
+    assert "has a secret" not in init(tmp_path, host).err
+    assert f"{host}/site.hcl" in list_staged(tmp_path)
+
+
 def test_git_stages_no_secret_of_tls_init(tmp_path: Path) -> None:
     assert run_in_process("tls", "init", "a", directory=tmp_path).code == 0
     assert "a/tls/agent.pem" in list_staged(tmp_path)
