@@ -26,8 +26,8 @@ def build_document(routes: Iterable[Route]) -> dict[str, Any]:
     schemas, components = msgspec.json.schema_components(types, schema_hook=_schema_of_other_type, ref_template=_REFERENCE)
     encoded = msgspec.json.encode((schemas, components)).decode()
     for _, _, operation in operations:
-        for module, former in operation.former_modules.items():
-            encoded = encoded.replace(module, former)
+        for kind, name in operation.type_names.items():
+            encoded = encoded.replace(f"{kind.__module__}.{kind.__qualname__}", name)
     schemas, components = msgspec.json.decode(encoded)
     for record, names in ADDED_FIELDS.items():
         if record.__name__ in components:

@@ -26,8 +26,9 @@ class Operation(msgspec.Struct, frozen=True):
     JSON values; `bytes` stands for arbitrary data, and a string for a media type other than JSON. `variants` are further
     operations of the same handler, by their `subpath`.
 
-    If two types have the same name, the OpenAPI document qualifies them with their modules. `former_modules` maps a module's
-    current name to its published name, so that moving a module does not rename types in generated clients.
+    If two types have the same name, the OpenAPI document qualifies them with their modules. It does the same with the
+    arguments of a generic type. `type_names` declares such names, so that moving a module does not rename types in generated
+    clients.
     """
 
     summary: str
@@ -36,7 +37,7 @@ class Operation(msgspec.Struct, frozen=True):
     body: Any = None
     reply: Any = None
     variants: Mapping[str, Operation] = {}
-    former_modules: Mapping[str, str] = {}
+    type_names: Mapping[type, str] = {}
 
     def __post_init__(self) -> None:
         if unknown := [name for name in self.params if name not in PARAMETERS]:
@@ -54,12 +55,12 @@ def documented[H: Handler](
     body: Any = None,
     reply: Any = None,
     variants: Mapping[str, Operation] | None = None,
-    former_modules: Mapping[str, str] | None = None,
+    type_names: Mapping[type, str] | None = None,
 ) -> Callable[[H], H]:
     """Document the decorated handler. See `Operation` for the arguments. Raises `ValueError` for an unknown parameter."""
 
     def register(handler: H) -> H:
-        _operations[handler] = Operation(summary, subpath, params, body, reply, variants or {}, former_modules or {})
+        _operations[handler] = Operation(summary, subpath, params, body, reply, variants or {}, type_names or {})
         return handler
 
     return register

@@ -25,6 +25,18 @@ def test_document_describes_every_route() -> None:
     assert described == served
 
 
+def test_moving_a_module_renames_no_type() -> None:
+    """Generated clients use these names. If a type has moved, declare its name in `type_names`."""
+    rows = ("CatalogChange", "CheckTransition", "HealthPeriod", "HistoryGap", "KeyVersion", "ObjectChange")
+    assert {name for name in DOCUMENT["components"]["schemas"] if "." in name} == {
+        *(f"HistoryPage_list_discovery.features.history.schema.{name}__" for name in rows),
+        *(f"discovery.model.records.{name}" for name in ("AccessLogs", "EnvoyExtension", "FailoverTarget")),
+        "discovery.config_entries.defaults.AccessLogs",
+        "discovery.config_entries.defaults.EnvoyExtension",
+        "discovery.config_entries.routing.FailoverTarget",
+    }
+
+
 def test_schema_references_are_valid() -> None:
     names = set(re.findall(r'"#/components/schemas/([^"]+)"', json.dumps(DOCUMENT)))
     assert names == set(DOCUMENT["components"]["schemas"])

@@ -9,6 +9,7 @@ import msgspec
 
 from discovery.base.errors import InvalidRequest, NotFound
 from discovery.features.mesh import entry_body
+from discovery.features.mesh.entries import defaults, routing
 from discovery.features.mesh.entries.kinds import KINDS
 from discovery.features.mesh.schema import (
     CONFIG_ENTRY_APPLY,
@@ -52,7 +53,11 @@ async def decode_entry(body: bytes) -> dict[str, Any]:
     params=(*COMMON, "cas"),
     body=tuple(KINDS.values()),
     reply=bool,
-    former_modules={"discovery.features.mesh.entries.": "discovery.config_entries."},
+    type_names={
+        defaults.AccessLogs: "discovery.config_entries.defaults.AccessLogs",
+        defaults.EnvoyExtension: "discovery.config_entries.defaults.EnvoyExtension",
+        routing.FailoverTarget: "discovery.config_entries.routing.FailoverTarget",
+    },
 )
 async def write(context: RequestContext) -> Reply:
     request = await _read_change(context, "upsert")
