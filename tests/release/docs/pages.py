@@ -15,8 +15,10 @@ from tests.framework.paths import ROOT
 
 from .steps import build_sections
 
-DOCS = ROOT / "docs"
-SCENARIOS = Path(__file__).with_name("scenarios")
+_RELEASE = os.environ.get("PAGES_RELEASE")
+"""Directory with the files of an earlier release, whose pages then run instead. `scripts/support/test-previous-pages` sets it."""
+DOCS = Path(_RELEASE or ROOT, "docs")
+SCENARIOS = Path(_RELEASE or ROOT, "tests/release/docs/scenarios")
 CLUSTER_PAGE = DOCS / "operations/deploy.md"
 CREDENTIALS_PAGE = DOCS / "operations/rotate-credentials.md"
 DATACENTERS_PAGE = DOCS / "operations/federation.md"
@@ -63,7 +65,7 @@ def run_commands(commands: str, directory: Path, timeout_seconds: float = 240) -
     script, transcript, work = directory / "commands.sh", directory / "transcript.txt", directory / "work"
     script.write_text(PROLOGUE + commands)
     work.mkdir(exist_ok=True)
-    programs = [str(Path(sys.executable).parent), os.environ["PATH"]]
+    programs = [*([f"{_RELEASE}/bin"] if _RELEASE else []), str(Path(sys.executable).parent), os.environ["PATH"]]
     environment = {"PATH": os.pathsep.join(programs), "HOME": str(work), "LANG": "C.UTF-8"}
     try:
         with transcript.open("w") as output:

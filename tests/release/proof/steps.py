@@ -132,6 +132,7 @@ def list_release_steps(version: str = VERSION, releases: Iterable[str] = RELEASE
     twins = f"--twins={len({*releases, version}) % _TWIN_SHARES + 1}/{_TWIN_SHARES}"
     yield Step("ci", 30, ".ci/run", needs_setup=False)
     yield from _list_long_tests("'long and not exhaustive'", twins, is_exhaustive=False)
+    yield Step("previous-pages", 15, "scripts/support/test-previous-pages")
     yield _compare_with_previous_release("varied_load", 3, "--rounds 3 --shrink 10 --seconds 1")
     yield _compare_with_previous_release("client_agent", 2, "--rounds 3")
     scale = 3 if has_changed("src/discovery/features/ranges", "tests/features/ranges") else 1
