@@ -139,14 +139,13 @@ _FIXED: Final[Mapping[ValueType, str]] = {
     ValueType.TEXT: """
         segment ae_interval check_reap_interval check_deregister_interval_min sync_coordinate_interval_min acl.disabled_ttl
         version version_prerelease version_metadata revision build_date connect.test_ca_leaf_root_change_spread
-        http_config.api_version
     """,
     ValueType.OBJECT: "snapshot_agent",
 }
 """Keys that are accepted without the warning that they have no effect (`Effect.FIXED`), grouped by type.
 
-`segment` and `http_config.api_version` are listed because they have their own error or warning. `tls.https.verify_outgoing` is
-listed because it only concerns the requests of `watches`, which never leave the process.
+`segment` is listed because it has its own error. `tls.https.verify_outgoing` is listed because it only concerns the requests of
+`watches`, which never leave the process.
 """
 
 KEY_ALIASES: Final[Mapping[str, str]] = {

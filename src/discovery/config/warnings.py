@@ -92,9 +92,6 @@ def find_deprecation_warnings(settings: Settings) -> Iterator[str]:
             yield f"The '{key}' field is deprecated. Use the '{DEPRECATED_KEYS[key]}' field instead. ({setting.location})"
     if _REMOVED_KEY in settings:
         yield f'config key "{_REMOVED_KEY}" is deprecated and should be removed ({settings[_REMOVED_KEY].location})'
-    if "http_config.api_version" in settings:
-        location = settings["http_config.api_version"].location
-        yield f"http_config.api_version has no effect: the API is always that of current Consul. Remove the key ({location})"
 
 
 def _check_node_name(name: str) -> Iterator[str]:

@@ -139,11 +139,7 @@ def test_every_missing_protection_stops_the_start(key: schema.Key) -> None:
 
 @pytest.mark.parametrize(
     "key",
-    [
-        key
-        for key in schema.known_keys().values()
-        if key.effect is Effect.FIXED and key.path not in ("segment", "http_config.api_version")
-    ],
+    [key for key in schema.known_keys().values() if key.effect is Effect.FIXED and key.path != "segment"],
     ids=lambda key: key.path,
 )
 def test_fixed_option_causes_no_warning(key: schema.Key) -> None:
