@@ -389,4 +389,6 @@ def test_edit_is_shown_with_its_blocks(capsys: pytest.CaptureFixture[str]) -> No
     path = Path(SERVERS[0], "server.hcl")
     path.write_text(path.read_text().replace("defaults {\n", 'defaults {\na = "}" # }\nb = 1\n', 1) + "c = 2\n")
     assert INIT(["-overwrite", *SERVERS]) == 1
-    assert "+ b = 1  # in tls { defaults { } }\n      + c = 2\n" in capsys.readouterr().err
+    # Lines that the template has gained since an earlier release are shown too, after "-".
+    added = re.findall(r"(?m)^      \+ (.*)", capsys.readouterr().err)
+    assert added[1:] == ["b = 1  # in tls { defaults { } }", "c = 2"]
