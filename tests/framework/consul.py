@@ -19,6 +19,7 @@ OWN_NAMES: Final = re.compile(
     r"Status\.(Bootstrap|Capture|Delays|Digest|Leave|ReadIndex|Rebuild)|Operator\.State(Compare|Comparison|Repair)|"
     r"Operator\.(AcceptPrimary|Replication)|ConfigEntry\.(Names|Validate)|Internal\.("
     r"AccessDecisions|Changes|MeshConfiguration|NodeHealth|Permissions|RecentChanges|ServerReports|ServiceHealth|ServiceSummaries|"
+    r"(AuthMethod|BindingRule|Policy|Role|Token)(Set|Delete)If|"
     r"APIGateway|ClosedProxies|MeshPeers|Origin|StartRecording|TokenUse|Topology|Usage|(Repeat|Set)?VirtualIPs?|WriteAccess)"
 )
 """Methods that no release of Consul has."""

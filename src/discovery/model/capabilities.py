@@ -50,6 +50,7 @@ class Capability(NamedTuple):
     """Whether its methods concern only two servers. The caller then checks the other's tags, and older servers do not matter."""
 
 
+ACL_CONDITIONS: Final = Capability("cas", methods=m.CONDITIONAL_METHODS, disposable=True)
 DELAYS: Final = Capability("delays", methods=(m.STATUS_DELAYS,), disposable=True)
 DIGESTS: Final = Capability(
     "digest",

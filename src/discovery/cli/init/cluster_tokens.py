@@ -13,6 +13,7 @@ from typing import Final, NamedTuple
 from cryptography import x509
 
 from discovery.acl.identities import REPLICATION_POLICY
+from discovery.api_client.acl_objects import edit_object
 from discovery.api_client.client import Client, RequestError, StatusError
 from discovery.api_client.endpoint import Endpoint, TlsFiles
 from discovery.api_client.errors import EndpointError
@@ -122,7 +123,7 @@ def _mark_in_use(client: Client) -> None:
     """Store the management token once more. Client agents trust a rebuilt cluster only after a change of its ACLs."""
     token = client.get("/v1/acl/token/self").json()
     if token["ModifyIndex"] == token["CreateIndex"]:
-        client.put(f"/v1/acl/token/{token['AccessorID']}", token)
+        edit_object(client, f"/v1/acl/token/{token['AccessorID']}", token, lambda unchanged: unchanged)
 
 
 def create_host_token(client: Client, token: HostToken) -> bool:
