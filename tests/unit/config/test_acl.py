@@ -83,7 +83,5 @@ def test_invalid_setting_is_refused(text: str, message: str) -> None:
     assert read_error(f"acl {{ {text} }}").startswith(message)
 
 
-def test_api_version_gets_a_warning_and_changes_nothing() -> None:
-    loaded = load_fragments(BASE, 'http_config { api_version = "1.8" }')
-    assert loaded.options == load_fragments(BASE).options
-    assert any(warning.startswith("http_config.api_version has no effect") for warning in loaded.warnings)
+def test_removed_api_version_is_named_in_the_error() -> None:
+    assert "http_config.api_version" in read_error('http_config { api_version = "1.8" }')

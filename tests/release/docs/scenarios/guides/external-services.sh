@@ -4,8 +4,8 @@ start_cluster
 ssh root@10.0.0.6 python3.15 -m http.server 5432 >db.log 2>&1 &
 #: after $ discovery acl token create
 token=$(<"$scratch/last")
-#: after file /etc/discovery/site.hcl
-sed -i "s/SECRET_ID/$token/" /etc/discovery/site.hcl
+#: after file /etc/discovery/tokens.hcl
+sed -i "s/SECRET_ID/$token/" /etc/discovery/tokens.hcl
 #: after $ sudo systemctl restart
 retry 'discovery catalog nodes'
 #: after ## Deregister
