@@ -64,8 +64,6 @@ DIGESTS: Final = Capability(
     ),
     disposable=True,
 )
-LARGE_ROWS: Final = Capability("rows", disposable=True)
-"""Restore of a row above 64 MiB. All supported servers can do that, so it is only announced."""
 NEW_RULES: Final = Capability("rules", commands=(UseNewRules,))
 """Capability that only release 0.5.0 used. Logs and snapshots may still name it."""
 LOCK_DELAYS: Final = Capability("ld", sections=("lock_delays",), disposable=True)
