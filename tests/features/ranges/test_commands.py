@@ -110,3 +110,15 @@ def test_recovery_of_all_ranges_names_those_without_a_survivor(fake_agent: FakeA
     assert (code, json.loads(out)["Server"], [row["ID"] for row in json.loads(out)["Ranges"]]) == (1, "s1, s5", [1, 2, 4])
     assert "stay unavailable: 2. " in err
     assert "loses all changes" in err
+
+
+@pytest.mark.long
+def test_range_has_a_replica_for_each_voter_by_default(tmp_path: Path) -> None:
+    with run_ranges(RangeCluster(tmp_path, 5)) as cluster:
+        agent = cluster.leader()
+        until(
+            lambda: sum(each["Voter"] for each in agent.http("GET", "/v1/operator/raft/configuration")["Servers"]) == 5, "votes"
+        )
+        run_command(agent, "range", "create", "-detach", "vault/")
+        run_command(agent, "range", "create", "-detach", "-replicas=3", "cache/")
+        assert {each["Prefix"]: each["Replicas"] for each in cluster.list_ranges()["Prefixes"]} == {"vault/": 5, "cache/": 3}

@@ -54,8 +54,11 @@ class RangeCluster(Cluster):
         return self._find_running().http("GET", "/v1/operator/range/list")
 
     def create(self, prefix: str, **settings: object) -> Any:
-        """Declare a ranged prefix, and return its first range when it is healthy. `settings` has fields such as `MaxSize`."""
-        self._send("POST", prefix, settings)
+        """Declare a ranged prefix, and return its first range when it is healthy. `settings` has fields such as `MaxSize`.
+
+        The range has three replicas unless `settings` says otherwise, so that a larger cluster has spare servers.
+        """
+        self._send("POST", prefix, {"Replicas": 3} | settings)
         return self.wait_until_healthy(prefix)
 
     def delete(self, prefix: str) -> None:

@@ -18,7 +18,7 @@ from discovery.cli.terminal import Progress
 from discovery.cli.values import require_arguments
 from discovery.syntax.byte_sizes import format_size, parse_size
 
-from .schema.control import DEFAULT_REPLICAS, DELETING, READY, PrefixStatus, RangeList, RangeStatus, RecoveryPlan
+from .schema.control import DELETING, READY, PrefixStatus, RangeList, RangeStatus, RecoveryPlan
 
 _PATH: Final = "/v1/operator/range"
 _POLL_SECONDS: Final = 0.25
@@ -323,9 +323,10 @@ RANGE: Final = Group(
             "range create [options] PREFIX",
             "Moves the keys under a prefix into a range",
             _create,
-            (*_FLAGS, _REPLICAS._replace(default=DEFAULT_REPLICAS), _MAX_SIZE, _DEPTH, _SPLIT_SIZE, _DETACH),
+            (*_FLAGS, _REPLICAS, _MAX_SIZE, _DEPTH, _SPLIT_SIZE, _DETACH),
             "PREFIX must end with a slash. The keys stay available during the move. Afterwards, a transaction cannot span key "
-            "groups. Once you have created a range, you cannot roll back to a release without ranges.",
+            "groups. Without -replicas, the range tolerates as many server failures as the main group. Once you have created "
+            "a range, you cannot roll back to a release without ranges.",
             examples=("-max-size=8GiB vault/",),
         ),
         "list": Action("range list [options]", "Lists the ranges with their replicas and status", _list, _FLAGS),

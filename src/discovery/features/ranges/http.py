@@ -47,7 +47,7 @@ async def create_ranged_prefix(context: RequestContext) -> Reply:
     settings = await context.decode_body(_settings_body)
     request = control.CreateRequest(
         prefix=prefix,
-        replicas=control.DEFAULT_REPLICAS if settings.replicas is None else settings.replicas,
+        replicas=settings.replicas,
         max_size=settings.max_size or 0,
         depth=settings.depth or 0,
         split_size=settings.split_size or 0,

@@ -75,7 +75,8 @@ class Model:
         self.servers[name] = self.servers[name]._replace(is_up=False, is_removed=True)
 
     def create(self, prefix: str, replicas: int = 3, **settings: Any) -> None:
-        self.table = declarations.create_prefix(self.survey, CreateRequest(prefix=prefix, replicas=replicas, **settings))
+        request = CreateRequest(prefix=prefix, replicas=replicas, **settings)
+        self.table = declarations.create_prefix(self.survey, request, voters=len(self.servers))
 
     @property
     def survey(self) -> Survey:

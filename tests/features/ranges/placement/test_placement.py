@@ -330,7 +330,13 @@ def test_recovery_without_any_replica_is_refused() -> None:
 def test_invalid_prefix_is_refused(fields: dict[str, Any], error: str) -> None:
     model = start("abc", "apps/vault/")
     with pytest.raises(InvalidRequest, match=error):
-        declarations.create_prefix(model.survey, CreateRequest(**{"prefix": "apps/vaults/", **fields}))
+        declarations.create_prefix(model.survey, CreateRequest(**{"prefix": "apps/vaults/", **fields}), voters=3)
+
+
+@pytest.mark.parametrize(("voters", "replicas"), list(enumerate([3, 3, 3, 3, 5, 5, 7, 7, 7], 1)))
+def test_default_replicas_tolerate_the_failures_of_the_main_group(voters: int, replicas: int) -> None:
+    table = declarations.create_prefix(start("abcabcabc").survey, CreateRequest(prefix="new/"), voters=voters)
+    assert table.prefixes[0].replicas == replicas
 
 
 def test_new_range_is_refused_when_the_processes_are_full(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -26,11 +26,13 @@ class _Handlers:
     def __init__(self, server: ServerContext, controller: Controller) -> None:
         self._controller = controller
         self._reports = controller.reports
+        self._replica = server.replica
         self._log = server.log.getChild("ranges")
 
     async def create(self, request: control.CreateRequest) -> Empty:
         await self._reports.collect()
-        await self._controller.change_table(lambda survey: declarations.create_prefix(survey, request))
+        voters = len(self._replica.configuration.voters())
+        await self._controller.change_table(lambda survey: declarations.create_prefix(survey, request, voters=voters))
         return Empty()
 
     async def update(self, request: control.UpdateRequest) -> Empty:

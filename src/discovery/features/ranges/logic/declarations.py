@@ -8,14 +8,13 @@ from msgspec.structs import replace
 from discovery.base.errors import InvalidRequest, NotFound
 from discovery.base.identifiers import fold
 from discovery.features.ranges.schema import Range, RangedPrefix, RangeTable
-from discovery.features.ranges.schema.control import CreateRequest, UpdateRequest
+from discovery.features.ranges.schema.control import REPLICA_COUNTS, CreateRequest, UpdateRequest
 from discovery.features.ranges.schema.spans import MAX_BOUNDARY_BYTES, is_too_long, key_group
 from discovery.model.deregister_everywhere import MARKER_PREFIX
 
 from .actions import MAX_REPLICAS_PER_PROCESS, count_free_replicas, put_prefix
 from .survey import RangeView, ServerView, Survey
 
-REPLICA_COUNTS: Final = (3, 5, 7)
 MAX_DEPTH: Final = 8
 MAX_BOUNDARIES: Final = 64
 MIN_SPLIT_SIZE: Final = 64 << 10
@@ -23,7 +22,8 @@ DEFAULT_SPLIT_SIZE: Final = 64 << 20
 _MAX_SIZE: Final = (1 << 63) - 1
 
 
-def create_prefix(survey: Survey, request: CreateRequest) -> RangeTable:
+def create_prefix(survey: Survey, request: CreateRequest, *, voters: int) -> RangeTable:
+    """Return the table with a new prefix. `voters` is the number of voters in the main group, which holds the keys until now."""
     table = survey.table
     name = request.prefix
     _require_no_restore(table)
@@ -36,14 +36,20 @@ def create_prefix(survey: Survey, request: CreateRequest) -> RangeTable:
             raise InvalidRequest(f'Ranged prefix "{name}" {advice}.')
         if name.startswith(other.prefix) or other.prefix.startswith(name):
             raise InvalidRequest(f'Prefix "{name}" overlaps the ranged prefix "{other.prefix}". Ranged prefixes cannot nest.')
+    replicas = _match_failure_tolerance(voters) if request.replicas is None else request.replicas
     prefix = RangedPrefix(
-        prefix=name, depth=request.depth, replicas=request.replicas, max_size=request.max_size, split_size=request.split_size
+        prefix=name, depth=request.depth, replicas=replicas, max_size=request.max_size, split_size=request.split_size
     )
     prefix = _complete_settings(prefix)
     _require_servers(survey, prefix.replicas)
     table = replace(table, prefixes=tuple(sorted((*table.prefixes, prefix), key=lambda each: each.prefix)))
     _require_capacity(survey, table)
     return table
+
+
+def _match_failure_tolerance(voters: int) -> int:
+    """Return the fewest replicas that survive as many failures as a group of `voters`, or else the maximum."""
+    return next((count for count in REPLICA_COUNTS if count // 2 >= (voters - 1) // 2), REPLICA_COUNTS[-1])
 
 
 def update_prefix(survey: Survey, request: UpdateRequest) -> RangeTable:
@@ -146,8 +152,9 @@ def _require_no_restore(table: RangeTable) -> None:
 def _require_servers(survey: Survey, count: int) -> None:
     usable = sum(server.is_up and not survey.is_vacated(server.id) for server in survey.servers.values())
     if usable < count:
+        advice = "Start or add servers" + (", or choose fewer replicas" if usable >= REPLICA_COUNTS[0] else "")
         raise InvalidRequest(
-            f"{count} replicas need {count} running servers that are not drained, but the datacenter has {usable}. Add servers."
+            f"{count} replicas need {count} running servers that are not drained, but the datacenter has {usable}. {advice}."
         )
 
 

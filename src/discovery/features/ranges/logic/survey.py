@@ -7,7 +7,7 @@ from functools import cached_property
 from typing import NamedTuple
 
 from discovery.features.ranges.schema import Range, RangeReplica, RangeTable
-from discovery.features.ranges.schema.control import DEFAULT_REPLICAS, MemberReport, ReplicaReport
+from discovery.features.ranges.schema.control import REPLICA_COUNTS, MemberReport, ReplicaReport
 
 
 class ServerView(NamedTuple):
@@ -132,7 +132,7 @@ class RangeView:
         if prefix is not None and not self.row.phase:
             return prefix.replicas
         # A prefix that is being restored has no settings in the table yet. An even count means a replacement is under way.
-        return max(DEFAULT_REPLICAS, (len(self.staying) - 1) | 1)
+        return max(REPLICA_COUNTS[0], (len(self.staying) - 1) | 1)
 
     @property
     def has_data(self) -> bool:

@@ -10,7 +10,7 @@ from discovery.model.rpc.methods import Method
 from discovery.model.rpc.requests import DCSpecificRequest, Empty, Request
 from discovery.syntax.field_names import always, new_list, null
 
-DEFAULT_REPLICAS: Final = 3
+REPLICA_COUNTS: Final = (3, 5, 7)
 
 CREATING: Final = "creating"
 READY: Final = "ready"
@@ -28,12 +28,13 @@ NO_LEADER: Final = "no leader"
 class CreateRequest(Request, frozen=True, kw_only=True):
     """Request to create a ranged prefix.
 
-    Sizes are in bytes. 0 means no limit for `max_size`, and the default for `split_size`.
+    Sizes are in bytes. 0 means no limit for `max_size`, and the default for `split_size`. Without `replicas`, the ranges
+    tolerate as many failures as the main group.
     """
 
     prefix: str = ""
     depth: int = 0
-    replicas: int = DEFAULT_REPLICAS
+    replicas: int | None = None
     max_size: int = 0
     split_size: int = 0
 
