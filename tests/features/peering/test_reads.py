@@ -4,6 +4,7 @@ The service `web` has the same nodes and IDs in the local catalog and at the pee
 """
 
 import asyncio
+import itertools
 import json
 import re
 from collections.abc import Iterable, Iterator
@@ -324,6 +325,28 @@ def test_prepared_query_fails_over_to_peers_in_order(rig: Rig) -> None:
     rig.store("", build_instances("", "db", ["passing"]))
     reply = rig.client.http("GET", "/v1/query/db/execute")
     assert (reply["PeerName"], reply["Datacenter"], reply["Failovers"], find_networks(reply)) == ("", "dc1", 0, {"10.0"})
+
+
+@pytest.mark.parametrize(
+    "service",
+    [
+        {"Failover": {"Targets": [{"Peer": "east"}, {"Peer": "west"}]}},
+        {"Peer": "east", "Failover": {"Targets": [{"Peer": "west"}]}},
+    ],
+    ids=["failover target", "own peer"],
+)
+def test_prepared_query_uses_a_silent_peer_only_as_last_resort(own_rig: Rig, service: dict[str, Any]) -> None:
+    rig = own_rig
+    rig.client.http("POST", "/v1/query", {"Name": "db", "Service": {"Service": "db", **service}})
+    for east, west in itertools.product(itertools.product((True, False), ("passing", "critical")), repeat=2):
+        sites = {"east": east, "west": west}
+        for peer, (is_connected, status) in sites.items():
+            rig.store(peer, build_instances(peer, "db", [status]))
+            rig.propose(s.ContactChange(f"id-{peer}", is_connected, last_contact=10**18))
+        choices = [peer for wanted in (True, False) for peer in sites if sites[peer] == (wanted, "passing")]
+        _, headers, body = rig.client.exchange("GET", "/v1/query/db/execute")
+        assert find_networks(body) == {NETWORKS[peer] for peer in choices[:1]}, sites
+        assert not choices or (LAST_CONTACT not in headers) == sites[choices[0]][0]
 
 
 def test_template_chooses_the_peer(rig: Rig) -> None:
