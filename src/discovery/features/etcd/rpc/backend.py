@@ -4,6 +4,7 @@ import asyncio
 import itertools
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -30,7 +31,7 @@ from discovery.features.etcd.state.errors import EtcdError
 from discovery.features.etcd.state.roster import Member, Roster, derive_id
 from discovery.features.etcd.state.store import EtcdStore
 from discovery.features.etcd.validation import read_retention
-from discovery.model.server_members import PLACEHOLDER_PREFIX, is_placeholder
+from discovery.model.server_members import ALIVE, FAILED, PLACEHOLDER_PREFIX, is_placeholder, parse_server
 from discovery.replication.condition import Condition
 from discovery.server.context import ServerContext
 from discovery.state.store import StateStore
@@ -104,7 +105,7 @@ class ServerBackend:
         self.membership = Membership(server, self)
         self._takeover = Takeover(server, self)
         self.gossip_keys = GossipKeys(server)
-        self.leader = EtcdLeader(replica, lambda: self.store)
+        self.leader = EtcdLeader(replica, lambda: self.store, partial(_list_locked_out, server))
 
     def start(self, tasks: BackgroundTasks) -> None:
         if self._takeover.is_pending:
@@ -351,6 +352,15 @@ class ServerBackend:
             except (EtcdError, OSError) as error:
                 log.warning("failed to publish the etcd settings of this server, will retry", error=error)
             await asyncio.sleep(_PUBLISH_INTERVAL)
+
+
+def _list_locked_out(server: ServerContext) -> list[str]:
+    """Return the callers that `protection.py` would reject if authentication were on. A failed client agent may return."""
+    if server.options.access.enabled:
+        return []
+    clients = [each.name for each in server.members.list_all() if each.status in (ALIVE, FAILED) and not parse_server(each)]
+    datacenters = server.datacenters.list_reachable_by_distance()
+    return [*(f"the client agent {name}" for name in sorted(clients)), *(f"the datacenter {name}" for name in datacenters)]
 
 
 def _may_have_pairs(result: o.Result) -> bool:

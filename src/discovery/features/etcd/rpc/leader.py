@@ -108,7 +108,9 @@ def _is_expiry(operation: o.Operation) -> bool:
 
 
 class EtcdLeader:
-    def __init__(self, replica: Replica, get_store: Callable[[], EtcdStore]) -> None:
+    def __init__(self, replica: Replica, get_store: Callable[[], EtcdStore], list_locked_out: Callable[[], list[str]]) -> None:
+        """`list_locked_out` returns the agents and datacenters that the servers would reject if authentication were on."""
+        self._list_locked_out = list_locked_out
         self._replica = replica
         self._get_store = get_store
         self._timers: LeaseTimers | None = None
@@ -161,6 +163,8 @@ class EtcdLeader:
                 if self._replica.handover.find_successor_with_memory():
                     raise NoLeader
                 refusals.append(errors.LOW_MEMORY)
+            elif type(each.operation) is o.AuthEnable and not store.auth.is_enabled and (names := self._list_locked_out()):
+                refusals.append(errors.describe_lockout(names))
             else:
                 limit = costs.MAX_REPEATED_IN_WRITE
                 pending = (self._pending_puts + puts, self._pending_bytes + put_bytes)

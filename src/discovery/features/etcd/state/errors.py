@@ -1,5 +1,6 @@
 """Errors of the etcd API. Clients compare these texts, so they must be exactly etcd's."""
 
+from collections.abc import Sequence
 from typing import Final
 
 from discovery.wire.grpc import GrpcError, Status
@@ -103,3 +104,13 @@ PERMISSION_NOT_GRANTED: Final = _define(_FAILED_PRECONDITION, "permission is not
 AUTH_NOT_ENABLED: Final = _define(_FAILED_PRECONDITION, "authentication is not enabled")
 INVALID_AUTH_TOKEN: Final = _define(_UNAUTHENTICATED, "invalid auth token")
 AUTH_JUST_DISABLED: Final = _define(_UNAVAILABLE, "authentication was disabled during the call; try again")
+
+
+def describe_lockout(names: Sequence[str]) -> Failure:
+    """Return the error for enabling authentication while the agents or datacenters in `names` depend on the servers."""
+    others = f" and {len(names) - 1} more" if len(names) > 1 else ""
+    return _define(
+        _FAILED_PRECONDITION,
+        f"without ACLs, authentication would make the servers reject {names[0]}{others}; enable ACLs first, or remove all "
+        "client agents and other datacenters",
+    )

@@ -1,0 +1,57 @@
+"""Without ACLs, etcd's authentication closes the server port, so it cannot be enabled while other agents need that port."""
+
+import json
+import urllib.error
+import urllib.request
+from pathlib import Path
+
+import pytest
+
+from tests.framework.agents import Agent, Cluster, running
+from tests.framework.features.etcd.helpers import ETCD_PORT, etcd_flag
+from tests.framework.operations.datacenters import create_servers, started
+from tests.framework.waiting import TIMEOUT_SECONDS, until
+
+ETCD = etcd_flag("bcrypt_cost = 4")
+
+
+def post(server: Agent, path: str, **fields: object) -> str:
+    """Call the JSON gateway. Return the error message, which is empty after a success."""
+    url = f"http://{server.address}:{ETCD_PORT}/v3/{path}"
+    try:
+        urllib.request.urlopen(url, json.dumps(fields).encode(), timeout=TIMEOUT_SECONDS).close()
+    except urllib.error.HTTPError as error:
+        with error:
+            return str(json.load(error)["message"])
+    return ""
+
+
+def add_root(server: Agent) -> None:
+    until(lambda: not post(server, "auth/user/add", name="root", password="secret"), "the root user")
+    assert not post(server, "auth/user/grant", user="root", role="root")
+
+
+@pytest.mark.parametrize("has_acls", [pytest.param(False, id="no ACLs"), pytest.param(True, id="ACLs", marks=pytest.mark.long)])
+def test_authentication_cannot_lock_out_a_client_agent(tmp_path: Path, has_acls: bool) -> None:
+    cluster = Cluster(tmp_path, 2, clients=1, flags=[f"-hcl=acl {{ enabled = {str(has_acls).lower()} }}"])
+    for server in cluster.servers:
+        server.flags += (ETCD,)
+    with running(cluster):
+        (client,) = cluster.clients
+        add_root(cluster.leader())
+        if not has_acls:
+            for server in cluster.servers:
+                assert f"reject the client agent {client.name}; enable ACLs first" in post(server, "auth/enable")
+            assert client.http("PUT", "/v1/kv/a", 1)
+            client.http("PUT", "/v1/agent/leave")
+        until(lambda: not post(cluster.leader(), "auth/enable"), "authentication to be enabled")
+        assert not has_acls or client.http("PUT", "/v1/kv/a", 1)
+
+
+@pytest.mark.long
+def test_authentication_cannot_lock_out_another_datacenter(tmp_path: Path) -> None:
+    primary, secondary = create_servers(tmp_path, ETCD)
+    with started(primary, secondary):
+        until(lambda: primary.http("PUT", "/v1/kv/a?dc=dc2", 1), "the federation")
+        add_root(primary)
+        assert "reject the datacenter dc2" in post(primary, "auth/enable")
