@@ -16,8 +16,9 @@ REPLICATION_PATH: Final = "/v1/operator/replication"
 def advise_consent(primary: str) -> str:
     """Return advice for the operator of a secondary datacenter whose replication has stopped because the primary was replaced."""
     return (
-        f'Restore a backup in {primary}, which loses later changes. Or run "discovery operator replication accept-primary", '
-        f"which deletes all copies that {primary} does not have. Until then, no new denial or revocation arrives here."
+        f"If {primary} has lost its data, restore a backup there, which loses later changes. Or run "
+        f'"discovery operator replication accept-primary", which deletes the ACLs, intentions and config entries that {primary} '
+        "does not have. Until then, no new denial or revocation arrives here."
     )
 
 
@@ -60,7 +61,7 @@ REPLICATION: Final = Group(
         ),
         "accept-primary": Action(
             "operator replication accept-primary [options]",
-            "Lets a secondary datacenter replicate from a rebuilt primary datacenter",
+            "Lets a secondary datacenter replicate from a new or rebuilt primary datacenter",
             _accept_primary,
             SERVER_FLAGS,
             "This deletes the policies, roles, global tokens, intentions and config entries that the primary datacenter does "

@@ -12,8 +12,9 @@ A *mark* is a value in the state that identifies a cluster. The primary datacent
 - The trust domain of its mesh. Two clusters can be configured with the same domain, so the domains are compared only if one of
   the two datacenters knows no other mark.
 
-A secondary datacenter that has no marks and no copies yet trusts the first cluster that replies. It stores the marks of that
-cluster as its *origin* (`Origin`).
+A secondary datacenter that has no marks and no data yet trusts the first cluster that replies. It stores the marks of that
+cluster as its *origin* (`Origin`). A cluster that ran on its own before has data that replication would replace, so it treats
+the primary datacenter as a different cluster.
 
 The rule: the secondary datacenter uses a reply only if the primary datacenter still has one of the marks in that origin. For
 example:
@@ -33,7 +34,7 @@ servers.
 
 import asyncio
 import logging
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from typing import Any, Final, Protocol
 
@@ -72,9 +73,9 @@ Consul's servers do not know the method, and would log an error for each call.
 class PrimaryReplaced(RequestFailed):
     def __init__(self, primary: str) -> None:
         super().__init__(
-            f"the primary datacenter {primary} is a different or empty cluster, so this datacenter keeps its copies: restore a"
-            f" backup in {primary}, which loses later changes, or run"
-            ' "discovery operator replication accept-primary" here, which loses the copies'
+            f"the primary datacenter {primary} is a different or empty cluster, so this datacenter keeps its ACLs, intentions"
+            f" and config entries: if {primary} has lost its data, restore a backup there, which loses later changes; or run"
+            ' "discovery operator replication accept-primary" here, which replaces them'
         )
 
 
@@ -90,6 +91,9 @@ class TrustDomains(Protocol):
 
     def get_copied(self, store: StateStore) -> str:
         """Return the trust domain that this datacenter has received from a primary datacenter."""
+
+    def get_current(self, store: StateStore) -> str:
+        """Return the trust domain of this datacenter, even if it has created that domain itself."""
 
     async def fetch(self) -> str:
         """Fetch the current trust domain of the primary datacenter. Raises `DiscoveryError`."""
@@ -138,6 +142,8 @@ class Primary:
     ) -> None:
         self.name = options.primary_datacenter
         self.trust_domains: TrustDomains | None = None
+        self.has_own_entries: Callable[[StateStore], bool] = lambda _: False
+        """Returns whether the store has intentions or config entries that may not be copies. The mesh sets it."""
         self._replica = replica
         self._reader = replica.reader
         self._call = call
@@ -264,10 +270,15 @@ class Primary:
         if found and any(not mark.startswith(_DOMAIN) for mark in known):
             return not set(known).isdisjoint(found)
         # This is the first contact, or the primary datacenter runs Consul without ACLs, which offers only its roots.
-        if self.trust_domains is None or not (copied := await self._replica.reader.read(self.trust_domains.get_copied)):
+        domains = self.trust_domains
+        if domains is not None and (copied := await self._reader.read(domains.get_copied)):
+            domain = await domains.fetch()
+            return domain == copied or _DOMAIN + domain in known
+        # An origin is partial from the first contact or the operator's consent until everything is copied.
+        if await self._reader.read(lambda store: store.origin.get().is_partial or not self.has_own_entries(store)):
             return True
-        domain = await self.trust_domains.fetch()
-        return domain == copied or _DOMAIN + domain in known
+        # A former primary datacenter has the domain that its successor has copied.
+        return domains is not None and "" != await self._reader.read(domains.get_current) == await domains.fetch()
 
     async def _add_marks(self, known: list[str], found: list[str]) -> None:
         async with self._change_lock:

@@ -169,6 +169,14 @@ def _summarize(texts: Sequence[str]) -> str:
     return ", ".join(texts[:_MAX_NAMED]) + (f" and {len(texts) - _MAX_NAMED} more" if len(texts) > _MAX_NAMED else "")
 
 
+def has_own_entries(store: StateStore) -> bool:
+    """Return whether replication could delete or replace intentions or entries that are not known to be copies."""
+    if _has_started(store):
+        return False
+    has_entries = any(entry["Kind"] != LOCAL_KIND for entry in store.config_entries.table.rows.values())
+    return has_entries or bool(store.feature(MeshState).intentions.list_all().value)
+
+
 def _has_started(store: StateStore) -> bool:
     # After a promotion elsewhere, the entries are still copies. `Primary` keeps them from another cluster.
     return bool(store.feature(MeshState).replication_source)

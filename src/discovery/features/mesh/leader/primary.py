@@ -64,10 +64,13 @@ class MeshTrustDomains:
 
     def get_copied(self, store: StateStore) -> str:
         """Return the trust domain that this datacenter has copied from the primary one, or an empty text."""
-        tables = store.feature(MeshState).connect_ca
-        ca = tables.ca().value
-        signer = find_signer(tables.roots().value)
-        return trust_domain(ca.cluster_id) if ca and signer and is_intermediate(signer) else ""
+        signer = find_signer(store.feature(MeshState).connect_ca.roots().value)
+        return self.get_current(store) if signer and is_intermediate(signer) else ""
+
+    def get_current(self, store: StateStore) -> str:
+        """Return the trust domain of this datacenter, or an empty text if it has no CA."""
+        ca = store.feature(MeshState).connect_ca.ca().value
+        return trust_domain(ca.cluster_id) if ca else ""
 
     async def fetch(self) -> str:
         """Return the primary datacenter's current trust domain, or an empty text if its mesh is disabled."""

@@ -6,6 +6,7 @@ from discovery.features.mesh.ca.roots import find_signer, is_intermediate, renew
 from discovery.features.mesh.ca.settings import to_api_names
 from discovery.features.mesh.leader.bootstrap_entries import EntryBootstrap
 from discovery.features.mesh.leader.connect_ca import MeshCa, read_roots
+from discovery.features.mesh.leader.entry_replication import has_own_entries
 from discovery.features.mesh.leader.entry_writer import EntryWriter, report_oversized
 from discovery.features.mesh.leader.primary import MeshTrustDomains, PrimaryDatacenter
 from discovery.features.mesh.schema import CaRoot
@@ -25,6 +26,7 @@ def install(server: ServerContext) -> MeshCa | None:
     primary = None
     if server.primary is not None:
         primary = PrimaryDatacenter(server, server.primary)
+        server.primary.has_own_entries = has_own_entries
         if connect.enabled:
             server.primary.trust_domains = MeshTrustDomains(server.primary)
     ca = MeshCa(server, connect.ca_provider, to_api_names(connect.ca_config), primary) if connect.enabled else None
