@@ -210,6 +210,7 @@ Federation and peering:
 Service mesh:
   mesh.active-root-ca.expiry: Seconds until the active root certificate expires.
   mesh.active-signing-ca.expiry: Seconds until the signing certificate expires.
+  mesh.bootstrap.missing_entries: Entries in this server's `config_entries.bootstrap` that the cluster doesn't have.
   mesh.intermediate.overdue_seconds: Time since the intermediate certificate was due for renewal, or 0 if it isn't overdue.
   mesh.leaf.expiry: Seconds until the next leaf certificate on this agent expires.
   mesh.leaf.overdue_seconds: Time since the most overdue leaf certificate was due for renewal, or 0 if none is overdue.

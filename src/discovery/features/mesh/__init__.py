@@ -31,6 +31,9 @@ LEAF_OVERDUE: Final = Metric(
 INTERMEDIATE_OVERDUE: Final = Metric(
     "mesh.intermediate.overdue_seconds", "gauge", "Time since the renewal of the intermediate became due"
 )
+MISSING_ENTRIES: Final = Metric(
+    "mesh.bootstrap.missing_entries", "optional_gauge", "Entries in config_entries.bootstrap that the cluster does not have"
+)
 XDS_STREAMS: Final = Metric("xds.server.streams", "gauge", "Open xDS streams of Envoy proxies", initial=0)
 XDS_STREAM_LIMIT: Final = Metric("xds.server.stream_limit", "gauge", "limits.xds_max_streams of a server with gRPC", initial=0)
 
@@ -47,7 +50,12 @@ FEATURE: Final = Feature(
         "/v1/internal/ui/closed-proxies",
         "/v1/internal/service-virtual-ip",
     ),
-    is_enabled=lambda o: o.ports.grpc > 0 or o.ports.grpc_tls > 0 or o.auto_encrypt.tls or o.auto_encrypt.allow_tls,
+    is_enabled=lambda o: (
+        max(o.ports.grpc, o.ports.grpc_tls) > 0
+        or o.auto_encrypt.tls
+        or o.auto_encrypt.allow_tls
+        or (o.server and bool(o.config_entries.bootstrap))
+    ),
     keys=("connect.ca_", "config_entries.bootstrap"),
     extra="mesh",
     cli={
@@ -101,5 +109,14 @@ FEATURE: Final = Feature(
         schema.ENTRY_REPLICATION,
         schema.VIRTUAL_IPS,
     ),
-    metrics=(ROOT_EXPIRY, SIGNER_EXPIRY, LEAF_EXPIRY, LEAF_OVERDUE, INTERMEDIATE_OVERDUE, XDS_STREAMS, XDS_STREAM_LIMIT),
+    metrics=(
+        ROOT_EXPIRY,
+        SIGNER_EXPIRY,
+        LEAF_EXPIRY,
+        LEAF_OVERDUE,
+        INTERMEDIATE_OVERDUE,
+        MISSING_ENTRIES,
+        XDS_STREAMS,
+        XDS_STREAM_LIMIT,
+    ),
 )

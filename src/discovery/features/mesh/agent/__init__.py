@@ -1,15 +1,18 @@
-"""Parts of the mesh that run on every agent: the entry point of xDS, and `auto_encrypt`."""
+"""Parts of the mesh that run on every agent: the entry point of xDS, `auto_encrypt`, and a check before the start."""
 
 from collections import Counter
 from collections.abc import AsyncIterator, Hashable
 from contextlib import asynccontextmanager, nullcontext
 from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+from discovery.daemon.errors import StartFailed
 from discovery.daemon.features import AgentContext
 from discovery.features.mesh import FEATURE, XDS_STREAM_LIMIT, XDS_STREAMS
 from discovery.features.mesh.leaf_certificates import create_leaf_certificates
 from discovery.model.server_members import ALIVE, find_servers
+from discovery.storage.files import has_had_log
 from discovery.tasks import load_module
 from discovery.transport.grpc.calls import Call
 from discovery.wire.grpc import GrpcError, Status
@@ -23,6 +26,30 @@ if TYPE_CHECKING:
 
 XDS_PATH: Final = "/envoy.service.discovery.v3.AggregatedDiscoveryService/DeltaAggregatedResources"
 PROXYLESS_PATH: Final = "/envoy.service.discovery.v3.AggregatedDiscoveryService/StreamAggregatedResources"
+
+
+def prepare(agent: AgentContext) -> None:
+    """Raise `StartFailed` if this server could create a cluster that does not have all of `config_entries.bootstrap`.
+
+    Such a cluster would run without the denials in those entries. In an existing cluster, an entry may depend on stored ones.
+    """
+    options = agent.options
+    is_primary = options.primary_datacenter in ("", options.datacenter)
+    if not (options.server and is_primary and options.config_entries.bootstrap):
+        return
+    can_create = options.bootstrap or options.bootstrap_expect
+    if not options.dev_mode and (not can_create or has_had_log(Path(options.data_dir) / "raft")):
+        return
+    # Imported here, so that a client does not load the server's packages.
+    from discovery.features.mesh.entries.trial import find_rejected
+    from discovery.features.mesh.validation import read_bootstrap_entries
+
+    if rejected := find_rejected(read_bootstrap_entries(options)):
+        reasons = "; ".join(f'{request.kind} "{request.name}": {error.text.strip()}' for request, error in rejected)
+        raise StartFailed(
+            f"config_entries.bootstrap has entries that a new cluster would reject ({reasons}). Correct them, or add the "
+            "entries that they depend on. Entries that the cluster already has are never changed"
+        )
 
 
 @asynccontextmanager

@@ -4,9 +4,11 @@ import asyncio
 from collections.abc import Sequence
 
 from discovery.base.errors import DiscoveryError, RequestFailed
+from discovery.features.mesh import MISSING_ENTRIES
 from discovery.features.mesh.schema import ConfigEntryChange
 from discovery.model.rpc.requests import ConfigEntryRequest
 from discovery.server.context import ServerContext
+from discovery.state.store import StateStore
 from discovery.telemetry import fields
 
 from .entry_writer import EntryWriter
@@ -24,6 +26,14 @@ class EntryBootstrap:
         self._reader = server.reader
         self._log = server.log
         self._reloaded = asyncio.Event()
+        count_missing = server.reader.poll(self._count_missing, None)
+        # A restarted server applies its log only when it has a leader.
+        server.metrics.gauge(MISSING_ENTRIES).read = lambda: count_missing() if server.replica.known_leader else None
+
+    def _count_missing(self, store: StateStore) -> int | None:
+        if not (self._is_primary and self._requests):
+            return None
+        return sum(store.config_entries.find(request.kind, request.name) is None for request in self._requests)
 
     def reconfigure(self, requests: Sequence[ConfigEntryRequest]) -> None:
         self._requests = requests

@@ -14,7 +14,7 @@ from discovery.cli.action import Action
 from discovery.cli.commands.agent import FLAGS
 from discovery.cli.flags import Arguments
 from discovery.config.load import load
-from discovery.config.options import Backup, ListenAddresses, Options, Ports
+from discovery.config.options import Backup, ConfigEntries, ListenAddresses, Options, Ports
 from discovery.daemon.route_address import load_with_address
 from discovery.daemon.run import run_agent
 from discovery.features.etcd import FEATURE as ETCD
@@ -75,6 +75,8 @@ def apply_overrides(options: Options, overrides: Overrides) -> Options:
                 derived=replace(options.derived, advertise_server_port=0),
             )
         return replace(options, read_replica=not overrides.size)
+    # The copy brings Consul's entries. Without them, the entries in the file may be invalid, which would prevent the start.
+    options = replace(options, config_entries=ConfigEntries())
     if overrides.copies_ca:
         # Until the copy, the empty cluster would set up Vault from the file, and could replace the intermediate that Consul uses.
         options = replace(options, connect=replace(options.connect, ca_provider=PROVIDER, ca_config={}))
