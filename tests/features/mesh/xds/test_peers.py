@@ -1,6 +1,7 @@
 """What proxies get for cluster peers, in virtual time. `east` calls the services of `west`."""
 
 import asyncio
+import itertools
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
 from pathlib import Path
@@ -17,7 +18,7 @@ from discovery.model.records import CheckServiceNode, Connect, Node, NodeService
 from discovery.model.rpc.requests import IndexedCheckServiceNodes
 from tests.features.mesh.fields.paths import list_marks
 from tests.features.peering.clusters import Side, establish, run_sides
-from tests.framework.agents import HTTP_PORT, BackEnd
+from tests.framework.agents import HTTP_PORT, BackEnd, current_back_end
 from tests.framework.command_line import run
 from tests.framework.features.mesh.envoy import ACL, MANAGEMENT_TOKEN, Mesh
 from tests.framework.virtual.agents import run_virtual_agents
@@ -29,6 +30,8 @@ from .hosts import FLAGS, INTENTIONS, READ_NODES, READ_SERVICES, create_root_set
 GATEWAY_RULES = (grant("write", "gateway"), READ_SERVICES, READ_NODES)
 NO_IMPORTS = "envoy_gateway_no_imported_services"
 LONG = pytest.mark.long
+LOCAL = {"Mode": "local"}
+TO_PEER = {"DestinationName": "api", "DestinationPeer": "west", "LocalBindPort": 1}
 
 
 class Site(NamedTuple):
@@ -129,11 +132,12 @@ def test_sidecar_at_a_client_agent_calls_an_imported_service(sites: list[Site]) 
     west.side.export("east", "api")
     proxy.expect(f"name=api.default.west.external.{west.domain}").expect(f"sni={name}").expect("address=198.51.100.1")
     proxy.expect(f"exact=spiffe://{west.domain}/gateway/mesh/dc/west").expect(f"name=roots:{west.domain}").expect("rds.route")
-    gateway.expect(f"server_names={name}").expect("address=198.51.100.1")
+    assert not gateway.has(f"server_names={name}")
 
     overrides = [{"Name": "api", "Peer": "west", "MeshGateway": {"Mode": "local"}}]
     client.write("service-defaults", "web", UpstreamConfig={"Overrides": overrides})
     proxy.expect("address=10.0.2.9")
+    gateway.expect(f"server_names={name}").expect("address=198.51.100.1")
 
     west.side.export("east")
     expect_no(proxy, f"sni={name}")
@@ -147,6 +151,7 @@ def test_gateway_setting_removes_only_the_routes_to_imports(sites: list[Site]) -
     for site, peer in ((west, "east"), (east, "west")):
         register_sidecar(site.server, "api", "api")
         site.side.export(peer, "api")
+    register_sidecar(east.server, "web", "web", MeshGateway=LOCAL, Upstreams=[TO_PEER])
     imported = f"api.default.default.east.external.{west.domain}"
     exported = f"server_names=api.default.default.west.external.{east.domain}"
     gateway = east.connect_gateway(*GATEWAY_RULES).expect(f"server_names={imported}").expect(exported)
@@ -158,6 +163,60 @@ def test_gateway_setting_removes_only_the_routes_to_imports(sites: list[Site]) -
     register(east.server, {"Service": "gateway", "Kind": "mesh-gateway", "Port": 8443, "Proxy": {"Config": {NO_IMPORTS: True}}})
     expect_no(gateway, f"server_names={imported}")
     assert gateway.has(exported)
+
+
+@pytest.mark.parametrize("stride", [3, pytest.param(1, marks=LONG)])
+def test_gateway_has_routes_to_a_peer_exactly_while_a_proxy_uses_them(sites: list[Site], stride: int) -> None:
+    """Compare the gateway with the sidecar, for each way to name the peer and each place that sets the mode."""
+    west, east = sites
+    register_sidecar(west.server, "api", "api")
+    west.side.export("east", "api")
+    until(lambda: east.side.http("GET", "health/connect/api?peer=west"), "the import")
+    east.server.write("service-resolver", "alias", Redirect={"Service": "api", "Peer": "west"})
+    east.server.api("POST", "query", {"Name": "query", "Service": {"Service": "api", "Peer": "west"}})
+    route = f"server_names=api.default.default.east.external.{west.domain}"
+    gateway = east.connect_gateway(*GATEWAY_RULES)
+    upstreams = {
+        "peer": [TO_PEER],
+        "chain": [{"DestinationName": "alias", "LocalBindPort": 1}],
+        "query": [{"DestinationType": "prepared_query", "DestinationName": "query", "LocalBindPort": 1}],
+        "transparent": [],
+        "none": [],
+    }
+    places = ("nowhere", "upstream", "proxy", "global", "web", "api", "upstream defaults", "override")
+    outcomes = set()
+    for way, place in list(itertools.product(upstreams, places))[::stride]:
+        mode = {each: {"MeshGateway": LOCAL} if each == place else {} for each in places}
+        override = {"Name": "alias"} if way == "chain" else {"Name": "api", "Peer": "west"}
+        config = {"Defaults": mode["upstream defaults"], "Overrides": [override | mode["override"]]}
+        east.server.write("proxy-defaults", "global", **mode["global"])
+        east.server.write("service-defaults", "api", **mode["api"])
+        east.server.write("service-defaults", "web", UpstreamConfig=config, **mode["web"])
+        registered = [each | mode["upstream"] for each in upstreams[way]]
+        proxy_mode = "transparent" if way == "transparent" else "direct"
+        proxy = east.connect_sidecar("web", Mode=proxy_mode, Upstreams=registered, **mode["proxy"])
+        # The gateway reads the registrations every five seconds, and each update waits for the previous acknowledgement.
+        for seconds in (6, *[0.2] * 5):
+            current_back_end().sleep(seconds)
+            assert gateway.poll() is proxy.poll() is None
+        outcomes.add(is_used := proxy.has("address=10.0.2.9"))
+        assert gateway.has(route) == is_used, (way, place)
+        proxy.close()
+    assert outcomes == {True, False}
+
+
+@pytest.mark.parametrize("mode", ["none", "local"])
+def test_silent_peer_is_the_last_resort_of_a_failover(sites: list[Site], mode: str) -> None:
+    west, east = sites
+    register_sidecar(west.server, "api", "api")
+    west.side.export("east", "api")
+    proxy = east.connect_sidecar("web", MeshGateway={"Mode": mode}, Upstreams=[TO_PEER])
+    proxy.expect("address=10.0.2.9" if mode == "local" else "address=198.51.100.1")
+    assert not proxy.has("health_status=DEGRADED")
+    west.server.agent.kill()
+    until(lambda: proxy.has("health_status=DEGRADED"), "the lower priority", 120)
+    west.server.agent.start()
+    until(lambda: not proxy.has("health_status=DEGRADED"), "the normal priority", 120)
 
 
 def test_transparent_sidecar_calls_an_imported_service_at_its_virtual_ip(sites: list[Site]) -> None:
@@ -217,6 +276,7 @@ def test_export_reaches_the_local_targets_of_its_chain_and_no_imports(sites: lis
     register_sidecar(east.server, "api", "api")
     east.side.export("west", "api")
     target, other = west.connect_sidecar("db"), west.connect_sidecar("api")
+    register_sidecar(west.server, "web", "web", MeshGateway=LOCAL, Upstreams=[{**TO_PEER, "DestinationPeer": "east"}])
     west.server.write("service-resolver", "alias", Redirect={"Service": "db"})
     west.server.write("service-resolver", "db", Failover={"*": {"Targets": [{"Service": "api", "Peer": "east"}]}})
     west.side.export("east", "alias")

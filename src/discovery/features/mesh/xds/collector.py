@@ -80,6 +80,7 @@ from discovery.tasks import Pauses
 
 from . import reads
 from .budget import TargetBudget, TooManyTargets
+from .local_mode import LocalMode
 from .queries import Query, QuerySet
 from .uses import describe_upstream
 
@@ -700,9 +701,8 @@ class Collector:
                 gateways = self._derive(reads.derive_mesh_gateways, self._caller, datacenter).value
                 endpoints[f"*.{datacenter_host(domain, datacenter)}"] = gateways
         peers = list((self._get_peer_value(peers_query, {}) or {}).values())
-        # A peer chooses the addresses behind these routes, and can use the routes itself, because they need no certificate.
         if not get_flag(common.proxy.config, "envoy_gateway_no_imported_services"):
-            for peer in peers:
+            for peer in await self._select_called(peers, resolvers.values()):
                 endpoints |= {each.server_name: each.endpoints for each in self._read_all_imports(peer)}
         exports = await self._collect_exports(peers)
         if any(each.destination.chain.protocol in HTTP_PROTOCOLS for each in exports):
@@ -710,6 +710,29 @@ class Collector:
             exports = [each for each in exports if common.leaf or each.destination.chain.protocol not in HTTP_PROTOCOLS]
         inputs = MeshGatewayInputs(common=common, endpoints=endpoints, resolvers=by_host, exports=exports)
         return partial(build_mesh_gateway, inputs)
+
+    async def _select_called(self, peers: list[MeshPeer], resolvers: Iterable[StoredEntry[ServiceResolver]]) -> list[MeshPeer]:
+        """Return the peers that proxies call through this gateway. `local_mode.py` explains why the others get no routes."""
+        # The list of all proxies is costly, and is not needed without imports.
+        if not (peers := [peer for peer in peers if self._read_imports(peer, "")]):
+            return []
+        if not all(self._authorizer.allows_all(kind, Access.READ) for kind in (NODE, SERVICE)):
+            self.problems.append(
+                "proxies that the token of the gateway may not read cannot call cluster peers in the mode local;"
+                " it needs service:read and node:read on them"
+            )
+        local_mode = LocalMode(
+            [peer.name for peer in peers],
+            self._read_entry(ProxyDefaults, "global").document,
+            {name: entry.document for name, entry in self._read_entries(ServiceDefaults).items()},
+            (entry.record for entry in resolvers),
+        )
+        called: set[str] = set()
+        for kind in (SIDECAR, INGRESS, API_GATEWAY):
+            for service in self._get_peer_value(self._watch(reads.read_proxies, self._caller, kind), []) or ():
+                await self._pauses.pause_if_due()
+                called.update(local_mode.list_peers(service))
+        return [peer for peer in peers if peer.name in called]
 
     async def _collect_exports(self, peers: list[MeshPeer]) -> list[ExportedService]:
         """Return the services that cluster peers may call. Only the targets in this datacenter get their traffic."""
@@ -782,10 +805,11 @@ def _has_virtual_ip(upstream: Upstream, datacenter: str) -> bool:
 
 
 def _lead_to(gateways: list[Endpoint] | None, instances: list[Endpoint]) -> list[Endpoint] | None:
-    """Return `gateways`, marked as unhealthy if none of the `instances` behind them is healthy.
+    """Return `gateways`, marked as unhealthy or as a last resort if none of the `instances` behind them is better.
 
     Otherwise Envoy would keep using the healthy gateways, and would never fail over to another target.
     """
-    if gateways is None or any(instance.is_healthy for instance in instances):
+    healthy = [instance for instance in instances if instance.is_healthy]
+    if gateways is None or any(not instance.is_last_resort for instance in healthy):
         return gateways
-    return [gateway._replace(is_healthy=False) for gateway in gateways]
+    return [gateway._replace(is_last_resort=True) if healthy else gateway._replace(is_healthy=False) for gateway in gateways]

@@ -63,7 +63,7 @@ from discovery.model.capabilities import is_unavailable
 from discovery.model.mesh.config_entries import SERVICE_INTENTIONS, WILDCARD
 from discovery.model.mesh.gateway_services import select_without_sidecar
 from discovery.model.mesh.peers import INTERNAL_MESH_PEERS, MeshPeer, MeshPeersRequest
-from discovery.model.records import CONSUL_SERVICE, NO_MESH_GATEWAY, CheckServiceNode, Locality, MeshGateway
+from discovery.model.records import CONSUL_SERVICE, NO_MESH_GATEWAY, CheckServiceNode, Locality, MeshGateway, NodeService
 from discovery.model.rpc import methods
 from discovery.model.rpc import requests as r
 from discovery.model.rpc.delegate import Delegate
@@ -74,6 +74,7 @@ from discovery.tasks import in_batches
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 from discovery.transport.filtering import apply_filter
 
+from .local_mode import reduce_registration
 from .queries import Query, QuerySet
 
 _log = RateLimitedLog(logging.getLogger("discovery.xds"), burst=10)
@@ -83,7 +84,7 @@ KIND_NAMES: Final = {record: kind for kind, record in KINDS.items()}
 _BYTES_PER_TARGET: Final = 1024
 _WAIT_SECONDS: Final = 600
 _POLL_SECONDS: Final = 5.0
-"""Time between two reads of the datacenters, and of the names of their mesh gateways."""
+"""Time between two reads of the datacenters, of the names of their mesh gateways, and of all proxies."""
 _PREPARED_QUERY_SECONDS: Final = 30.0
 """Time between two executions of a prepared query, which cannot block."""
 PEER_SECONDS: Final = 5.0
@@ -285,8 +286,22 @@ async def read_imports(index: int, caller: Caller, peer: str, service: str) -> t
                 destination = node.service.proxy.destination_service_name
                 uris = tuple(meta.spiffe_id or ())
                 imported = found.setdefault(name, ImportedService(destination, name, uris, meta.protocol.lower(), []))
-                imported.endpoints.append(to_endpoint(node, only_passing=False, is_remote=True)._replace(is_gateway=True))
+                endpoint = to_endpoint(node, only_passing=False, is_remote=True)
+                imported.endpoints.append(endpoint._replace(is_gateway=True, is_last_resort=bool(reply.peer_last_contact)))
     return reply.index, [found[name] for name in sorted(found)]
+
+
+async def read_proxies(index: int, caller: Caller, kind: str) -> tuple[int, list[NodeService]]:
+    """Read the different registrations of the local proxies of one kind, as `reduce_registration` returns them."""
+    if index:
+        # Each change of a check ends the query, and the reply may be large.
+        await asyncio.sleep(_POLL_SECONDS)
+    dump = r.ServiceDumpRequest(service_kind=kind, use_service_kind=True, **caller.build_options(index))
+    reply = await caller.delegate.call(methods.INTERNAL_SERVICE_DUMP, dump)
+    found: dict[bytes, NodeService] = {}
+    async for batch in in_batches(reply.nodes):
+        found |= {msgspec.msgpack.encode(each): each for each in (reduce_registration(node.service) for node in batch)}
+    return reply.index, [found[key] for key in sorted(found)]
 
 
 def select_in_domain(imports: list[ImportedService], domain: str) -> list[ImportedService]:

@@ -1,0 +1,105 @@
+"""Choice of the cluster peers to which a mesh gateway forwards connections. Pure.
+
+A proxy in the mode `local` reaches an imported service through a mesh gateway of its own datacenter. The gateway routes by server
+name and checks no certificate, and the peer chooses the addresses behind each route. So a peer that reaches the gateway can use
+those routes as a relay into our network.
+
+The rule: a gateway has routes to a peer only while a registered proxy may call that peer in the mode `local`. Nothing that a peer
+sends can change that. Where only a discovery chain could tell, the proxy is assumed to call the peer, because a missing route
+would break its calls. Prepared queries use no local gateway.
+"""
+
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from typing import Final
+
+from msgspec.structs import replace
+
+from discovery.base.identifiers import fold
+from discovery.features.mesh.entries.routing import ServiceResolver
+from discovery.features.mesh.entries.stored import Document
+from discovery.model.mesh.central_merge import list_entry_names, merge_defaults
+from discovery.model.mesh.config_entries import SERVICE_DEFAULTS, WILDCARD
+from discovery.model.mesh.service_kinds import CONNECT_PROXY
+from discovery.model.records import NodeService, Proxy, Upstream
+
+_LOCAL: Final = "local"
+
+
+def reduce_registration(service: NodeService) -> NodeService:
+    """Return only the settings that `LocalMode` reads. They are usually equal for all instances of a service."""
+    proxy = service.proxy
+    upstreams = [
+        Upstream(
+            destination_type=each.destination_type,
+            destination_name=each.destination_name,
+            destination_peer=each.destination_peer,
+            mesh_gateway=each.mesh_gateway,
+        )
+        for each in proxy.upstreams or ()
+    ]
+    reduced = Proxy(mode=proxy.mode, mesh_gateway=proxy.mesh_gateway, upstreams=upstreams)
+    return NodeService(kind=service.kind, service=proxy.destination_service_name or service.service, proxy=reduced)
+
+
+class LocalMode:
+    """Config entries that decide which of `peers` a proxy calls through the local gateway.
+
+    `defaults` has the `service-defaults` entries by their folded names.
+    """
+
+    def __init__(
+        self, peers: Collection[str], common: Document, defaults: Mapping[str, Document], resolvers: Iterable[ServiceResolver]
+    ) -> None:
+        self._peers = peers
+        self._common = common
+        self._defaults = defaults
+        targets = [target for resolver in resolvers for target in _list_targets(resolver) if target[1]]
+        self._in_chains = {peer for _, peer in targets}
+        self._local_in_chains = {peer for service, peer in targets if self._find_default_mode(service) == _LOCAL}
+
+    def list_peers(self, service: NodeService) -> Iterator[str]:
+        """Yield the peers that a sidecar, an ingress gateway or an API gateway may call in the mode `local`."""
+        if service.kind != CONNECT_PROXY:
+            yield from self._list_in_chains(service.proxy.mesh_gateway.mode)
+            return
+        proxy = self._merge(service)
+        if proxy.mode == "transparent":
+            # It calls all services. Only those with an override have other settings than the wildcard.
+            overrides = (self._defaults.get(fold(service.service), {}).get("UpstreamConfig") or {}).get("Overrides") or ()
+            names = [(WILDCARD, peer) for peer in ("", *self._peers)]
+            names += [(each.get("Name") or "", each.get("Peer") or "") for each in overrides]
+            implicit = [Upstream(destination_name=name, destination_peer=peer) for name, peer in names]
+            upstreams = [*(service.proxy.upstreams or ()), *implicit]
+            proxy = self._merge(replace(service, proxy=replace(service.proxy, upstreams=upstreams)))
+        for upstream in proxy.upstreams or ():
+            mode = upstream.mesh_gateway.mode
+            if upstream.destination_type == "prepared_query":
+                continue
+            if not upstream.destination_peer:
+                yield from self._list_in_chains(mode)
+            elif mode == _LOCAL:
+                yield upstream.destination_peer
+
+    def _merge(self, service: NodeService) -> Proxy:
+        entries = {
+            (kind, name): self._defaults.get(fold(name), {}) if kind == SERVICE_DEFAULTS else self._common
+            for kind, name in list_entry_names(service)
+        }
+        return merge_defaults(service, entries)
+
+    def _list_in_chains(self, mode: str) -> Collection[str]:
+        """Return the peers that a chain may reach in the mode `local`. A proxy's `mode` overrides those of the targets."""
+        if not mode:
+            return self._local_in_chains
+        return self._in_chains if mode == _LOCAL else ()
+
+    def _find_default_mode(self, service: str) -> str:
+        modes = ((each.get("MeshGateway") or {}).get("Mode") for each in (self._defaults.get(fold(service), {}), self._common))
+        return next(filter(None, modes), "")
+
+
+def _list_targets(resolver: ServiceResolver) -> Iterator[tuple[str, str]]:
+    """Yield the service and the peer of the redirect and of each failover target."""
+    failovers = (target for failover in (resolver.failover or {}).values() for target in failover.targets or ())
+    for target in filter(None, (resolver.redirect, *failovers)):
+        yield target.service or resolver.name, target.peer
