@@ -2,7 +2,7 @@
 
 import pytest
 
-from discovery.syntax.regular_expressions import MAX_LENGTH, InvalidPattern, compile_pattern
+from discovery.syntax.regular_expressions import MAX_LENGTH, InvalidPattern, PatternBudget, compile_pattern
 
 
 @pytest.mark.parametrize(
@@ -39,6 +39,23 @@ def test_search_takes_linear_time() -> None:
 
 
 def test_large_pattern_is_accepted_only_if_stored() -> None:
-    assert compile_pattern(r"\pL{20}", is_stored=True).search("ä" * 20) is not None
+    assert compile_pattern(r"\pL{200}", is_stored=True).search("ä" * 200) is not None
     with pytest.raises(InvalidPattern, match="too large"):
-        compile_pattern(r"\pL{20}")
+        compile_pattern(r"\pL{200}")
+
+
+@pytest.mark.parametrize(
+    "pattern", [r"^\pL{1,63}$", r"(?i)^[\p{L}\pN_-]{1,64}$", r"^\pL{1,30}-?\pL{0,30}$", r"^[^/]{1,1000}/?.{0,1000}$"]
+)
+def test_short_ordinary_pattern_fits_the_budget_of_a_request(pattern: str) -> None:
+    budget = PatternBudget()
+    assert budget.compile(pattern).search("größe")
+    with pytest.raises(InvalidPattern, match="too large together"):
+        [budget.compile(pattern) for _ in range(3)]
+
+
+@pytest.mark.parametrize("atom", ["a", "[a]", "[]a]", "[[:alpha:]]", r"\d", r"\x{61}", r"\p{Ogham}", r"[^\pL\W]", "(a|b)"])
+@pytest.mark.parametrize("frame", ["%s", r"\Q[\E%s]", r"\[%s]", r"\\%s"])
+def test_repeats_that_take_quadratic_time_are_too_large(atom: str, frame: str) -> None:
+    with pytest.raises(InvalidPattern, match="too large"):
+        compile_pattern(frame % (f"{atom}{{0,1000}}" * 8))
