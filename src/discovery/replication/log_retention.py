@@ -36,10 +36,11 @@ COMMAND_COST: Final = 1024
 
 They stand for the time that a restart needs to apply the command, which is longer than the time to read it.
 """
-MIN_TRAILING_LIMIT: Final = 1 << 30
+MIN_TRAILING_LIMIT: Final = 64 << 20
 """Lowest value of the limit on the bytes of old log entries that are kept for slow followers, given enough disk space.
 
-If the snapshot is larger than this value, the limit is the size of the snapshot.
+If the snapshot is larger than this value, the limit is the size of the snapshot. Without this minimum, the followers of a small,
+busy store would keep getting snapshots.
 """
 _MAX_AGE: Final = 24 * 3600.0
 """Seconds after which a snapshot counts as old, and is replaced as soon as the configured number of commands is reached.

@@ -188,8 +188,8 @@ def test_estimate_follows_the_size_of_etcd_data() -> None:
 
 
 def test_trailing_entries_are_limited_by_snapshot_and_space() -> None:
-    sizes = [(MIB, 100 * GIB), (8 * GIB, 100 * GIB), (8 * GIB, 8 * GIB), (GIB, -1)]
-    assert [compute_trailing_limit(*each) for each in sizes] == [GIB, 8 * GIB, 2 * GIB, 0]
+    sizes = [(MIB, 100 * GIB), (200 * MIB, 100 * GIB), (8 * GIB, 100 * GIB), (8 * GIB, 8 * GIB), (GIB, -1)]
+    assert [compute_trailing_limit(*each) for each in sizes] == [64 * MIB, 200 * MIB, 8 * GIB, 2 * GIB, 0]
 
 
 def test_applied_entries_are_counted_by_commands_and_bytes() -> None:
