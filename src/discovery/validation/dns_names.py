@@ -7,6 +7,7 @@ from typing import Final
 
 from discovery.model.definitions import ServiceSpec
 from discovery.model.records import NodeService
+from discovery.model.selection.instances import find_meta_warnings
 
 MAX_LABEL_BYTES: Final = 63
 MAX_NAME_BYTES: Final = 255
@@ -71,7 +72,8 @@ def _is_address(text: str) -> bool:
 
 
 def find_service_dns_warnings(service: NodeService | ServiceSpec) -> Iterator[str]:
-    """Yield a warning for the name, each tag and each address of a service that is unusable in DNS."""
+    """Yield a warning for the name, each tag, each address and each selection setting of a service that DNS cannot use."""
+    yield from find_meta_warnings(service.meta)
     name = service.service if isinstance(service, NodeService) else service.name
     yield from find_address_warnings(service.address, (each.address for each in (service.tagged_addresses or {}).values()))
     # A sidecar is found under the name of its service, and has the tags of that service.

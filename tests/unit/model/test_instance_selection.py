@@ -8,8 +8,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
+from discovery.model.definitions import ServiceSpec
 from discovery.model.records import CheckServiceNode, HealthCheck, Locality, Node, NodeService, Weights
 from discovery.model.selection.instances import Omission, Policy, ZoneDecision, find_locality, has_meta, select_instances
+from discovery.validation.dns_names import find_service_dns_warnings
 from tests.framework.plugins.tiers import split_examples
 from tests.framework.samples.instances import INSTANCES, LOCALITIES
 
@@ -117,6 +119,32 @@ def test_instances_without_weight_do_not_count() -> None:
     assert select([create("a", "warning", weights=Weights(1, 0)), create("b")]) == "a b"
     assert select([create("a", weights=Weights(1, 0)), create("b")]) == "a"
     assert select([create("a"), *[create("b", "warning", weights=Weights(1, 0))] * 4]) == "a"
+
+
+@pytest.mark.parametrize(
+    ("near", "far", "expected"), [([1], [100, 100], "a b b"), ([100], [1] * 4, "a"), ([1], [3], "a"), ([1], [4], "a b")]
+)
+def test_zone_is_measured_by_its_weights(near: list[int], far: list[int], expected: str) -> None:
+    zones = {"a": near, "b": far}
+    assert select([create(zone, weights=Weights(weight, 1)) for zone in zones for weight in zones[zone]]) == expected
+
+
+@given(st.lists(st.sampled_from("abc"), max_size=9), st.integers(1, 65535))
+def test_equal_weights_select_like_no_weights(zones: list[str], weight: int) -> None:
+    assert select([create(zone, weights=Weights(weight, 1)) for zone in zones]) == select(list(map(create, zones)))
+
+
+@pytest.mark.parametrize(
+    ("key", "valid", "invalid"),
+    [
+        ("prefer_zone", ["true", "1", "false", "F", ""], ["yes", "on", " true"]),
+        ("panic_threshold", ["0", "0.3", "1", ""], ["30", "30%", "-1", "nan", "0,3"]),
+    ],
+)
+def test_metadata_value_without_effect_gets_a_warning(key: str, valid: list[str], invalid: list[str]) -> None:
+    for text in (*valid, *invalid):
+        for service in (NodeService(service="web", meta={key: text}), ServiceSpec(name="web", meta={key: text})):
+            assert [key in each for each in find_service_dns_warnings(service)] == [True] * (text in invalid), text
 
 
 def test_unusable_instances_do_not_count() -> None:

@@ -2,24 +2,26 @@
 
 1. Unhealthy instances are omitted.
 2. *Panic:* if the healthy fraction is below the service's `panic_threshold`, they are returned after all.
-3. Otherwise, a service with `prefer_zone` gets only the instances in the caller's zone, if that zone has enough of them.
+3. Otherwise, a service with `prefer_zone` gets only the instances in the caller's zone, if that zone has enough capacity.
 
 Both settings are part of the metadata of the instances, which servers of every release and of Consul store unchanged. The Python
 client has its own copy of steps 1 and 2, and `tests/agents/catalog/test_selection.py` compares all interfaces.
 """
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from enum import Enum, auto
 from typing import Final, NamedTuple
 
 from discovery.base.identifiers import fold
 from discovery.model.records import FAILING, PASSING, WARNING, CheckServiceNode, Locality, shows_maintenance
+from discovery.syntax.go_text import go_quote
 
 PANIC_KEY: Final = "panic_threshold"
 ZONE_KEY: Final = "prefer_zone"
 _TRUE: Final = frozenset({"1", "t", "T", "true", "True", "TRUE"})
+_FALSE: Final = frozenset({"0", "f", "F", "false", "False", "FALSE"})
 
 
 class Policy(NamedTuple):
@@ -46,7 +48,7 @@ class ZoneDecision(Enum):
     NOT_UNANIMOUS = f"all zones, because some healthy instances do not set {ZONE_KEY}"
     PANIC = f"all zones, because the service is below its {PANIC_KEY}"
     UNKNOWN_ZONE = "all zones, because a healthy instance has no zone"
-    TOO_SMALL = "all zones, because this agent's zone has less than half the average number of healthy instances per zone"
+    TOO_SMALL = "all zones, because this agent's zone has less than half the average weight of healthy instances per zone"
 
 
 class Selection(NamedTuple):
@@ -104,11 +106,24 @@ def is_valid_threshold(threshold: float) -> bool:
 
 def _find_threshold(instances: Sequence[CheckServiceNode]) -> float:
     """Return the highest panic threshold of the instances. A value that is not a number from 0 to 1 counts as 0."""
-    highest = 0.0
-    for text in {meta[PANIC_KEY] for each in instances if (meta := each.service.meta) and PANIC_KEY in meta}:
-        with suppress(ValueError):
-            highest = max(highest, float(text)) if is_valid_threshold(float(text)) else highest
-    return highest
+    texts = {meta[PANIC_KEY] for each in instances if (meta := each.service.meta) and PANIC_KEY in meta}
+    return max((_parse_threshold(text) or 0.0 for text in texts), default=0.0)
+
+
+def _parse_threshold(text: str) -> float | None:
+    with suppress(ValueError):
+        if is_valid_threshold(threshold := float(text)):
+            return threshold
+    return None
+
+
+def find_meta_warnings(meta: Mapping[str, str] | None) -> Iterator[str]:
+    """Yield a warning for each key that selects instances, but has an invalid value. Consul accepts any value, so we do too."""
+    meta = meta or {}
+    if (text := meta.get(ZONE_KEY)) and text not in _TRUE | _FALSE:
+        yield f'Meta.{ZONE_KEY} has no effect: it is {go_quote(text[:40])}, expected "true" or "false"'
+    if (text := meta.get(PANIC_KEY)) and _parse_threshold(text) is None:
+        yield f"Meta.{PANIC_KEY} has no effect: it is {go_quote(text[:40])}, expected a number from 0 to 1"
 
 
 def prefers_zone(instance: CheckServiceNode) -> bool:
@@ -134,20 +149,22 @@ def _decide_zone(healthy: list[CheckServiceNode], policy: Policy) -> ZoneDecisio
         return ZoneDecision.NOT_UNANIMOUS
     if not all(find_locality(each).zone for each in healthy):
         return ZoneDecision.UNKNOWN_ZONE
-    counts = Counter(find_locality(each) for each in policy.find_usable(healthy) if _has_weight(each))
-    near = sum(count for place, count in counts.items() if _is_same_zone(place, policy.locality))
+    weights: Counter[Locality] = Counter()
+    for each in policy.find_usable(healthy):
+        if (weight := _find_weight(each)) > 0:
+            weights[find_locality(each)] += weight
+    near = sum(weight for place, weight in weights.items() if _is_same_zone(place, policy.locality))
     # A zone without a region is the same as one of that name with a region.
-    qualified = {each.zone for each in counts if each.region}
-    zone_count = sum(bool(each.region) or each.zone not in qualified for each in counts)
-    return ZoneDecision.PREFERRED if near and 2 * near * zone_count >= counts.total() else ZoneDecision.TOO_SMALL
+    qualified = {each.zone for each in weights if each.region}
+    zone_count = sum(bool(each.region) or each.zone not in qualified for each in weights)
+    return ZoneDecision.PREFERRED if near and 2 * near * zone_count >= weights.total() else ZoneDecision.TOO_SMALL
 
 
-def _has_weight(instance: CheckServiceNode) -> bool:
-    """Return whether clients that follow weights send traffic to a healthy instance."""
-    weights = instance.service.weights
-    return weights is None or bool(
-        weights.warning if any(each.status == WARNING for each in instance.checks) else weights.passing
-    )
+def _find_weight(instance: CheckServiceNode) -> int:
+    """Return the current weight of a healthy instance."""
+    if (weights := instance.service.weights) is None:
+        return 1
+    return weights.warning if any(each.status == WARNING for each in instance.checks) else weights.passing
 
 
 def has_meta(meta: Mapping[str, str] | None, wanted: Mapping[str, str] | None) -> bool:
