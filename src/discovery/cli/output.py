@@ -55,6 +55,11 @@ def format_table(rows: Iterable[Sequence[str]]) -> str:
     return "\n".join(_COLUMN_GAP.join([*map(str.ljust, line[:-1], widths), line[-1]]) for line in lines)
 
 
+def format_lines(lines: Iterable[str]) -> str:
+    """Return one item per line. Line breaks in an item are escaped, so that a name cannot forge another item."""
+    return "\n".join(map(escape_unprintable, lines))
+
+
 def write_bytes(data: bytes) -> None:
     """Write data to stdout, after the text that was printed before. A file or a pipe receives it unchanged."""
     if sys.stdout.isatty():

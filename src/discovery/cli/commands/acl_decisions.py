@@ -13,7 +13,7 @@ from discovery.cli.client import create_client, error_context
 from discovery.cli.endpoint import SERVER_FLAGS
 from discovery.cli.errors import CommandError
 from discovery.cli.flags import Arguments, Flag
-from discovery.cli.output import FORMAT, format_table, print_result
+from discovery.cli.output import FORMAT, format_lines, format_table, print_result
 
 _PERMISSION: Final = re.compile(r"([a-z]+):(read|list|write)")
 _DECISIONS_PATH: Final = "/v1/internal/acl/decisions"
@@ -44,7 +44,7 @@ def _format_explanation(explanation: dict[str, Any]) -> str:
         lines += ["Overridden:", *(f"   {_format_origin(rule)}: {rule['Reason']}" for rule in explanation["Overridden"])]
     if explanation.get("Grant"):
         lines += ["Grant it with:", f"   {explanation['Grant']}"]
-    return "\n".join(lines)
+    return format_lines(lines)
 
 
 def _format_origin(rule: dict[str, Any]) -> str:

@@ -8,7 +8,7 @@ from discovery.cli.action import Action, Group
 from discovery.cli.client import create_client, error_context
 from discovery.cli.endpoint import SERVER_FLAGS
 from discovery.cli.flags import Arguments, Flag, FlagType
-from discovery.cli.output import FORMAT, format_pairs, format_table, is_json, print_json, print_result
+from discovery.cli.output import FORMAT, format_lines, format_pairs, format_table, is_json, print_json, print_result
 
 _NODE_META: Final = Flag("node-meta", FlagType.PAIRS, "Metadata that the nodes must have. May be repeated; all must match.")
 _SHORT_ID: Final = 8
@@ -22,7 +22,7 @@ def _format_node_meta(args: Arguments) -> list[str]:
 def _list_datacenters(args: Arguments) -> None:
     with error_context("Error listing datacenters"):
         names: list[str] = create_client(args).get("/v1/catalog/datacenters").json()
-    print_result(args, "\n".join(names), names)
+    print_result(args, format_lines(names), names)
 
 
 # --- Nodes ----------------------------------------------------------------------------------------------------------
@@ -83,9 +83,9 @@ def _list_services(args: Arguments) -> None:
     elif args.flag("tags"):
         width = max(map(len, tags_by_name))
         lines = [f"{name.ljust(width)}{_TAG_GAP}{','.join(tags)}" for name, tags in tags_by_name.items()]
-        print("\n".join(lines).rstrip())
+        print(format_lines(lines).rstrip())
     else:
-        print("\n".join(tags_by_name))
+        print(format_lines(tags_by_name))
 
 
 def _read_tags_by_service(args: Arguments, client: Client) -> dict[str, set[str]]:

@@ -16,7 +16,7 @@ from discovery.cli.client import create_client, error_context
 from discovery.cli.endpoint import AGENT_FLAGS
 from discovery.cli.errors import CommandError, UsageError
 from discovery.cli.flags import Arguments, Flag, FlagType
-from discovery.cli.output import FORMAT, is_json, print_json, print_result
+from discovery.cli.output import FORMAT, escape_unprintable, is_json, print_json, print_result
 from discovery.cli.terminal import Progress
 from discovery.cli.values import require_arguments
 from discovery.model.records import SERF_CHECK_ID, HealthCheck
@@ -191,7 +191,7 @@ def _show_keys(args: Arguments, pools: list[dict[str, Any]], keys: str) -> None:
         segment = f" [{pool['Segment']}]" if pool.get("Segment") else ""
         print(f"\n{'WAN' if pool['WAN'] else pool['Datacenter'] + ' (LAN)' + segment}:")
         for node, message in sorted((pool.get("Messages") or {}).items()):
-            print(f" ===> {node}: {message}")
+            print(escape_unprintable(f" ===> {node}: {message}"))
         for key, holders in sorted((pool.get(keys) or {}).items()):
             print(f"  {key} [{holders}/{pool['NumNodes']}]")
 

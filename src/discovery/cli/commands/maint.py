@@ -10,7 +10,7 @@ from discovery.cli.endpoint import AGENT_FLAGS
 from discovery.cli.errors import CommandError
 from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.cli.other_node import NODE_FLAGS, create_node_client, read_node, send_command
-from discovery.cli.output import FORMAT, is_json, print_json, print_result
+from discovery.cli.output import FORMAT, format_lines, is_json, print_json, print_result
 
 _NODE_CHECK: Final = "_node_maintenance"
 _SERVICE_CHECK: Final = "_service_maintenance:"
@@ -73,9 +73,9 @@ def _show_status(args: Arguments, client: Client) -> None:
         print_json({"Node": node, "NodeReason": reasons.get(_NODE_CHECK), "ServiceReasons": services})
         return
     if _NODE_CHECK in reasons:
-        print(f"Node:\n  Name:   {node}\n  Reason: {reasons[_NODE_CHECK]}\n")
+        print(format_lines(["Node:", f"  Name:   {node}", f"  Reason: {reasons[_NODE_CHECK]}", ""]))
     for service, reason in services.items():
-        print(f"Service:\n  ID:     {service}\n  Reason: {reason}\n")
+        print(format_lines(["Service:", f"  ID:     {service}", f"  Reason: {reason}", ""]))
 
 
 MAINT: Final = Action(

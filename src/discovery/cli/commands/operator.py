@@ -10,7 +10,7 @@ from discovery.cli.client import create_client, error_context
 from discovery.cli.endpoint import SERVER_FLAGS
 from discovery.cli.errors import CommandError
 from discovery.cli.flags import Arguments, Flag, FlagType, unavailable_flags
-from discovery.cli.output import FORMAT, escape_unprintable, format_table, print_result
+from discovery.cli.output import FORMAT, escape_unprintable, format_lines, format_table, print_result
 from discovery.syntax.duration import Duration
 
 _AUTOPILOT_PATH: Final = "/v1/operator/autopilot"
@@ -137,7 +137,7 @@ def _show_state(args: Arguments) -> None:
     lines.append("Servers:")
     for server in _add_builds(args, (server for _, server in sorted(state["Servers"].items()))):
         lines += [f"   {server['ID']}", *(f"      {label.ljust(13)} {value}" for label, value in _build_server_rows(server))]
-    print_result(args, "\n".join(lines), state)
+    print_result(args, format_lines(lines), state)
 
 
 def _build_server_rows(server: dict[str, Any]) -> list[tuple[str, object]]:

@@ -13,7 +13,7 @@ from discovery.cli.endpoint import AGENT_FLAGS
 from discovery.cli.errors import CommandError
 from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.cli.other_node import NODE_FLAGS, create_node_client, read_node, send_command
-from discovery.cli.output import FORMAT, is_json, print_json
+from discovery.cli.output import FORMAT, format_lines, is_json, print_json
 from discovery.cli.values import require_arguments
 from discovery.syntax.duration import Duration
 
@@ -42,7 +42,7 @@ def _drain(args: Arguments) -> None:
     if is_json(args):
         print_json([{"ID": service_id, "Deregistered": not args.flag("detach")} for service_id in ids])
     elif not args.flag("detach"):
-        print("\n".join(f"Deregistered service: {service_id}" for service_id in ids))
+        print(format_lines(f"Deregistered service: {service_id}" for service_id in ids))
 
 
 def _read_services(client: Client, node: str) -> Any:

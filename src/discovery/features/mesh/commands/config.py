@@ -8,7 +8,7 @@ from discovery.cli.client import create_client, error_context
 from discovery.cli.endpoint import SERVER_FLAGS
 from discovery.cli.errors import CommandError
 from discovery.cli.flags import Arguments, Flag, FlagType
-from discovery.cli.output import FORMAT, JSON_FORMAT, print_json, print_result
+from discovery.cli.output import FORMAT, JSON_FORMAT, format_lines, print_json, print_result
 from discovery.cli.values import read_file
 from discovery.config.sources.read import HCL, SourceText, parse
 from discovery.config.sources.tree import ConfigError, to_python
@@ -75,7 +75,7 @@ def _list(args: Arguments) -> None:
     with error_context(f'Error listing config entries for kind "{kind}"'):
         params = {"filter": args.text("filter")} if args.text("filter") else {}
         entries: list[dict[str, Any]] = create_client(args).get(f"/v1/config/{kind}", params).json() or []
-    print_result(args, "\n".join(entry["Name"] for entry in entries), entries)
+    print_result(args, format_lines(entry["Name"] for entry in entries), entries)
 
 
 def _delete(args: Arguments) -> None:

@@ -11,7 +11,7 @@ from discovery.cli.client import create_client, error_context
 from discovery.cli.endpoint import SERVER_FLAGS
 from discovery.cli.errors import CommandError
 from discovery.cli.flags import Arguments, Flag, FlagType
-from discovery.cli.output import FORMAT, format_table, is_json, print_json, print_result
+from discovery.cli.output import FORMAT, escape_unprintable, format_lines, format_table, is_json, print_json, print_result
 from discovery.cli.values import parse_json, read_file
 from discovery.syntax.field_names import match_names
 from discovery.syntax.go_text import format_fields
@@ -154,7 +154,7 @@ def _match(args: Arguments) -> None:
     params = {"by": "source" if args.flag("source") else "destination", "name": name}
     with error_context("Error matching the connection"):
         matches: list[dict[str, Any]] = create_client(args).get(f"{_PATH}/match", params).json().get(name) or []
-    print_result(args, "\n".join(map(_format_intention, matches)), matches)
+    print_result(args, format_lines(map(_format_intention, matches)), matches)
 
 
 # --- Get, list and delete -------------------------------------------------------------------------------------------
@@ -174,7 +174,7 @@ def _get(args: Arguments) -> None:
     rows += [(f"Meta[{key}]:", value) for key, value in sorted((intention.get("Meta") or {}).items())]
     if intention.get("CreatedAt"):
         rows.append(("Created At:", _format_local_time(intention["CreatedAt"])))
-    print_result(args, format_fields(rows, _GAP), intention)
+    print_result(args, format_fields(((label, escape_unprintable(value)) for label, value in rows), _GAP), intention)
 
 
 def _format_local_time(text: str) -> str:
