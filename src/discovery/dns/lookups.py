@@ -206,13 +206,11 @@ class Resolver:
     async def resolve(self, query: Query, lookup: Lookup, budget: Budget) -> LookupResult:
         """Return the records for `query`, whose name means `lookup`.
 
-        Failures, including an exhausted budget, are logged, and result in `LOOKUP_FAILED`.
+        Failures, including an exhausted budget, result in `LOOKUP_FAILED` with the error.
         """
         try:
             return await budget.limit_query(self._resolve_with_aliases(query, lookup, _Search(budget)))
         except DiscoveryError as error:
-            advice = {"advice": f"check {self.options.token_source}"} if is_lasting_refusal(error) else {}
-            _limited_log.warning("DNS lookup failed", name=format_name(query.name), error=error, **advice)
             return LookupResult(LOOKUP_FAILED, error=error)
 
     async def _resolve_with_aliases(self, query: Query, lookup: Lookup, search: _Search) -> LookupResult:

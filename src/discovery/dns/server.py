@@ -19,6 +19,7 @@ from discovery.base.errors import DiscoveryError
 from discovery.model.lookups import LookupCounter, Use
 from discovery.tasks import BackgroundTasks, cancel_task, charge, get_scheduler, interrupted_by, runtime, start_task
 from discovery.telemetry import Metrics, fields
+from discovery.telemetry.delays import SLOW_SECONDS, ReportSlowRequest, SlowRequest
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 
 from .answers import LOOKUP_FAILED, REJECTED, UNRESOLVED, UNSUPPORTED, RecordGroup, RecordSet
@@ -172,7 +173,8 @@ class ServeStaleResolver:
         # Any other error is about this name, and the servers have current data for the others.
         if fresh is None or (fresh.error is not None and fresh.error.kind in OUTAGE_KINDS):
             self._recheck_at.put(source, self._clock() + FAILURE_RECHECK_SECONDS)
-        _limited_log.warning("catalog cannot be read, DNS response contains stale data", name=format_name(query.name))
+        cause = {"error": fresh.error} if fresh is not None and fresh.error is not None else {}
+        _limited_log.warning("catalog cannot be read, DNS response contains stale data", name=format_name(query.name), **cause)
         return stale_result
 
     async def _resolve_stale(self, query: Query, lookup: Lookup, budget: Budget) -> LookupResult | None:
@@ -211,6 +213,14 @@ class _Configuration(msgspec.Struct, frozen=True):
     highest_udp_limit: int
     uses_caches: bool = True
 
+    async def resolve(self, query: Query, lookup: Lookup, budget: Budget) -> LookupResult:
+        """Return the records for `query`. Log a failure only here, because a resolver may still find current or stale data."""
+        result = await self.resolver.resolve(query, lookup, budget)
+        if (error := result.error) is not None:
+            advice = {"advice": f"check {self.options.token_source}"} if is_lasting_refusal(error) else {}
+            _limited_log.warning("DNS lookup failed", name=format_name(query.name), error=error, **advice)
+        return result
+
     def normalize_query(self, packet: bytes) -> NormalizedQuery | None:
         """Return the cache key of a query, or None if its response must not be cached.
 
@@ -238,7 +248,9 @@ class DnsServer:
         metrics: Metrics,
         identities: Identities,
         agent: LocalAgent,
+        report_slow: ReportSlowRequest | None = None,
     ) -> None:
+        self._report_slow = report_slow
         self._agent = agent
         self._first_join: asyncio.Task[None] | None = None
         self._token_watch: asyncio.Task[None] | None = None
@@ -362,7 +374,7 @@ class DnsServer:
         config = self._config
         options = msgspec.structs.replace(config.options, token=token, token_source="the caller's token")
         resolver = self._create_resolver(self._delegate, options, config.zones, config.recursors)
-        return msgspec.structs.replace(config, resolver=resolver, uses_caches=False)
+        return msgspec.structs.replace(config, options=options, resolver=resolver, uses_caches=False)
 
     def _create_cache(self, options: DnsOptions) -> ResponseCache:
         return ResponseCache(
@@ -385,7 +397,7 @@ class DnsServer:
         With a `token`, return the result that DNS would have with that token. Such a lookup neither uses nor fills the caches.
         """
         config = await self._prepare_lookup(token)
-        return await config.resolver.resolve(query, classify(query.name, config.zones), Budget("127.0.0.1", config.options))
+        return await config.resolve(query, classify(query.name, config.zones), Budget("127.0.0.1", config.options))
 
     # --- Interface for the listeners ---------------------------------------------------------------------------------
 
@@ -550,7 +562,12 @@ class DnsServer:
         if not isinstance(lookup, (OutOfZone, ReverseLookup)) and response[3] & RCODE == SERVFAIL:
             metrics.dns_failed_queries.inc()
         series = metrics.dns_ptr_query if isinstance(lookup, ReverseLookup) else metrics.dns_domain_query
-        series.observe(self._clock.perf_counter() - started)
+        seconds = self._clock.perf_counter() - started
+        series.observe(seconds)
+        # A slow recursor says nothing about this agent or its servers.
+        if seconds > SLOW_SECONDS and self._report_slow is not None and not isinstance(lookup, OutOfZone):
+            values = {"method": "DNS", "name": format_name(query.name), "type": query.type, "client": client}
+            self._report_slow(SlowRequest(values, "other", seconds, seconds))
         if budget.uses is not None:
             if token is None:
                 self._count(budget.uses.found, client, self._identity)
@@ -595,7 +612,7 @@ class DnsServer:
         normalized = config.normalize_query(packet) if isinstance(lookup, _CACHEABLE) else None
         if normalized is not None and normalized.has_name(query.name):
             return await self._create_cacheable_response(config, packet, normalized, query, lookup, budget, tcp=tcp)
-        result = await config.resolver.resolve(query, lookup, budget)
+        result = await config.resolve(query, lookup, budget)
         if result.is_forwarded and config.recursors and query.flags & RD:
             response = await self._forward(config, packet, query, budget, tcp=tcp)
             # Recursors do not know that the catalog may have addresses in a network.
@@ -650,7 +667,7 @@ class DnsServer:
                 return cached.next_variant(now)
         if not config.options.disable_compression:
             query = msgspec.structs.replace(query, name=lowercase(query.name))
-        result = await config.resolver.resolve(query, lookup, budget)
+        result = await config.resolve(query, lookup, budget)
         if result.watch is None:
             return self._encode(config.options, query, result.record_set, tcp=tcp)[2:]
         return self._cache_response(config, cache, normalized.key, query, result, budget.uses, tcp=tcp)
@@ -700,7 +717,7 @@ class DnsServer:
         except NoResponse, BudgetExhausted:
             return self._encode(config.options, query, UNRESOLVED, tcp=tcp)
         if query.type not in (CNAME, ANY) and (alias := _find_alias_into_zones(response, config.zones)):
-            result = await config.resolver.resolve(query, alias, budget)
+            result = await config.resolve(query, alias, budget)
             return self._encode(config.options, query, result.record_set, tcp=tcp)
         if not tcp and len(response) > response_limits(query, config.options, tcp=False).size:
             return encode_truncated(query, response)
