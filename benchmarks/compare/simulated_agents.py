@@ -219,7 +219,7 @@ class SimulatedAgent:
             rng=self.rng,
         )
         self._dns = DnsServer(
-            LookupDelegate(mode, lambda _: None),
+            LookupDelegate(mode),
             settings.dns_options(options, tokens),
             self.rng,
             node_name=options.node_name,

@@ -304,7 +304,7 @@ class Agent:
             report_slow=self._slow_requests.report,
         )
         self.dns = DnsServer(
-            LookupDelegate(self.mode, self._slow_requests.report),
+            LookupDelegate(self.mode),
             settings.dns_options(options, self.tokens),
             self.rng,
             node_name=options.node_name,
@@ -312,6 +312,7 @@ class Agent:
             metrics=self.metrics,
             identities=self.mode.identities,
             agent=describe_agent(options, self.mode, self.local, data_dir),
+            report_slow=self._slow_requests.report,
         )
         self._has_loaded_answers = await self.dns.load_answers()
         self.metrics.rpc_queries_blocking.read = lambda: float(self.http.blocking_queries + self.mode.blocking_queries)

@@ -14,8 +14,6 @@ from discovery.model.records import CONSUL_SERVICE, CheckServiceNode
 from discovery.model.rpc.delegate import WatchedReply
 from discovery.model.rpc.methods import Method
 from discovery.model.rpc.requests import QueryOptions
-from discovery.tasks import runtime
-from discovery.telemetry.delays import SLOW_SECONDS, ReportSlowRequest, SlowRequest
 
 from .mode import AgentMode
 
@@ -23,9 +21,8 @@ from .mode import AgentMode
 class LookupDelegate:
     """Implementation of `dns.catalog.DnsDelegate`."""
 
-    def __init__(self, mode: AgentMode, report_slow: ReportSlowRequest) -> None:
+    def __init__(self, mode: AgentMode) -> None:
         self._mode = mode
-        self._report_slow = report_slow
 
     async def call_watched[QueryT: QueryOptions, Reply](
         self, method: Method[QueryT, Reply], request: QueryT
@@ -35,12 +32,7 @@ class LookupDelegate:
         reply = self._mode.delegate.read_now(method, request, watched=True)
         if reply is not None:
             return reply
-        started = runtime.monotonic()
-        try:
-            return await limit_wait(self._mode, self._mode.look_up(method, request))
-        finally:
-            if (seconds := runtime.monotonic() - started) > SLOW_SECONDS:
-                self._report_slow(SlowRequest({"method": "DNS", "lookup": str(method)}, "other", seconds, seconds))
+        return await limit_wait(self._mode, self._mode.look_up(method, request))
 
     def holds_lease(self) -> bool:
         return self._mode.delegate.holds_lease()

@@ -34,7 +34,7 @@ def read(seconds: float, *, min_query_index: int = 0, connect_seconds: float = 0
     async def scenario() -> tuple[object, float]:
         started = now()
         mode: Any = SlowMode(seconds, connect_seconds)
-        delegate: Any = LookupDelegate(mode, lambda request: None)
+        delegate: Any = LookupDelegate(mode)
         request = ServiceSpecificRequest(min_query_index=min_query_index)
         try:
             result = await delegate.call_watched(methods.HEALTH_SERVICE_NODES, request)
