@@ -21,6 +21,7 @@ from discovery.state.containers.tables import Steps
 from discovery.tasks import Pauses, in_batches
 
 from .call import READ, Call, select
+from .emptied_lookups import record_if_emptied
 
 _ROWS_WITHOUT_PAUSE: Final = 1000
 
@@ -75,13 +76,14 @@ async def filter_checks(call: Call[object], reply: r.IndexedHealthChecks) -> r.I
     return reply if shown is reply.health_checks else replace(reply, health_checks=shown)
 
 
-def check_instances(_store: CatalogState, call: Call[r.ServiceSpecificRequest]) -> None:
+def check_instances(store: CatalogState, call: Call[r.ServiceSpecificRequest]) -> None:
     """Raise `PermissionDenied` for a health query for the proxies or gateways of a service that the token may not read.
 
     Returning an empty list instead would look like an outage.
     """
     if call.request.connect or call.request.ingress:
         call.require(SERVICE, READ, "" if call.request.peer_name else call.request.service_name)
+    record_if_emptied(store, call)
 
 
 async def filter_instances(call: Call[r.ServiceSpecificRequest], reply: r.IndexedCheckServiceNodes) -> r.IndexedCheckServiceNodes:

@@ -23,6 +23,7 @@ from discovery.tasks import authors, interrupted_by, release_in_steps
 
 from .call import Call, CatalogRule, Rule, identify_query, select
 from .catalog_reads import protect_rows, sees_instance
+from .emptied_lookups import record_if_emptied
 from .keys import sees_key
 
 
@@ -192,6 +193,8 @@ class Guard:
         if request.peer_name:
             call = call.for_imports()
         visible = await select(call, instances, sees_instance)
+        if instances and not visible:
+            await self._reader.catalog.read(record_if_emptied, call)
         may_hide = may_hide_instances(call.identity.authorizer, request)
         is_filtered = len(visible) < len(instances) if may_hide is None else may_hide
         shown = await protect_rows(None if is_lent else call.identity.authorizer, visible)

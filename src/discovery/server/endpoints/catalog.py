@@ -40,6 +40,7 @@ from discovery.model.rpc.requests import RegisterManyRequest, RegisterManyRespon
 from discovery.replication.timestamps import current_time
 from discovery.server.access import catalog_reads, catalog_writes, entries
 from discovery.server.access.call import OPERATOR_READ, WRITE, CatalogRule, Rule, keep, when_selecting
+from discovery.server.access.emptied_lookups import record_if_emptied
 from discovery.server.context import GroupContext, ServerContext
 from discovery.server.endpoints.catalog_authors import correct_author, credit_sender
 from discovery.server.execution.selection import Selection, filter_instances, filter_rows
@@ -108,7 +109,9 @@ def install(server: ServerContext) -> None:
         lambda reply: reply.service_nodes,
         _service_nodes,
         long=_catalog_read(lambda reads, q: reads.large_service_nodes(q.service_name), _is_large_service),
-        rule=CatalogRule(filter=catalog_reads.filter_service_nodes, may_hide=catalog_reads.may_hide_instances),
+        rule=CatalogRule(
+            check=record_if_emptied, filter=catalog_reads.filter_service_nodes, may_hide=catalog_reads.may_hide_instances
+        ),
         selection=Selection(filter_rows(lambda reply: reply.service_nodes, ServiceNode), _NODE_OF_ROW),
     )
     server.add_catalog_read(
@@ -150,6 +153,7 @@ def install(server: ServerContext) -> None:
         lambda reply: reply.health_checks,
         lambda s, q: s.reads_of(q.peer_name).service_checks(q.service_name, q.node_meta_filters),
         rule=CatalogRule(
+            check=record_if_emptied,
             filter=catalog_reads.filter_checks,
             may_hide=catalog_reads.may_hide_instances,
         ),

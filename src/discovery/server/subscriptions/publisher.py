@@ -28,6 +28,7 @@ from discovery.model.rpc.requests import ServiceSpecificRequest
 from discovery.replication.condition import Condition
 from discovery.server.access.call import Call
 from discovery.server.access.catalog_reads import sees_instance, sees_service
+from discovery.server.access.emptied_lookups import record_if_emptied
 from discovery.server.access.resolver import find_token
 from discovery.server.context import ServerContext
 from discovery.state.acl import ANONYMOUS_SECRET
@@ -305,6 +306,7 @@ class Publisher:
         can_resume = index > 1
         if server.identities.enabled:
             stack.callback(server.identities.on_change(request.token, subscription._invalidate))
+            await server.reader.catalog.read(record_if_emptied, call)
             token = await server.reader.catalog.read(find_token, request.token or ANONYMOUS_SECRET)
             # The subscriber's instances may have been filtered by other permissions.
             changed_at = await server.reader.catalog.read(lambda store: store.acl.permissions_index(token))
