@@ -410,6 +410,19 @@ tests:
     exp_samples:
     - labels: '{alertname="DiscoveryMeshIntermediateOverdue",instance="bad"}'
       value: 1
+- name: DiscoveryBootstrapEntryMissing
+  interval: 1m
+  input_series:
+  - series: consul_mesh_bootstrap_missing_entries{job="discovery",instance="bad"}
+    values: 1+0x30
+  - series: consul_mesh_bootstrap_missing_entries{job="discovery",instance="good"}
+    values: 0+0x30
+  promql_expr_test:
+  - expr: count by (alertname, instance) (ALERTS{alertstate="firing",severity!="none"})
+    eval_time: 20m
+    exp_samples:
+    - labels: '{alertname="DiscoveryBootstrapEntryMissing",instance="bad"}'
+      value: 1
 - name: DiscoveryMeshLeafOverdue
   interval: 1m
   input_series:

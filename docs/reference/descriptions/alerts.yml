@@ -142,6 +142,9 @@ Service mesh:
   DiscoveryMeshIntermediateOverdue:
     meaning: A secondary datacenter can't renew its intermediate certificate.
     action: Check the leader's log for the cause. Verify the connection to the primary datacenter and the replication token.
+  DiscoveryBootstrapEntryMissing:
+    meaning: An entry in a server's `config_entries.bootstrap` doesn't exist, so its deny rules aren't enforced.
+    action: Search the leader's log for `config entry not created`, correct the entry, and reload the servers. If you deleted it, remove it from the configuration too.
   DiscoveryMeshLeafOverdue:
     meaning: An agent can't renew a service's leaf certificate.
     action: Check the agent's log for the cause, then the servers, the service's token and the CA's `CSRMaxPerSecond` limit.

@@ -202,6 +202,14 @@ groups:
     annotations:
       summary: A secondary datacenter cannot renew its intermediate certificate
       description: Check the connection to the primary datacenter and the replication token. The leader's log has the reason.
+  - alert: DiscoveryBootstrapEntryMissing
+    expr: '{job="discovery",__name__=~"consul_(.+_)?mesh_bootstrap_missing_entries"} > 0'
+    for: 5m
+    labels:
+      severity: critical
+    annotations:
+      summary: A config entry from config_entries.bootstrap does not exist, so its denials are not enforced
+      description: Search the leader's log for "config entry not created". If you deleted the entry, remove it from the configuration too.
   - alert: DiscoveryMeshLeafOverdue
     expr: '{job="discovery",__name__=~"consul_(.+_)?mesh_leaf_overdue_seconds"} > 120'
     for: 1m
