@@ -118,6 +118,11 @@ class Router:
         self.routes[path] = Route(path, "bidi_stream", lambda _, call: call.respond_with(lambda: handler(call)))
 
 
+def has_credential(transport: asyncio.BaseTransport) -> bool:
+    """Return whether the client has presented a verified certificate, or has had the permission to open a Unix socket."""
+    return bool(transport.get_extra_info("peercert")) or isinstance(transport.get_extra_info("sockname"), str)
+
+
 class Call(ABC):
     """One gRPC call, unary or streaming. After the call has ended, all methods that send do nothing.
 
@@ -128,6 +133,8 @@ class Call(ABC):
     _held_bytes = 0
     has_responded = False
     """Whether a stream has sent its first response."""
+    has_credential = False
+    """Result of the function `has_credential` for the connection of this call."""
 
     def __init__(self, route: Route, metadata: Metadata, client: str = "") -> None:
         self.client = client

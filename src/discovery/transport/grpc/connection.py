@@ -15,7 +15,7 @@ from discovery.wire.http2.headers import HeaderDecoder
 from discovery.wire.http2.receiver import Receiver
 from discovery.wire.http2.sender import Sender, Stream
 
-from .calls import Router
+from .calls import Router, has_credential
 from .encoding import RequestHead, interpret_headers
 from .http2_call import Channel, GrpcCall
 from .options import GrpcOptions
@@ -78,7 +78,9 @@ class GrpcConnection(asyncio.Protocol):
         self._receiver = Receiver(self._sender, decoder, self._options.max_calls)
         peer = transport.get_extra_info("peername")
         client = peer[0] if isinstance(peer, tuple) else ""
-        self._channel = Channel(self._sender, self._receiver, self._schedule_flush, self._options, client)
+        self._channel = Channel(
+            self._sender, self._receiver, self._schedule_flush, self._options, client, has_credential(transport)
+        )
         self._owner = Owner(client, f"{self._options.name} calls")
         self._reservation.hold(self._owner, 0, self._give_way)
         first_check = min(HANDSHAKE_SECONDS, self._options.idle_timeout or self._options.keepalive_interval or math.inf)

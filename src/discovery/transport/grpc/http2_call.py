@@ -43,6 +43,7 @@ class Channel:
     schedule_flush: Callable[[], None]
     options: GrpcOptions
     client: str = ""
+    has_credential: bool = False
     unread_bytes: int = 0
     running_bytes: int = 0
     """Memory that the calls in progress occupy in addition to the fixed estimate per call.
@@ -71,6 +72,7 @@ class GrpcCall(Call):
 
     def __init__(self, channel: Channel, stream: Stream, head: RequestHead) -> None:
         self._channel = channel
+        self.has_credential = channel.has_credential
         self._stream = stream
         self._uses_gzip = head.uses_gzip
         self._has_sent_headers = False
