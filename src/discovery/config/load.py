@@ -5,7 +5,7 @@ Source: Consul documentation (agent configuration: sources and their order).
 
 import hashlib
 import os
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -26,6 +26,7 @@ from .merge import create_dev_settings, decode_flags, merge, replace_deprecated_
 from .options import Options
 from .schema import known_keys
 from .secrets import find_secrets
+from .skipped_files import refuse_skipped_protection
 from .sources.read import FORMATS, FileVersions, SourceText, parse, read_config_versions, read_files, read_fragments
 from .sources.tree import ConfigError, Position
 from .tolerance import resolve_recursors, tolerate
@@ -120,10 +121,10 @@ def load(
     warnings: list[str] = []
     versions = read_config_versions(sources.paths, sources.format)
     texts = [*read_files(sources.paths, sources.format, warnings)]
-    files = _decode_all(texts)
+    files = decode_all(texts)
     if sources.replaces_etcd:
         files.insert(0, translate_etcd_settings(features, sources.etcd_file, sources.etcd_flags or (), dev=sources.dev))
-    fragments = _decode_all([*read_fragments(sources.fragments)])
+    fragments = decode_all(read_fragments(sources.fragments))
     lists, others = decode_flags(sources.flags)
     for decoded in (*files, *fragments):
         warnings += decoded.warnings
@@ -155,6 +156,15 @@ def load(
     refuse_missing_protection(settings, errors)
     warnings += check_missing_features(features, options, settings, errors)
     errors.raise_if_any()
+
+    def add_settings(further: Settings) -> Options:
+        # Only the protections of the result matter, so its errors are dropped.
+        combined = merge([settings, replace_deprecated_keys(further)])
+        ignored = ErrorCollector(combined)
+        addresses = AddressResolver(combined, ignored, interfaces, sources.route_ip)
+        return apply_defaults(features, combined, ignored, addresses, dev=sources.dev)
+
+    refuse_skipped_protection(sources.paths, sources.format, options, add_settings)
     warnings += [*resolver.warnings, *_find_shared_directory(options, sources)]
     warnings += [*find_deprecation_warnings(merged), *find_warnings(features, options, settings)]
     warnings += check_log_subsystems(options, [feature.name for feature in features])
@@ -200,12 +210,12 @@ def _read_inherited_defaults(settings: Settings, warnings: list[str]) -> Setting
     # `Path.exists` would raise for a directory that the user may not open, which `validate` must be able to check.
     if "\0" in str(path) or not os.access(path, os.F_OK):
         return {}
-    (decoded,) = _decode_all([*read_files((path,), "", warnings)])
+    (decoded,) = decode_all(read_files((path,), "", warnings))
     warnings += decoded.warnings
     return {key: setting for key, setting in decoded.settings.items() if key in INHERITED_KEYS}
 
 
-def _decode_all(sources: list[SourceText]) -> list[Decoded]:
+def decode_all(sources: Iterable[SourceText]) -> list[Decoded]:
     """Decode all sources. Raise one `ConfigError` that lists the errors of all of them."""
     found: list[Decoded] = []
     errors: list[str] = []
@@ -228,25 +238,6 @@ def _select_cloud_joins(options: Options) -> Options:
     for key in JOIN_KEYS:
         hosts[key.replace("start_", "retry_")] += tuple(filter(is_usable, getattr(options, key)))
     return msgspec.structs.replace(options, **hosts)
-
-
-def read_services(path: Path, warn: Callable[[str], object] = lambda text: None) -> list[dict[str, object]]:
-    """Return the service definitions of a file or directory, as bodies of the HTTP API. Raise `ConfigError`.
-
-    Other settings are only checked for their syntax and types. `warn` gets the parts of definitions that are left out.
-    """
-    found: list[dict[str, object]] = []
-    for decoded in _decode_all([*read_files((path,), "", [])]):
-        for text in decoded.warnings:
-            if text.startswith(("service", "'service")):
-                warn(text)
-        if checks := decoded.settings.get("checks"):
-            warn(f"a check outside a service block is not registered, move it into one ({checks.location})")
-        if "services" in decoded.settings:
-            services = decoded.settings["services"].value
-            assert isinstance(services, list)
-            found += services
-    return found
 
 
 _DERIVED_FROM: Final[Mapping[str, tuple[str, ...]]] = {

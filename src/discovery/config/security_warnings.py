@@ -18,7 +18,7 @@ _TLS_CONFLICTS: Final[Mapping[str, tuple[Callable[[TlsInterface], bool], str]]] 
 """For each TLS setting, a test of whether the setting has no effect on an interface, and the reason for the warning."""
 
 _SWITCHES: Final = {
-    "acl.enabled": ("acl.mode", "acl.enable_key_list_policy", "acl.tokens.master", "acl.initial_tokens."),
+    "acl.enabled": ("acl.mode", "acl.enable_key_list_policy", "acl.initial_tokens."),
     "audit.enabled": ("audit.sink",),
     "auto_encrypt.tls": ("auto_encrypt.dns_san", "auto_encrypt.ip_san"),
     "enable_external_checks": ("external_checks_allow_local",),

@@ -272,6 +272,9 @@ def _validate_acl(acl: Acl, settings: Settings, errors: ErrorCollector) -> None:
             'To deny only connections without an intention, set it to false, or use default_intention_policy = "deny" instead'
         )
         errors.add(text, "acl.default_policy")
+    if acl.tokens.master and "acl.enabled" not in settings:
+        text = "acl.tokens.initial_management protects nothing without acl.enabled. Set acl.enabled to true, or to false to run"
+        errors.add(f"{text} without ACLs", "acl.tokens.master")
     if acl.default_policy not in _ACL_POLICIES:
         errors.add(f"Unsupported default ACL policy: {acl.default_policy}; expected allow or deny", "acl.default_policy")
     if acl.down_policy not in _ACL_DOWN_POLICIES:

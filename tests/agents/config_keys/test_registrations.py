@@ -387,11 +387,9 @@ def test_definitions_in_files_get_the_warnings(agent: Agent, tmp_path: Path) -> 
           check { ttl = "1h" body = "a" }
           connect { sidecar_service { check { ttl = "1h" method = "PUT" } } }
         }
-        check { name = "node" ttl = "1h" timeout = "1s" }""")
+        check { name = "separate" service_id = "web" ttl = "1h" timeout = "1s" }""")
     validated = command_line.run("validate", str(file))
     registered = command_line.run("services", "register", str(file), address=f"{agent.address}:{HTTP_PORT}")
-    for text in ("Body has no effect", "Method has no effect", "namespace has no effect"):
+    for text in ("Body has no effect", "Method has no effect", "namespace has no effect", "Timeout has no effect"):
         assert text in validated.out + validated.err
         assert text in registered.err
-    assert "Timeout has no effect" in validated.out + validated.err
-    assert "a check outside a service block is not registered" in registered.err

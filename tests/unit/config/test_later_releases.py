@@ -55,7 +55,7 @@ def test_setting_that_is_fulfilled_causes_no_warning(text: str) -> None:
 
 @pytest.mark.parametrize("tokens", ['master = "old" initial_management = "new"', 'initial_management = "new" master = "old"'])
 def test_newer_name_replaces_older_name_in_one_file(tokens: str) -> None:
-    loaded = load_fragments(BASE, f"acl {{ tokens {{ {tokens} }} }}")
+    loaded = load_fragments(BASE, f"acl {{ enabled = true tokens {{ {tokens} }} }}")
     assert loaded.options.acl.tokens.master == "new"
     assert loaded.warnings[0].startswith("acl.tokens.master has no effect: acl.tokens.initial_management replaces it")
 

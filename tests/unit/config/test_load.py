@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from discovery.config.load import LoadedConfig, Sources, find_keys_requiring_restart, load, read_services
+from discovery.config.load import LoadedConfig, Sources, find_keys_requiring_restart, load
 from discovery.config.schema import Effect, known_keys
 from discovery.config.sources.tree import ConfigError
 from discovery.features import FEATURES
@@ -99,35 +99,6 @@ def test_every_key_without_reload_requires_a_restart() -> None:
                     base += '\nverify_incoming = true\nverify_outgoing = true\nca_file = "a"\ncert_file = "b"\nkey_file = "c"'
                 old, new = load_options(base), load_fragments(BASE, base, text).options
                 assert (key in find_keys_requiring_restart(old, new)) != known_keys()[key].reloadable
-
-
-# --- Definitions for other commands ---------------------------------------------------------------------------------
-
-
-def test_read_services_returns_definitions_of_files_and_directories(tmp_path: Path) -> None:
-    file = tmp_path / "web.hcl"
-    file.write_text('service { name = "web" port = 80 check { ttl = "5s" } }\nservices = [{ name = "db" }]\nserver = true\n')
-    web = {"Name": "web", "Port": 80, "Check": {"TTL": "5s"}}
-    assert read_services(file) == [web, {"Name": "db"}]
-    (tmp_path / "more.json").write_text('{"service": {"name": "more"}}')
-    assert read_services(tmp_path) == [{"Name": "more"}, web, {"Name": "db"}]
-
-
-def test_read_services_returns_nothing_without_definitions(tmp_path: Path) -> None:
-    file = tmp_path / "none.hcl"
-    file.write_text("server = true")
-    assert read_services(file) == []
-
-
-@pytest.mark.parametrize(
-    ("text", "message"), [("server = 1", "'server' expected type 'bool'"), ("=", "unexpected '='"), (None, "Open failed on")]
-)
-def test_read_services_refuses_invalid_files(tmp_path: Path, text: str | None, message: str) -> None:
-    file = tmp_path / "web.hcl"
-    if text is not None:
-        file.write_text(text)
-    with pytest.raises(ConfigError, match=message):
-        read_services(file)
 
 
 # --- Arbitrary input ------------------------------------------------------------------------------------------------

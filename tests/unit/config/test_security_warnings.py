@@ -29,7 +29,6 @@ def list_warnings(text: str) -> list[str]:
         (f"{FILES} auto_encrypt {{ tls = true }}", "auto_encrypt.tls has no effect together with cert_file"),
         ("tls { grpc { use_auto_cert = true } }", "tls.grpc.use_auto_cert has no effect without auto_encrypt.tls"),
         ('auto_encrypt { dns_san = ["a"] }', "auto_encrypt.dns_san has no effect without auto_encrypt.tls"),
-        ('acl { tokens { initial_management = "m" } }', "acl.tokens.initial_management has no effect without acl.enabled"),
         ("acl { enable_key_list_policy = true }", "acl.enable_key_list_policy has no effect without acl.enabled"),
         ('acl { enabled = true token_ttl = "5m" }', "acl.token_ttl has no effect above the default of acl.policy_ttl, 30s"),
         ('audit { sink "a" { path = "/a" } }', "audit.sink has no effect without audit.enabled"),

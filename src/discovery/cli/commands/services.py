@@ -1,7 +1,6 @@
 """`services`: services of the agent."""
 
 import sys
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
 
@@ -23,7 +22,7 @@ def _register(args: Arguments) -> None:
         raise CommandError("Service registration requires arguments or -id, not both.")
     if args.text("datacenter"):
         _warn("-datacenter has no effect: the service is registered in the datacenter of the agent.")
-    services = _read_files(args.positional, _warn) if args.positional else [_create_from_flags(args)]
+    services = _read_files(args.positional, is_registration=True) if args.positional else [_create_from_flags(args)]
     client = create_client(args)
     done = []
     for service in services:
@@ -42,7 +41,7 @@ def _deregister(args: Arguments) -> None:
         raise CommandError("Service deregistration requires at least one argument or -id.")
     if args.positional and args.text("id"):
         raise CommandError("Service deregistration requires arguments or -id, not both.")
-    services = _read_files(args.positional) if args.positional else [{"ID": args.text("id")}]
+    services = _read_files(args.positional, is_registration=False) if args.positional else [{"ID": args.text("id")}]
     client = create_node_client(args)
     done = []
     for service in services:
@@ -66,14 +65,15 @@ def _warn(text: str) -> None:
     print(f"Warning: {text}", file=sys.stderr)
 
 
-def _read_files(names: tuple[str, ...], warn: Callable[[str], object] = lambda text: None) -> list[dict[str, Any]]:
+def _read_files(names: tuple[str, ...], *, is_registration: bool) -> list[dict[str, Any]]:
     """Return the service definitions of all files. An error in any file ends the command before the first request."""
     # Loading the configuration package would double the time of a registration by flags.
-    from discovery.config.load import read_services
+    from discovery.config.service_files import read_services
     from discovery.config.sources.tree import ConfigError
 
     try:
-        return [service for name in names for service in read_services(Path(name), warn)]
+        paths = [*map(Path, names)]
+        return read_services(paths, _warn) if is_registration else read_services(paths, with_checks=False)
     except ConfigError as error:
         raise CommandError(f"Error: {error}") from None
 

@@ -23,6 +23,7 @@ _FLAGS: Final = (
     Flag("require-certificates", FlagType.BOOL, "Treat a missing or unreadable certificate or key as an error."),
 )
 _ASSUMED: Final = {
+    "acl.enabled": ("false",),
     "bind_addr": ("127.0.0.1",),
     "data_dir": ("/nonexistent",),
     "enable_local_script_checks": ("true",),

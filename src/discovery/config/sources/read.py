@@ -46,6 +46,11 @@ def read_files(paths: tuple[Path, ...], chosen_format: str, skipped: list[str]) 
             skipped.append(f"skipping file {path}, extension must be .hcl or .json, or config format must be set")
 
 
+def list_skipped_files(paths: tuple[Path, ...], chosen_format: str) -> list[Path]:
+    """Return the files that `read_files` skips. Raise `ConfigError`."""
+    return [path for path in _list_files(paths) if path not in paths and not _find_format(path, chosen_format)]
+
+
 def _find_format(path: Path, chosen_format: str) -> str:
     """Return the format of a file, or an empty string if it is unknown."""
     extension = path.suffix.removeprefix(".")
