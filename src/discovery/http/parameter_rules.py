@@ -27,7 +27,8 @@ _BOOLEAN_ONLY: Final = frozenset({"connect", "local-only", "passing", "pem"})
 def check_parameters(context: RequestContext, handler: Handler) -> None:
     """Add warnings about unclear flags to `context`, and record the narrowing parameters that `handler` does not read.
 
-    Raises `InvalidRequest` for a condition or a cluster peer that would be ignored, and for a flag that needs a Boolean value.
+    Raises `InvalidRequest` for a condition, a cluster peer or a limit on a deletion that would be ignored, and for a flag that
+    needs a Boolean value.
     """
     params = context.params
     known = _list_parameters(handler)
@@ -40,6 +41,8 @@ def check_parameters(context: RequestContext, handler: Handler) -> None:
         if name == "peer" and params.get(name) and context.path.startswith(_LOCAL_CATALOG_PATHS):
             raise InvalidRequest("This request does not support ?peer, and was not executed. Remove the parameter.")
         if name in NARROWING and (name == "passing" or params.get(name)):
+            if context.method == "DELETE" or context.path.startswith("/v1/catalog/deregister"):
+                raise InvalidRequest(f"This request cannot be narrowed by ?{name}, so nothing was deleted. Remove the parameter.")
             context.ignored.append(name)
     for name, value in params.unclear_flags.items():
         if name not in known:

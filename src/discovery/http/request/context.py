@@ -43,6 +43,7 @@ from .json_body import DecodeError, Decoder, UnknownField, find_dropped_fields, 
 from .owners import AcquiredLocks
 from .query_string import NO_PARAMS, Params, blocking_options, consistency_options
 from .read_cache import ReadCache
+from .shared_filters import is_for_other_records
 
 _SHORT_BODY_BYTES: Final = 64 * 1024
 """Maximum size of a request body that is read without first checking that the token has some write permission."""
@@ -466,15 +467,15 @@ class RequestContext:
     async def _filter_records(self, items: list[Any]) -> list[Any]:
         """Apply `?filter` to a list for which Consul ignores it, because a script may delete everything that it gets.
 
-        Clients may send one expression with all their requests. So if it does not fit the records, the list stays complete. Only
-        lists of ACL objects raise `FilterError` then.
+        Clients may send one expression with all their requests. So if it is meant for other records, the list stays complete.
+        Any other invalid expression raises `FilterError`, and so do all that do not fit a list of ACL objects.
         """
         if items and not isinstance(items[0], Struct):
             return items
         try:
             items = await apply_filter(self.params.get("filter"), type(items[0]), items) if items else items
         except FilterError as error:
-            if self.path.startswith("/v1/acl/"):
+            if self.path.startswith("/v1/acl/") or not await is_for_other_records(self.params.get("filter")):
                 raise
             self.warn([f"The parameter ?filter has no effect, because it does not fit these records: {error}"])
         self.ignored.remove("filter")
