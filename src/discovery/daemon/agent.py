@@ -228,6 +228,10 @@ class Agent:
         self.systemd = SystemdNotifier()
         self._reload_lock = asyncio.Lock()
         """Lock that serializes reloads, so that a reload with older files is never applied after one with newer files."""
+        self._waiting_reload: asyncio.Task[str] | None = None
+        """Reload that has not read the files yet. All callers share it."""
+        self._is_reload_automatic = True
+        """Whether only `auto_reload_config` has asked for the waiting reload."""
         self.finished: asyncio.Future[int] = asyncio.get_running_loop().create_future()
         """Resolves to the exit status when the agent wants to end."""
         self.wants_restart = False
@@ -701,12 +705,24 @@ class Agent:
 
     async def reload(self, *, is_automatic: bool = False) -> None:
         """Read the configuration again, and apply the options that can change while the agent runs. Raises `RequestFailed`."""
-        async with self._reload_lock:
-            with self.systemd.report_reload():
-                await self._reload(is_automatic=is_automatic)
-        self._start_auto_reload()
+        if self._waiting_reload is None:
+            self._waiting_reload = self.tasks.spawn(self._reload_in_turn())
+            self._is_reload_automatic = True
+        self._is_reload_automatic &= is_automatic
+        # A client that disconnects must not cancel the reload of the others, or keep a feature from starting.
+        if error := await asyncio.shield(self._waiting_reload):
+            raise RequestFailed(f"Failed to reload: {error}")
 
-    async def _reload(self, *, is_automatic: bool) -> None:
+    async def _reload_in_turn(self) -> str:
+        """Reload after the running reload has ended. Return the error, or an empty text."""
+        async with self._reload_lock:
+            self._waiting_reload = None
+            with self.systemd.report_reload():
+                error = await self._reload(is_automatic=self._is_reload_automatic)
+        self._start_auto_reload()
+        return error
+
+    async def _reload(self, *, is_automatic: bool) -> str:
         try:
             loaded = await CONFIG_THREADS.run(load, self._schema.features, self._sources)
             if is_automatic:
@@ -718,14 +734,14 @@ class Agent:
             self._loaded = loaded
         except (ConfigError, DiscoveryError, KeyringError, ValueError) as error:
             _log.error("configuration not reloaded, correct the error and reload again", extra=fields(error=error))
-            raise RequestFailed(f"Failed to reload: {self.logs.redact(str(error))}") from None
+            return self.logs.redact(str(error)) or type(error).__name__
         for callback in self._reload_callbacks:
             callback()
-        # A client that disconnects cancels its reload, which must not keep a feature from starting.
-        await asyncio.shield(self.tasks.spawn(self._start_new_features()))
+        await self._start_new_features()
         for warning in loaded.warnings:
             _log.warning(warning)
         _log.info("configuration reloaded")
+        return ""
 
     async def _start_new_features(self) -> None:
         try:
