@@ -538,6 +538,7 @@ TargetGroup:
 Answer:
   Callers: Clients that looked up services during the period.
   Unused: Services that weren't looked up during the period.
+  Unknown: Services without recorded lookups that a lacking source may have used.
   From: Start of the period covered, which can be later than requested.
   To: End of the period covered.
   Lacking: Sources whose lookups are missing for all or part of the period.

@@ -275,6 +275,17 @@ def test_callers_at_peers_are_missing(exported: str, is_missing: bool) -> None:
     assert ask(record("a", use("db")), cluster=cluster, unused=True).lacking == expected
 
 
+@pytest.mark.parametrize("member", [Member("c", FAILED), Member("c")])
+def test_service_is_not_unused_while_an_agent_is_lacking(member: Member) -> None:
+    answer = ask(record("a", use("db")), cluster=with_member(member), unused=True)
+    assert (answer.unused, answer.unknown) == ([], ["web"])
+
+
+def test_export_makes_only_the_exported_service_unknown() -> None:
+    answer = ask(cluster=replace(CLUSTER, exported={"web"}), unused=True)
+    assert (answer.unused, answer.unknown) == (["DB"], ["web"])
+
+
 @pytest.mark.parametrize("seed", range(30))
 def test_each_moment_that_an_agent_lost_in_a_crash_is_missing(seed: int) -> None:
     rng = random.Random(seed)
@@ -313,7 +324,7 @@ def test_anonymous_token_does_not_learn_whether_a_hidden_caller_exists() -> None
 
 def test_hidden_node_still_makes_a_service_used_and_is_missing_without_its_name() -> None:
     answer = ask(record("b", use("web")), identity=token(ALL_SERVICES), cluster=with_member(Member("c", FAILED)), unused=True)
-    assert (answer.unused, answer.lacking) == (["DB"], [missing("", s.DOWN)])
+    assert (answer.unused, answer.unknown, answer.lacking) == ([], ["DB"], [missing("", s.DOWN)])
     answer = ask(identity=token('service "web" { policy = "read" }'), unused=True)
     assert (answer.unused, answer.hidden) == (["web"], True)
 

@@ -211,7 +211,8 @@ def test_report_has_exactly_the_callers_after_restarts_and_names_a_stopped_agent
         answer = expect(first, expected)
         assert (answer["Complete"], list_missing(answer)) == (False, {(third.name, "down")})
         answer = ask(first, "unused")
-        assert (answer["Unused"], answer["Complete"], list_missing(answer)) == (["idle"], False, {(third.name, "down")})
+        assert (answer["Unknown"], answer["Complete"], list_missing(answer)) == (["idle"], False, {(third.name, "down")})
+        assert answer["Unused"] == []
 
     expected |= {row: 1 for row in expected if row.via == "upstream"}
     for server in cluster.servers:

@@ -77,7 +77,7 @@ async def test_answers_never_list_services_of_a_failed_bulk_registration(tmp_pat
         answer = (await leader.call(CALLERS_READ, ReadRequest(unused=True))).answer
         assert (await writes[0]).errors
         assert answer is not None
-        assert answer.unused == ["db"]
+        assert answer.unused + answer.unknown == ["db"]
 
 
 @pytest.mark.effect_of("callers.enabled")

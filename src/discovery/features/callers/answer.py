@@ -347,9 +347,13 @@ class _Builder:
         callers = sorted((row for _, _, row in self._rows), key=_IDENTITY)
         yield
         is_short = start > self._asked_start
+        without_lookups = [] if request.origin else visible
+        is_blind = any(lack.reason != s.PEERS for lack in lacking)
+        unknown = {name for name in without_lookups if is_blind or self._concerns_peers([name])}
         answer = s.Answer(
             callers=callers,
-            unused=[] if request.origin else visible,
+            unused=[name for name in without_lookups if name not in unknown],
+            unknown=sorted(unknown),
             start=start_text,
             end=format_time(cluster.now),
             # The order must not reveal a hidden name.

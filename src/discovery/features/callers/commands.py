@@ -62,10 +62,12 @@ def _format_findings(args: Arguments, answer: Json) -> str:
     if answer["Callers"]:
         rows = sorted(callers.sort_by_last_use(answer["Callers"]), key=lambda caller: caller["Service"])
         return _format_columns([_describe_row(caller, answer) for caller in rows])
-    if answer["Unused"]:
-        return "\n".join(
-            ["No lookups were recorded for these services:", *(f"  {escape_unprintable(one)}" for one in answer["Unused"])]
-        )
+    lists = {
+        "No lookups were recorded for these services:": answer["Unused"],
+        "It is unknown whether these services are used, because some lookups are not recorded:": answer.get("Unknown"),
+    }
+    if parts := ["\n  ".join([title, *map(escape_unprintable, names)]) for title, names in lists.items() if names]:
+        return "\n\n".join(parts)
     start = "As far as your token can see, no" if answer["Hidden"] else "No"
     if args.flag("unused"):
         return "All services that your token can read are in use." if answer["Hidden"] else "All services are in use."

@@ -79,6 +79,7 @@ class Lack(Record, frozen=True, kw_only=True):
 class Answer(Record, frozen=True, kw_only=True):
     """Callers, or the services without one, between the times `From` and `To`. That period may be shorter than the requested one.
 
+    - `unknown`: services without recorded lookups that a lacking source may have used. They are not in `unused`.
     - `time`: when the answer was computed. Until `To`, every agent that is not lacking has reported its lookups.
     - `complete`: nothing is lacking, hidden or cut off, and the period begins as early as requested.
     - `hidden`: the token may not read some of the callers or services.
@@ -87,6 +88,7 @@ class Answer(Record, frozen=True, kw_only=True):
 
     callers: list[Caller] = always(new_list)
     unused: list[str] = always(new_list)
+    unknown: list[str] = always(new_list)
     start: str = always(str, name="From")
     end: str = always(str, name="To")
     lacking: list[Lack] = always(new_list)
