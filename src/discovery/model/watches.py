@@ -1,5 +1,13 @@
 """Rules of watches, for `discovery watch` and for the agent: the query of each type, and which responses reach the handler.
 
+An empty result may mean that the data is gone, or that the token has lost its permissions. A handler that mistakes the second
+for the first would, for example, empty a load balancer. The response's headers cannot tell the two apart, because a token that
+may read only a part of the data always gets filtered results, and its handler must still learn that this part is gone. So:
+
+1. `record_response` holds back an empty result that ACLs may have filtered.
+2. The caller asks the servers whether the token may still read an item of the previous result (`rules_to_check`).
+3. If it may, that item is really gone, and the next empty response reaches the handler. Otherwise the watch keeps waiting.
+
 Source: Consul documentation (watches), and the error messages of `consul watch`.
 """
 
@@ -12,9 +20,14 @@ from discovery.base.identifiers import compute_event_index
 
 INDEX_VARIABLE: Final = "CONSUL_INDEX"
 FIRST_RETRY_SECONDS: Final = 5.0
-MAX_RETRY_SECONDS: Final = 180.0
+MAX_RETRY_SECONDS: Final = 10.0
 HIDDEN_HEADER: Final = "X-Discovery-Hidden-By-ACLs"
 """Header of an empty response to a watch whose token may not read all that it watches (`http/hidden_results.py`)."""
+_PERMISSION_LAG_SECONDS: Final = 2.0
+"""Time within which a client agent learns of a changed permission, and begins to send `HIDDEN_HEADER`."""
+_HELD_WAIT: Final = "10s"
+"""Duration of a query while a result is held back. A permission that returns between two queries does not end the second one."""
+_MAX_UNDELIVERED_EVENTS: Final = 256
 _EMPTY_RESULTS: Final = ("null", "[]", "{}")
 _WITHOUT_VALUE: Final = ("",)
 _KEY_TYPES: Final = ("key", "keyprefix")
@@ -125,42 +138,44 @@ def _select_checks(values: Mapping[str, Any]) -> str:
 
 
 class WatchProgress:
-    """State of a running watch: its last index and result, and the number of failures in a row."""
+    """State of a running watch: the last result for its handler, and whether a newer one is held back.
 
-    def __init__(self, query: WatchQuery) -> None:
+    `is_anonymous` says that the watch may have no token while ACLs are enabled. The servers then do not mark filtered results.
+    """
+
+    def __init__(self, query: WatchQuery, *, is_anonymous: bool = False) -> None:
         self._query = query
+        self._trusts_header = not is_anonymous
         self._blocking: dict[str, str] = {}
         self._index = 0
         self._result = ""
-        self._failures = 0
-        self._is_hidden = False
+        self._is_marked = False
+        self._accepts_empty = False
+        self._accepts_unmarked = False
+        self.rules_to_check: list[ReadRule] = []
+        """Permissions that the caller must check after a response, if there are any. It then calls `record_permission`."""
+        self.is_hidden = False
+        """Whether ACLs have emptied the current result."""
 
     @property
     def params(self) -> dict[str, str | tuple[str, ...]]:
         """Parameters of the next request."""
         return {**self._query.params, **self._blocking}
 
-    def record_failure(self) -> float:
-        """Record a failed request, and return the seconds to wait before the next. The wait grows with each failure in a row."""
-        self._failures += 1
+    def record_failure(self) -> None:
+        """Record a failed request. The next one does not wait, because another server may have other data at the same index."""
         self._blocking = {}
-        return min(FIRST_RETRY_SECONDS * self._failures**2, MAX_RETRY_SECONDS)
+        self._accepts_empty = self._accepts_unmarked = False
 
-    def record_filtering(self, is_filtered: bool) -> bool:
-        """Record whether ACLs may have filtered the last response. Return whether they have just begun to hide the result."""
-        was_hidden = self._is_hidden
-        self._is_hidden = is_filtered and self._result in _EMPTY_RESULTS
-        return self._is_hidden and not was_hidden
+    def record_response(self, status: int, index: int, body: bytes, *, is_marked: bool = False) -> str | None:
+        """Return the line of JSON for the handler, or None if there is none. Raises `ValueError` if `body` is not JSON.
 
-    def record_response(self, status: int, index: int, body: bytes) -> str | None:
-        """Return the line of JSON for the handler, or None if nothing has changed. Raises `ValueError` if `body` is not JSON."""
+        `is_marked` says that the response has a header about filtering by ACLs.
+        """
         type_name = self._query.type
         result = _format_result(type_name, body.decode()) if status == 200 else "null"
         previous_index = self._index
         previous_result = self._result
-        self._index = index
-        self._result = result
-        self._failures = 0
         if type_name == "agent_service":
             self._blocking = {"hash": json.loads(result)["ContentHash"]}
         elif index < previous_index and type_name != "event":
@@ -169,15 +184,80 @@ class WatchProgress:
         else:
             # Index 0 would make the next query return immediately.
             self._blocking = {"index": str(max(index, 1))}
-        if result == previous_result:
+        is_held = self._hold_back(result, is_marked=is_marked)
+        if not (is_held and type_name == "event"):
+            self._index = index
+        if is_held or result == previous_result:
             return None
-        if previous_result and result in _EMPTY_RESULTS and type_name != "key":
-            # A client agent can learn of a lost permission up to a second after the result, so check for `HIDDEN_HEADER` again.
-            self._blocking["wait"] = "2s"
+        self._result = result
         if type_name == "event" and previous_result:
             events = _select_new_events(json.loads(result), previous_index)
             return _ENCODER.encode(events) + "\n" if events else None
         return result + "\n"
+
+    def _hold_back(self, result: str, *, is_marked: bool) -> bool:
+        """Return whether `result` must not reach the handler for now, and set `rules_to_check` and `is_hidden`."""
+        is_accepted = self._accepts_empty or (self._accepts_unmarked and not is_marked)
+        self._accepts_empty = self._accepts_unmarked = False
+        self._is_marked = is_marked
+        self.rules_to_check = []
+        if result not in _EMPTY_RESULTS or is_accepted or self._query.type == "key":
+            self.is_hidden = False
+        elif self._result and self._result not in _EMPTY_RESULTS:
+            if is_marked or not self._trusts_header:
+                self.rules_to_check = _list_rules_of_first_item(self._query.type, self._result)
+                return True
+            self.is_hidden = False
+        elif is_marked and not self._result and self._query.type == "keyprefix":
+            # Without an earlier item, the directory stands in for its keys.
+            prefix = self._query.path.removeprefix(WATCH_TYPES["keyprefix"].path)
+            self.rules_to_check = [ReadRule("key", prefix and prefix.removesuffix("/") + "/", is_prefix=False)]
+            return True
+        else:
+            self.is_hidden = is_marked
+        if self.is_hidden:
+            self._blocking["wait"] = _HELD_WAIT
+        return self.is_hidden
+
+    def record_permission(self, is_allowed: bool | None) -> float:
+        """Record whether the token has `rules_to_check`, or None if the agent does not say. Return the seconds to pause."""
+        self.is_hidden = self._is_marked and not is_allowed
+        if self.is_hidden:
+            self._blocking["wait"] = _HELD_WAIT
+            return 0.0
+        # The permission may have returned since the response, so the result is read again.
+        self._blocking = {}
+        if is_allowed is False:
+            # Either the header comes late, or ACLs only report what they would deny.
+            self._accepts_unmarked = True
+            return _PERMISSION_LAG_SECONDS
+        self._accepts_empty = True
+        return 0.0
+
+
+def _list_rules_of_first_item(type_name: str, result: str) -> list[ReadRule]:
+    """Return the permissions that a token needs to see the first item of a result that is not empty."""
+    item = json.loads(result) if type_name == "services" else next(_decode_items(result))
+    match type_name:
+        case "keyprefix":
+            names = {"key": item["Key"]}
+        case "services":
+            names = {"service": next(iter(item))}
+        case "service":
+            names = {"node": item["Node"]["Node"], "service": item["Service"]["Service"]}
+        case "event":
+            names = {"event": item["Name"]}
+        case _:
+            names = {"node": item["Node"], "service": item.get("ServiceName")}
+    return [ReadRule(resource, name, is_prefix=False) for resource, name in names.items() if name]
+
+
+def replace_undelivered(type_name: str, undelivered: str, result: str) -> str:
+    """Return the line for a handler that has not accepted the previous line. A line of events has only the new ones."""
+    if type_name != "event":
+        return result
+    events = [*(json.loads(undelivered) or ()), *json.loads(result)]
+    return _ENCODER.encode(events[-_MAX_UNDELIVERED_EVENTS:]) + "\n"
 
 
 def _format_result(type_name: str, text: str) -> str:

@@ -1,15 +1,17 @@
-"""Warnings for watches whose results are empty because of ACLs."""
+"""Watches whose results are empty because of ACLs."""
 
 import json
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 from discovery.acl.identity import ANONYMOUS_ACCESSOR
+from discovery.base.identifiers import compute_event_index
 from discovery.model.watches import WatchProgress, build_query
 from tests.framework.agents import Agent, Cluster, running
-from tests.framework.command_line import run_in_process
+from tests.framework.command_line import run_in_process, start
 from tests.framework.waiting import until
 
 pytestmark = pytest.mark.processes("child processes")
@@ -73,14 +75,16 @@ def expect(agent: Agent, watch: dict[str, str], token: str, *, is_empty: bool, w
         code, out, err = run_in_process("watch", *flags, f"-token={token}", address=f"{agent.address}:8500")
         assert "private" not in err
         assert TOKEN not in err
-        return code == 0 and (not json.loads(out), err.count(WARNING)) == (is_empty, warns)
+        if warns:
+            return (code, out, err.count(WARNING)) == (1, "", 1)
+        return (code, err) == (0, "") and (not json.loads(out)) == is_empty
 
     until(matches, f"{is_empty=} and {warns=} for {watch} at {agent.name}")
 
 
 @pytest.mark.parametrize("token", ["", TOKEN])
 @pytest.mark.parametrize("missing", sorted(RESOURCES))
-def test_command_warns_when_missing_permission_empties_result(missing: str, token: str, cluster: Cluster) -> None:
+def test_command_fails_when_missing_permission_empties_result(missing: str, token: str, cluster: Cluster) -> None:
     grant(cluster.servers[0], RESOURCES - {missing})
     for agent in cluster.agents:
         for watch, needed in WATCHES:
@@ -101,18 +105,20 @@ def test_anonymous_warning_does_not_depend_on_hidden_data(cluster: Cluster) -> N
 
 
 @pytest.mark.parametrize("source", ["anonymous", "the watch's token", "acl.tokens.default"])
-def test_agent_warns_once_when_token_loses_permissions(source: str, cluster: Cluster) -> None:
+def test_agent_warns_once_and_skips_handler_without_permissions(source: str, cluster: Cluster, tmp_path: Path) -> None:
     agent = cluster.clients[0]
     file = agent.log_file.parent / "watches.json"
     grant(agent, RESOURCES)
     for token in ("", TOKEN):
         expect(agent, {"type": "event"}, token, is_empty=False, warns=False)
-    start = len(agent.log())
+    offset = len(agent.log())
 
     def find_lines(text: str) -> list[str]:
-        return [line for line in agent.log()[start:].splitlines() if text in line]
+        return [line for line in agent.log()[offset:].splitlines() if text in line]
 
-    watches = [watch | {"args": ["true"], "token": TOKEN if source == "the watch's token" else ""} for watch, _ in WATCHES]
+    results = tmp_path / "results"
+    handler = {"args": ["sh", "-c", f"cat >> {results}"]}
+    watches = [watch | handler | {"token": TOKEN if source == "the watch's token" else ""} for watch, _ in WATCHES]
     tokens = {"default": TOKEN if source == "acl.tokens.default" else ""}
     file.write_text(json.dumps({"watches": watches, "acl": {"tokens": tokens}}))
     try:
@@ -123,14 +129,73 @@ def test_agent_warns_once_when_token_loses_permissions(source: str, cluster: Clu
         until(lambda: put(agent, "event/fire/deploy") and len(find_lines(WARNING)) >= len(WATCHES), "the warnings")
         assert [source in line and "private" not in line for line in find_lines(WARNING)] == [True] * len(WATCHES)
         assert TOKEN not in agent.log()
+        assert results.read_text().count("\n") >= len(WATCHES)
+        assert all(map(json.loads, results.read_text().splitlines()))
     finally:
         file.unlink()
         put(agent, "agent/reload")
 
 
-def test_warning_repeats_only_after_result_was_visible() -> None:
-    progress = WatchProgress(build_query("nodes", {}))
-    for index, (body, warns) in enumerate([(b"[]", True), (b"[]", False), (b"[{}]", False), (b"[]", True), (b"[]", False)]):
-        progress.record_response(200, index, body)
-        assert progress.record_filtering(True) == warns
-        progress.record_failure()
+def test_handler_learns_that_the_readable_part_is_gone(cluster: Cluster, tmp_path: Path) -> None:
+    """Each result is filtered, because the token may read only one key and one node."""
+    agent = cluster.clients[0]
+    grant(agent, {"service"}, 'key "app/own" { policy = "read" } node "own" { policy = "read" }')
+    put(agent, "kv/app/own", b"1")
+    put(agent, "catalog/register", {"Node": "own", "Address": "127.0.0.8", "Service": {"Service": "web"}})
+    watches = [WATCHES[0][0], WATCHES[3][0]]
+    results = tmp_path / "results"
+    results.touch()
+    handler = {"args": ["sh", "-c", f"cat >> {results}"]}
+    for watch in watches:
+        expect(agent, watch, TOKEN, is_empty=False, warns=False)
+    file = agent.log_file.parent / "watches.json"
+    file.write_text(json.dumps({"watches": [watch | handler | {"token": token} for watch in watches for token in ("", TOKEN)]}))
+    try:
+        put(agent, "agent/reload")
+        until(lambda: results.read_text().count("\n") == 4, "the first results")
+        agent.http("DELETE", f"/v1/kv/app/own?token={ROOT}")
+        put(agent, "catalog/deregister", {"Node": "own"})
+        until(lambda: sorted(results.read_text().splitlines()[4:]) == ["[]", "[]", "null", "null"], "the empty results")
+    finally:
+        file.unlink()
+        put(agent, "agent/reload")
+
+
+def test_command_skips_handler_until_permission_returns(cluster: Cluster) -> None:
+    agent = cluster.clients[0]
+    watch = WATCHES[0][0]
+    grant(agent, RESOURCES)
+    expect(agent, watch, TOKEN, is_empty=False, warns=False)
+    arguments = ("watch", "-type=keyprefix", "-prefix=app/", f"-token={TOKEN}", "cat")
+    with start(*arguments, address=f"{agent.address}:8500") as process:
+        assert process.stdout is not None
+        assert process.stderr is not None
+        try:
+            assert "app/private" in process.stdout.readline()
+            grant(agent, set())
+            assert WARNING in process.stderr.readline()
+            grant(agent, RESOURCES)
+            put(agent, "kv/app/private", b"2")
+            assert "Mg==" in process.stdout.readline()
+        finally:
+            process.kill()
+
+
+@pytest.mark.parametrize("is_reporting", [False, True])
+def test_anonymous_watch_waits_for_a_late_header(is_reporting: bool) -> None:
+    """The header never comes if ACLs only report what they would deny."""
+    progress = WatchProgress(build_query("nodes", {}), is_anonymous=True)
+    assert progress.record_response(200, 1, b'[{"Node":"a"}]')
+    assert progress.record_response(200, 2, b"[]") is None
+    assert progress.record_permission(False) > 1
+    assert progress.record_response(200, 2, b"[]", is_marked=not is_reporting) == ("[]\n" if is_reporting else None)
+
+
+def test_old_events_are_not_repeated_when_permission_returns() -> None:
+    old, new = ({"ID": f"{number:08}-0000-4000-8000-000000000000", "Name": "deploy"} for number in (1, 2))
+    progress = WatchProgress(build_query("event", {}))
+    assert progress.record_response(200, compute_event_index(old["ID"]), json.dumps([old]).encode())
+    assert progress.record_response(200, 1, b"[]", is_marked=True) is None
+    progress.record_permission(False)
+    assert progress.is_hidden
+    assert json.loads(progress.record_response(200, 2, json.dumps([old, new]).encode()) or "") == [new]

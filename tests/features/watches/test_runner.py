@@ -159,6 +159,40 @@ def test_http_handler_receives_result_index_and_headers(agent: Agent) -> None:
     assert "-secret" not in agent.log() + str(agent.http("GET", f"/v1/agent/self?token={TOKEN}"))
 
 
+def test_http_handler_is_retried_with_all_missed_events(agent: Agent) -> None:
+    statuses = [200, 503, 200]
+    bodies: queue.Queue[Any] = queue.Queue()
+
+    class Receiver(BaseHTTPRequestHandler):
+        def do_POST(self) -> None:
+            events = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
+            payloads = [base64.b64decode(event["Payload"]) for event in events]
+            # The second event is fired while the first one keeps failing.
+            status = 503 if payloads == [b"1"] else statuses.pop(0)
+            self.send_response(status)
+            self.send_header("Content-Length", "0")
+            self.end_headers()
+            bodies.put((status, payloads))
+
+    with HTTPServer(("127.0.0.1", 0), Receiver) as server:
+        threading.Thread(target=server.serve_forever, args=(0.05,), daemon=True).start()
+        try:
+            config = {"path": f"http://127.0.0.1:{server.server_port}/"}
+            configure(agent, {"type": "event", "name": "retried", "handler_type": "http", "http_handler_config": config})
+            assert bodies.get(timeout=TIMEOUT_SECONDS) == (200, [])
+            put(agent, "event/fire/retried", b"1")
+            assert bodies.get(timeout=TIMEOUT_SECONDS) == (503, [b"1"])
+            put(agent, "event/fire/retried", b"2")
+            while (received := bodies.get(timeout=TIMEOUT_SECONDS))[1] == [b"1"]:
+                pass
+            assert [received, bodies.get(timeout=TIMEOUT_SECONDS)] == [(503, [b"1", b"2"]), (200, [b"1", b"2"])]
+            statuses.append(200)
+            put(agent, "event/fire/retried", b"3")
+            assert bodies.get(timeout=TIMEOUT_SECONDS) == (200, [b"3"])
+        finally:
+            server.shutdown()
+
+
 def test_agent_without_http_port_starts_and_stops_handler(tmp_path: Path) -> None:
     watch = f'watches {{ type = "nodes" args = ["sh", "-c", "echo $$ > {tmp_path}/pid; exec sleep 100"] }}'
     agent = Agent(tmp_path, "closed", "-dev", "-http-port=-1", f"-hcl={watch}").start()

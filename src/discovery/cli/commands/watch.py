@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import random
 import signal
 import subprocess
 import sys
@@ -9,7 +10,8 @@ import time
 from collections.abc import Iterator
 from typing import Final
 
-from discovery.api_client.client import Client, RequestError
+from discovery.api_client.client import Client, RequestError, StatusError
+from discovery.base.backoff import Backoff
 from discovery.cli import subprocesses
 from discovery.cli.action import Action
 from discovery.cli.client import create_client, error_context
@@ -18,7 +20,17 @@ from discovery.cli.errors import CommandError, UsageError
 from discovery.cli.flags import ARGUMENTS, Arguments, Flag, FlagType
 from discovery.cli.output import JSON_FORMAT, print_json
 from discovery.model import read_purposes
-from discovery.model.watches import HIDDEN_HEADER, INDEX_VARIABLE, WATCH_TYPES, WatchProgress, WatchQuery, build_query
+from discovery.model.watches import (
+    FIRST_RETRY_SECONDS,
+    HIDDEN_HEADER,
+    INDEX_VARIABLE,
+    MAX_RETRY_SECONDS,
+    WATCH_TYPES,
+    ReadRule,
+    WatchProgress,
+    WatchQuery,
+    build_query,
+)
 from discovery.syntax.go_text import parse_bool
 
 _TEXT_FLAGS: Final = ("filter", "key", "name", "prefix", "service", "service-id", "state")
@@ -47,41 +59,61 @@ def _watch(args: Arguments) -> None:
     with error_context("Error querying Consul agent"):
         client.get("/v1/agent/self")
     with contextlib.suppress(KeyboardInterrupt), subprocesses.raise_on_interrupt():
-        for index, result in _watch_results(query, client):
+        for index, result in _watch_results(query, client, is_single=not args.positional):
             if not args.positional:
                 print_json(json.loads(result))
                 return
             _run_program(args, index, result)
 
 
-def _watch_results(query: WatchQuery, client: Client) -> Iterator[tuple[int, str]]:
+def _watch_results(query: WatchQuery, client: Client, *, is_single: bool) -> Iterator[tuple[int, str]]:
     """Yield the index and the result, first immediately and then after each change.
 
-    A failed request is reported and retried after increasing pauses.
+    A failed request is reported and retried. A result that ACLs have emptied is skipped, or raises `CommandError` if `is_single`.
     """
-    progress = WatchProgress(query)
+    progress = WatchProgress(query, is_anonymous=not client.endpoint.token_source)
+    backoff = Backoff(first_seconds=FIRST_RETRY_SECONDS, max_seconds=MAX_RETRY_SECONDS)
+    has_warned = False
     while True:
         try:
             response = client.get(query.path, progress.params, accept=query.statuses)
-            result = progress.record_response(response.status, response.index, response.body)
+            is_marked = not response.headers.isdisjoint(_FILTER_HEADERS)
+            result = progress.record_response(response.status, response.index, response.body, is_marked=is_marked)
+            if progress.rules_to_check:
+                time.sleep(progress.record_permission(_may_read(client, progress.rules_to_check)))
         except (RequestError, ValueError) as error:
-            pause = progress.record_failure()
+            progress.record_failure()
+            pause = backoff.advance(random.Random())
             print(f"Watch (type: {query.type}) errored: {error}, retry in {pause:.0f}s", file=sys.stderr, flush=True)
             time.sleep(pause)
             continue
-        if progress.record_filtering(not response.headers.isdisjoint(_FILTER_HEADERS)):
-            _warn_hidden(query, client.endpoint.token_source)
+        backoff.reset()
+        if progress.is_hidden and not has_warned:
+            explanation = _explain_hidden(query, client.endpoint.token_source)
+            if is_single:
+                raise CommandError(f"Error! {explanation}")
+            print(f"Warning: {explanation}", file=sys.stderr, flush=True)
+        has_warned = progress.is_hidden
         if result is not None:
             yield response.index, result
 
 
-def _warn_hidden(query: WatchQuery, token_source: str | None) -> None:
+def _may_read(client: Client, rules: list[ReadRule]) -> bool | None:
+    """Return whether the token has all `rules`, or None if the agent rejects the question, as it does without ACLs."""
+    queries = [{"Resource": rule.resource, "Segment": rule.name, "Access": "read"} for rule in rules]
+    try:
+        return all(result["Allow"] for result in client.post("/v1/internal/acl/authorize", queries).json())
+    except StatusError as error:
+        if error.status in (401, 403, 404, 405):
+            return None
+        raise
+
+
+def _explain_hidden(query: WatchQuery, token_source: str | None) -> str:
     token = f"the token from {token_source}" if token_source else "the agent's acl.tokens.default, or else the anonymous token"
-    print(
-        f"Warning: The result of the {query.type} watch ({query.path}) is empty and may be filtered by ACLs. It uses {token}. "
-        f"Pass a token that may read {query.describe_needed_rules()}.",
-        file=sys.stderr,
-        flush=True,
+    return (
+        f"The result of the {query.type} watch ({query.path}) is empty and may be filtered by ACLs. It uses {token}. "
+        f"Pass a token that may read {query.describe_needed_rules()}."
     )
 
 

@@ -144,7 +144,10 @@ def test_watch_reports_a_failed_request_and_retries(fake_agent: FakeAgent) -> No
     process = start("watch", "-type=services", "cat", address=fake_agent.address)
     assert process.stderr is not None
     error_line = process.stderr.readline()
-    assert error_line == "Watch (type: services) errored: Unexpected response code: 500 (No cluster leader), retry in 5s\n"
+    assert error_line in [
+        f"Watch (type: services) errored: Unexpected response code: 500 (No cluster leader), retry in {seconds}s\n"
+        for seconds in range(2, 6)
+    ]
     fake_agent.set_response("GET /v1/catalog/services", {"back": []})
     assert read_lines(process, 1) == ['{"back":[]}']
     assert interrupt(process)[0] == 0
