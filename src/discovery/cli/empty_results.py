@@ -23,12 +23,7 @@ class EmptyResults:
             self.record_content()
         elif get_header("X-Consul-Results-Filtered-By-ACLs") == "true":
             self._is_certain = True
-            self._explanation = f"Results are filtered by ACLs, and no token was given. {SET_TOKEN}"
-            if token_source:
-                self._explanation = (
-                    f"Results are filtered by ACLs: the token from {token_source} may not read them. "
-                    '"discovery acl token read -self" shows its policies.'
-                )
+            self._explanation = explain_filtering(token_source)
         elif not (token_source or self._is_certain) and get_header("X-Consul-Default-ACL-Policy") == "deny":
             # Agents do not tell a caller without a token whether anything is missing.
             self._explanation = f"Results may be filtered by ACLs, and no token was given. {SET_TOKEN}"
@@ -40,6 +35,16 @@ class EmptyResults:
     def explain(self) -> str:
         """Return a line for stderr that says that ACLs may have hidden results, or an empty text if there is no sign of that."""
         return self._explanation if self._is_certain or not self._has_content else ""
+
+
+def explain_filtering(token_source: str) -> str:
+    """Return the explanation for a result from which ACLs have removed entries."""
+    if not token_source:
+        return f"Results are filtered by ACLs, and no token was given. {SET_TOKEN}"
+    return (
+        f"Results are filtered by ACLs: the token from {token_source} may not read them. "
+        '"discovery acl token read -self" shows its policies.'
+    )
 
 
 def _is_empty(body: bytes) -> bool:

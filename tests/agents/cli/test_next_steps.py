@@ -21,7 +21,7 @@ LISTS = {
     "catalog services -node=s1": 0,
     "kv get -keys": 0,
     "kv get -recurse": 0,
-    "kv export": 0,
+    "kv export": 1,
     "intention list": 2,
     "config list -kind=service-defaults": 0,
 }

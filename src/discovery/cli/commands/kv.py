@@ -20,6 +20,7 @@ from discovery.api_client.keys import (
 from discovery.cli.action import Action, Group
 from discovery.cli.bulk_keys import KeyChange, write_change, write_changes
 from discovery.cli.client import create_client, error_context
+from discovery.cli.complete_reads import read_all_pairs
 from discovery.cli.endpoint import SERVER_FLAGS
 from discovery.cli.errors import CommandError
 from discovery.cli.escaping import escape_controls
@@ -66,8 +67,13 @@ def _get(args: Arguments) -> None:
             _show_pair(args, key, decode_pairs(create_client(args).get(key_path(key), accept=(200, 404))))
 
 
-def _read_pairs(args: Arguments, prefix: str, progress: Progress | None = None) -> Iterator[dict[str, Any]]:
-    """Yield the entries below `prefix`, from the file of `-snapshot` or from the cluster."""
+def _read_pairs(
+    args: Arguments, prefix: str, progress: Progress | None = None, *, needs_all: bool = False
+) -> Iterator[dict[str, Any]]:
+    """Yield the entries below `prefix`, from the file of `-snapshot` or from the cluster.
+
+    With `needs_all`, raise `CommandError` if ACLs hide some of them.
+    """
     if args.text("snapshot"):
         # That module loads the whole state package, which would slow down the start of each `kv` command.
         from .snapshot import read_saved_pairs
@@ -75,7 +81,8 @@ def _read_pairs(args: Arguments, prefix: str, progress: Progress | None = None) 
         yield from read_saved_pairs(args, prefix, progress)
     else:
         client = create_client(args)
-        yield from read_pairs(client.with_progress(progress.advance) if progress else client, prefix)
+        read = read_all_pairs if needs_all else read_pairs
+        yield from read(client.with_progress(progress.advance) if progress else client, prefix)
 
 
 def _list_keys(args: Arguments, prefix: str) -> list[str]:
@@ -238,7 +245,7 @@ def _export(args: Arguments) -> None:
         advice = f'To include keys that begin with exactly "{prefix}", export "{widen_prefix(prefix)}".'
         print(f'Warning: the prefix is read as "{clean_path(prefix)[1:]}". {advice}', file=sys.stderr)
     with error_context(_QUERY_FAILED), Progress("Exporting keys", "bytes") as progress:
-        pairs = _read_pairs(args, prefix, progress)
+        pairs = _read_pairs(args, prefix, progress, needs_all=True)
         # The last entry is printed later, because it has no comma. A list without its end is invalid, so an error is noticed.
         lines = "["
         for number, pair in enumerate(pairs):
@@ -250,9 +257,16 @@ def _export(args: Arguments) -> None:
 
 def _import(args: Arguments) -> None:
     require_arguments(1, args.positional, "Error! Missing DATA argument")
+    _validate_key(args.text("prefix"))
     data = read_value(args.positional[0])
     with Progress("Checking keys"):
         changes = [_add_prefix(args.text("prefix"), change) for change in _parse_entries(data)]
+    if unusual := [change.key for change in changes if not fits_in_path(change.key)]:
+        print(
+            f'Warning: names such as "{escape_controls(unusual[0])}" are imported unchanged ({len(unusual)} in all). '
+            "Most clients cannot address them because of their slashes or dots.",
+            file=sys.stderr,
+        )
     with Progress("Importing keys", "keys", len(changes)) as progress:
         for batch in write_changes(create_client(args), changes):
             progress.advance(len(batch))
@@ -263,9 +277,7 @@ def _import(args: Arguments) -> None:
 
 
 def _add_prefix(prefix: str, change: KeyChange) -> KeyChange:
-    key = f"{prefix.rstrip('/')}/{change.key}" if prefix else change.key
-    _validate_key(key)
-    return change._replace(key=key)
+    return change._replace(key=f"{prefix.rstrip('/')}/{change.key}") if prefix else change
 
 
 def _parse_entries(data: bytes) -> Sequence[KeyChange]:
@@ -375,6 +387,7 @@ KV: Final = Group(
             "Exports the keys under a prefix as JSON",
             _export,
             (*SERVER_FLAGS, JSON_FORMAT, _SNAPSHOT),
+            "The command fails if ACLs hide any of these keys.",
             examples=("app/ > app.json", "-snapshot=backup.snap app/ > app.json"),
         ),
         "import": Action(
