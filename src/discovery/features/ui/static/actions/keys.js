@@ -2,7 +2,7 @@
 import { encodeKeys } from "../core/api.js";
 import { count } from "../core/format.js";
 import { keyLink, navigate } from "../core/router.js";
-import { deleteEntries, isFolder, parentFolder, readEntries, writeEntry } from "../keys/requests.js";
+import { deleteEntries, isFolder, parentFolder, readAllEntries, readEntries, writeEntry } from "../keys/requests.js";
 import { cli, confirmAction, shell } from "./confirm.js";
 
 const TRANSACTION_SIZE = 64;
@@ -10,7 +10,7 @@ const MAX_COMMANDS = 200;
 
 /** Download the keys in the format of `discovery kv export`. */
 export async function exportKeys(key) {
-  const entries = (await readEntries(key)).map(({ Key, Flags, Value }) => ({ key: Key, flags: Flags, value: Value ?? "" }));
+  const entries = (await readAllEntries(key)).map(({ Key, Flags, Value }) => ({ key: Key, flags: Flags, value: Value ?? "" }));
   const href = URL.createObjectURL(new Blob([encodeKeys(entries, "\t"), "\n"], { type: "application/json" }));
   Object.assign(document.createElement("a"), { href, download: `${key.split("/").findLast(Boolean) ?? "keys"}.json` }).click();
   URL.revokeObjectURL(href);

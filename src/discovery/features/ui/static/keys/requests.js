@@ -1,5 +1,5 @@
 /** @file Reads and conditional writes of keys. Names that do not fit into a path are sent in a transaction. */
-import { path, send, usePoll, useWatch } from "../core/api.js";
+import { ApiError, path, request, send, usePoll, useWatch } from "../core/api.js";
 import { fitsInPath } from "../core/router.js";
 import { fromBase64 } from "./values.js";
 
@@ -14,6 +14,15 @@ const transact = async (operation) => ((await send("PUT", "txn", [{ KV: operatio
 export async function readEntries(key) {
   if (fitsInPath(key)) return (await send("GET", path`kv/${key}` + (isFolder(key) ? "?recurse" : ""))) ?? [];
   return (await transact({ Verb: "get-tree", Key: key })).filter((entry) => isFolder(key) || entry.Key === key);
+}
+
+/** Return the entries like `readEntries`, but fail if ACLs hide some of them. */
+export async function readAllEntries(key) {
+  if (!fitsInPath(key) || !isFolder(key)) return readEntries(key);
+  const target = path`kv/${key}?recurse`;
+  const { data, headers } = await request("GET", target);
+  if (headers.get("X-Consul-Results-Filtered-By-ACLs") !== "true") return data ?? [];
+  throw new ApiError("Permission denied: the token may not read all keys in this directory", `GET /v1/${target}`, 403);
 }
 
 /** Return a query whose data is a list with the entry, or empty. */
