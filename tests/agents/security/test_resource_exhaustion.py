@@ -116,9 +116,12 @@ def test_large_body_is_read_for_a_token_that_can_write(agent: Agent) -> None:
 
 
 @pytest.mark.parametrize("is_chunked", [False, True])
-def test_default_limit_for_a_body_is_small(agent: Agent, stack: contextlib.ExitStack, is_chunked: bool) -> None:
-    target = f"/v1/catalog/register?token={MANAGEMENT}"
-    assert read_status(start_upload(stack, agent, target, 600_000, is_chunked=is_chunked)) == 413
+@pytest.mark.parametrize(("path", "size"), [("catalog/deregister", 600_000), ("catalog/register", 8_400_000)])
+def test_default_limit_for_a_body_is_small(
+    agent: Agent, stack: contextlib.ExitStack, is_chunked: bool, path: str, size: int
+) -> None:
+    target = f"/v1/{path}?token={MANAGEMENT}"
+    assert read_status(start_upload(stack, agent, target, size, is_chunked=is_chunked)) == 413
 
 
 @pytest.mark.parametrize("is_chunked", [False, True])

@@ -17,6 +17,7 @@ from discovery.http.lookups import services_in_filter
 from discovery.http.openapi.operation import documented
 from discovery.http.request.context import DONE, RequestContext
 from discovery.http.request.json_body import PROXY_RULES, Decoder, FieldRules
+from discovery.http.request.long_reports import MAX_REPORT_BYTES
 from discovery.http.request.query_string import blocking_options, parse_wait
 from discovery.http.response.reply import Reply, header, to_json
 from discovery.http.routes import ANY_NAME, Route, without_namespaces
@@ -461,7 +462,7 @@ async def set_check_critical(context: RequestContext) -> Reply:
 
 @documented("Sets the status and output of a TTL check.", subpath="{check}", body=CheckUpdate)
 async def update_check(context: RequestContext) -> Reply:
-    update = await context.decode_body(_update_body)
+    update = await context.decode_body(_update_body, min_limit=MAX_REPORT_BYTES)
     if update.status not in _STATUSES:
         raise InvalidRequest(f"Invalid check status: '{update.status}'")
     return await _update_ttl_check(context, update.status, update.output)

@@ -11,6 +11,7 @@ from discovery.http.openapi.operation import CATALOG, COMMON, CONSISTENCY, INSTA
 from discovery.http.request.cached_reads import read_cached
 from discovery.http.request.context import RequestContext
 from discovery.http.request.json_body import CATALOG_RULES, Decoder
+from discovery.http.request.long_reports import MAX_REPORT_BYTES, cut_outputs
 from discovery.http.request.query_string import parse_key_value_pairs
 from discovery.http.response.reply import Reply
 from discovery.http.routes import Route, without_namespaces
@@ -64,7 +65,8 @@ _deregister_body: Final = Decoder(DeregisterBody)
 
 @documented("Registers a node, and optionally a service and checks.", params=COMMON, body=RegisterRequest, reply=bool)
 async def register(context: RequestContext) -> Reply:
-    body = await context.decode_body(_register_body, to_catalog=True)
+    body = await context.decode_body(_register_body, to_catalog=True, min_limit=MAX_REPORT_BYTES)
+    body = cut_outputs(body, context.api.options.max_body_size)
     context.require_addressable(body.node, body.service.service if body.service else "")
     datacenter = body.datacenter or context.datacenter
     request = msgspec.structs.replace(body, datacenter=datacenter, token=context.token, switched_by="", is_returning=False)
