@@ -4,22 +4,18 @@ import asyncio
 import shutil
 import signal
 from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
 
 from discovery.local.checks.ports import TcpProbe
 from discovery.local.checks.result import Result, critical, passing
-from tests.framework.agents import SEEDS, SERF_PORT, SERVER_PORT, Agent, BackEnd, Cluster, current_back_end, running
+from tests.agents.outages.lookups import observe, register, resolve, run_cluster, wait_for
+from tests.framework.agents import SEEDS, SERF_PORT, SERVER_PORT, Agent, BackEnd, Cluster, current_back_end
 from tests.framework.plugins.tiers import split_cases
 from tests.framework.virtual.agents import current_links, run_virtual_agents
 from tests.framework.waiting import until
 
-FLAGS = (
-    '-hcl=acl { enabled = true default_policy = "deny" tokens { initial_management = "root" agent = "root" default = "root" } }',
-    '-hcl=dns_config { serve_stale_for = "72h" }',
-)
 FOREVER = {"TTL": "100h", "Status": "passing"}
 
 
@@ -28,32 +24,6 @@ def back_end(request: pytest.FixtureRequest) -> Iterator[BackEnd]:
     """Replace the usual fixture, because these tests need faults of links."""
     with run_virtual_agents(request.param) as virtual:
         yield virtual
-
-
-@contextmanager
-def run_cluster(directory: Path, *flags: str, servers: int = 1, clients: int = 3) -> Iterator[Cluster]:
-    with running(Cluster(directory, servers, clients=clients, flags=(*FLAGS, *flags))) as cluster:
-        yield cluster
-
-
-def register(agent: Agent, name: str, check: object = None) -> None:
-    agent.http("PUT", "/v1/agent/service/register", {"Name": name, "Check": check})
-
-
-def resolve(agent: Agent, name: str) -> set[str]:
-    return {str(record.rdata) for record in agent.dns(f"{name}.service.consul").rr}
-
-
-def wait_for(observer: Agent, name: str, *agents: Agent, timeout: float = 30) -> None:
-    until(lambda: resolve(observer, name) == {each.address for each in agents}, f"the instances of {name}", timeout)
-
-
-def observe(observer: Agent, name: str, *agents: Agent, seconds: float) -> None:
-    clock = current_back_end()
-    started = clock.now()
-    while clock.now() < started + seconds:
-        assert resolve(observer, name) == {each.address for each in agents}, f"after {clock.now() - started:.1f} s"
-        clock.sleep(0.25)
 
 
 def has_failed(observer: Agent, agent: Agent) -> bool:

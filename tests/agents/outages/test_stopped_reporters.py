@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.agents.outages.test_answers_are_current import observe, register, run_cluster, wait_for
+from tests.agents.outages.lookups import observe, register, run_cluster, wait_for
 from tests.framework.agents import SEEDS, SERF_PORT, BackEnd, Cluster
 from tests.framework.plugins.tiers import split_cases
 from tests.framework.virtual.agents import current_links, run_virtual_agents
