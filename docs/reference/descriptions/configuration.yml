@@ -97,7 +97,7 @@ Servers and Raft:
   performance.rpc_hold_timeout: How long a request waits for a leader before it fails.
   raft_snapshot_threshold: Minimum number of new log entries that triggers a snapshot. Above 128 MiB of data, the log must also have grown by about the size of the data. Large entries trigger a snapshot sooner. If set to 1, every change triggers one.
   raft_snapshot_interval: How often the server checks whether a snapshot is due.
-  raft_trailing_logs: Number of log entries kept after a snapshot so that slow followers can catch up. They are capped at 1 GiB or the snapshot size, whichever is larger, and at a quarter of the free disk space.
+  raft_trailing_logs: Number of log entries kept after a snapshot so that slow followers can catch up. They are capped at 64 MiB or the snapshot size, whichever is larger, and at a quarter of the free disk space.
   session_ttl_min: Minimum TTL allowed for a session.
   config_entries.bootstrap: List of [config entries](../mesh/config-entries.md) that the leader creates if they don't exist.
 
