@@ -15,6 +15,7 @@ from discovery.http.response.reply import date_header
 from discovery.tasks import cancel_task, start_task
 from discovery.tasks.request_budget import Owner, Reservation
 from discovery.telemetry.rate_limited_log import RateLimitedLog
+from discovery.transport.grpc.calls import has_credential
 from discovery.wire.grpc import GrpcError
 
 from .from_json import decode_request
@@ -54,6 +55,7 @@ class HttpConnection(BaseConnection):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
+        self.has_credential = has_credential(transport)
         self._reservation.hold(Owner(self.remote, "etcd JSON gateway"), 0, lambda error: self.abort(error.text))
         # The port has received the first bytes already.
         self._await_head(b"")
