@@ -9,6 +9,7 @@ from discovery.base.identifiers import fold
 from discovery.model.records import PASSING, HealthCheck
 from discovery.model.rpc.requests import NodeServices
 
+from .config_entries import check_bootstrap_entries
 from .dataplanes import check_dataplanes
 from .findings import SUBJECTS, Finding, Findings, Level, format_names
 from .peerings import check_peerings
@@ -25,7 +26,12 @@ def check_services(target: Target) -> Findings:
     if not target.description:
         return
     yield from _check_registrations(target)
-    for subject, check in (("proxies", _check_proxies), ("gRPC ports", check_dataplanes), ("peerings", check_peerings)):
+    for subject, check in (
+        ("proxies", _check_proxies),
+        ("config entries", check_bootstrap_entries),
+        ("gRPC ports", check_dataplanes),
+        ("peerings", check_peerings),
+    ):
         try:
             yield from check(target)
         except RequestError as error:
