@@ -61,7 +61,9 @@ def test_largest_tags_fit_and_announce_all_capabilities(role: str, longest: int,
         encode_tags(tags | later | {"synced": str(2**64 - 1)})
         encode_tags(tags | later | {"restart": "1"})
         encode_tags(fit_tags(gossip_tags(SCHEMA, chosen, NODE_ID, wan=True), {}))
-        assert parse_capabilities(FakeMember(name="n", address="a", tags=tags)) - {GROUP_NAME} == SCHEMA.capabilities.keys()
+        announced = parse_capabilities(FakeMember(name="n", address="a", tags=tags))
+        # A released group never changes, so it still has a capability that has been removed.
+        assert announced - {GROUP_NAME, "rows"} == SCHEMA.capabilities.keys()
 
 
 def test_tags_that_cannot_fit_are_refused_at_the_start() -> None:
