@@ -121,7 +121,7 @@ def test_commands_export_and_delete_keys_with_doubled_slashes(agent: Agent) -> N
     entries = [{"key": key, "flags": 0, "value": "MQ=="} for key in ("old//a", "old//b/c", "old/a", "old/b/c")]
     assert run(agent, "kv", "import", json.dumps(entries)).code == 0
     assert json.loads(run(agent, "kv", "export", "old/").out) == entries
-    assert 'export "old/"' in run(agent, "kv", "export", "old//b/").err
+    assert 'list "old/"' in run(agent, "kv", "export", "old//b/").err
     assert "CAS failed" in run(agent, "kv", "delete", "-cas", "-modify-index=1", "old//a").err
     for arguments in (["old//a"], ["-recurse", "old//"]):
         assert run(agent, "kv", "delete", *arguments).code == 0

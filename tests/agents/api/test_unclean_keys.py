@@ -83,10 +83,9 @@ def test_transaction_creates_an_unusable_name_only_to_restore_it(agent, key):
     assert send(agent, f"PUT kv/{quote(key)}", 2).status == 200
 
 
-@pytest.mark.parametrize("root", ROOTS)
-def test_commands_use_the_stored_key(agent, root):
-    key = f"{root}cli//db"
-    store(agent, key)
+@pytest.mark.parametrize("key", ["//cli/db", *(f"{root}cli//db" for root in ROOTS)])
+def test_commands_use_the_stored_key(agent, key):
+    store(agent, key.removeprefix("/"))
     assert run(agent, "kv", "get", key).out == "mine\n"
     assert run(agent, "kv", "put", key, "new").code == 0
     assert run(agent, "kv", "get", key).out == "new\n"

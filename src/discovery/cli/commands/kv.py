@@ -15,7 +15,6 @@ from discovery.api_client.keys import (
     key_path,
     list_exact_prefix,
     read_pairs,
-    widen_prefix,
 )
 from discovery.cli.action import Action, Group
 from discovery.cli.bulk_keys import KeyChange, write_change, write_changes
@@ -30,7 +29,6 @@ from discovery.cli.terminal import Progress
 from discovery.cli.values import parse_json, read_value, require_arguments
 from discovery.syntax import base64_text
 from discovery.syntax.go_text import format_fields
-from discovery.syntax.url_paths import clean_path
 
 _QUERY_FAILED: Final = "Error querying Consul agent"
 _MISSING_KEY: Final = "Error! Missing KEY argument"
@@ -166,7 +164,11 @@ def _parse_key_and_data(args: Arguments) -> tuple[str, bytes]:
     if len(args.positional) > 2:
         raise CommandError(f"Error! Too many arguments (expected 1 or 2, got {len(args.positional)})")
     key = args.positional[0]
-    _validate_key(key)
+    # As for `kv get` and `kv delete`, `//a` names the stored key `/a`.
+    if key.startswith("//"):
+        key = key.removeprefix("/")
+    else:
+        _validate_key(key)
     data = read_value(args.positional[1]) if len(args.positional) == 2 else b""
     if not args.flag("base64"):
         return key, data
@@ -241,9 +243,6 @@ def _export(args: Arguments) -> None:
     if len(args.positional) > 1:
         raise CommandError(f"Too many arguments (expected 1, got {len(args.positional)})")
     prefix = args.positional[0].removeprefix("/") if args.positional else ""
-    if not fits_in_path(prefix) and not args.text("snapshot"):
-        advice = f'To include keys that begin with exactly "{prefix}", export "{widen_prefix(prefix)}".'
-        print(f'Warning: the prefix is read as "{clean_path(prefix)[1:]}". {advice}', file=sys.stderr)
     with error_context(_QUERY_FAILED), Progress("Exporting keys", "bytes") as progress:
         pairs = _read_pairs(args, prefix, progress, needs_all=True)
         # The last entry is printed later, because it has no comma. A list without its end is invalid, so an error is noticed.
