@@ -26,6 +26,8 @@ from . import sample_data
 from .judged_writes import create_proxy, create_registration
 from .releases import BACKUP, DATA_DIR, FREQUENT_SNAPSHOTS, RESPONSES, Release, save_data_dirs, stop, wait_for_snapshot
 
+OPEN_ETCD = '-hcl=acl { default_policy = "allow" }'
+"""Flag for the first call of `write`, which has no etcd user until it has enabled authentication."""
 FLAGS = (
     *sample_data.FLAGS,
     etcd_flag(),
@@ -66,7 +68,7 @@ def record(release: Release, work: Path, recording: Path) -> None:
     """Let `release` write data directories with objects in a snapshot and others only in the log. Save them in `recording`."""
     recording.mkdir()
     (recording / _RECORDED_FLAGS).write_text(json.dumps(FLAGS, indent=2) + "\n")
-    with run_servers(release, work, recording, FREQUENT_SNAPSHOTS) as cluster:
+    with run_servers(release, work, recording, FREQUENT_SNAPSHOTS, OPEN_ETCD) as cluster:
         responses = write(cluster, "in-snapshot")
         for server in cluster.servers:
             wait_for_snapshot(server)
