@@ -16,11 +16,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, Final, NamedTuple
 
 from discovery.api_client.client import Client
-from discovery.api_client.keys import decode_value, read_exact_key, read_pairs, widen_prefix
+from discovery.api_client.keys import decode_value, read_exact_key, widen_prefix
 from discovery.base.errors import RequestFailed
 from discovery.cli.action import Action, Group
 from discovery.cli.bulk_keys import KeyChange, write_changes
 from discovery.cli.client import create_client, error_context
+from discovery.cli.complete_reads import read_all_pairs
 from discovery.cli.endpoint import SERVER_FLAGS
 from discovery.cli.errors import CommandError, format_file_error
 from discovery.cli.flags import Arguments, Flag, FlagType, program_name
@@ -446,7 +447,7 @@ def _read_entries(schema: Schema, file: BinaryIO, conversion: Any) -> Iterator[D
 def _read_current_keys(client: Client, keys: set[str], prefixes: tuple[str, ...]) -> dict[str, _StoredKey]:
     pairs = chain(
         (pair for key in keys if (pair := read_exact_key(client, key)[0])),
-        (pair for prefix in prefixes for pair in read_pairs(client, widen_prefix(prefix))),
+        (pair for prefix in prefixes for pair in read_all_pairs(client, widen_prefix(prefix))),
     )
     return {
         pair["Key"]: _StoredKey(_digest(pair["Flags"], decode_value(pair)), pair["ModifyIndex"], bool(pair.get("Session")))
