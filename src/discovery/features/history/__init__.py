@@ -2,7 +2,8 @@
 
 The state store holds only the current state, so it cannot show when a service failed or which value a key had yesterday. An agent
 with `history.retention` set therefore reads the servers' change feed and stores each change as a row. Such an agent is called a
-*recorder*. Its file is not replicated. If a recorder misses changes, it stores a *gap*: a period for which rows may be missing.
+*recorder*. Its file is not replicated, but a new server copies it once. If a recorder misses changes, it stores a *gap*: a
+period for which rows may be missing.
 
 Package layout:
 
@@ -26,6 +27,8 @@ _METHODS: Final = (*_FEEDS, *_KEY_LISTS, schema.HISTORY_READ, *schema.ERASURE_ME
 _COMMANDS: Final = (schema.ErasureChange,)
 _SECTIONS: Final = ("history_erasures", "history_recorders")
 
+COPY: Final = Capability("copy", methods=(records.HISTORY_COPY,), disposable=True, is_pairwise=True)
+
 STOPPED: Final = Metric("history.stopped", "gauge", "1 while the history cannot record", initial=0)
 SIZE_BYTES: Final = Metric("history.size_bytes", "gauge", "Size of the history")
 GAPS: Final = Metric("history.gaps", "counter", "Gaps in the history, excluding those caused by its size limits")
@@ -42,11 +45,11 @@ FEATURE: Final = Feature(
     },
     commands=_COMMANDS,
     sections={140: (_SECTIONS[0], schema.Erasure), 141: (_SECTIONS[1], schema.KeyRecorder)},
-    methods=_METHODS,
+    methods=(*_METHODS, records.HISTORY_COPY),
     key_reads=(
         *(KeyRead(method, records.get_part, records.merge_key_changes, is_feed=True) for method in _KEY_FEEDS),
         *(KeyRead(method, records.get_page_start) for method in _KEY_LISTS),
     ),
-    capabilities=(Capability("history", commands=_COMMANDS, methods=_METHODS, sections=_SECTIONS, disposable=True),),
+    capabilities=(Capability("history", commands=_COMMANDS, methods=_METHODS, sections=_SECTIONS, disposable=True), COPY),
     metrics=(STOPPED, SIZE_BYTES, GAPS),
 )

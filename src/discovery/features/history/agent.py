@@ -32,14 +32,18 @@ async def run(agent: AgentContext) -> AsyncIterator[None]:
     options = replace(agent.options, history=history)
     store = HistoryStore(None if options.dev_mode else Path(options.data_dir, FILE_NAME))
     source: Source
+    copy = None
     if agent.server is None:
         source = _Servers(agent)
     else:
         await load_module("discovery.features.history.recording.source")
+        await load_module("discovery.features.history.recording.copying")
+        from .recording.copying import Copier
         from .recording.source import ServerSource
 
         source = ServerSource(agent.server)
-    agent.start_task(Recorder(store, source, options.history, agent.metrics, partial(_report, agent)).run)
+        copy = Copier(agent.server, store, options.history).run
+    agent.start_task(Recorder(store, source, options.history, agent.metrics, partial(_report, agent), copy).run)
     await _offer(agent, HistoryReader(store, options))
     try:
         yield

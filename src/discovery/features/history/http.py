@@ -164,7 +164,8 @@ async def _list_rows(context: RequestContext, table: str) -> Reply:
     request = _parse_request(context, table)
     agent = context.api.agent
     reader = context.api.share(OwnHistory).reader
-    if reader and request.datacenter == agent.datacenter and fold(request.preferred_agent) in ("", fold(agent.node_name)):
+    is_own = request.datacenter == agent.datacenter and fold(request.preferred_agent) in ("", fold(agent.node_name))
+    if reader and is_own and not reader.is_copying:
         reply = await reader.read(request, await context.identify())
     else:
         reply = await _read_from_servers(context, request, is_optional="optional" in context.params)

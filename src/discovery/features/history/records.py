@@ -263,6 +263,42 @@ class KeyValues(ChangesReply, frozen=True, kw_only=True):
     excluded: list[str] = always(new_list)
 
 
+class CopyRequest(msgspec.Struct, frozen=True, kw_only=True):
+    """Request for a page of a server's file. `after` has the id of each table's last copied row, or is empty for an offer."""
+
+    prefixes: tuple[str, ...] = ()
+    after: dict[str, int] = msgspec.field(default_factory=dict)
+
+
+class CopyEnd(msgspec.Struct, frozen=True, kw_only=True):
+    """Everything besides the rows that a recorder needs to resume from a copy. `index` is the lowest position in `meta`."""
+
+    index: int
+    meta: dict[str, str]
+    gaps: list[Gap]
+    complete_since: dict[str, int]
+
+
+class CopyPage(msgspec.Struct, frozen=True, kw_only=True):
+    """Rows of a server's file, oldest first, and `after` for the next request. `end` is set if there are no further rows.
+
+    `start` is the time of the oldest registration, or 0 without a history. `prefix_count` is the number of requested prefixes
+    that the server records. `file_id` changes with each erasure.
+    """
+
+    file_id: str = ""
+    start: int = 0
+    prefix_count: int = 0
+    is_stopped: bool = False
+    checks: list[CheckRow] = always(new_list)
+    catalog: list[CatalogRow] = always(new_list)
+    kv: list[KeyRow] = always(new_list)
+    objects: list[ObjectRow] = always(new_list)
+    after: dict[str, int] = msgspec.field(default_factory=dict)
+    end: CopyEnd | None = None
+
+
+HISTORY_COPY: Final = Method("History.Copy", CopyRequest, CopyPage, servers_only=True)
 HISTORY_CATALOG_CHANGES: Final = Method("History.CatalogChanges", CatalogChangesRequest, CatalogChanges)
 HISTORY_OBJECT_CHANGES: Final = Method("History.ObjectChanges", QueryOptions, ObjectChanges)
 HISTORY_KEY_CHANGES: Final = Method("History.KeyChanges", KeyChangesRequest, KeyChanges)

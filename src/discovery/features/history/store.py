@@ -46,12 +46,16 @@ class HistoryStore(SqliteFile):
         """Random secret that identifies the file. It changes with every erasure, and is empty until the file is opened."""
         self.open_gap: Gap | None = None
         """Ongoing gap since the recorder failed, or None while it is recording. `end_time` is the time of the last retry."""
+        self.is_copying = False
+        """Whether the file is an incomplete copy of another server's file, and so must not be read."""
         self.may_show_keys = asyncio.Event()
         """Event that reads of key values wait for. The recorder clears it while the file may contain values to erase."""
         self.may_show_keys.set()
 
     async def read[T](self, function: Callable[[sqlite3.Connection], T]) -> T:
         """Run `function` in a thread and return its result. Raises `HistoryUnavailable`."""
+        if self.is_copying:
+            raise HistoryUnavailable("this server is still copying the history from another server; try again")
         try:
             async with asyncio.timeout(_READ_SECONDS):
                 return await self.run(function)

@@ -191,6 +191,16 @@ def select_newest_keys(connection: sqlite3.Connection, rows: Sequence[Row]) -> I
     return _select(connection, KV, f"WHERE id IN ({ids})", [row.item for row in rows])
 
 
+def select_intact(connection: sqlite3.Connection, table: str, after: int, last: int) -> Iterator[Row]:
+    """Yield the rows after the id `after` up to the id `last`. Omit corrupt versions, whose copy would get a valid checksum."""
+    within = f"WHERE id > {after:d} AND id <= {last:d}"
+    corrupt: Iterable[int] = ()
+    if table == KV:
+        (ids,) = connection.execute(f"SELECT json_group_array(id) FROM {KV} {within}").fetchone()
+        corrupt = find_corrupt_versions(connection, msgspec.json.decode(ids), "")
+    return _select(connection, table, f"{within} AND id NOT IN (SELECT value FROM json_each(?)) ORDER BY id", [str([*corrupt])])
+
+
 def _select(connection: sqlite3.Connection, table: str, clauses: str, parameters: Sequence[object]) -> Iterator[Any]:
     kind = ROW_TYPES[table]
     names = kind.__struct_fields__

@@ -1,6 +1,6 @@
-"""The `History.Read` RPC endpoint, which returns a page of a server's history.
+"""The `History.Read` and `History.Copy` RPC endpoints, which return a page of a server's history.
 
-Any server can handle it, even if there is no leader. A server without a history tries the other servers one by one.
+Any server can handle a read, even if there is no leader. A server without a history tries the other servers one by one.
 """
 
 import asyncio
@@ -11,10 +11,11 @@ from msgspec.structs import replace
 from discovery.acl.identity import Identity
 from discovery.base.errors import DiscoveryError, get_client_status
 from discovery.base.identifiers import fold
+from discovery.features.history.records import HISTORY_COPY, CopyPage, CopyRequest
 from discovery.features.history.schema import HISTORY_READ, HistoryReply, HistoryRequest
 from discovery.features.history.store import HistoryUnavailable
 from discovery.model.server_members import ALIVE, FAILED, ServerMember, is_current
-from discovery.server.access.call import SELF_CHECKED
+from discovery.server.access.call import SELF_CHECKED, SERVERS_ONLY
 from discovery.server.context import ServerContext
 
 from .reader import HistoryReader
@@ -48,6 +49,9 @@ class HistoryEndpoint:
                 return reply
             unreachable += reply.unreachable or []
         return HistoryReply(unreachable=unreachable)
+
+    async def read_copy(self, request: CopyRequest) -> CopyPage:
+        return await self.reader.read_copy(request) if self.reader else CopyPage()
 
     async def _read_own(self, request: HistoryRequest, identity: Identity, name: str) -> HistoryReply:
         try:
@@ -88,4 +92,5 @@ def install(server: ServerContext) -> HistoryEndpoint:
     endpoint = HistoryEndpoint(server)
     # The endpoint filters rows as it reads them, so that the limit and the cursor count only visible rows.
     server.add_endpoint(HISTORY_READ, endpoint.read, rule=SELF_CHECKED, any_server=True)
+    server.add_endpoint(HISTORY_COPY, endpoint.read_copy, rule=SERVERS_ONLY, any_server=True)
     return endpoint

@@ -21,14 +21,14 @@ from discovery.acl.identity import Identity
 from discovery.base.errors import InvalidRequest
 from discovery.config.options import Options
 from discovery.features.history.recording.limits import read_displaced_bytes
-from discovery.features.history.recording.writer import find_recorded_index
-from discovery.features.history.records import CATALOG, CHECKS, KV, SECOND, TABLES
+from discovery.features.history.recording.writer import find_recorded_index, has_started
+from discovery.features.history.records import CATALOG, CHECKS, KV, SECOND, TABLES, CopyPage, CopyRequest
 from discovery.features.history.schema import GAPS, HEALTH, MAX_ROWS, HistoryReply, HistoryRequest
 from discovery.features.history.store import CorruptVersion, HistoryStore, HistoryUnavailable
 from discovery.features.history.tables import find_corrupt_versions
 from discovery.tasks import in_batches, runtime
 
-from . import health
+from . import copy_pages, health
 from .access import Visibility, sees_authors
 from .selection import Selection, find_start
 
@@ -127,6 +127,19 @@ class HistoryReader:
             stopped_seconds=self._measure_stopped_seconds(),
             recorded_index=recorded_index,
         )
+
+    @property
+    def is_copying(self) -> bool:
+        return self._store.is_copying
+
+    async def read_copy(self, request: CopyRequest) -> CopyPage:
+        """Return a page for a new server that copies this history, or an empty one. Raises `HistoryUnavailable`."""
+        if self.is_copying or not await self._run(has_started):
+            return CopyPage()
+        if request.prefixes and request.after:
+            await self._wait_for_erasures()
+        page = await self._run(partial(copy_pages.read_page, self._store, request))
+        return replace(page, prefix_count=sum(prefix.startswith(self._kv_prefixes) for prefix in request.prefixes))
 
     async def _wait_for_erasures(self) -> None:
         try:

@@ -33,7 +33,7 @@ from discovery.telemetry import Metrics, fields
 from .erasure import overwrite_removed
 from .followers import Followers, Source, read_clock
 from .limits import check_free_space
-from .writer import CATALOG_TABLES, KEY_TABLES, OBJECT_TABLES, Position, Writer
+from .writer import CATALOG_TABLES, KEY_TABLES, OBJECT_TABLES, Position, Writer, has_started
 
 _log = logging.getLogger(__name__)
 
@@ -58,6 +58,8 @@ _ADVICE: Final = {
 
 Report = Callable[[ErasuresRequest], Awaitable[Erasures]]
 """Function that reports this agent's recorded prefixes to the leader, and returns the erasures that affect them."""
+Copy = Callable[[Callable[[], Awaitable[object]]], Awaitable[None]]
+"""Function that fills a new file from another server. See `Copier.run`."""
 
 
 class _NewErasure(Exception):
@@ -67,8 +69,11 @@ class _NewErasure(Exception):
 class Recorder:
     """Task that writes the changes from `source` to `store`, and retries after each failure."""
 
-    def __init__(self, store: HistoryStore, source: Source, options: History, metrics: Metrics, report: Report) -> None:
+    def __init__(
+        self, store: HistoryStore, source: Source, options: History, metrics: Metrics, report: Report, copy: Copy | None = None
+    ) -> None:
         self._store = store
+        self._copy = copy
         self._report = report
         store.may_show_keys.clear()
         self._source = source
@@ -103,6 +108,9 @@ class Recorder:
         self._jobs = asyncio.Queue()
         self._waiting_bytes = 0
         started = read_clock()
+        if self._copy and not await self._store.run(has_started):
+            self._store.may_show_keys.clear()
+            await self._copy(self._announce)
         writer, catalog, keys = await self._store.run(self._open)
         self._report_gaps(writer)
         self._report_paused(writer.paused_prefixes)
@@ -128,6 +136,11 @@ class Recorder:
         except* _NewErasure:
             self._interruption = Reason.NO_SERVERS
             await self._store.close()
+
+    async def _announce(self) -> None:
+        """Report this agent's prefixes to the leader before the file gets values from a copy."""
+        if self._list_prefixes():
+            await self._find_erasures("", wait_ns=1)
 
     async def _execute_erasures(self, writer: Writer, followers: Followers) -> None:
         """Report this agent's prefixes to the leader, execute any missed erasures, and report the new digest."""

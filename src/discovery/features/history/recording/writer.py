@@ -12,6 +12,7 @@ if the file still has rows for it, but it is no longer in `history.kv_prefixes`.
 """
 
 import heapq
+import json
 import logging
 import sqlite3
 from collections.abc import Iterable, Iterator, Sequence
@@ -38,6 +39,7 @@ CATALOG_TABLES: Final = (r.CHECKS, r.CATALOG)
 KEY_TABLES: Final = (r.KV,)
 OBJECT_TABLES: Final = (r.OBJECTS,)
 _PART_POSITIONS: Final = "positions of parts"
+_PREFIXES: Final = "kv_prefixes"
 _PAUSED: Final = "paused prefixes"
 """Name of the `meta` entry that maps each paused prefix to the time at which its recording stopped."""
 _ERASURES: Final = "erasures"
@@ -47,6 +49,9 @@ _PASSED_ERASURES: Final = "passed erasures"
 Until the position has passed an erasure, incoming changes to the erased keys may still contain the erased values, so they are
 dropped.
 """
+_POSITIONS: Final = tuple(f"position of {names[0]}" for names in (CATALOG_TABLES, KEY_TABLES, OBJECT_TABLES))
+_PROGRESS_NAMES: Final = json.dumps([*_POSITIONS, _PART_POSITIONS, _PREFIXES, _PAUSED, _ERASURES, _PASSED_ERASURES])
+"""Names of the `meta` entries that describe the rows, and so belong to a copy of them."""
 _CHUNK_ROWS: Final = 500
 _CHUNK_BYTES: Final = 1 << 20
 _MAX_GAPS: Final = 5_000
@@ -116,7 +121,7 @@ class Writer:
     def _apply_prefixes(self, now: int) -> None:
         """Pause prefixes that are no longer configured. Their rows are kept, in case the prefix was removed by mistake."""
         prefixes = self._options.kv_prefixes
-        stored = _read_meta(self._connection, "kv_prefixes", set[str])
+        stored = _read_meta(self._connection, _PREFIXES, set[str])
         paused: dict[str, int] = _read_meta(self._connection, _PAUSED, dict[str, int]) or {}
         was_paused = tuple(paused)
         before = (stored or set()) - paused.keys()
@@ -139,7 +144,7 @@ class Writer:
             # The set of hidden rows has changed, so a client that keeps a copy of the rows must receive `Reset`.
             renew_id(self._connection)
         self._write_meta(_PAUSED, {prefix: paused[prefix] for prefix in self.paused_prefixes})
-        self._write_meta("kv_prefixes", [*prefixes, *self.paused_prefixes])
+        self._write_meta(_PREFIXES, [*prefixes, *self.paused_prefixes])
 
     def has_hidden_keys(self, prefix: str) -> bool:
         """Return whether the file has rows under `prefix` for keys that are no longer recorded."""
@@ -176,6 +181,37 @@ class Writer:
 
     def _read_passed_erasures(self) -> dict[str, int]:
         return _read_meta(self._connection, _PASSED_ERASURES, dict[str, int]) or {}
+
+    # --- Copy of another server's file (`copying.py`) ---
+
+    def add_copied(self, rows: Sequence[r.Row]) -> None:
+        with self._transaction():
+            self._insert(rows)
+
+    def finish_copy(self, end: r.CopyEnd) -> None:
+        """Store the donor's positions, erasures and gaps. The next `start` handles any difference between the prefixes."""
+        execute = self._connection.execute
+        with self._transaction():
+            execute("DELETE FROM meta WHERE name IN (SELECT value FROM json_each(?))", [_PROGRESS_NAMES])
+            self._connection.executemany("INSERT INTO meta VALUES (?, ?)", end.meta.items())
+            for table, time in end.complete_since.items():
+                execute("UPDATE totals SET complete_since = max(complete_since, ?) WHERE name = ?", [time, table])
+            for gap in end.gaps:
+                execute("INSERT INTO gaps VALUES (NULL, ?, ?, ?, ?)", _list_columns(gap))
+            renew_id(self._connection)
+
+    def discard_copied(self) -> None:
+        """Delete all rows and gaps. Call `overwrite_removed` afterwards."""
+        execute = self._connection.execute
+        if not execute("SELECT 1 FROM totals WHERE rows > 0").fetchone():
+            return
+        with self._transaction():
+            remove_keys(self._connection, lambda _key: True)
+            execute("DELETE FROM gaps")
+        for table in r.TABLES:
+            while execute(f"DELETE FROM {table} WHERE id IN (SELECT id FROM {table} LIMIT {_CHUNK_ROWS})").rowcount:
+                pass
+        execute("UPDATE totals SET complete_since = 0")
 
     # --- Catalog ---
 
@@ -333,7 +369,7 @@ class Writer:
 
         If it overlaps a stored gap with the same reason and tables, extend that gap instead.
         """
-        values = [gap.start_time, gap.end_time, gap.reason.value, " ".join(gap.tables)]
+        values = _list_columns(gap)
         extend = """UPDATE gaps SET start_time = min(start_time, ?), end_time = max(end_time, ?)
             WHERE reason = ? AND tables = ? AND end_time >= ?"""
         if self._connection.execute(extend, [*values, gap.start_time]).rowcount:
@@ -359,6 +395,26 @@ def find_recorded_index(connection: sqlite3.Connection, key: str) -> int:
     parts = _read_meta(connection, _PART_POSITIONS, dict[str, Position]) or {}
     main = _read_meta(connection, f"position of {r.KV}", Position)
     return min((at.index for part, at in parts.items() if key.startswith(part)), default=main.index if main else 0)
+
+
+def has_started(connection: sqlite3.Connection) -> bool:
+    """Return whether the file has a position, because it has recorded something or is a complete copy."""
+    return any(_read_meta(connection, name, Position) for name in _POSITIONS)
+
+
+def describe_progress(connection: sqlite3.Connection) -> r.CopyEnd:
+    """Return what a copy of the file needs besides the rows. Recording must have started."""
+    gaps = connection.execute("SELECT start_time, end_time, reason, tables FROM gaps ORDER BY id")
+    return r.CopyEnd(
+        index=min(position.index for name in _POSITIONS if (position := _read_meta(connection, name, Position))),
+        meta=dict(connection.execute("SELECT * FROM meta WHERE name IN (SELECT value FROM json_each(?))", [_PROGRESS_NAMES])),
+        gaps=[r.Gap(start_time=a, end_time=b, reason=r.Reason(why), tables=tuple(names.split())) for a, b, why, names in gaps],
+        complete_since=dict(connection.execute("SELECT name, complete_since FROM totals")),
+    )
+
+
+def _list_columns(gap: r.Gap) -> list[object]:
+    return [gap.start_time, gap.end_time, gap.reason.value, " ".join(gap.tables)]
 
 
 def _read_meta(connection: sqlite3.Connection, name: str, kind: Any) -> Any:
