@@ -22,7 +22,8 @@ def record_if_emptied(store: CatalogState, call: Call[ServiceSpecificRequest]) -
     catalog = store.catalog
     missing = None
     for number, key in enumerate(catalog.services.by_name[fold(request.service_name)]):
-        service, node = catalog.services.rows[key].service, catalog.nodes.rows[key[0]].node
+        service = catalog.services.rows[key].service
+        node = catalog.nodes.rows[key[0]].node
         if not call.allows(SERVICE, READ, service):
             missing = Permission(SERVICE, READ, service)
             break

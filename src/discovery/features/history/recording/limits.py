@@ -81,7 +81,9 @@ class Limits:
         if not rows or (excess_rows <= 0 and excess_bytes <= 0):
             return None
         if writer := find_largest(self._connection, "bytes" if excess_bytes > 0 else "rows"):
-            table, rows, size = writer.table, writer.rows, writer.bytes
+            table = writer.table
+            rows = writer.rows
+            size = writer.bytes
         count = math.ceil(excess_bytes / (size / rows)) if excess_bytes > 0 else excess_rows
         count = min(count, math.ceil(rows / 8), _MAX_REMOVED_ROWS)
         if writer and writer.depth:
