@@ -37,9 +37,10 @@ async def run(agent: AgentContext) -> AsyncIterator[None]:
         source = _Servers(agent)
     else:
         await load_module("discovery.features.history.recording.source")
+        from .recording.source import ServerSource
+
         await load_module("discovery.features.history.recording.copying")
         from .recording.copying import Copier
-        from .recording.source import ServerSource
 
         source = ServerSource(agent.server)
         copy = Copier(agent.server, store, options.history).run
