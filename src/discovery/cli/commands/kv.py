@@ -24,7 +24,7 @@ from discovery.cli.endpoint import SERVER_FLAGS
 from discovery.cli.errors import CommandError
 from discovery.cli.escaping import escape_controls
 from discovery.cli.flags import Arguments, Flag, FlagType, program_name
-from discovery.cli.output import FORMAT, JSON_FORMAT, is_json, print_json, print_result, write_bytes
+from discovery.cli.output import FORMAT, JSON_FORMAT, format_lines, is_json, print_json, print_result, write_bytes
 from discovery.cli.terminal import Progress
 from discovery.cli.values import parse_json, read_value, require_arguments
 from discovery.syntax import base64_text
@@ -56,7 +56,7 @@ def _get(args: Arguments) -> None:
             if args.flag("detailed"):
                 print("Warning: -detailed has no effect with -keys, except with -recurse in text form.", file=sys.stderr)
             keys = _list_keys(args, key)
-            print_result(args, "\n".join(keys), keys)
+            print_result(args, format_lines(keys), keys)
         elif args.flag("recurse"):
             _show_pairs(args, sorted(_read_pairs(args, key), key=itemgetter("Key")))
         elif args.text("snapshot"):
@@ -99,7 +99,7 @@ def _show_pairs(args: Arguments, pairs: list[dict[str, Any]]) -> None:
         write_bytes(b"\n".join(_format_details(pair, encode=args.flag("base64")) for pair in pairs))
     else:
         for pair in pairs:
-            write_bytes(f"{escape_controls(pair['Key'])}:".encode() + _format_value(pair, encode=args.flag("base64")) + b"\n")
+            write_bytes(f"{format_lines([pair['Key']])}:".encode() + _format_value(pair, encode=args.flag("base64")) + b"\n")
 
 
 def _show_pair(args: Arguments, key: str, pairs: list[dict[str, Any]]) -> None:
@@ -120,7 +120,7 @@ def _format_value(pair: dict[str, Any], *, encode: bool) -> bytes:
 
 
 def _format_fields(pair: dict[str, Any]) -> bytes:
-    rows = [*((name, escape_controls(str(pair[name]))) for name in _FIELDS), ("Session", pair.get("Session") or "-")]
+    rows = [*((name, format_lines([str(pair[name])])) for name in _FIELDS), ("Session", pair.get("Session") or "-")]
     return format_fields(rows, _LABEL_GAP).encode() + b"\n"
 
 
@@ -270,7 +270,7 @@ def _import(args: Arguments) -> None:
         for batch in write_changes(create_client(args), changes):
             progress.advance(len(batch))
             if not is_json(args):
-                progress.print("\n".join(f"Imported: {change.key}" for change in batch))
+                progress.print(format_lines(f"Imported: {change.key}" for change in batch))
     if is_json(args):
         print_json([{"Key": change.key} for change in changes])
 
