@@ -174,6 +174,7 @@ def test_gateway_has_routes_to_a_peer_exactly_while_a_proxy_uses_them(sites: lis
     until(lambda: east.side.http("GET", "health/connect/api?peer=west"), "the import")
     east.server.write("service-resolver", "alias", Redirect={"Service": "api", "Peer": "west"})
     east.server.api("POST", "query", {"Name": "query", "Service": {"Service": "api", "Peer": "west"}})
+    east.server.api("POST", "connect/intentions", {"SourceName": "web", "DestinationName": "alias", "Action": "allow"})
     route = f"server_names=api.default.default.east.external.{west.domain}"
     gateway = east.connect_gateway(*GATEWAY_RULES)
     upstreams = {

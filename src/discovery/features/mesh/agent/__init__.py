@@ -41,7 +41,7 @@ def prepare(agent: AgentContext) -> None:
     if not options.dev_mode and (not can_create or has_had_log(Path(options.data_dir) / "raft")):
         return
     # Imported here, so that a client does not load the server's packages.
-    from discovery.features.mesh.entries.trial import find_rejected
+    from discovery.features.mesh.leader.bootstrap_trial import find_rejected
     from discovery.features.mesh.validation import read_bootstrap_entries
 
     if rejected := find_rejected(read_bootstrap_entries(options)):

@@ -723,8 +723,8 @@ class Collector:
             )
         local_mode = LocalMode(
             [peer.name for peer in peers],
-            self._read_entry(ProxyDefaults, "global").document,
-            {name: entry.document for name, entry in self._read_entries(ServiceDefaults).items()},
+            self._read_entry(ProxyDefaults, "global"),
+            self._read_entries(ServiceDefaults),
             (entry.record for entry in resolvers),
         )
         called: set[str] = set()

@@ -15,14 +15,16 @@ from typing import Final
 from msgspec.structs import replace
 
 from discovery.base.identifiers import fold
+from discovery.features.mesh.entries.defaults import ProxyDefaults, ServiceDefaults
 from discovery.features.mesh.entries.routing import ServiceResolver
-from discovery.features.mesh.entries.stored import Document
+from discovery.features.mesh.entries.stored import StoredEntry
 from discovery.model.mesh.central_merge import list_entry_names, merge_defaults
 from discovery.model.mesh.config_entries import SERVICE_DEFAULTS, WILDCARD
 from discovery.model.mesh.service_kinds import CONNECT_PROXY
 from discovery.model.records import NodeService, Proxy, Upstream
 
 _LOCAL: Final = "local"
+_NO_DEFAULTS: Final = StoredEntry(ServiceDefaults())
 
 
 def reduce_registration(service: NodeService) -> NodeService:
@@ -48,7 +50,11 @@ class LocalMode:
     """
 
     def __init__(
-        self, peers: Collection[str], common: Document, defaults: Mapping[str, Document], resolvers: Iterable[ServiceResolver]
+        self,
+        peers: Collection[str],
+        common: StoredEntry[ProxyDefaults],
+        defaults: Mapping[str, StoredEntry[ServiceDefaults]],
+        resolvers: Iterable[ServiceResolver],
     ) -> None:
         self._peers = peers
         self._common = common
@@ -65,9 +71,9 @@ class LocalMode:
         proxy = self._merge(service)
         if proxy.mode == "transparent":
             # It calls all services. Only those with an override have other settings than the wildcard.
-            overrides = (self._defaults.get(fold(service.service), {}).get("UpstreamConfig") or {}).get("Overrides") or ()
+            settings = self._get_defaults(service.service).record.upstream_config
             names = [(WILDCARD, peer) for peer in ("", *self._peers)]
-            names += [(each.get("Name") or "", each.get("Peer") or "") for each in overrides]
+            names += [(each.name, each.peer) for each in settings.overrides or ()] if settings else []
             implicit = [Upstream(destination_name=name, destination_peer=peer) for name, peer in names]
             upstreams = [*(service.proxy.upstreams or ()), *implicit]
             proxy = self._merge(replace(service, proxy=replace(service.proxy, upstreams=upstreams)))
@@ -82,7 +88,7 @@ class LocalMode:
 
     def _merge(self, service: NodeService) -> Proxy:
         entries = {
-            (kind, name): self._defaults.get(fold(name), {}) if kind == SERVICE_DEFAULTS else self._common
+            (kind, name): self._get_defaults(name).document if kind == SERVICE_DEFAULTS else self._common.document
             for kind, name in list_entry_names(service)
         }
         return merge_defaults(service, entries)
@@ -94,8 +100,10 @@ class LocalMode:
         return self._in_chains if mode == _LOCAL else ()
 
     def _find_default_mode(self, service: str) -> str:
-        modes = ((each.get("MeshGateway") or {}).get("Mode") for each in (self._defaults.get(fold(service), {}), self._common))
-        return next(filter(None, modes), "")
+        return self._get_defaults(service).record.mesh_gateway.mode or self._common.record.mesh_gateway.mode
+
+    def _get_defaults(self, service: str) -> StoredEntry[ServiceDefaults]:
+        return self._defaults.get(fold(service), _NO_DEFAULTS)
 
 
 def _list_targets(resolver: ServiceResolver) -> Iterator[tuple[str, str]]:

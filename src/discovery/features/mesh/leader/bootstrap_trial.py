@@ -4,14 +4,13 @@ from collections.abc import Sequence
 
 from discovery.base.errors import RequestFailed
 from discovery.features.mesh import FEATURE
+from discovery.features.mesh.entries.admission import list_rules
 from discovery.features.mesh.schema import ConfigEntryChange
 from discovery.features.mesh.state import State as MeshState
 from discovery.model.feature import Schema
 from discovery.model.rpc.requests import ConfigEntryRequest
 from discovery.state.store import StateStore
 from discovery.validation.problems import refuse_added
-
-from .admission import list_rules
 
 
 def find_rejected(requests: Sequence[ConfigEntryRequest]) -> list[tuple[ConfigEntryRequest, RequestFailed]]:
