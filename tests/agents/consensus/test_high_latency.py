@@ -25,7 +25,7 @@ ROUND_TRIP_SECONDS = 0.3
 TOKEN = "5a1d2f6e-7b3c-4d58-9e21-0c4b8f7a6d13"
 SETTINGS = f"""
 verify_incoming = true verify_outgoing = true verify_server_hostname = true
-acl {{ enabled = true default_policy = "deny" tokens {{ initial_management = "{TOKEN}" agent = "{TOKEN}" default = "{TOKEN}" }} }}
+acl {{ enabled = true tokens {{ initial_management = "{TOKEN}" agent = "{TOKEN}" default = "{TOKEN}" }} }}
 autopilot {{ server_stabilization_time = "1ms" }}
 ports {{ serf_wan = -1 }}
 dns_config {{ allow_stale = false }}
@@ -67,6 +67,7 @@ def zones(tmp_path: Path, back_end: BackEnd) -> Iterator[Zones]:
     settings = f"-hcl={SETTINGS}{files(ca, ca.issue('agent', SERVER_NAME))}"
     cluster = Cluster(tmp_path, 5, clients=1, flags=[SHORT_TIMEOUTS, settings])
     for server in cluster.servers:
+        # With default deny, etcd's clients would need a login. The tokens of the other requests are still checked.
         server.flags += (etcd_flag(),)
     with (
         contextlib.nullcontext(DelayedLinks(ROUND_TRIP_SECONDS))

@@ -97,6 +97,8 @@ class Scene:
             start(replica)
 
         stack.enter_context(mock.patch.object(Replica, "start", record_and_start))
+        # etcd's client counts as one with a certificate, because a login would need the leader.
+        stack.enter_context(mock.patch("discovery.features.etcd.api.gateway.connection.has_credential", return_value=True))
         cluster = Cluster(directory, 3, clients=1, flags=[f"-hcl={SETTINGS}"])
         for each in cluster.servers:
             each.flags = (*each.flags, f'-hcl=etcd {{ enabled = true listen_client_urls = ["http://{each.address}:2379"] }}')

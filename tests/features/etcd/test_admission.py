@@ -20,7 +20,7 @@ from discovery.transport.grpc.calls import Call, Metadata
 async def test_a_missing_leader_is_tolerated_only_during_the_start(leader_at_timeouts: list[bool], is_admitted: bool) -> None:
     backend = Mock(Backend, has_leader=False)
     # With a timeout of zero, each iteration of the event loop is one election timeout.
-    context = Context(backend, EtcdOptions(requires_remote_identity=False, election_timeout=0))
+    context = Context(backend, EtcdOptions(requires_identity=False, election_timeout=0))
     await asyncio.sleep(0)
     for has_leader in leader_at_timeouts:
         backend.has_leader = has_leader

@@ -79,11 +79,12 @@ class ProtectedCluster(MeasuredCluster):
             pair = 'cert_file = "{}" key_file = "{}"'.format(*ca.issue(agent.name, name, address=agent.address, days=365))
             verify = "verify_incoming = true verify_outgoing = true verify_server_hostname = true"
             tls = f'tls {{ defaults {{ ca_file = "{ca.file}" {pair} }} internal_rpc {{ {verify} }} }}'
-            etcd = f"etcd {{ enabled = true {pair} }}" if is_server else ""
+            etcd = f'etcd {{ enabled = true {pair} trusted_ca_file = "{ca.file}" }}' if is_server else ""
             agent.flags = (*agent.flags, f"-hcl={common} {tls} {etcd}")
             self.instrument(agent, keeps_garbage=keeps_garbage)
         self.tls = ca.create_context()
-        self.etcd_credentials = grpc.ssl_channel_credentials(Path(ca.file).read_bytes())
+        certificate, key = ca.issue("etcd-client", days=365)
+        self.etcd_credentials = grpc.ssl_channel_credentials(*(Path(file).read_bytes() for file in (ca.file, key, certificate)))
 
 
 class Activity:

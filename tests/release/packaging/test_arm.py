@@ -77,7 +77,15 @@ def cluster(tmp_path: Path) -> Iterator[RangeCluster]:
     ca = Ca(tmp_path, "servers-ca")
     checks = "verify_incoming = true verify_outgoing = true verify_server_hostname = true"
     tls = f"-hcl=tls {{ internal_rpc {{ {files(ca, ca.issue('server', SERVER_NAME))} {checks} }} }}"
-    flags = [*complete_data.FLAGS, tls, FREQUENT_SNAPSHOTS, KEEP_FAILED_SERVERS, LONG_TIMEOUTS, "-log-level=info"]
+    flags = [
+        *complete_data.FLAGS,
+        complete_data.OPEN_ETCD,
+        tls,
+        FREQUENT_SNAPSHOTS,
+        KEEP_FAILED_SERVERS,
+        LONG_TIMEOUTS,
+        "-log-level=info",
+    ]
     cluster = RangeCluster(tmp_path, flags=flags)
     try:
         yield cluster.start()

@@ -52,7 +52,7 @@ class Fleet(MeasuredCluster):
         self.tls.load_cert_chain(pair[0], pair[1])
         # The clients share one certificate.
         self.tls.check_hostname = False
-        self.etcd_credentials = grpc.ssl_channel_credentials(ca.read_bytes())
+        self.etcd_credentials = grpc.ssl_channel_credentials(ca.read_bytes(), pair[1].read_bytes(), pair[0].read_bytes())
 
     def _configure(self, agent: Agent, zone: str) -> tuple[str, ...]:
         """Return the flags that select an agent's files, and replace the paths of the package."""
@@ -60,7 +60,8 @@ class Fleet(MeasuredCluster):
         pair = f'cert_file = "{files}/tls/agent.pem" key_file = "{files}/tls/agent-key.pem"'
         settings = f'node_meta {{ zone = "{zone}" }} tls {{ defaults {{ ca_file = "{files}/tls/ca.pem" {pair} }} }}'
         if agent in self.servers:
-            settings += f' etcd {{ enabled = true {pair} }} backup {{ directory = "{agent.data_dir}.backups" }}'
+            settings += f' etcd {{ enabled = true {pair} trusted_ca_file = "{files}/tls/ca.pem" }}'
+            settings += f' backup {{ directory = "{agent.data_dir}.backups" }}'
             # With the 30 days of `init`, the history would grow throughout the run and hide a leak on the disk.
             settings += ' history { retention = "5m" }'
         return f"-config-dir={files}", f"-hcl={settings}"

@@ -199,7 +199,7 @@ def _etcd_options(options: Options) -> EtcdOptions:
         bcrypt_cost=etcd.bcrypt_cost,
         client_cert_auth=etcd.client_cert_auth,
         has_gateway=etcd.enable_grpc_gateway,
-        requires_remote_identity=options.acl.is_denying_by_default(),
+        requires_identity=options.acl.is_denying_by_default(),
         allowed_origins=options.http_config.allowed_origins,
         dns_domain=options.domain,
         alt_domain=options.alt_domain,

@@ -71,7 +71,9 @@ def complete(options: Options, errors: ErrorCollector) -> Options:
     for name, problem in problems:
         errors.add(f"etcd.{name}: {problem}", f"etcd.{name}")
     if not problems and not etcd.advertise_client_urls:
-        reachable = (_make_reachable(url, options.advertise_addr) for url in etcd.listen_client_urls)
+        # Clients that discover the members cannot use a socket file of another machine.
+        urls = [url for url in etcd.listen_client_urls if not parse_socket_url(url)] or etcd.listen_client_urls
+        reachable = (_make_reachable(url, options.advertise_addr) for url in urls)
         etcd = replace(etcd, advertise_client_urls=tuple(dict.fromkeys(reachable)))
     return replace(options, etcd=etcd, derived=_derive(etcd, replace(options.derived, initial_members=initial_members)))
 

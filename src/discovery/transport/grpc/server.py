@@ -13,7 +13,7 @@ from discovery.transport.listeners.options import Listener
 from discovery.transport.listeners.tls_listener import measure_connection
 from discovery.wire.http2.frames import PREFACE
 
-from .calls import Router
+from .calls import Router, has_credential
 from .connection import HANDSHAKE_SECONDS, GrpcConnection
 from .health import add_health_service
 from .options import GrpcOptions
@@ -76,11 +76,13 @@ class Connections:
     def accept(self) -> asyncio.Protocol:
         return _Connection(self)
 
-    def close_refused(self) -> None:
-        """Close the connections that `find_refusal` no longer allows."""
+    def close_anonymous(self) -> None:
+        """Close the connections without a credential. Those that `find_refusal` still allows may finish their unary calls."""
         for connection in list(self._open):
             if reason := self._find_refusal(connection.transport):
                 connection.refuse(reason)
+            elif not has_credential(connection.transport):
+                connection.shut_down()
 
     async def close(self) -> None:
         """Close all connections. Streams end at once, and unary calls get a moment to finish."""

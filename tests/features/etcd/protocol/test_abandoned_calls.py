@@ -46,7 +46,7 @@ class Api:
         self.backend = backend
         metrics = Metrics()
         metrics.raft_observer = RaftMeasurements(0.1)
-        self.server = EtcdServer(backend, EtcdOptions(requires_remote_identity=False, election_timeout=0.05), metrics)
+        self.server = EtcdServer(backend, EtcdOptions(requires_identity=False, election_timeout=0.05), metrics)
         self.connections = self.server._clients
         self.writers: list[asyncio.StreamWriter] = []
 

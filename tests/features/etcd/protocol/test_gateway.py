@@ -187,7 +187,7 @@ async def test_silent_client_is_disconnected(monkeypatch, timeout, rest):
     near, far = socket.socketpair()
     reader, writer = await asyncio.open_connection(sock=near)
     writer.write(b"GET /version HTTP/1.1\r\nHost: a\r\n\r\n" + rest)
-    protocol = connection.HttpConnection(Gateway(Router(), EtcdOptions(requires_remote_identity=False)))
+    protocol = connection.HttpConnection(Gateway(Router(), EtcdOptions(requires_identity=False)))
     await asyncio.get_running_loop().connect_accepted_socket(lambda: protocol, far)
     await asyncio.wait_for(reader.read(), TIMEOUT_SECONDS)
     writer.close()

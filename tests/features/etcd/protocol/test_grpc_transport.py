@@ -83,7 +83,7 @@ Start = Callable[..., Awaitable[Server]]
 @pytest.fixture
 async def start() -> AsyncIterator[Start]:
     async with AsyncExitStack() as stack:
-        yield lambda **options: Server().start(stack, EtcdOptions(requires_remote_identity=False, **options))
+        yield lambda **options: Server().start(stack, EtcdOptions(requires_identity=False, **options))
 
 
 @pytest.fixture
@@ -211,7 +211,7 @@ async def test_invalid_gzip_requests_are_processed_one_per_iteration(message: by
         data += encode_frame(frames.HEADERS, frames.END_HEADERS, number, block)
         data += encode_frame(frames.DATA, frames.END_STREAM, number, MESSAGE_PREFIX.pack(True, len(message)) + message)
     transport = Mock(asyncio.Transport, is_closing=lambda: False)
-    connection = GrpcConnection(EchoService().router, EtcdOptions(requires_remote_identity=False).for_grpc())
+    connection = GrpcConnection(EchoService().router, EtcdOptions(requires_identity=False).for_grpc())
     connection.connection_made(transport)
     connection.data_received(data)
     connection.connection_lost(None)

@@ -94,7 +94,7 @@ class GuardedServer:
 
     def __init__(self) -> None:
         self.backend = Mock(Backend, store=EtcdStore(), has_caught_up=False, has_leader=True)
-        self.context = Context(self.backend, EtcdOptions(requires_remote_identity=True))
+        self.context = Context(self.backend, EtcdOptions(requires_identity=True))
         self.guard = Guard(self.context, Mock())
         self._router = Router()
         self._router.add_direct(SNAPSHOT, Mock())
@@ -102,7 +102,7 @@ class GuardedServer:
 
     async def decide(self, metadata: Metadata) -> object:
         """Start a call that must wait for a decision, and return its caller."""
-        call = Mock(Call, route=self._router.routes[SNAPSHOT], metadata=metadata)
+        call = Mock(Call, route=self._router.routes[SNAPSHOT], metadata=metadata, has_credential=False)
         call.route.start(b"", call)
         await call.start_after.call_args.args[0]()
         return call.caller

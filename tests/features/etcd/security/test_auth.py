@@ -194,12 +194,12 @@ def test_certificate_names_the_user_only_with_client_cert_auth(tmp_path: Path, n
 @pytest.mark.skipif(not can_create_namespaces(), reason="needs network namespaces")
 def test_default_deny_admits_other_hosts_while_authentication_is_on(tmp_path: Path) -> None:
     def run_locally(*words: str) -> None:
-        subprocess.run([*agent.prefix, *etcdctl_command("127.0.0.1", *words)], check=True)
+        subprocess.run([*agent.prefix, *etcdctl_command(f"unix://{tmp_path}/s", *words)], check=True)
 
     with network(1) as hosts:
         flags = [
             '-hcl=acl { enabled = true, default_policy = "deny" }',
-            etcd_flag('listen_client_urls = ["http://0.0.0.0:2379"]'),
+            etcd_flag(f'listen_client_urls = ["http://0.0.0.0:2379", "unix://{tmp_path}/s"]'),
         ]
         agent = Agent(tmp_path, "deny", "-dev", *flags, address=hosts.addresses[0])
         agent.prefix = hosts.prefix(0)

@@ -55,7 +55,7 @@ def _create_gateway() -> Gateway:
             router.add_bidi_stream(path, partial(_serve_stream, method))
         else:
             router.add_direct(path, lambda request, call: call.respond(_respond(METHODS[call.route.path], request)))
-    return Gateway(router, EtcdOptions(requires_remote_identity=False))
+    return Gateway(router, EtcdOptions(requires_identity=False))
 
 
 _gateway: Final = _create_gateway()

@@ -60,9 +60,7 @@ def _exchange(packets: list[bytes]) -> list[tuple[Metadata, bytes]] | None:
     # The first needs UTF-8, and the second fills every window that the client opens.
     del router.routes["/test/Fail"], router.routes["/test/Repeat"]
     router.add_direct("/test/Long", lambda _, call: call.respond(bytes(70_000)))
-    _loop.make_connection = lambda: GrpcConnection(
-        router, EtcdOptions(requires_remote_identity=False, max_request_bytes=0).for_grpc()
-    )
+    _loop.make_connection = lambda: GrpcConnection(router, EtcdOptions(requires_identity=False, max_request_bytes=0).for_grpc())
     error_code = _check_output(_loop.exchange(packets, wait_seconds=1))
     assert not asyncio.all_tasks(_loop)
     return None if error_code in _TIMING_ERRORS else requests

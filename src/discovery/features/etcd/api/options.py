@@ -49,8 +49,8 @@ class EtcdOptions(msgspec.Struct, frozen=True, kw_only=True):
     max_connections: int = 512
     max_connections_per_client: int = 0
     """0: half of `max_connections`."""
-    requires_remote_identity: bool
-    """Whether other hosts need a client certificate or etcd's authentication, because ACLs deny by default."""
+    requires_identity: bool
+    """Whether callers need a client certificate, a Unix socket or etcd's authentication, because ACLs deny by default."""
     allowed_origins: tuple[str, ...] = ()
     """Origins of the web pages that may use the JSON gateway."""
     dns_domain: str = "consul"

@@ -42,7 +42,7 @@ class EtcdServer:
     def __init__(self, backend: Backend, options: EtcdOptions, metrics: Metrics) -> None:
         context = self._context = Context(backend, options)
         router = Router()
-        guard = Guard(context, on_disabled=lambda: self._clients.close_refused())
+        guard = Guard(context, on_disabled=lambda: self._clients.close_anonymous())
         self._listeners = ListenerSet("etcd")
         gateway = Gateway(router if options.has_gateway else Router(), options)
         self._clients: Connections = Connections(

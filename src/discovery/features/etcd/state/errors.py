@@ -103,6 +103,11 @@ ROLE_NOT_GRANTED: Final = _define(_FAILED_PRECONDITION, "role is not granted to 
 PERMISSION_NOT_GRANTED: Final = _define(_FAILED_PRECONDITION, "permission is not granted to the role")
 AUTH_NOT_ENABLED: Final = _define(_FAILED_PRECONDITION, "authentication is not enabled")
 INVALID_AUTH_TOKEN: Final = _define(_UNAUTHENTICATED, "invalid auth token")
+NO_CREDENTIAL: Final = _define(
+    _PERMISSION_DENIED,
+    "ACLs deny by default, so callers need a client certificate (etcd.trusted_ca_file) or an etcd user; to enable "
+    "authentication, add a unix:// socket to etcd.listen_client_urls and connect to it",
+)
 AUTH_JUST_DISABLED: Final = _define(_UNAVAILABLE, "authentication was disabled during the call; try again")
 
 

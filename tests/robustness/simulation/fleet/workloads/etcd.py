@@ -6,6 +6,7 @@ import math
 import random
 from dataclasses import dataclass, field
 from typing import Any, Final
+from unittest import mock
 
 from discovery.features.etcd.api import messages as m
 from discovery.wire.grpc import GrpcError, Status
@@ -74,17 +75,21 @@ class Etcd(Part):
         """Revision of the last write that each server has acknowledged."""
         self._waiting_calls = self._settlements = 0
         self._stepped_at = 0.0
+        self._certificates = mock.patch("discovery.transport.grpc.connection.has_credential", return_value=True)
+        """Stand-in for the client certificates that default deny requires. The channels have no TLS."""
 
     def before_start(self, machine: Machine) -> None:
         machine.config["etcd"] = self._settings if machine.is_server else {}
         machine.write_config()
 
     def prepare(self) -> None:
+        self._certificates.start()
         watchers = (self._record(), self._watch(), self._watch())
         for work in (*watchers, self._use_keys(), self._hold_leases(), self._hold_leases(), self._remove_dead_servers()):
             self.fleet.spawn(work)
 
     def close(self) -> None:
+        self._certificates.stop()
         for channel in self._channels.values():
             channel.close()
 

@@ -1,4 +1,8 @@
-"""Authentication of every call before its handler starts, and the rule for connections from other hosts."""
+"""Authentication of every call before its handler starts.
+
+If ACLs deny by default, the API is not open while etcd's authentication is off: a caller then needs a client certificate, or
+access to a Unix socket. Other hosts cannot even connect without one. Local callers can, for health checks and for a clear error.
+"""
 
 import asyncio
 import ipaddress
@@ -12,7 +16,7 @@ from discovery.features.etcd.api.services.context import Context
 from discovery.features.etcd.state import errors
 from discovery.features.etcd.state.errors import EtcdError
 from discovery.features.etcd.state.operations import Caller
-from discovery.transport.grpc.calls import Call, DirectHandler, Router
+from discovery.transport.grpc.calls import Call, DirectHandler, Router, has_credential
 
 from .tokens import read_login_revision
 
@@ -67,12 +71,13 @@ RULES: Final = {
 
 
 class Guard:
-    """Access control of one server. It calls `on_disabled` when authentication was switched off."""
+    """Access control of one server. It calls `on_disabled` when callers need a credential because authentication is off."""
 
     def __init__(self, context: Context, on_disabled: Callable[[], None]) -> None:
         self._context = context
         self._backend = context.backend
         self._on_disabled = on_disabled
+        self._requires_identity = context.options.requires_identity
         self._is_enabled = self._is_disabled = False
         """State of authentication. Both are false after a restart, until the log is replayed."""
         self._waiting_bytes = 0
@@ -87,7 +92,7 @@ class Guard:
     def find_refusal(self, transport: asyncio.Transport) -> str | None:
         """Return why a client may not be connected, or None if it may."""
         self._refresh()
-        if not self._context.options.requires_remote_identity or self._is_enabled or transport.get_extra_info("peercert"):
+        if not self._requires_identity or self._is_enabled or has_credential(transport):
             return None
         address = transport.get_extra_info("peername")
         if address and ipaddress.ip_address(address[0]).is_loopback:
@@ -100,12 +105,13 @@ class Guard:
             was_enabled = self._is_enabled
             self._is_enabled = self._backend.store.auth.is_enabled
             self._is_disabled = not self._is_enabled
-            if was_enabled and self._is_disabled:
+            if was_enabled and self._is_disabled and self._requires_identity:
                 self._on_disabled()
 
     def _wrap(self, handler: DirectHandler, *, needs_root: bool) -> DirectHandler:
         def start(request: bytes, call: Call) -> None:
-            if (self._is_disabled and call.metadata.is_anonymous) or self._try_accept(call, needs_root):
+            is_open = self._is_disabled and (call.has_credential or not self._requires_identity)
+            if (is_open and call.metadata.is_anonymous) or self._try_accept(call, needs_root):
                 handler(request, call)
             else:
                 call.start_after(partial(self._decide, call, len(request), self._is_enabled), partial(handler, request, call))
@@ -117,6 +123,8 @@ class Guard:
         store = self._backend.store
         metadata = call.metadata
         if not store.auth.is_enabled:
+            if self._requires_identity and not call.has_credential:
+                return False
             if metadata.token:
                 return self._is_disabled and read_login_revision(metadata.token) < store.auth.revision
             # The leader may already have enabled authentication.
@@ -144,9 +152,11 @@ class Guard:
             await self._catch_up(size)
         self._refresh()
         if not backend.store.auth.is_enabled:
-            if was_enabled and self._context.options.requires_remote_identity:
+            if was_enabled and self._requires_identity:
                 # The call may come from one of the connections that are being closed.
                 raise EtcdError(errors.AUTH_JUST_DISABLED)
+            if self._requires_identity and not call.has_credential and call.route.path != _STATUS:
+                raise EtcdError(errors.NO_CREDENTIAL)
         elif rule is not Rule.PER_REQUEST:
             self._authenticate(call, rule is Rule.ROOT)
 

@@ -23,6 +23,7 @@ class Responder(Protocol):
     is_writable: bool
 
     remote: str
+    has_credential: bool
 
     def reply(self, reply: Reply) -> None: ...
     def start_response(self, status: int, size: int | None) -> None: ...
@@ -57,6 +58,7 @@ class JsonCall(Call):
     def __init__(self, connection: Responder, endpoint: Endpoint) -> None:
         self._connection = connection
         self._method = endpoint.method
+        self.has_credential = connection.has_credential
         super().__init__(endpoint.route, endpoint.metadata, connection.remote)
         if endpoint.timeout_seconds:
             self.deadline_timer = asyncio.get_running_loop().call_later(endpoint.timeout_seconds, self.expire)
