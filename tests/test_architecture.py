@@ -149,6 +149,8 @@ PRELOADED_IMPORTS = {
     "daemon.run": {"daemon.server_mode"},
     "features.mesh.xds.sources": {"replication.condition", "state.catalog.writes"},
     "features.pods.agent": {"server.leader.reconcile_members"},
+    # A new server needs these once, before it opens its log or any listener.
+    "features.mesh.agent": {"features.mesh.leader.bootstrap_trial", "features.mesh.validation"},
     # The validation of the configuration has imported it.
     "features.mesh.rpc": {"features.mesh.validation"},
     # `_LateProbe` loads the module from this table before it creates the probe.
