@@ -21,6 +21,8 @@ _log = logging.getLogger(__name__)
 _PATHS_WITH_SECRETS = ("raft", "serf", "services", "checks", "acl-tokens.json")
 _FORMAT = "1"
 """Version of the data directory's layout. It also covers the files in Consul's formats, which have no version field."""
+_READABLE_FORMATS = (_FORMAT, "2")
+"""The next release may write 2 to shut out the releases before this one, and must still allow a rollback to this one."""
 _MACHINE_ID = Path("/etc/machine-id")
 _HOST_NAMESPACE = uuid.UUID("8f6e1c1e-3a39-4d55-9c3e-6f0d1c0e7b52")
 _UUID = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}")
@@ -74,8 +76,9 @@ class DataDirectory:
         self._require_format(found)
 
     def _require_format(self, found: str | None) -> None:
-        if found and found != _FORMAT:
-            raise IdentityError(f"data_dir {self.path} has format {found:.20}, expected {_FORMAT}; {NEWER_FORMAT_ADVICE}")
+        if found and found not in _READABLE_FORMATS:
+            expected = " or ".join(_READABLE_FORMATS)
+            raise IdentityError(f"data_dir {self.path} has format {found:.20}, expected {expected}; {NEWER_FORMAT_ADVICE}")
 
     def check_content(self, configured_id: str) -> None:
         """Raise `IdentityError` if a later release or another node has written the directory.

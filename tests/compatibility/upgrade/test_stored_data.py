@@ -53,7 +53,7 @@ def test_data_directory_of_later_release_stops_the_start(server: Agent) -> None:
     server.data_dir.mkdir()
     (server.data_dir / "format-version").write_text("99\n")
     assert server.start().wait() == 1
-    assert "has format 99, expected 1; use the release that wrote it" in server.log()
+    assert "has format 99, expected 1 or 2; use the release that wrote it" in server.log()
     assert not (server.data_dir / "raft").exists()
 
 
