@@ -209,7 +209,7 @@ def test_lazy_import_of_our_own_module_is_found() -> None:
 LOADERS_OF_PARTS = {
     "cli.action", "cli.commands.snapshot", "client.features", "config.features", "daemon.features", "http.router",
     "features.ranges.process.group", "features.ranges.process.host", "server.external_files", "server.features",
-    "server.leader.restores", "state.features", "tasks.imports",
+    "replication.log_conversion", "server.leader.restores", "state.features", "tasks.imports",
 }  # fmt: skip
 
 

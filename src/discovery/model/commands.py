@@ -8,7 +8,7 @@ A new command needs a `Capability`. A new field goes to the end of its command, 
 field `author` of each command that has one.
 
 `is_admitted` says that the leader has checked the rules about what users may write, so the store checks none. A command without
-it comes from release 0.4.0 or earlier, and `replication.old_entries` keeps it from the store.
+it comes from release 0.4.0 or earlier, and `replication.log_conversion` replaces it.
 """
 
 from collections.abc import Callable, Generator, Iterator, Sequence
@@ -214,7 +214,7 @@ class UseNewRules(Command[None], tag=21, frozen=True):
 
 
 class Skipped(Command[None], tag=0, frozen=True):
-    """Placeholder for an unknown command of a later release that may be skipped.
+    """Placeholder for an unknown command of a later release that may be skipped, or for a write that an old release rejected.
 
     It changes nothing, but uses up one state index, so that this server's indexes match those of the other servers.
     """

@@ -1,10 +1,10 @@
-"""Detection of log entries from before release 0.5.0, which this release must not apply.
+"""Detection of log entries from before release 0.5.0, which the store must not apply as they are.
 
 Those releases logged a write first, and their store then checked the rules. So their logs contain writes that were rejected.
 Our store has no such rules. It would accept these writes, and silently reach another state.
 
-A server therefore checks its own log at each start (`raft_node`), and each entry from a leader (`received_blocks`). Release 0.5.0
-sets `is_admitted` in all commands that it writes. It can also apply the old entries, and replace them with a snapshot.
+A server therefore converts its own log when it starts (`log_conversion`), and rejects such an entry from a leader that has not
+been upgraded (`received_blocks`). Since release 0.5.0, the leader sets `is_admitted` in all commands that it writes.
 """
 
 from collections.abc import Iterable
@@ -13,9 +13,8 @@ from typing import Final
 from discovery.model import commands as c
 
 OLD_ENTRY_ADVICE: Final = (
-    "was written before release 0.5.0, and this release cannot apply it. Run 0.5.0 on each server with"
-    " -hcl='raft_snapshot_threshold = 1 raft_trailing_logs = 1' until it logs \"snapshot taken\","
-    " then remove these settings and upgrade (docs/operations/upgrade.md)"
+    "was written before release 0.5.0, and the leader has not converted it. Stop all servers, and start them"
+    " with this release (docs/operations/upgrade.md)"
 )
 """End of an error message that begins with the entry."""
 
@@ -26,7 +25,7 @@ def needs_old_rules(commands: Iterable[c.Command[object]]) -> bool:
         # The test of the type only saves time.
         if type(command) is c.KV or getattr(command, "is_admitted", True):
             continue
-        # In a transaction, only services had rules. So the log of a range, which has only keys, never needs a snapshot.
+        # In a transaction, only services had rules. So the log of a range, which has only keys, needs no conversion.
         if not isinstance(command, c.Txn) or any(op.service is not None for op in command.request.ops):
             return True
     return False

@@ -4,6 +4,7 @@ import logging
 import math
 import random
 from collections.abc import Callable, Iterable
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
@@ -28,8 +29,9 @@ from discovery.telemetry import Metrics, fields
 from discovery.transport.dialer import Dialer
 
 from .disk_space import DiskSpace
+from .log_conversion import convert_log
 from .memory import MemoryMonitor
-from .old_entries import OLD_ENTRY_ADVICE, needs_old_rules
+from .old_entries import needs_old_rules
 from .peer_access import PeerAccess
 from .peers_file import recover_from_peers_file
 from .quorum_monitor import RECOVERY_ADVICE
@@ -185,7 +187,7 @@ def open_storage(
     can_rebuild: bool = True,
     create_store: Callable[[Schema], StateStore] = StateStore,
 ) -> Storage:
-    """Open the log and the snapshots, apply a `peers.json`, and load the newest snapshot.
+    """Open the log and the snapshots, convert an old log, apply a `peers.json`, and load the newest snapshot.
 
     Call this in a thread: it takes seconds with much data. Raises `StorageError`, `InvalidPeersFile` and `OSError`.
     With `is_temporary`, writes to the log do not wait for the disk, and the caller must delete `directory` afterwards.
@@ -197,7 +199,7 @@ def open_storage(
     is_replaced = False
     while True:
         try:
-            return _open_files(create_store(schema), directory, server_id, log, is_temporary=is_temporary)
+            return _open_files(partial(create_store, schema), directory, server_id, log, is_temporary=is_temporary)
         except CorruptLog as error:
             if is_replaced:
                 raise
@@ -239,7 +241,10 @@ def _handle_corruption(
     return True
 
 
-def _open_files(store: StateStore, directory: Path, server_id: ServerId, log: logging.Logger, *, is_temporary: bool) -> Storage:
+def _open_files(
+    create_store: Callable[[], StateStore], directory: Path, server_id: ServerId, log: logging.Logger, *, is_temporary: bool
+) -> Storage:
+    store = create_store()
     restore_seconds: float | None = None
 
     def restore(chunks: Iterable[bytes]) -> None:
@@ -264,8 +269,11 @@ def _open_files(store: StateStore, directory: Path, server_id: ServerId, log: lo
         # This adds checksums to a very old log, which must stay unchanged if it is rejected.
         log_store.claim(server_id)
         if old_index:
-            # A follower would reject these entries, so it must get the snapshot instead.
-            log_store.compact(old_index)
+            applied = recovered.snapshot.index if recovered.snapshot else 0
+            # Entries before the snapshot cannot be converted, so a follower must get the snapshot instead.
+            log_store.compact(min(old_index, applied))
+            convert_log(log_store, store, recovered.snapshot, old_index, log)
+            store = create_store()
             recovered = recover(log_store, snapshot_files, restore)
         if recover_from_peers_file(directory, log_store, recovered, server_id=server_id, log=log):
             recovered = recover(log_store, snapshot_files, restore)
@@ -279,9 +287,9 @@ def _open_files(store: StateStore, directory: Path, server_id: ServerId, log: lo
 
 
 def _check_commands(schema: Schema, log_store: LogStore, recovered: RecoveredState) -> int:
-    """Return the index of the last entry that is too old for this release but covered by the snapshot, or 0.
+    """Return the index of the last entry from before release 0.5.0 that has not been converted, or 0.
 
-    Raises `UnsupportedFormat` if an entry after the snapshot is too old or too new.
+    Raises `UnsupportedFormat` if an entry after the snapshot is too new.
     """
     previous = (log_store.get_meta(_KNOWN_CAPABILITIES) or b"").decode(errors="replace")
     known = schema.encode_capabilities()
@@ -299,8 +307,6 @@ def _check_commands(schema: Schema, log_store: LogStore, recovered: RecoveredSta
             # A leader may still replace this entry. Otherwise the replica reports the error when it applies the entry.
             continue
         if needs_old_rules(block):
-            if entry.index > applied:
-                raise UnsupportedFormat(f"entry {entry.index} of {log_store.path} {OLD_ENTRY_ADVICE}")
             old_index = entry.index
     if previous != known:
         log_store.set_meta(_KNOWN_CAPABILITIES, known.encode())

@@ -261,6 +261,18 @@ class LogStore:
         if any(entry.kind is EntryKind.CONFIGURATION and entry.index > 1 for entry in entries):
             self.copy_wal_to_database()
 
+    def rewrite(self, entries: Sequence[Entry]) -> None:
+        """Replace the data of stored entries in one durable write. Raise `DiskFull` or `StorageFailed`.
+
+        The entries keep their index, term and kind, so the new data must have the same effect as the old.
+        """
+        with self._transaction(sum(len(entry.data) for entry in entries)) as database:
+            for entry in entries:
+                # Write numbers must not decrease along the log (`corrupt_log.py`).
+                (write,) = database.execute("SELECT write FROM entries WHERE idx = ?", (entry.index,)).fetchone()
+                *_, crc = _to_row(entry, write)
+                database.execute("UPDATE entries SET data = ?, crc = ? WHERE idx = ?", (entry.data, crc, entry.index))
+
     def copy_wal_to_database(self) -> None:
         """Copy the write-ahead log into the database file, unless the disk is full. Raise `StorageFailed`.
 

@@ -35,7 +35,7 @@ def receive(command: c.Command) -> None:
 @pytest.mark.parametrize("command", OLD_COMMANDS, ids=lambda command: type(command).__name__)
 def test_follower_accepts_only_admitted_commands(command: Any) -> None:
     receive(replace(command, is_admitted=True))
-    with pytest.raises(MalformedMessage, match="raft_snapshot_threshold = 1"):
+    with pytest.raises(MalformedMessage, match="Stop all servers"):
         receive(command)
 
 
