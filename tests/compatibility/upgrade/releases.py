@@ -25,12 +25,20 @@ FILES = Path(__file__).parent / "previous"
 DATA_DIR = FILES / "data-dir.tar.gz"
 BACKUP = FILES / "backup.snap"
 RESPONSES = FILES / "responses.json"
+MORE_RESPONSES = FILES / "more-responses.json"
+"""Responses about the client, and about writes that only some releases accept."""
+ODD_CASES = FILES / "odd-cases.json"
+"""Whether the release has accepted each case of `odd_data.py`."""
+FORMATS = FILES / "formats.json"
 VERSION = FILES / "version"
 """File with the version of the release that wrote the data."""
 COMPLETE = FILES / "complete"
 """Directory with files of the same names for three servers (`complete_data.py`)."""
 EARLIER = FILES.parent / "earlier"
-"""Directory with the data of each release before the previous one, by version. It has the layout of `FILES`."""
+"""Directory with the data of each release before the previous one. It has the layout of `FILES`.
+
+The names are versions, or commits that were distributed between two releases.
+"""
 
 FREQUENT_SNAPSHOTS = '-hcl=raft_snapshot_threshold = 1 raft_snapshot_interval = "500ms" raft_trailing_logs = 1'
 

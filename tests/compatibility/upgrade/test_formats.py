@@ -31,14 +31,11 @@ from .releases import CURRENT, Release
 
 UNREAD_FIELDS: dict[str, set[str]] = {}
 """Removed fields that the previous release has, but does not read."""
-RENAMED = {"CaAuthority": "StoredCa", "0:authority": "0:ca"}
-"""New names of the previous release's structs, and of fields that are encoded by position. These names are not stored."""
 
 
 @pytest.fixture(scope="module")
 def old(previous: Release) -> dict[str, Any]:
-    output = subprocess.check_output([*previous.prefix, sys.executable, formats.__file__])
-    return json.loads(output, object_pairs_hook=lambda pairs: {RENAMED.get(name, name): value for name, value in pairs})
+    return json.loads(subprocess.check_output([*previous.prefix, sys.executable, formats.__file__]))
 
 
 @pytest.fixture(scope="module")
@@ -61,7 +58,7 @@ def test_released_capabilities_are_still_announced(old: dict[str, Any]) -> None:
 
 
 def test_fields_are_only_added_and_have_defaults(old: dict[str, Any], new: dict[str, Any]) -> None:
-    assert old["structs"].keys() <= new["structs"].keys(), "add renamed structs to RENAMED, so that they are still compared"
+    assert old["structs"].keys() <= new["structs"].keys(), "translate renamed structs in `old`, so that they are still compared"
     for name in old["structs"]:
         before, after = old["structs"][name], new["structs"][name]
         removed = before.keys() - after.keys()
