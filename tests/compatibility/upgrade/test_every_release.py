@@ -87,15 +87,15 @@ def test_directories_of_server_and_client_are_loaded(server: Agent, client: Agen
 
     client.start().ready()
     assert [agent.http("GET", "/v1/agent/self")["Config"]["NodeID"] for agent in (server, client)] == node_ids
-    # The client has a new address, so only the port shows which service it has kept.
+    # Of two services whose IDs differ only in case, the one that the catalog had keeps its ID.
     [served] = load(recording, MORE_RESPONSES)[odd_data.LOCAL_READ]
-    assert [each["Port"] for each in client.http("GET", "/v1/agent/services").values() if each["Service"] == "job"] == [
-        served["ServicePort"]
-    ]
+    jobs = {key: each["Port"] for key, each in client.http("GET", "/v1/agent/services").items() if each["Service"] == "job"}
+    assert jobs[served["ServiceID"]] == served["ServicePort"]
     verify(client, recording, MORE_RESPONSES, local=True)
 
     delete_odd_data(client, recording)
-    client.http("PUT", f"/v1/agent/service/deregister/{served['ServiceID']}")
+    for service_id in jobs:
+        client.http("PUT", f"/v1/agent/service/deregister/{service_id}")
     until(lambda: sample_data.read(client, odd_data.LOCAL_READ) == [], "the deregistration")
 
 
