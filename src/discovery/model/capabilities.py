@@ -65,7 +65,7 @@ DIGESTS: Final = Capability(
     disposable=True,
 )
 NEW_RULES: Final = Capability("rules", commands=(UseNewRules,))
-"""Capability that only release 0.5.0 used. Logs and snapshots may still name it."""
+"""Capability that releases before 0.5.0 lack. Each cluster uses it, so that they reject its data."""
 LOCK_DELAYS: Final = Capability("ld", sections=("lock_delays",), disposable=True)
 ORIGIN: Final = Capability(
     "origin",

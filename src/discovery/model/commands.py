@@ -210,7 +210,7 @@ class OriginChange(Command[None], tag=132, frozen=True):
 
 
 class UseNewRules(Command[None], tag=21, frozen=True):
-    """Command that changes no data. Release 0.5.0 wrote it to prevent a rollback, and logs may still contain it."""
+    """Command that changes no data. It keeps releases before 0.5.0 from opening the log (`server.leader.old_releases`)."""
 
 
 class Skipped(Command[None], tag=0, frozen=True):

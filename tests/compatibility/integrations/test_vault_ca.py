@@ -133,7 +133,7 @@ async def test_rotation_to_and_from_vault_keeps_both_roots_valid(tmp_path: Path,
             assert_trusted(tmp_path, (await ca.sign(node)).cert_pem, old, new)
         stored = node.server.store.feature(MeshState).connect_ca.ca().value
         assert stored is not None
-        assert (stored.private_key, node.server.store.used_capabilities) == ("", {"vault"})
+        assert (stored.private_key, node.server.store.used_capabilities - {"rules"}) == ("", {"vault"})
 
         before = await ca.read_roots(node)
         await ca.configure(node, "vault", **config, LeafCertTTL="2h")

@@ -69,7 +69,7 @@ async def test_command_from_before_a_restart_is_not_delivered(server: Node) -> N
     copy = StateStore(SCHEMA)
     copy.restore(server.server.store.capture().chunks())
     assert list(copy.feature(CommandState).table.rows) == ["1"]
-    assert not copy.used_capabilities
+    assert copy.used_capabilities <= {"rules"}
     assert await take(server) == []
 
 
