@@ -6,7 +6,7 @@ redirected to `app/db`, as in Consul, and a write is rejected. The servers apply
 """
 
 from itertools import takewhile
-from typing import Final
+from typing import Any, Final
 
 from discovery.base.error_kinds import ErrorKind
 from discovery.base.errors import DiscoveryError, InvalidRequest
@@ -18,7 +18,7 @@ from discovery.model.rpc.requests import KeyListRequest, KeyRequest, QueryOption
 from discovery.syntax.go_text import go_quote
 from discovery.syntax.url_paths import clean_key
 
-_WITHOUT_WAITING: Final = {"min_query_index": 0}
+_WITHOUT_WAITING: Final[dict[str, Any]] = {"min_query_index": 0}
 
 
 async def is_stored(context: RequestContext, key: str) -> bool:
