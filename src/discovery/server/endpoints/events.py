@@ -5,6 +5,7 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Final
 
+from discovery.acl.check_secrets import protect_check
 from discovery.acl.permissions import EVENT, KEY, KEYRING, NODE, SERVICE
 from discovery.base.errors import DiscoveryError, InvalidRequest, NoPathToDatacenter, RequestFailed
 from discovery.base.identifiers import fold
@@ -121,11 +122,17 @@ async def _filter_changes(call: Call[object], reply: ChangesReply) -> ChangesRep
     If a change hides an object that the token could see under its earlier name, report the object as deleted.
     """
     former = reply.former
-    reply = replace(reply, former=None)
+    authorizer = call.identity.authorizer
+    protected = [
+        each if each.check is None else replace(each, check=protect_check(authorizer, each.check))
+        async for batch in in_batches(reply.changes)
+        for each in batch
+    ]
+    reply = replace(reply, changes=protected, former=None)
     if call.sees_all((KEY, NODE, SERVICE)):
         return reply
     if reply.excluded:
-        readable = [each for each in reply.excluded if call.identity.authorizer.allows_part_of_tree(READ, each)]
+        readable = [each for each in reply.excluded if authorizer.allows_part_of_tree(READ, each)]
         reply = replace(reply, excluded=readable or None)
     deletions = {_identify(change): change for change in await select_with_store(call, former or (), _sees_change)}
 
