@@ -760,6 +760,19 @@ tests:
     exp_samples:
     - labels: '{alertname="DiscoveryRegistrationRejected",datacenter="bad"}'
       value: 1
+- name: DiscoveryExternalCheckFrozen
+  interval: 1m
+  input_series:
+  - series: consul_external_checks_frozen{job="discovery",datacenter="bad",external_node="db-1",check="port"}
+    values: 1x30
+  - series: consul_external_checks_frozen{job="discovery",datacenter="good",external_node="db-1",check="port"}
+    values: _x17 1x12
+  promql_expr_test:
+  - expr: count by (alertname, datacenter) (ALERTS{alertstate="firing",severity!="none"})
+    eval_time: 20m
+    exp_samples:
+    - labels: '{alertname="DiscoveryExternalCheckFrozen",datacenter="bad"}'
+      value: 1
 - name: DiscoveryManyNodesFailed
   interval: 1m
   input_series:

@@ -15,7 +15,7 @@ IS_OLD = RELEASE < (1, 9)
 """Whether the tests run Consul 1.8.7, as in CI. Otherwise they expect 1.16.4."""
 SETTINGS = "disable_update_check = true performance { raft_multiplier = 1 }"
 OWN_NAMES: Final = re.compile(
-    r"(AgentCommand|Callers|Etcd|History|OIDC|Peering|Pod|Range)\.|Catalog\.RegisterMany|KVS\.(Locks|Search)|"
+    r"(AgentCommand|Callers|Etcd|External|History|OIDC|Peering|Pod|Range)\.|Catalog\.RegisterMany|KVS\.(Locks|Search)|"
     r"Status\.(Bootstrap|Capture|Delays|Digest|Leave|ReadIndex|Rebuild)|Operator\.State(Compare|Comparison|Repair)|"
     r"Operator\.(AcceptPrimary|Replication)|ConfigEntry\.(Names|Validate)|Internal\.("
     r"AccessDecisions|Changes|MeshConfiguration|NodeHealth|Permissions|RecentChanges|ServerReports|ServiceHealth|ServiceSummaries|"

@@ -10,6 +10,9 @@ Services and nodes:
   DiscoveryRegistrationRejected:
     meaning: The servers keep rejecting an agent's node, service or check, often because its token is gone.
     action: Find the nodes with `discovery status`, and run `discovery doctor` there.
+  DiscoveryExternalCheckFrozen:
+    meaning: No agent runs an external check or can store its result, so a dead instance would stay in DNS.
+    action: Run `discovery status`, which shows the cause.
   DiscoveryServicesOmitted:
     meaning: Some services have no health metrics, because there are more than 2,000 services or their names are too long. `DiscoveryServiceGone` can't fire in this state.
     action: Look for unwanted registrations with `discovery catalog services`.

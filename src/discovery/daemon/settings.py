@@ -31,6 +31,7 @@ from discovery.model.server_members import (
     EXTERNAL_CHECKS_TAG,
     GRPC_PORT_TAGS,
     RECONNECT_TIMEOUT_TAG,
+    REPORTS_EXTERNAL_CHECKS,
     START_TAG,
 )
 from discovery.raft.options import Options as RaftOptions
@@ -94,7 +95,7 @@ def gossip_tags(schema: Schema, options: Options, node_id: str, *, wan: bool = F
         CAPABILITIES_TAG: schema.encode_capabilities(),
     }
     if options.enable_external_checks and not wan:
-        tags[EXTERNAL_CHECKS_TAG] = "1"
+        tags[EXTERNAL_CHECKS_TAG] = REPORTS_EXTERNAL_CHECKS
     if options.advertise_reconnect_timeout:
         tags[RECONNECT_TIMEOUT_TAG] = str(Duration.from_seconds(options.advertise_reconnect_timeout))
     if not options.server:

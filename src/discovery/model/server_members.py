@@ -33,17 +33,22 @@ A secondary datacenter that runs Consul replicates these entries only if the pri
 CAPABILITIES_TAG: Final = "features"
 """Gossip tag with the names of an agent's capabilities. Consul has no such tag."""
 
-GROUP_NAME: Final = "v5"
-"""Name in `CAPABILITIES_TAG` that stands for all of `GROUPED_CAPABILITIES`. Only an agent whose tags are too large uses it."""
+GROUPED_CAPABILITIES: Final = {
+    "v5": (
+        "etcd", "eread", "gkeys", "ranges", "vault", "subca", "entries", "vip", "proxies", "apigw", "closed", "oidc", "origin",
+        "pods", "commands", "history", "edit", "ui", "digest", "delays", "callers", "peering", "rows", "rules", "trust",
+    ),
+    "v8": ("cas", "copy", "ext", "lcas", "ld"),
+}  # fmt: skip
+"""Names in `CAPABILITIES_TAG` that stand for several capabilities. Only an agent whose tags are too large uses them.
 
-GROUPED_CAPABILITIES: Final = (
-    "etcd", "eread", "gkeys", "ranges", "vault", "subca", "entries", "vip", "proxies", "apigw", "closed", "oidc", "origin",
-    "pods", "commands", "history", "edit", "ui", "digest", "delays", "callers", "peering", "rows", "rules", "trust",
-)  # fmt: skip
-"""Capabilities of release 0.5.0. Never change the set after that release."""
+`v5` has the capabilities of release 0.5.0, and `v8` those that 0.8.0 adds. Never change a group after its release.
+"""
 
 EXTERNAL_CHECKS_TAG: Final = "ext_checks"
 """Gossip tag of agents that offer to run the checks of external nodes. Consul has no such tag."""
+REPORTS_EXTERNAL_CHECKS: Final = "2"
+"""Value of that tag if the agent reports its checks to the leader. Release 0.7.0 has the value 1."""
 
 RECONNECT_TIMEOUT_TAG: Final = "rc_tm"
 """Gossip tag with the `advertise_reconnect_timeout` of a client agent."""
@@ -137,7 +142,7 @@ def id_of(member: Member) -> str:
 
 def parse_capabilities(member: Member) -> frozenset[str]:
     names = frozenset(member.tags.get(CAPABILITIES_TAG, "").split())
-    return names.union(GROUPED_CAPABILITIES) if GROUP_NAME in names else names
+    return names.union(*(members for group, members in GROUPED_CAPABILITIES.items() if group in names))
 
 
 def has_unsupported_release(tags: Mapping[str, str]) -> bool:

@@ -163,8 +163,8 @@ FAILING = {
 }
 """Endpoints whose request fails for another reason than ACLs, such as a missing second server or identity provider."""
 
-EMPTY = {"GET /v1/internal/ui/closed-proxies"}
-"""Endpoints without results to filter, because the API rejects such objects. `ACCESS_CASES` covers their RPC methods."""
+EMPTY = {"GET /v1/internal/ui/closed-proxies", "GET /v1/internal/ui/frozen-checks"}
+"""Endpoints without results to filter in a healthy cluster. The tests of their features cover the filters."""
 
 _NODE_WRITE = Endpoint("node:write")
 VARIANTS: list[tuple[str, Endpoint, str, object]] = [

@@ -13,7 +13,6 @@ from discovery.model.server_members import (
     ADDRESS_PROOF_TAG,
     CAPABILITIES_TAG,
     CLUSTER_TAG,
-    GROUP_NAME,
     GROUPED_CAPABILITIES,
     PROBLEMS_TAG,
     START_TAG,
@@ -51,13 +50,14 @@ def list_allowed_problems(schema: Schema, options: Options, node_id: str) -> tup
 def fit_tags(tags: dict[str, str], later: dict[str, str]) -> dict[str, str]:
     """Return `tags` in a form that leaves space for `later`. Raises `StartFailed`.
 
-    If they are too large, `GROUP_NAME` replaces the names of `GROUPED_CAPABILITIES`, and if necessary `START_TAG` is left out.
+    If they are too large, the names of `GROUPED_CAPABILITIES` replace their members, and if necessary `START_TAG` is left out.
     Before that, a server gives up the space for `PROBLEMS_TAG`, which only causes warnings.
     """
     if measure_tags(tags | later) <= MAX_META_BYTES:
         return tags
-    names = [name for name in tags[CAPABILITIES_TAG].split() if name not in GROUPED_CAPABILITIES]
-    tags = tags | {CAPABILITIES_TAG: " ".join([*names, GROUP_NAME])}
+    grouped = {name for members in GROUPED_CAPABILITIES.values() for name in members}
+    names = [name for name in tags[CAPABILITIES_TAG].split() if name not in grouped]
+    tags = tags | {CAPABILITIES_TAG: " ".join([*names, *GROUPED_CAPABILITIES])}
     if tags["role"] == "consul":
         later = {name: value for name, value in later.items() if name != PROBLEMS_TAG}
     if measure_tags(tags | later) > MAX_META_BYTES:

@@ -1,4 +1,4 @@
-"""Execution of this agent's share of the external checks. It uses only RPC methods that Consul has too."""
+"""Execution of this agent's share of the external checks. Apart from its reports, it needs only RPC methods that Consul has."""
 
 import asyncio
 import ipaddress
@@ -11,7 +11,7 @@ from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
-from discovery.base.error_kinds import ErrorKind
+from discovery.base.error_kinds import OUTAGE_KINDS, ErrorKind
 from discovery.base.error_texts import find_kind
 from discovery.base.errors import DiscoveryError
 from discovery.config.address_templates.interfaces import list_interfaces
@@ -20,6 +20,7 @@ from discovery.local.checks.open_connection import address_rule
 from discovery.local.checks.periodic import FirstRuns, Periodic, Schedule
 from discovery.local.checks.result import Probe, Result, Spawn
 from discovery.model.agentless import ESM_SERVICE, has_network_target
+from discovery.model.check_secrets import is_masked
 from discovery.model.definitions import CheckSpec
 from discovery.model.records import (
     ANY,
@@ -41,8 +42,9 @@ from discovery.tasks import BackgroundTasks, Pacing, Pauses, follow, in_batches,
 from discovery.telemetry import fields
 
 from . import RUNNING_CHECKS
-from .assignment import CheckKey, choose_agent, find_agents
+from .assignment import CheckKey, choose_agent, find_agents, is_pinged
 from .ping import PingProbe
+from .schema import EXTERNAL_REPORT, MAX_REASON_CHARACTERS, REPORT_SECONDS, AssignedCheck, ReportRequest
 
 _log = logging.getLogger(__name__)
 
@@ -93,7 +95,7 @@ async def find_targets(nodes: Sequence[Node], checks: Sequence[HealthCheck]) -> 
                 targets[check.node, check.check_id] = Target(check, spec)
     async for node_batch in in_batches(nodes):
         for node in node_batch:
-            if (node.node, SERF_CHECK_ID) not in stored and node.address and (node.meta or {}).get("external-probe") == "true":
+            if (node.node, SERF_CHECK_ID) not in stored and is_pinged(node):
                 key = node.node, PING_CHECK_ID
                 check = stored.get(key) or HealthCheck(node=node.node, check_id=PING_CHECK_ID, name=_PING_CHECK_NAME)
                 targets[key] = Target(check, _PING_SPEC, node.address)
@@ -215,6 +217,10 @@ class ExternalMonitor:
         self._owners: dict[CheckKey, str] = {}
         """Cached choices among `_agents`."""
         self._running: dict[CheckKey, RunningCheck] = {}
+        self._problems: dict[CheckKey, str] = {}
+        """For each check of this agent, why its status in the catalog is not current, or an empty text."""
+        self._has_news = False
+        """Whether `_problems` has a check or a text that the leader does not have."""
         self._has_esm = False
         self._warned_at: dict[str, float] = {}
         agent.metrics.gauge(RUNNING_CHECKS).read = lambda: float(len(self._running))
@@ -228,6 +234,7 @@ class ExternalMonitor:
                 group.create_task(keep_running(self._assign_forever))
                 group.create_task(keep_running(self._read_forever))
                 group.create_task(keep_running(self._write_forever))
+                group.create_task(keep_running(self._report_forever))
         finally:
             await self._tasks.cancel_all()
 
@@ -312,6 +319,7 @@ class ExternalMonitor:
             await pauses.pause_if_due()
             if self._owners.get(key) != self._node_name:
                 self._running.pop(key).stop()
+        self._problems = {key: text for key, text in self._problems.items() if self._owners.get(key) == self._node_name}
 
     def _start_or_update(self, key: CheckKey, target: Target) -> None:
         if running := self._running.get(key):
@@ -319,14 +327,48 @@ class ExternalMonitor:
                 running.target = target
                 return
             self._running.pop(key).stop()
+        if is_masked(target.check.definition):
+            self._warn("external check does not run, acl.tokens.agent needs write access to it", node=key[0], check=key[1])
+            self._set_problem(key, "acl.tokens.agent may not write the check, so it cannot read the credentials")
+            return
         try:
             probe = PingProbe(target.ping_host) if target.ping_host else self._agent.local.create_probe(target.spec)
         except PermissionError:
             self._warn("external nodes cannot be pinged, add the group of the agent to net.ipv4.ping_group_range")
+            self._set_problem(key, "the agent may not ping, add its group to net.ipv4.ping_group_range")
         except (DiscoveryError, OSError, ValueError) as error:
             self._warn("external check cannot start, will retry", node=key[0], check=key[1], error=error)
+            self._set_problem(key, f"the check cannot start: {error}")
         else:
+            self._set_problem(key, "")
             self._running[key] = RunningCheck(target, probe, self._agent.rng, self._tasks.spawn, self._agent.local.first_runs)
+
+    # --- Reports to the leader (see `rpc.py`) ------------------------------------------------------------------------
+
+    def _set_problem(self, key: CheckKey, text: str) -> None:
+        text = text[:MAX_REASON_CHARACTERS]
+        if self._owners.get(key) == self._node_name and self._problems.get(key) != text:
+            self._problems[key] = text
+            self._has_news = True
+
+    async def _report_forever(self) -> None:
+        due_at = 0.0
+        has_failed = False
+        while True:
+            await asyncio.sleep(_PAUSE_SECONDS)
+            if self._problems and (runtime.monotonic() >= due_at or (self._has_news and not has_failed)):
+                self._has_news = False
+                due_at = runtime.monotonic() + REPORT_SECONDS
+                problems = list(self._problems.items())
+                checks = [AssignedCheck(*key, text) async for batch in in_batches(problems) for key, text in batch]
+                request = ReportRequest(node=self._node_name, checks=checks, **self._request_options())
+                try:
+                    await self._delegate.call(EXTERNAL_REPORT, request)
+                    has_failed = False
+                except DiscoveryError as error:
+                    # Consul and earlier releases do not have the method. Other servers notice the silence.
+                    _log.debug("external checks not reported to the leader, will retry", extra=fields(error=error))
+                    has_failed = True
 
     # --- Catalog writes ----------------------------------------------------------------------------------------------
 
@@ -343,17 +385,21 @@ class ExternalMonitor:
             await pauses.pause_if_due()
             if running := self._running.get(key):
                 try:
-                    await self._write(running)
+                    await self._write(key, running)
                 except DiscoveryError as error:
+                    if error.kind not in OUTAGE_KINDS and error.kind is not ErrorKind.OUTCOME_UNKNOWN:
+                        self._set_problem(key, f"the servers do not store the result: {error}")
                     self._warn("result of an external check not stored, will retry", node=key[0], check=key[1], error=error)
 
-    async def _write(self, running: RunningCheck) -> None:
+    async def _write(self, key: CheckKey, running: RunningCheck) -> None:
         options = self._agent.options
         check = running.target.check
         ops = running.build_transaction(
             output_interval_seconds=options.check_update_interval, discard_output=options.discard_check_output
         )
         if not ops:
+            if running.result is not None:
+                self._set_problem(key, "")
             return
         reply = await self._delegate.call(methods.TXN_APPLY, r.TxnRequest(ops=ops, **self._request_options()))
         values = {"node": check.node, "check": check.check_id}
@@ -361,6 +407,7 @@ class ExternalMonitor:
             # After a conflict, the next read brings the current version of the check.
             if find_kind(error := reply.errors[0].what) is not ErrorKind.INDEX_STALE:
                 running.result = None
+                self._set_problem(key, f"the servers reject the result: {error}")
                 self._warn(
                     "result of an external check rejected; with ACLs, acl.tokens.agent needs write access", error=error, **values
                 )

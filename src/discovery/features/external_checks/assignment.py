@@ -3,10 +3,15 @@
 from collections.abc import Iterable
 from hashlib import blake2b
 
+from discovery.model.records import Node
 from discovery.model.server_members import ALIVE, EXTERNAL_CHECKS_TAG, Member, parse_server
 
 CheckKey = tuple[str, str]
 """Node name and check ID."""
+
+
+def is_pinged(node: Node) -> bool:
+    return bool(node.address) and (node.meta or {}).get("external-probe") == "true"
 
 
 def find_agents(members: Iterable[Member]) -> frozenset[str]:

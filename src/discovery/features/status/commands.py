@@ -13,6 +13,7 @@ from typing import Any, Final, NoReturn
 
 from discovery.api_client import callers
 from discovery.api_client.client import Client, RequestError, StatusError
+from discovery.api_client.frozen_checks import describe_frozen_checks, read_frozen_checks
 from discovery.api_client.wording import format_names, format_seconds
 from discovery.base.error_kinds import UNAVAILABLE_KINDS, ErrorKind
 from discovery.cli.action import Action
@@ -80,6 +81,10 @@ def _read_dns_report(client: Client, name: str) -> _Json:
     try:
         reply: _Json = client.get(f"/v1/internal/ui/dns-status/{name}").json()
         reply["RejectedNodes"] = _read_rejected_nodes(client, reply.get("Datacenter", "")) if reply.get("Service") else []
+        if external := set(reply.get("ExternalServices", ())):
+            frozen = [each for each in read_frozen_checks(client) if external.intersection(each["Services"])]
+            sentences = [f"The current health of external instances. {each}" for each in describe_frozen_checks(frozen)]
+            reply["NotExamined"] = [*sentences, *reply.get("NotExamined", ())]
     except RequestError as error:
         is_old = isinstance(error, StatusError) and error.status == 404
         reason = "The agent must run a discovery version newer than 0.3." if is_old else _describe_failure(error)
@@ -146,6 +151,7 @@ def _read_report(client: Client) -> _Json:
     closed: list[_Json] = []
     peers: list[_Json] = []
     rejected: list[str] = []
+    frozen: list[_Json] = []
     try:
         leader = client.get("/v1/status/leader").json()
         if not leader:
@@ -157,6 +163,7 @@ def _read_report(client: Client) -> _Json:
         closed = _read_closed_proxies(client)
         peers = _read_failing_peers(client)
         rejected = _read_rejected_nodes(client, str(client.scope.get("dc", "")))
+        frozen = read_frozen_checks(client) if leader else []
     except RequestError as error:
         unknown.append(_describe_failure(error))
     if health.get("IsPartial"):
@@ -167,7 +174,7 @@ def _read_report(client: Client) -> _Json:
     services = sorted((_describe_service(row) for row in rows if "Problem" in row), key=_rank_service)
     nodes = _describe_nodes(health.get("FailedNodes", []), services)
     found = {service["Status"] for service in services}
-    is_degraded = DEGRADED in found or nodes or peers or rejected or (cluster and cluster["UnhealthyServers"])
+    is_degraded = DEGRADED in found or nodes or peers or rejected or frozen or (cluster and cluster["UnhealthyServers"])
     if unknown:
         status = _UNKNOWN
     elif DOWN in found or closed:
@@ -186,6 +193,7 @@ def _read_report(client: Client) -> _Json:
         "ClosedProxies": closed,
         "FailingPeers": peers,
         "RejectedNodes": rejected,
+        "FrozenChecks": frozen,
     }
 
 
@@ -290,6 +298,7 @@ def _format_report(report: _Json) -> str:
     cluster = report["Cluster"]
     remarks = [*report["Unknown"], *([_format_cluster(cluster), *cluster.get("Problems", ())] if cluster else [])]
     remarks += _format_rejections(report)
+    remarks += describe_frozen_checks(report["FrozenChecks"])
     services = [
         (each["Name"], each["Status"], f"{each['Healthy']} of {each['Instances']}", _format_since(each), _format_cause(each))
         for each in report["Services"]
@@ -327,7 +336,9 @@ def _list_sentences(report: _Json) -> Iterator[str]:
         yield f"{_count(others, 'node has', 'nodes have')} a critical check."
     if peers := [each["Name"] for each in report["FailingPeers"]]:
         yield f"Services shared with {format_names(peers)} may be out of date."
-    if not (report["Unknown"] or down or degraded or closed):
+    if frozen := len(report["FrozenChecks"]):
+        yield f"{_count(frozen, 'external check does', 'external checks do')} not run."
+    if not (report["Unknown"] or down or degraded or closed or frozen):
         yield f"No service is down or degraded ({report['TotalServices']} registered)."
 
 
@@ -391,8 +402,9 @@ STATUS: Final = Action(
         ),
     ),
     "A service is down if it has no healthy instances, and degraded if some are critical. The exit code is 2 if a service is "
-    "down or a proxy rejects all traffic, 3 if a service is degraded, a node, server or peering is unhealthy, or registrations "
-    "are rejected, and 0 otherwise. It is 1 if the status is unknown because of an error, because there is no leader, or "
+    "down or a proxy rejects all traffic, 3 if a service is degraded, a node, server or peering is unhealthy, registrations "
+    "are rejected, or an external check does not run, and 0 otherwise. "
+    "It is 1 if the status is unknown because of an error, because there is no leader, or "
     "because the token cannot read all services and nodes. NAME is a service or any DNS name. With NAME, the command explains "
     "why the agent does not resolve it and how to fix that. The exit code is then 0 if the name resolves, 2 if it does not, and "
     "1 if that is unknown. The output also lists any recorded callers.",

@@ -132,6 +132,7 @@ class DnsStatus(Record, frozen=True):
 
     `service` and `datacenter` say whose callers belong to the name. They are empty unless the name stands for a service
     of this cluster, and this agent counts lookups. `zones` is a sentence about the zone preference, if the service has one.
+    `external_services` have external checks, about which the leader can tell whether they run.
     """
 
     dns_name: str
@@ -145,6 +146,7 @@ class DnsStatus(Record, frozen=True):
     service: str = ""
     datacenter: str = ""
     zones: str = ""
+    external_services: Sequence[str] = ()
 
 
 class _Findings(NamedTuple):
@@ -217,7 +219,7 @@ class _Examination:
         self._is_partial = False
         self._serves_pods = False
         """Whether DNS returns an instance whose health consul-k8s writes."""
-        self._has_external_checks = False
+        self._external_services: set[str] = set()
         self._zones = ""
         self._in_other_zones: set[tuple[str, str]] = set()
         self._reads_all = authorizer.allows_all(NODE, Access.READ) and authorizer.allows_all(SERVICE, Access.READ)
@@ -246,18 +248,20 @@ class _Examination:
         self._is_partial |= not self._reads_all and any(each.cause is Cause.ALIAS for each in obstacles)
         service = self._lookup.service if isinstance(self._lookup, ServiceLookup) and not self._peer else ""
         has_callers = bool(service) and "callers" in self._api.options.enabled_features
+        frozen = await self._explain_frozen_checks()
         return DnsStatus(
             dns_name=dns_name,
             instances=found.instances,
             returned=len(found.hosts),
             obstacles=obstacles,
             is_partial=self._is_partial,
-            not_examined=[*await self._explain_frozen_checks(), *self._list_limits(found.hosts)],
+            not_examined=[*frozen, *self._list_limits(found.hosts)],
             answers=list(found.answers),
             source=found.source,
             service=service if has_callers else "",
             datacenter=self._datacenter if has_callers else "",
             zones=self._zones,
+            external_services=sorted(self._external_services) if self._is_local and self._has_leader and not frozen else [],
         )
 
     # --- Reads ---
@@ -434,12 +438,12 @@ class _Examination:
                 if _identify(each) not in served
             ]
             self._serves_pods = self._serves_pods or any(_identify(each) in served and _is_pod(each) for each in batch)
-            self._has_external_checks = self._has_external_checks or any(map(_has_external_check, batch))
+            self._external_services |= {each.service.service for each in batch if _has_external_check(each)}
         return _Findings(obstacles, hosts, len(visible))
 
     async def _explain_frozen_checks(self) -> list[str]:
         """Return a sentence for `not_examined` if the instances have external checks that nothing runs."""
-        if not (self._has_external_checks and self._is_local):
+        if not (self._external_services and self._is_local):
             return []
         if any(EXTERNAL_CHECKS_TAG in each.tags and each.status == ALIVE for each in self._api.agent.members(wan=False) or ()):
             return []

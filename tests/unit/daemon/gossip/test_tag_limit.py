@@ -15,7 +15,7 @@ from discovery.daemon.settings import gossip_tags
 from discovery.features.callers.record import TAG, digest
 from discovery.features.etcd.validation import _derive
 from discovery.gossip.serf_messages import encode_tags
-from discovery.model.server_members import GROUP_NAME, PROBLEMS_TAG, parse_capabilities
+from discovery.model.server_members import GROUPED_CAPABILITIES, PROBLEMS_TAG, parse_capabilities
 from discovery.replication.address_proofs import sign
 from tests.framework.schema import SCHEMA
 from tests.framework.server_rig import FakeMember
@@ -63,7 +63,7 @@ def test_largest_tags_fit_and_announce_all_capabilities(role: str, longest: int,
         encode_tags(fit_tags(gossip_tags(SCHEMA, chosen, NODE_ID, wan=True), {}))
         announced = parse_capabilities(FakeMember(name="n", address="a", tags=tags))
         # A released group never changes, so it still has a capability that has been removed.
-        assert announced - {GROUP_NAME, "rows"} == SCHEMA.capabilities.keys()
+        assert announced - {*GROUPED_CAPABILITIES, "rows"} == SCHEMA.capabilities.keys()
 
 
 def test_tags_that_cannot_fit_are_refused_at_the_start() -> None:

@@ -26,6 +26,7 @@ from discovery.model.rpc.methods import Method
 from discovery.model.rpc.state_comparison import RepairRequest
 from discovery.server.access.call import Rule
 from tests.features.cases import CLUSTER_ID, INSTANCE, Case, collect_cases
+from tests.features.external_checks.cases import register_frozen_check
 from tests.features.mesh.cases import INTENTION, register_closed_gateway
 from tests.features.peering.cases import create_exports
 from tests.framework.schema import SCHEMA
@@ -184,6 +185,7 @@ async def _create_objects(server: Server) -> None:
     entry = r.ConfigEntryRequest(op="upsert", kind="service-defaults", name="web", entry={"Protocol": "tcp"})
     await server.call(CONFIG_ENTRY_APPLY, entry)
     await server.node.server.replica.propose(register_closed_gateway("n1", "closed"))
+    await server.node.server.replica.propose(register_frozen_check("x1", "frozen"))
     for command in create_exports("web"):
         await server.node.server.replica.propose(command)
 

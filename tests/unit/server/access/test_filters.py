@@ -23,6 +23,7 @@ from discovery.model.rpc import requests as r
 from discovery.model.rpc.methods import Method
 from discovery.server.subscriptions.topics import Format
 from tests.features.cases import CLUSTER_ID, Filter, collect_cases
+from tests.features.external_checks.cases import register_frozen_check
 from tests.features.mesh.cases import register_closed_gateway
 from tests.features.peering.cases import create_exports
 
@@ -219,6 +220,8 @@ def _select(texts: Texts, resource: str, name: str) -> Texts:
 async def test_hidden_objects_are_removed_and_all_others_remain(server: Server) -> None:
     for name in SERVICES:
         await server.node.server.replica.propose(register_closed_gateway(NODES[0], name))
+        for node in NODES:
+            await server.node.server.replica.propose(register_frozen_check(node, name))
     problems = [f"{case.method}: {problem}" for case in FILTERS async for problem in _list_problems(server, case)]
     assert not problems, "\n".join(problems)
 

@@ -4,6 +4,7 @@ import time
 from typing import Final
 
 from discovery.api_client.client import RequestError
+from discovery.api_client.frozen_checks import describe_frozen_checks, read_frozen_checks
 from discovery.api_client.replies import decode_reply
 from discovery.base.identifiers import fold
 from discovery.model.records import PASSING, HealthCheck
@@ -31,6 +32,7 @@ def check_services(target: Target) -> Findings:
         ("config entries", check_bootstrap_entries),
         ("gRPC ports", check_dataplanes),
         ("peerings", check_peerings),
+        ("external checks", _check_external),
     ):
         try:
             yield from check(target)
@@ -44,6 +46,12 @@ def _check_proxies(target: Target) -> Findings:
     for each in proxies:
         text = f"Proxies reject all traffic, although their checks may pass: {SUBJECTS}."
         yield Finding(Level.ERROR, text, f"{each['Reason']}.", subject=each["Name"])
+
+
+def _check_external(target: Target) -> Findings:
+    action = "A dead instance stays in DNS until they run. See docs/guides/external-services.md."
+    for text in describe_frozen_checks(read_frozen_checks(target.client)):
+        yield Finding(Level.WARNING, text, action, is_failure=True)
 
 
 def _check_registrations(target: Target) -> Findings:
