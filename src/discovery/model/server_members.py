@@ -38,11 +38,11 @@ GROUPED_CAPABILITIES: Final = {
         "etcd", "eread", "gkeys", "ranges", "vault", "subca", "entries", "vip", "proxies", "apigw", "closed", "oidc", "origin",
         "pods", "commands", "history", "edit", "ui", "digest", "delays", "callers", "peering", "rows", "rules", "trust",
     ),
-    "v8": ("cas", "copy", "ext", "lcas", "ld"),
+    "8": ("cas", "copy", "ext", "lcas", "ld"),
 }  # fmt: skip
 """Names in `CAPABILITIES_TAG` that stand for several capabilities. Only an agent whose tags are too large uses them.
 
-`v5` has the capabilities of release 0.5.0, and `v8` those that 0.8.0 adds. Never change a group after its release.
+`v5` has the capabilities of release 0.5.0, and `8` those that 0.8.0 adds. Never change a group after its release.
 """
 
 EXTERNAL_CHECKS_TAG: Final = "ext_checks"

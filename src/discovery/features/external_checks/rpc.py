@@ -138,7 +138,9 @@ class _Reports:
                 reason = _NOT_REPORTED if is_missing and agent in reporters else ""
             if reason:
                 frozen.append(each._replace(check=replace(each.check, agent=agent, reason=reason)))
-        return [] if frozen and await self._server.reader.read_in_steps(_has_esm) else frozen
+        if frozen and await self._server.reader.read_in_steps(_has_esm):
+            return []
+        return frozen
 
 
 def _list_external_checks(store: StateStore) -> Steps[list[_Stored]]:

@@ -3,9 +3,10 @@
 from typing import Final
 
 from discovery.model.capabilities import Capability
-from discovery.model.records import Record, always, new_list
+from discovery.model.records import Record
 from discovery.model.rpc.methods import Method
 from discovery.model.rpc.requests import DCSpecificRequest, Empty, QueryMeta, Request
+from discovery.syntax.field_names import always, new_list
 
 REPORT_SECONDS: Final = 15.0
 """Longest time between two reports of an agent that has external checks."""
