@@ -28,6 +28,8 @@ _limited_log = RateLimitedLog(_log)
 
 PIPELINE_TIMEOUT_SECONDS: Final = 10.0
 """Time for which pipelined requests may stop the reading behind one call. A disconnection is noticed only while reading."""
+_WAITING_CALLS: Final = frozenset({"/v3lockpb.Lock/Lock", "/v3electionpb.Election/Campaign"})
+"""Calls that end as soon as the client closes its side, because they could otherwise acquire a lock that nobody releases."""
 _BODY_STEP_BYTES: Final = 64 * 1024
 """Size of the part of a body that is processed in one iteration of the event loop."""
 _STREAM_STEP_BYTES: Final = 2 * 1024
@@ -96,7 +98,9 @@ class HttpConnection(BaseConnection):
     def _is_response_due(self) -> bool:
         if self._request is None:
             return self._is_scheduled
-        return not isinstance(self._call, StreamCall) and (self._body is None or self._is_scheduled)
+        if self._call is not None and (self._call.route.kind != "unary" or self._call.route.path in _WAITING_CALLS):
+            return False
+        return self._body is None or self._is_scheduled
 
     def _on_deadline(self) -> None:
         if self._awaits_response and not self._is_half_closed:
