@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from datetime import datetime, timedelta
 
 import pytest
-from playwright.sync_api import expect
+from playwright.sync_api import Route, expect
 
 from tests.framework.agents import Agent, run_agent
 from tests.framework.features.ui.example import instance
@@ -192,6 +192,27 @@ def test_edit_shows_and_retains_concurrent_changes(tab: Tab, protected: Agent) -
     tab.confirm("Replace")
     stored = protected.http("GET", target)
     assert (stored["Rules"], stored["Datacenters"]) == ('# Two\r\nacl = "read"\r\n', ["dc2"])
+
+
+def test_edit_does_not_undo_a_change_just_before_its_write(tab: Tab, protected: Agent) -> None:
+    policy = protected.http("PUT", f"/v1/acl/policy?token={_ROOT}", {"Name": "raced", "Rules": 'acl = "read"'})
+    target = f"/v1/acl/policy/{policy['ID']}?token={_ROOT}"
+
+    def revoke_first(route: Route) -> None:
+        if route.request.method == "PUT":
+            protected.http("PUT", target, {"Name": "raced"})
+        route.continue_()
+
+    tab.open(protected, f"dc1/acls/policies/{policy['ID']}")
+    log_in(tab, _ROOT)
+    tab.activate("Edit")
+    tab.fill("Description", "new")
+    tab.activate("Review")
+    tab.expected_failures = ["409"]
+    tab.page.route(re.compile(f"/v1/acl/policy/{policy['ID']}"), revoke_first)
+    tab.activate("Save")
+    tab.expect_text("Nothing was written, because another client has changed the policy")
+    assert protected.http("GET", target)["Rules"] == ""
 
 
 def test_name_that_token_may_not_read_gets_no_hint(tab: Tab, protected: Agent) -> None:
