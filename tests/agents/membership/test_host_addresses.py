@@ -228,8 +228,9 @@ def test_renamed_node_keeps_its_address(client: Host) -> None:
     assert client.start().wait_for_address() == "192.168.1.5"
     client.stop()
     client.configure(f"addr add {CLIENT}/24 dev eth0")
-    client.set_site('node_name = "renamed"')
+    client.name = "renamed"
     assert client.start().wait_for_address() == "192.168.1.5"
+    assert "Node name: 'renamed'" in client.log()
 
 
 def test_restart_waits_for_the_late_interface_of_the_previous_address(client: Host) -> None:
