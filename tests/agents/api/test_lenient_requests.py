@@ -1,44 +1,16 @@
 """Requests that Consul accepts although they are not exact: unclean paths, unusual flags, and parameters that it ignores."""
 
-import http.client
 import json
 from collections.abc import Iterator
-from typing import Any, NamedTuple
 from urllib.parse import quote
 
 import pytest
 
-from tests.framework.agents import HTTP_PORT, Agent, Cluster, running
-from tests.framework.command_line import Result, run_in_process
+from tests.framework.agents import Agent, Cluster, running
 
-ROOT_TOKEN = "root"
+from .raw_requests import ROOT_TOKEN, run, send
+
 DEFAULT_TOKEN = "11111111-1111-1111-1111-111111111111"
-
-
-class Response(NamedTuple):
-    status: int
-    headers: dict[str, str]
-    body: bytes
-
-    def json(self) -> Any:
-        return json.loads(self.body)
-
-    @property
-    def warning(self) -> str:
-        return self.headers.get("X-Discovery-Warning", "")
-
-
-def send(agent: Agent, line: str, body: object = None, headers: dict[str, str] | None = None) -> Response:
-    """Send a request such as `GET kv/a` without following a redirect. `headers` replace the header with the management token."""
-    method, target = line.split()
-    connection = http.client.HTTPConnection(agent.address, HTTP_PORT, timeout=30)
-    try:
-        data = None if body is None else json.dumps(body)
-        connection.request(method, f"/v1/{target}", data, {"X-Consul-Token": ROOT_TOKEN} if headers is None else headers)
-        response = connection.getresponse()
-        return Response(response.status, dict(response.headers), response.read())
-    finally:
-        connection.close()
 
 
 @pytest.fixture(scope="module")
@@ -90,10 +62,6 @@ def test_read_of_an_unclean_path_is_redirected(agent: Agent, target: str) -> Non
     for slash in ("//", "/./", "/x/../", "/%2F"):
         response = send(agent, "GET " + target.replace("|", slash))
         assert (response.status, response.headers.get("Location")) == (301, "/v1/" + target.replace("|", "/")), slash
-
-
-def run(agent: Agent, *arguments: str) -> Result:
-    return run_in_process(*arguments, address=f"{agent.address}:{HTTP_PORT}")
 
 
 def test_stored_name_does_not_capture_a_redirected_read(agent: Agent) -> None:

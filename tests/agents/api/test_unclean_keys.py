@@ -14,8 +14,8 @@ from tests.framework.features.ranges import run_ranges
 from tests.framework.virtual.agents import run_virtual_agents
 from tests.framework.waiting import until
 
-from .test_lenient_requests import run
-from .test_lenient_requests import send as send_with_headers
+from .raw_requests import run
+from .raw_requests import send as send_with_headers
 
 SEPARATORS = ["//", "///", "/./", "/x/../"]
 ROOTS = ["main/", PREFIX]

@@ -122,6 +122,7 @@ def require_list(store: StateStore, call: Call[object], prefix: str) -> None:
 
 
 def check_get(store: StateStore, call: Call[r.KeyRequest]) -> None:
+    """Raise `PermissionDenied` unless the token may read the key, under both spellings if it is stored and unclean."""
     key = call.request.key
     cleaned = clean_key(key)
     is_stored_unclean = cleaned != key and key in store.kv.rows and parse_marker_key(key) is None

@@ -3,10 +3,8 @@
 The scenario of docs/operations/tls.md runs a cluster with an intermediate CA.
 """
 
-import errno
 import shutil
 from pathlib import Path
-from unittest.mock import Mock
 
 import pytest
 from cryptography import x509
@@ -15,34 +13,12 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from tests.framework.agents import Agent
 from tests.framework.certificates import Ca
-from tests.framework.command_line import Result, read_working_directory, run_in_process
 from tests.framework.operations.doctor import examine
 from tests.framework.operations.tls import SERVER_NAME, VERIFY
 from tests.framework.waiting import until
 
-RENEW = ("tls", "cert", "renew")
-
-
-@pytest.fixture
-def root(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Ca:
-    """Return a root CA, and change to an empty cluster directory whose servers are unreachable."""
-    (tmp_path / "cluster").mkdir()
-    monkeypatch.chdir(tmp_path / "cluster")
-    monkeypatch.setattr("discovery.api_client.client._connect", Mock(side_effect=OSError(errno.ENETUNREACH, "Unreachable")))
-    return Ca(tmp_path, "root")
-
-
-def succeed(*arguments: str) -> Result:
-    result = run_in_process(*arguments)
-    assert result.code == 0, result.err
-    return result
-
-
-def fail_without_changes(*arguments: str) -> str:
-    before = read_working_directory()
-    result = run_in_process(*arguments)
-    assert (result.code, read_working_directory()) == (1, before)
-    return result.err
+from .cluster_directory import RENEW, fail_without_changes, succeed
+from .cluster_directory import root as root
 
 
 def install(signer: Ca, *chain: Ca) -> None:

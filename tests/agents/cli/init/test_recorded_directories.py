@@ -23,8 +23,8 @@ from tests.framework.operations.tls import SERVER_NAME
 from tests.release import PREVIOUS_COMMIT
 from tests.unit.config.helpers import load_fragments
 
-from .test_company_ca import RENEW, fail_without_changes, succeed
-from .test_company_ca import root as root
+from .cluster_directory import RENEW, fail_without_changes, succeed
+from .cluster_directory import root as root
 
 RECORDED = Path(__file__).with_name("recorded")
 COMMITS = sorted(path.name.partition(".")[0] for path in RECORDED.iterdir())

@@ -92,7 +92,9 @@ async def test_unclear_request_gets_400_and_is_not_executed(api: ApiHarness, lin
 )
 async def test_empty_condition_or_unusable_name_gets_400(api: ApiHarness, line: str, body: object) -> None:
     method, target = line.split()
-    assert ((await api.request(method, f"/v1/{target}", body)).status, api.delegate.calls, api.services.calls) == (400, [], [])
+    assert ((await api.request(method, f"/v1/{target}", body)).status, api.services.calls) == (400, [])
+    # A stored key with such a name may be changed, so the handler looks for it.
+    assert {name for name, _ in api.delegate.calls} <= ({"KVS.Get"} if target == "txn" else set())
 
 
 @pytest.mark.parametrize(
