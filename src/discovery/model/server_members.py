@@ -47,8 +47,8 @@ GROUPED_CAPABILITIES: Final = {
 
 EXTERNAL_CHECKS_TAG: Final = "ext_checks"
 """Gossip tag of agents that offer to run the checks of external nodes. Consul has no such tag."""
-REPORTS_EXTERNAL_CHECKS: Final = "2"
-"""Value of that tag if the agent reports its checks to the leader. Release 0.7.0 has the value 1."""
+REPORTS_EXTERNAL_CHECKS: Final = ""
+"""Value of that tag if the agent reports its checks to the leader. It is empty to save space. Release 0.7.0 sends 1."""
 
 RECONNECT_TIMEOUT_TAG: Final = "rc_tm"
 """Gossip tag with the `advertise_reconnect_timeout` of a client agent."""

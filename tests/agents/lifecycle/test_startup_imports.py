@@ -105,7 +105,9 @@ def test_plain_agent_loads_only_the_declarations_of_unused_features(agent: Agent
     parts = set(re.findall(r"imported discovery\.features\.(\w+\.(?!schema)\w+)", agent.log()))
     # Development mode turns on the gRPC port, the history, the mesh and the web UI.
     enabled = {"dataplane", "history", "mesh", "peering", "status", "ui"}
-    assert {part.partition(".")[0] for part in parts} - enabled == {"agent_commands"}
+    # Every server looks for external checks that no agent runs.
+    assert {part.partition(".")[0] for part in parts} - enabled == {"agent_commands", "external_checks"}
+    assert "external_checks.agent" not in parts
     assert not parts & {"mesh.envoy", "mesh.xds", "mesh.proxy", "peering.state", "peering.rpc"}
     assert not re.findall(r"imported (google\.protobuf|yaml) ", agent.log())
 
