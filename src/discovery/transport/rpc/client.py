@@ -65,6 +65,7 @@ Our servers reject an empty request for it without asking the leader.
 _NAMING_PEERS: Final = PEER_READS | {PREPARED_QUERY_APPLY}
 _MAX_IDLE_STREAMS: Final = 32
 _REFUSAL_HINT: Final = " (the server never replied; see its log, and if it requires TLS, check verify_outgoing and cert_file)"
+_CAUSE_SECONDS: Final = 0.1
 _MAX_IDLE_SECONDS: Final = 120.0
 """Time without a call after which a connection is closed."""
 
@@ -572,6 +573,8 @@ class ServerConnection(MultiplexedConnection):
         self._choose_cluster_id = choose_cluster_id
         self._refusal_hint = _REFUSAL_HINT
         """Advice that is appended to connection errors while the server has never sent data. Empty afterwards."""
+        self._end_reason = ""
+        """Why the connection was lost. A server's rejection of the certificate can arrive before the first call."""
         self._streams: dict[int, _Stream] = {}
         self._idle: list[int] = []
         """IDs of the streams without a call."""
@@ -583,7 +586,11 @@ class ServerConnection(MultiplexedConnection):
         `share` is the call's part of the agent's response memory. Raises `LimitReached` if it gets no memory for a large reply.
         """
         if self.closing or not (self._idle or self.session.can_open_stream):
-            raise NoReply(self.address, sent=False, reason="connection closed" + self._refusal_hint)
+            # A transport that has failed reports the cause a few iterations of the event loop later.
+            if self.closing and self._refusal_hint:
+                with suppress(TimeoutError):
+                    await asyncio.wait_for(self.closed.wait(), _CAUSE_SECONDS)
+            raise NoReply(self.address, sent=False, reason=self._end_reason or "connection closed" + self._refusal_hint)
         stream_id = self._idle.pop() if self._idle else self._open_stream()
         stream = self._streams[stream_id]
         stream.reply = asyncio.get_running_loop().create_future()
@@ -603,7 +610,7 @@ class ServerConnection(MultiplexedConnection):
     def open_call[Request: msgspec.Struct, Reply](self, method: Method[Request, Reply], request: Request) -> ReplyReader[Reply]:
         """Send a request that returns a series of replies. The caller must close the returned reader. Raises `NoReply`."""
         if self.closing or not self.session.can_open_stream:
-            raise NoReply(self.address, sent=False, reason="connection closed" + self._refusal_hint)
+            raise NoReply(self.address, sent=False, reason=self._end_reason or "connection closed" + self._refusal_hint)
         stream_id = self._open_stream()
         reader = self._readers[stream_id] = ReplyReader(self, stream_id, method.reply_type)
         self._send_request(stream_id, 0, method, go_msgpack.encode(request))
@@ -748,6 +755,7 @@ class ServerConnection(MultiplexedConnection):
             sent = not (self._refusal_hint and any(word in exc.reason for word in ("CERTIFICATE", "UNKNOWN_CA")))
             if not sent:
                 self.on_rejected(self.address, reason)
+        self._end_reason = reason
         for stream_id in list(self._streams):
             self._fail_call(stream_id, reason, sent=sent)
         super().connection_lost(exc)
