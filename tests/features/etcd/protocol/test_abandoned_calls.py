@@ -115,6 +115,14 @@ async def test_disconnection_is_noticed_behind_pipelined_requests(
     await wait_until(lambda: not api.connections._open, "the connection to be closed")
 
 
+async def test_half_closed_client_gets_its_response_unless_the_call_waits(api: Api) -> None:
+    await write(api.backend, o.Put(b"a/holder"))
+    for request, responses in ((post("kv/put", b'{"key":"Yg=="}') * 2, 2), (LOCK, 0)):
+        reader = await api.send(request)
+        api.writers[-1].write_eof()
+        assert (await asyncio.wait_for(reader.read(), 5)).count(b" 200 OK") == responses
+
+
 async def lock_with_unknown_outcome(api: Api) -> tuple[Any, ...]:
     """Make a Lock call fail before its write is proposed. Return the arguments with which the leader can still execute it."""
     delayed = []
