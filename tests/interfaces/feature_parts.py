@@ -31,6 +31,8 @@ from discovery.features.etcd import state as etcd_state
 from discovery.features.etcd import validation as etcd_validation
 from discovery.features.etcd.files import conversion as etcd_conversion
 from discovery.features.external_checks import agent as external_checks_agent
+from discovery.features.external_checks import http as external_checks_http
+from discovery.features.external_checks import rpc as external_checks_rpc
 from discovery.features.history import agent as history_agent
 from discovery.features.history import http as history_http
 from discovery.features.history import rpc as history_rpc
@@ -88,6 +90,7 @@ RPC_INSTALL: list[Callable[[ServerContext], object]] = [
     agent_commands_rpc.install,
     callers_rpc.install,
     etcd_rpc.install,
+    external_checks_rpc.install,
     history_rpc.install,
     login_rpc.install,
     mesh_rpc.install,
@@ -110,6 +113,7 @@ HTTP_ROUTES: list[Sequence[Route]] = [
     callers_http.ROUTES,
     diagnostics_http.ROUTES,
     etcd_http.ROUTES,
+    external_checks_http.ROUTES,
     history_http.ROUTES,
     login_http.ROUTES,
     mesh_http.ROUTES,

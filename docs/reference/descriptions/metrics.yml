@@ -8,6 +8,7 @@ Service health:
   health.service.query: Health lookups for a service.
   health.service.not-found: Health lookups that returned no instances.
   health.service.panic: Lookups that also returned unhealthy instances because the service was below its panic threshold.
+  external_checks.frozen: 1 for each external check that no agent runs, up to 20.
   external_checks.running: External service checks that this agent runs.
 
 Leadership and autopilot:

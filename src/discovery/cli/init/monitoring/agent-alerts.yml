@@ -341,6 +341,14 @@ groups:
     annotations:
       summary: The servers keep rejecting an agent's node, service or check, so instances may be missing
       description: Find the nodes with "discovery status", and run "discovery doctor" there.
+  - alert: DiscoveryExternalCheckFrozen
+    expr: max by (job, datacenter, external_node, check) (consul_external_checks_frozen{job="discovery"}) > 0
+    for: 5m
+    labels:
+      severity: warning
+    annotations:
+      summary: The external check {{ $labels.check }} of {{ $labels.external_node }} does not run, so it keeps its last status
+      description: A dead instance would stay in DNS. Run "discovery status", which shows the cause.
   # Failed members stay listed for days, so only recent failures count. The leader's view decides, because an isolated
   # server sees all clients as failed. A quarter of the remaining clients is a fifth of all.
   - alert: DiscoveryManyNodesFailed
