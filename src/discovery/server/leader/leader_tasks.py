@@ -22,6 +22,7 @@ from . import propose
 from .autopilot import Autopilot
 from .cluster_id import ClusterIdCreator
 from .long_texts import report_long_texts
+from .old_releases import shut_out_old_releases
 from .reconcile_members import Reconciler
 from .session_timers import SessionTimers
 
@@ -148,6 +149,7 @@ class MainLeaderTasks(LeaderTasks):
             # Its settings must be the first write of a new cluster. That write gets the index 1, which empty results have too,
             # so a blocking query would miss it.
             autopilot.run,
+            partial(shut_out_old_releases, replica),
             self._reconcile,
             self._watch_sessions,
             partial(report_long_texts, replica.reader, log),
