@@ -19,12 +19,12 @@ MASK: Final = "<hidden>"
 
 def has_secrets(definition: CheckDefinition) -> bool:
     """Return whether a definition has credentials, or their masks."""
-    return definition is not NO_DEFINITION and any(_list_secrets(definition))
+    return definition != NO_DEFINITION and any(_list_secrets(definition))
 
 
 def is_masked(definition: CheckDefinition) -> bool:
     """Return whether a definition was read without its credentials, so that it must be neither stored nor run."""
-    return definition is not NO_DEFINITION and MASK in _list_secrets(definition)
+    return definition != NO_DEFINITION and MASK in _list_secrets(definition)
 
 
 def _list_secrets(definition: CheckDefinition) -> list[str]:

@@ -87,7 +87,11 @@ def check_instances(store: CatalogState, call: Call[r.ServiceSpecificRequest]) -
 
 
 async def filter_instances(call: Call[r.ServiceSpecificRequest], reply: r.IndexedCheckServiceNodes) -> r.IndexedCheckServiceNodes:
-    return await _show_instances(call, reply, await _select_instances(call, reply.nodes, sees_instance))
+    visible = await _select_instances(call, reply.nodes, sees_instance)
+    # Most lookups end here, with few calls.
+    if len(visible) == len(reply.nodes) <= _ROWS_WITHOUT_PAUSE and not list_secret_checks(visible):
+        return reply
+    return await _show_instances(call, reply, visible)
 
 
 async def filter_service_dump(call: Call[object], reply: r.IndexedCheckServiceNodes) -> r.IndexedCheckServiceNodes:
