@@ -20,6 +20,7 @@ from discovery.model.query_results import QueryResult
 from discovery.model.records import (
     ANY,
     CRITICAL,
+    NO_DEFINITION,
     SERF_CHECK_ID,
     CheckServiceNode,
     HealthCheck,
@@ -356,9 +357,9 @@ def _normalize_check(check: HealthCheck, node: str) -> HealthCheck:
     if check.node and check.node != node:
         raise InvalidRequest(f'check node "{check.node}" does not match node "{node}"')
     validate_check(check)
-    return replace(
-        remove_secrets_from_output(check), node=node, check_id=check.check_id or check.name, status=check.status or "critical"
-    )
+    if check.definition.http:
+        check = remove_secrets_from_output(check)
+    return replace(check, node=node, check_id=check.check_id or check.name, status=check.status or "critical")
 
 
 def validate_check(check: HealthCheck) -> None:
@@ -369,7 +370,7 @@ def validate_check(check: HealthCheck) -> None:
     check_id = check.check_id or check.name
     if misuses_reserved_id(check_id, check.service_id):
         raise InvalidRequest(f'Check ID "{check_id}" is reserved for the agent. Choose another ID.')
-    if is_masked(check.definition):
+    if check.definition != NO_DEFINITION and is_masked(check.definition):
         raise InvalidRequest(
             f'The definition of the check "{check_id}" has {MASK} instead of a credential. '
             "Read it with a token that may write the check, or set the real value."
