@@ -475,7 +475,7 @@ def test_kv_import_writes_keys_with_their_flags(fake_agent: FakeAgent) -> None:
     assert json.loads(fake_agent.requests[1].body)[0]["KV"]["Key"] == "p/x"
 
 
-@pytest.mark.parametrize("content", ["[" * 2000 + "]" * 2000, "5"], ids=["deep", "number"])
+@pytest.mark.parametrize("content", ["[" * 1_000_000 + "]" * 1_000_000, "5"], ids=["deep", "number"])
 @pytest.mark.parametrize(
     "command",
     [

@@ -28,7 +28,7 @@ _BOUND_NAMES: Final = Choice(
 
 def sign(claims: dict[str, Any]) -> str:
     """Return a JWT that the methods of `create_settings` accept, unless `claims` replaces its audience."""
-    return jwt.encode({"aud": "a", "iat": 1, "exp": 2**32} | claims, _KEY, "ES256")
+    return jwt.encode({"aud": "a", "iat": 1, "exp": 2**32} | claims, jwt.Key.load(_KEY, "ES256"), "ES256")
 
 
 def create_settings() -> dict[str, Any]:

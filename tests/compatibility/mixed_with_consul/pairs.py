@@ -25,7 +25,10 @@ PUBLIC_KEY: Final = KEY.public_key().public_bytes(Encoding.PEM, PublicFormat.Sub
 INTENTION: Final = {"SourceName": "web", "DestinationName": "db", "SourceType": "consul", "Action": "deny", "Meta": {"a": ""}}
 JWT_SETTINGS: Final = {"JWTValidationPubKeys": [PUBLIC_KEY], "JWTSupportedAlgs": ["ES256"], "BoundAudiences": ["a"]}
 AUTH_METHOD: Final = {"Name": "m", "Type": "jwt", "MaxTokenTTL": "5m", "Config": JWT_SETTINGS}
-LOGIN: Final = {"AuthMethod": "m", "BearerToken": jwt.encode({"aud": "a", "sub": "s", "iat": 1, "exp": 2**32}, KEY, "ES256")}
+LOGIN: Final = {
+    "AuthMethod": "m",
+    "BearerToken": jwt.encode({"aud": "a", "sub": "s", "iat": 1, "exp": 2**32}, jwt.Key.load(KEY, "ES256"), "ES256"),
+}
 SECRET: Final = "5f1c0000-0000-4000-8000-000000000002"
 
 

@@ -40,7 +40,7 @@ class Signer:
         """Return a token that is valid now. Claims that are None are omitted."""
         defaults = {"iat": int(time_of_day()), "exp": int(time_of_day()) + 600}
         payload = {name: value for name, value in {**defaults, **claims}.items() if value is not None}
-        return jwt.encode(payload, self.key, self.algorithm, {"kid": self.key_id})
+        return jwt.encode(payload, jwt.Key.load(self.key, self.algorithm), self.algorithm, {"kid": self.key_id})
 
 
 class OidcProvider:

@@ -114,7 +114,9 @@ class FakeProvider(OidcProvider):
             return web.json_response({"error": "invalid_grant", "error_description": f"{client} {form}"}, status=400)
         claims = {"iss": f"{self.url}/tenant", "aud": "discovery", "sub": "1", "nonce": query["nonce"]} | self.claims
         if isinstance(self.forger, str):
-            id_token = jwt.encode(claims | {"exp": 1 << 32}, "" if self.forger == "none" else SECRET * 2, self.forger)
+            id_token = jwt.encode(
+                claims | {"exp": 1 << 32}, None if self.forger == "none" else jwt.Key.load(SECRET * 2, self.forger), self.forger
+            )
         else:
             id_token = (self.forger or self.signers[0]).sign(**claims)
         return web.json_response({"id_token": id_token, "access_token": f"access-{form['code']}"}, status=self.status)

@@ -93,7 +93,7 @@ def forge_with_public_key() -> str:
     ("token", "reason"),
     [
         (OTHER.sign(), "no known key successfully validated the token signature"),
-        (jwt.encode({"exp": 9999999999}, "", "none"), "the signature algorithm is 'none', expected RS256"),
+        (jwt.encode({"exp": 9999999999}, None, "none"), "the signature algorithm is 'none', expected RS256"),
         (forge_with_public_key(), "the signature algorithm is 'HS256', expected RS256"),
         (SIGNER.sign()[:-9] + "AAAAAAAAA", "no known key successfully"),
         ("not.a.jwt", "the bearer token is not a JWT"),

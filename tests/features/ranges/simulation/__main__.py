@@ -1,6 +1,7 @@
 """Simulate ranges and print which seeds fail. The same seed and seconds repeat a run exactly."""
 
 import argparse
+import multiprocessing
 import sys
 import time
 from collections import Counter
@@ -21,7 +22,8 @@ def main() -> int:
     counters: Counter[str] = Counter()
     failed = []
     started = time.monotonic()
-    with ProcessPoolExecutor(arguments.jobs) as pool:
+    # With other start methods, a worker cannot import the `__main__` of a package.
+    with ProcessPoolExecutor(arguments.jobs, multiprocessing.get_context("fork")) as pool:
         results = pool.map(partial(simulate, seconds=arguments.seconds), seeds, chunksize=8)
         for seed, (failure, events) in zip(seeds, results, strict=True):
             counters.update(events)

@@ -4,6 +4,7 @@
 """
 
 import argparse
+import multiprocessing
 import sys
 import time
 from collections import Counter
@@ -58,7 +59,8 @@ def main() -> int:
     started, first, count = time.monotonic(), arguments.seed, arguments.seeds
     seeds = mix_scenarios(first, count) if arguments.all_scenarios else range(first, first + count)
     results: list[Result] = []
-    with ProcessPoolExecutor(arguments.jobs) as pool:
+    # With other start methods, a worker cannot import the `__main__` of a package.
+    with ProcessPoolExecutor(arguments.jobs, multiprocessing.get_context("fork")) as pool:
         work = partial(run_seed, arguments, started + 60 * arguments.minutes)
         for result in filter(None, pool.map(work, seeds) if arguments.jobs > 1 else map(work, seeds)):
             results.append(result)

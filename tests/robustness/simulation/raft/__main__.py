@@ -1,6 +1,7 @@
 """Simulate clusters and print which seeds fail. The same seed and steps repeat a run exactly."""
 
 import argparse
+import multiprocessing
 import sys
 import tempfile
 import time
@@ -45,7 +46,8 @@ def results(arguments: argparse.Namespace) -> Iterator[tuple[int, str, Counter[s
     if arguments.jobs == 1:
         yield from map(work, seeds)
         return
-    with ProcessPoolExecutor(arguments.jobs) as pool:
+    # With other start methods, a worker cannot import the `__main__` of a package.
+    with ProcessPoolExecutor(arguments.jobs, multiprocessing.get_context("fork")) as pool:
         yield from pool.map(work, seeds, chunksize=8)
 
 

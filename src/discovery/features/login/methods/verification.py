@@ -117,7 +117,7 @@ def _check_signature(bearer: str, keys: list[PublicKey], algorithm: str) -> dict
     options = {f"verify_{name}": False for name in ("exp", "nbf", "iat", "aud", "iss", "sub", "jti")}
     for key in keys:
         try:
-            return jwt.decode(bearer, key, algorithms=[algorithm], options=cast(Any, options))
+            return jwt.decode(bearer, jwt.Key.load(key, algorithm), algorithms=[algorithm], options=cast(Any, options))
         except jwt.InvalidSignatureError:
             continue
         except (jwt.PyJWTError, ValueError, RecursionError) as error:
