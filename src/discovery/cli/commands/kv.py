@@ -19,7 +19,6 @@ from discovery.api_client.keys import (
 from discovery.cli.action import Action, Group
 from discovery.cli.bulk_keys import KeyChange, write_change, write_changes
 from discovery.cli.client import create_client, error_context
-from discovery.cli.complete_reads import read_all_pairs
 from discovery.cli.endpoint import SERVER_FLAGS
 from discovery.cli.errors import CommandError
 from discovery.cli.escaping import escape_controls
@@ -29,6 +28,7 @@ from discovery.cli.terminal import Progress
 from discovery.cli.values import parse_json, read_value, require_arguments
 from discovery.syntax import base64_text
 from discovery.syntax.go_text import format_fields
+lazy from discovery.cli.complete_reads import read_all_pairs
 
 _QUERY_FAILED: Final = "Error querying Consul agent"
 _MISSING_KEY: Final = "Error! Missing KEY argument"
