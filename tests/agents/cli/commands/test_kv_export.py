@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from discovery.acl.identity import ANONYMOUS_ACCESSOR
-from tests.framework.agents import HTTP_PORT, Cluster, running
+from tests.framework.agents import HTTP_PORT, Cluster, run_agent, running
 from tests.framework.command_line import Result, run_in_process
 from tests.framework.waiting import until
 
@@ -40,6 +40,20 @@ def test_export_fails_only_if_acls_hide_keys(tmp_path: Path, default_policy: str
                     assert (result.code, result.out, "filtered by ACLs" in result.err) == (1, "", True), (token, prefix)
                 assert len(json.loads(export(agent.address, token, "shop/public/").out)) == 1
                 assert export(agent.address, token, "shop/absent/") == (0, "[]\n", "")
+
+
+def test_restore_of_a_prefix_fails_if_acls_hide_keys(tmp_path: Path) -> None:
+    acl = '-hcl=acl { enabled = true default_policy = "deny" tokens { master = "root" } }'
+    with run_agent(tmp_path, "node", "-dev", acl) as agent:
+        agent.http("PUT", "/v1/acl/policy?token=root", {"Name": "shop", "Rules": RULES.replace("read", "write")})
+        secret = agent.http("PUT", "/v1/acl/token?token=root", {"Policies": [{"Name": "shop"}]})["SecretID"]
+        agent.http("PUT", "/v1/kv/shop/public/a?token=root", b"1")
+        (file := tmp_path / "backup").write_bytes(agent.exchange("GET", "/v1/snapshot?token=root")[2])
+        agent.http("PUT", "/v1/kv/shop/private/newer?token=root", b"1")
+        for prefix, code in (("shop/", 1), ("shop/public/", 0)):
+            arguments = ("snapshot", "restore", f"-token={secret}", f"-only=kv/{prefix}", str(file))
+            result = run_in_process(*arguments, address=f"{agent.address}:{HTTP_PORT}")
+            assert (result.code, "filtered by ACLs" in result.err) == (code, bool(code))
 
 
 def test_export_with_unusual_names_is_imported_whole(address: str) -> None:
