@@ -22,13 +22,13 @@ REQUIRED = {name for feature in FEATURES for name in feature.requires}
 PROGRAM = """
 import sys
 import discovery.features
-from discovery.__main__ import main
 
 names = sys.argv.pop(1).split(",")
 discovery.features.FEATURES = tuple(feature for feature in discovery.features.FEATURES if feature.name not in names)
 # An import of anything in their directories fails from now on.
 for name in names:
     sys.modules[f"discovery.features.{name}"].__path__ = []
+from discovery.__main__ import main
 sys.exit(main())
 """
 
