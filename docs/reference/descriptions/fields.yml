@@ -1518,7 +1518,13 @@ Burst:
 RecentRestore:
   Time: When the snapshot was restored.
   IsPartial: Whether only part of the snapshot was restored.
+FrozenCheck:
+  Node: External node that has the check.
+  Services: Services whose health depends on the check.
+  Agent: Agent that should run the check, if there is one.
+  Reason: Why the check does not run.
 DnsStatus:
+  ExternalServices: Examined services that have external checks.
   DNSName: DNS name that was examined.
   Instances: Number of instances that the token can read.
   Returned: Number of those instances that DNS returns.
