@@ -19,7 +19,7 @@ from .mode import AgentMode
 
 
 class LookupDelegate:
-    """Implementation of `dns.catalog.DnsDelegate`."""
+    """Implementation of `dns.interfaces.DnsDelegate`."""
 
     def __init__(self, mode: AgentMode) -> None:
         self._mode = mode

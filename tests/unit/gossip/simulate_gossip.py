@@ -1,4 +1,4 @@
-"""Runs simulated gossip pools in virtual time and prints the gossip tables of tests/test-results.md."""
+"""Runs simulated gossip pools in virtual time and prints tables of their detection times and false positives."""
 
 import argparse
 import sys

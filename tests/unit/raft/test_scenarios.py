@@ -1,4 +1,4 @@
-"""Every requirement in `scenarios.md` has a test that names it, or an entry in tests/test-results.md."""
+"""Every requirement in `scenarios.md` has a test that names it, or an entry in its last section."""
 
 import re
 from pathlib import Path
@@ -28,7 +28,7 @@ def covered() -> set[int]:
 
 
 def listed_elsewhere() -> set[int]:
-    page = (ROOT / "tests/test-results.md").read_text()
+    page = (ROOT / "tests/unit/raft/scenarios.md").read_text()
     section = page.partition("## Raft requirements tested elsewhere")[2].partition("\n## ")[0]
     return {number for match in TABLE_ROW.findall(section) for number in numbers(match)}
 

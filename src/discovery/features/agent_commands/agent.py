@@ -1,4 +1,4 @@
-"""Execution of the commands that reach this agent through the servers. `model.agent_commands` describes the steps."""
+"""Execution of the commands that reach this agent through the servers. `schema.py` describes the steps."""
 
 import logging
 from collections.abc import AsyncIterator

@@ -1,4 +1,4 @@
-"""`AgentCommand.*`: delivery of commands to agents. `model.agent_commands` describes the steps."""
+"""`AgentCommand.*`: delivery of commands to agents. `schema.py` describes the steps."""
 
 import asyncio
 import contextlib
