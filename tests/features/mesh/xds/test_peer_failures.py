@@ -33,7 +33,7 @@ from discovery.features.mesh.xds import reads
 from discovery.features.mesh.xds.collector import Collector
 from discovery.features.mesh.xds.queries import QuerySet
 from discovery.model.mesh.peers import MeshPeer
-from discovery.model.records import NodeService, Proxy, Upstream
+from discovery.model.records import MeshGateway, NodeService, Proxy, Upstream
 from tests.unit.local.helpers import simulate
 
 PEERS = {name: MeshPeer(name=name, trust_domain=f"{name}.consul", roots=[name], services=["web"]) for name in ("bad", "good")}
@@ -50,6 +50,8 @@ PROXIES = {
     "transparent": NodeService(kind=SIDECAR, port=1, proxy=Proxy(destination_service_name="web", mode="transparent")),
     **{kind: NodeService(kind=kind, service="gateway", port=1) for kind in (INGRESS, API_GATEWAY, MESH_GATEWAY)},
 }
+LOCAL_CALLER = NodeService(kind=SIDECAR, service="web", proxy=Proxy(upstreams=UPSTREAMS, mesh_gateway=MeshGateway(mode="local")))
+"""A mesh gateway has routes only to the peers that such a proxy calls."""
 
 
 def create_chain(service: str) -> ProxyChain:
@@ -93,6 +95,7 @@ def list_answers(virtual_ips: Mapping[str, Mapping[str, list[str]]]) -> dict[str
         "read_endpoints": lambda service, *_: [Endpoint(HOSTS[service], 1, True, 1)] if service in HOSTS else [],
         "read_virtual_ips": lambda peer="": virtual_ips[peer],
         "read_peers": lambda *_, **__: PEERS,
+        "read_proxies": lambda kind: [LOCAL_CALLER] if kind == SIDECAR else [],
         "read_imports": lambda peer, *_: [
             ImportedService("db", f"db.external.{peer}.consul", ("uri",), "tcp", [Endpoint(HOSTS[peer], 1, True, 1)])
         ],
