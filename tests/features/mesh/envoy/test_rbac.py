@@ -62,7 +62,7 @@ def decide_by_table(table: dict, source: str, request: dict | None, default: boo
         if rule:
             decisions = (action == "allow" and not needs_jwt for action, (_, applies), needs_jwt in rule if applies(request))
             return request is not None and next(decisions, default)
-    return default
+    return decide_by_table(table, "*", request, default) if peer and default else default
 
 
 def matches_text(matcher: dict, text: str) -> bool:
@@ -114,6 +114,14 @@ def test_rules_decide_like_the_table_of_intentions(table: dict, default: bool, i
         for request in REQUESTS[:: 5 if peer else 1] if is_http else [None]:
             found = is_allowed(rules, {":uri": uri, CALLER_HEADER: f"{header},{forward(uri)}"}, request)
             assert found == decide_by_table(table, source, request, default, peer), (source, peer, request)
+
+
+@pytest.mark.parametrize("destination", ["db", "*"])
+@pytest.mark.parametrize(("default", "action"), [(True, "deny"), (False, "allow")])
+def test_local_wildcard_only_restricts_the_callers_of_a_peer(default: bool, action: str, destination: str) -> None:
+    intentions = [to_intention("*", destination, "", action), to_intention("web", "db", "east", "allow")]
+    matcher = match_tcp_callers(intentions, "east.consul", "east", allows_by_default=default)
+    assert [name for name in ("web", "shop") if matches_text(matcher, service_uri("east.consul", "dc2", name))] == ["web"]
 
 
 def test_gateway_gets_no_access_without_a_caller_from_a_known_peer() -> None:

@@ -10,9 +10,11 @@ one excludes the cases that an earlier intention or permission decides. For exam
 For TCP, the filter is not enough. It decides at the client's first byte, so a silent client would receive everything that the
 service sends first. The TLS handshake therefore accepts only the allowed services, by a regular expression for their URIs.
 
-The services of each cluster peer have rules of their own, and `*` stands only for the services of one cluster. Their TCP
-connections have a filter chain for each peer (`tls.py`). Their HTTP requests come from a mesh gateway of this cluster, which
-names the caller in the first element of the header `x-forwarded-client-cert`.
+The services of each cluster peer have rules of their own. Their TCP connections have a filter chain for each peer (`tls.py`).
+Their HTTP requests come from a mesh gateway of this cluster, which names the caller in the first element of the header
+`x-forwarded-client-cert`.
+
+The local `*` grants a peer nothing. But it restricts a default that allows, so that `* => deny` leaves no caller out.
 """
 
 import re
@@ -148,19 +150,23 @@ def _decide(
     intentions: Iterable[ProxyIntention], peer: str, *, allows_by_default: bool, is_http: bool
 ) -> tuple[dict[str, list[Json]], list[Json]]:
     """Return the allowed requests of each source that is an exception, and the allowed requests of all other sources."""
+    ordered = sorted(intentions, key=lambda intention: -intention.row.precedence)
+    selected = _select_by_source(ordered, peer)
+    if peer and allows_by_default and (for_all := _select_by_source(ordered, "").get(WILDCARD)):
+        selected.setdefault(WILDCARD, for_all)
     allowed = {
         source: _list_allowed(intention, allows_by_default=allows_by_default, is_http=is_http)
-        for source, intention in sorted(_select_by_source(intentions, peer).items())
+        for source, intention in sorted(selected.items())
     }
     for_others = allowed.pop(WILDCARD, [_ANY] if allows_by_default else [])
     # An intention without effect must not change the rules, because a changed TCP listener drains its connections.
     return {source: permissions for source, permissions in allowed.items() if permissions != for_others}, for_others
 
 
-def _select_by_source(intentions: Iterable[ProxyIntention], peer: str) -> dict[str, ProxyIntention]:
-    """Return the intention that decides about each source in one cluster."""
+def _select_by_source(ordered: Iterable[ProxyIntention], peer: str) -> dict[str, ProxyIntention]:
+    """Return the intention that decides about each source in one cluster. `ordered` has the highest precedence first."""
     selected: dict[str, ProxyIntention] = {}
-    for intention in sorted(intentions, key=lambda intention: -intention.row.precedence):
+    for intention in ordered:
         row = intention.row
         if row.has_source_in(peer) and row.source_ns in ("", "default", WILDCARD) and WILDCARD not in selected:
             selected.setdefault(row.source_name, intention)

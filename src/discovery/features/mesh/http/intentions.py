@@ -265,12 +265,16 @@ async def authorize(context: RequestContext) -> Reply:
     reply: IndexedIntentionMatches = cached.reply
     # As in Consul, any other trust domain counts as the local one. The caller has verified the certificate.
     peer = next((each for each in reply.peers or () if fold(each.trust_domain) == fold(source.trust_domain)), None)
-    decision = _find_decision(source, peer.name if peer else "", reply.matches[0] if reply.matches else [])
+    matches = reply.matches[0] if reply.matches else []
+    decision = _find_decision(source, peer.name if peer else "", matches)
     if peer and not peer.services:
         decision = AuthorizationReply(authorized=False, reason=f"Service is not exported to the peer {peer.name}")
     if decision is None:
         allowed = context.api.access.connects_by_default(identity.authorizer, is_denied_by_servers=reply.denies_by_default)
-        decision = AuthorizationReply(authorized=allowed, reason=_describe_default(context))
+        if peer and allowed:
+            # As in `envoy/rbac.py`, the local `*` restricts a default that allows.
+            decision = _find_decision(msgspec.structs.replace(source, service=_WILDCARD), "", matches)
+        decision = decision or AuthorizationReply(authorized=allowed, reason=_describe_default(context))
     return context.json_reply(decision, headers=cached.headers())
 
 
