@@ -50,13 +50,25 @@ def test_certificate_is_not_needed_if_no_token_leaves_the_machine(text: str) -> 
     assert validate(text) == []
 
 
+def test_settings_without_the_port_cause_a_warning() -> None:
+    (found,) = validate("sql { max_connections = 5 }")
+    assert "no effect without ports.sql" in found
+
+
 @pytest.mark.parametrize(
-    ("text", "warning"),
-    [("sql { max_connections = 5 }", "no effect without ports.sql"), ("ports { sql = 8432 http = -1 }", "unlike the HTTP API")],
+    "http",
+    [
+        "ports { http = -1 }",
+        'addresses { http = "unix:///run/http" }',
+        "ports { http = -1 https = 8501 } tls { https { verify_incoming = true } }",
+    ],
 )
-def test_doubtful_configuration_causes_a_warning(text: str, warning: str) -> None:
-    (found,) = validate(text)
-    assert warning in found
+def test_port_cannot_bypass_the_protection_of_the_http_api(http: str) -> None:
+    fragments = (BASE, PORT, 'ca_file = "/ca" cert_file = "/cert" key_file = "/key"', http)
+    with pytest.raises(ConfigError, match="unlike the HTTP API, the SQL port"):
+        load(FEATURES, Sources(fragments=fragments))
+    for remedy in (ACLS, "tls { sql { verify_incoming = true } }", "verify_incoming = true", "ports { sql = -1 }"):
+        load(FEATURES, Sources(fragments=(*fragments, remedy)))
 
 
 @pytest.mark.parametrize("library", ["duckdb", "sqlglot"])

@@ -16,7 +16,12 @@ _MIN_MEMORY: Final = "256MiB"
 def validate(options: Options, errors: ErrorCollector) -> None:
     limits = options.sql
     _validate_memory(limits.max_memory, errors)
-    if options.ports.sql <= 0 or options.tls.sql.cert_file or options.auto_encrypt.tls:
+    if options.ports.sql <= 0:
+        return
+    if not (options.has_open_http() or options.acl.is_denying_by_default() or options.tls.sql.verify_incoming):
+        text = "unlike the HTTP API, the SQL port would let every client read the catalog and change keys"
+        errors.add(f"{text}: set tls.sql.verify_incoming, or enforce ACLs that deny by default", "ports.sql")
+    if options.tls.sql.cert_file or options.auto_encrypt.tls:
         return
     remedy = "set tls.sql.cert_file and tls.sql.key_file"
     if options.tls.sql.verify_incoming:
@@ -34,12 +39,6 @@ def _validate_memory(text: str, errors: ErrorCollector) -> None:
         errors.add(f'sql.max_memory cannot be "{text}": {error}', "sql.max_memory")
 
 
-def find_warnings(options: Options, settings: Settings) -> Iterator[str]:
-    if options.ports.sql <= 0:
-        if "ports.sql" not in settings and any(key.startswith(("sql.", "tls.sql.", "addresses.sql")) for key in settings):
-            yield "the settings of the SQL port have no effect without ports.sql. Set it, for example to 8432."
-    elif not (options.has_open_http() or options.acl.is_denying_by_default() or options.tls.sql.verify_incoming):
-        yield (
-            "unlike the HTTP API, the SQL port lets every client read the catalog and change keys. "
-            "Set tls.sql.verify_incoming, or use ACLs that deny by default."
-        )
+def find_warnings(_options: Options, settings: Settings) -> Iterator[str]:
+    if "ports.sql" not in settings and any(key.startswith(("sql.", "tls.sql.", "addresses.sql")) for key in settings):
+        yield "the settings of the SQL port have no effect without ports.sql. Set it, for example to 8432."
