@@ -1,4 +1,4 @@
-"""Warnings about keys for TLS, access control and the audit log that have no effect because of other settings."""
+"""Warnings about keys for TLS and access control that have no effect because of other settings."""
 
 from collections.abc import Callable, Iterator, Mapping
 from typing import Final
@@ -19,7 +19,6 @@ _TLS_CONFLICTS: Final[Mapping[str, tuple[Callable[[TlsInterface], bool], str]]] 
 
 _SWITCHES: Final = {
     "acl.enabled": ("acl.mode", "acl.enable_key_list_policy", "acl.initial_tokens."),
-    "audit.enabled": ("audit.sink",),
     "auto_encrypt.tls": ("auto_encrypt.dns_san", "auto_encrypt.ip_san"),
     "enable_external_checks": ("external_checks_allow_local",),
 }
@@ -30,7 +29,7 @@ If the operator has explicitly set the boolean key to false, there is no warning
 
 
 def find_security_warnings(options: Options, settings: Settings) -> Iterator[str]:
-    """Yield a warning for each key of TLS, access control or the audit log that is set but has no effect."""
+    """Yield a warning for each key of TLS or access control that is set but has no effect."""
     for key, reason in (*_check_tls(options, settings), *_check_switches(settings), *_check_cache_times(options, settings)):
         if setting := settings.get(key):
             yield f"{setting.alias or key} has no effect {reason} ({setting.location})"

@@ -98,6 +98,9 @@ def validate(options: Options, settings: Settings, errors: ErrorCollector) -> No
         read_audit_sinks(options)
     except ValueError as error:
         errors.add(str(error), "audit.sink")
+    if options.audit.sink and "audit.enabled" not in settings:
+        text = "audit.sink records nothing without audit.enabled. Set audit.enabled to true, or to false to run without the log"
+        errors.add(text, "audit.sink")
     _validate_addresses(options, errors)
     _validate_ports(options, errors)
     for protocol, key in COLLECTOR_KEYS.items():

@@ -31,6 +31,13 @@ def test_sink_of_consul_enterprise_is_accepted() -> None:
     assert sinks == [expected]
 
 
+def test_sink_is_refused_until_the_log_is_enabled_or_disabled() -> None:
+    sink = 'audit { sink "a" { path = "/a" } }'
+    assert "audit.sink records nothing without audit.enabled" in read_error(sink)
+    assert read_audit_sinks(load_fragments(BASE, sink, "audit { enabled = false }").options) == []
+    assert len(read_audit_sinks(load_fragments(BASE, "audit { enabled = true }", sink).options)) == 1
+
+
 def test_audit_log_is_off_by_default_and_has_a_default_file() -> None:
     assert read_audit_sinks(load_fragments(BASE).options) == []
     options = load_fragments(BASE, "audit { enabled = true }").options

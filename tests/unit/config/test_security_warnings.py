@@ -1,4 +1,4 @@
-"""Keys of TLS, access control and the audit log that have no effect in their combination."""
+"""Keys of TLS and access control that have no effect in their combination."""
 
 import pytest
 
@@ -31,7 +31,6 @@ def list_warnings(text: str) -> list[str]:
         ('auto_encrypt { dns_san = ["a"] }', "auto_encrypt.dns_san has no effect without auto_encrypt.tls"),
         ("acl { enable_key_list_policy = true }", "acl.enable_key_list_policy has no effect without acl.enabled"),
         ('acl { enabled = true token_ttl = "5m" }', "acl.token_ttl has no effect above the default of acl.policy_ttl, 30s"),
-        ('audit { sink "a" { path = "/a" } }', "audit.sink has no effect without audit.enabled"),
         ('external_checks_allow_local = ["127.0.0.0/8"]', "external_checks_allow_local has no effect without"),
         ('server = true connect { enabled = false ca_provider = "consul" }', "connect.ca_provider and connect.ca_config have"),
         ('server = true connect { ca_config { rotation_period = "1h" } }', "connect.ca_config: rotation_period has no effect"),
