@@ -48,11 +48,14 @@ class Decoded(msgspec.Struct, frozen=True):
     warnings: list[str] = msgspec.field(default_factory=list)
 
 
-def decode(document: Document) -> Decoded:
-    """Decode a source. Raise a `ConfigError` that lists all errors."""
+def decode(document: Document, *, skips_mistakes: bool = False) -> Decoded:
+    """Decode a source. Raise a `ConfigError` that lists all errors.
+
+    With `skips_mistakes`, return the valid settings instead, unless a block is unknown, as in another program's file.
+    """
     decoder = _Decoder(document)
     decoder.decode_object(document.root, "", "")
-    if decoder.errors:
+    if decoder.errors and (decoder.has_unknown_block or not skips_mistakes):
         raise ConfigError(f"failed to parse {document.name}: {format_errors(decoder.errors)}")
     return decoder.decoded
 
@@ -119,6 +122,7 @@ class _Decoder:
     def __init__(self, document: Document) -> None:
         self._document = document
         self.decoded = Decoded(warnings=list(document.warnings))
+        self.has_unknown_block = False
         self.errors: list[str] = []
 
     # --- Keys of the configuration ----------------------------------------------------------------------------------
@@ -187,6 +191,7 @@ class _Decoder:
         label = f"{parent}.{entry.key}" if parent else entry.key
         name = entry.key.lower()
         names = sorted(known)
+        self.has_unknown_block |= not parent and isinstance(entry.node, Table)
         if "." in name and name in all_paths:
             outer, _, inner = name.rpartition(".")
             hint = f"write {outer} {{ {inner} = ... }}"

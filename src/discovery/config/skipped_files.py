@@ -1,7 +1,7 @@
 """Configuration files that are skipped by mistake, such as `acl.conf`.
 
 A configuration directory also holds certificates, notes and old copies, so a skipped file is not an error in itself. It counts as
-misnamed only if it is a valid configuration, and its name does not say that it was disabled on purpose.
+misnamed only if it has valid syntax, and its name does not say that it was disabled on purpose.
 """
 
 import os
@@ -35,7 +35,9 @@ def read_misnamed_files(paths: tuple[Path, ...], chosen_format: str = "") -> Ite
             # Reading a named pipe would block.
             if _DISABLED.search(path.name) or not path.is_file() or path.stat().st_size > _MAX_BYTES:
                 continue
-            settings = decode(parse(SourceText(str(path), HCL, read_text(path)))).settings
+            # A mistake in another part of the file must not hide its protection.
+            text = read_text(path).removeprefix("\ufeff")
+            settings = decode(parse(SourceText(str(path), HCL, text)), skips_mistakes=True).settings
         except ConfigError, OSError:
             # It is not a configuration file, or not one for this user.
             continue

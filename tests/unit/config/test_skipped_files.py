@@ -31,7 +31,9 @@ PROTECTIONS = [
 """Configurations in use, each with a file that protects more."""
 
 
-@pytest.mark.parametrize(("active", "text"), PROTECTIONS)
+@pytest.mark.parametrize(
+    ("active", "text"), [*PROTECTIONS, ("", f'{ACL} log_levl = "info"'), ("", f"{ACL} server = []"), ("", f"\ufeff{ACL}")]
+)
 @pytest.mark.parametrize("name", ["acl.conf", "security", "acl.HCL", "acl.hlc", "acl.jsonc"])
 def test_misnamed_file_with_protection_stops_the_start(tmp_path: Path, name: str, active: str, text: str) -> None:
     (tmp_path / name).write_text(text)
