@@ -14,7 +14,7 @@ from typing import Any, BinaryIO, Final, NamedTuple
 
 from msgspec.structs import replace
 
-from discovery.acl.identities import BUILTIN_POLICIES
+from discovery.acl.identities import BUILTIN_POLICIES, GLOBAL_MANAGEMENT
 from discovery.acl.identity import ANONYMOUS_ACCESSOR
 from discovery.acl.permissions import NODE, Access
 from discovery.acl.rules import InvalidRules, parse
@@ -37,14 +37,17 @@ _AGENT_TEMPLATES: Final = ("builtin/node", "builtin/dns")
 
 
 class TokenChanges(NamedTuple):
-    """Tokens of a snapshot, those of them that the cluster has deleted, and the newer ones that must keep working."""
+    """Tokens of a snapshot, those of them that the cluster has deleted, and the newer ones that stay or go."""
 
     saved: list[TokenRow]
     deleted: list[TokenRow]
     added: list[TokenRow]
+    lost: list[TokenRow]
 
     def describe(self) -> str:
         text = f"Kept these newer tokens:\n{_list_tokens(self.added)}" if self.added else ""
+        if self.lost:
+            text += f"These newer tokens no longer work:\n{_list_tokens(self.lost)}"
         if self.deleted:
             text += "Left out these tokens, which this cluster no longer has (-revive-tokens restores them):\n"
         return text + _list_tokens(self.deleted)
@@ -98,14 +101,26 @@ def compare_tokens(client: Client, schema: Schema, file: BinaryIO, conversion: A
         and row.create_index <= response.index
     ]
     known = {key for row in saved.tokens for key in (row.secret, row.accessor)}
-    added = _select_needed(client, [row for row in current if (row.secret or row.accessor) not in known], deleted)
-    if conversion and (deleted or added):
+    newer = [row for row in current if (row.secret or row.accessor) not in known]
+    needed = _select_needed(client, newer, deleted)
+    if conversion and (deleted or needed):
         problem = "This snapshot is from another product, so these tokens cannot stay as they are now"
-        raise _offer_choice(f"{problem}:\n{_list_tokens(deleted + added)}")
-    if broken := [row for row in added if not saved.linkable >= {*row.policies, *row.roles, fold(row.auth_method)}]:
+        raise _offer_choice(f"{problem}:\n{_list_tokens(deleted + needed)}")
+
+    def can_stay(row: TokenRow) -> bool:
+        return not conversion and saved.linkable >= {*row.policies, *row.roles, fold(row.auth_method)}
+
+    if broken := [row for row in needed if not can_stay(row)]:
         problem = "These tokens would stop working, because the snapshot does not have their policies, roles or auth method"
         raise _offer_choice(f"{problem}:\n{_list_tokens(broken)}")
-    return TokenChanges(saved.tokens, deleted, added)
+    # An agent can use any token, for example as its default. But an intruder's management token must not outlive the restore.
+    kept = {row.accessor for row in needed} | {row.accessor for row in newer if can_stay(row) and not _is_management(row)}
+    added = [row for row in newer if row.accessor in kept]
+    return TokenChanges(saved.tokens, deleted, added, [row for row in newer if row.accessor not in kept])
+
+
+def _is_management(row: TokenRow) -> bool:
+    return GLOBAL_MANAGEMENT.id in row.policies
 
 
 def _offer_choice(problem: str) -> CommandError:

@@ -74,15 +74,17 @@ def test_operator_and_agents_keep_their_newer_tokens(server: Agent, tmp_path: Pa
     own, other = create(server, **ALL), create(server, Description="other", **ALL)
     needed = [
         create(server, **NODE),
+        create(server, ServiceIdentities=[{"ServiceName": "web"}]),
+        create(server, Description="default token"),
         create(server, Roles=[{"Name": "agents"}]),
         send(server, "PUT", f"acl/token/{rotated['AccessorID']}/clone", {}),
     ]
     delete(server, rotated)
     operator = Operator(server, own["SecretID"])
     operator.run("acl", "token", "delete", f"-id={initial['AccessorID']}")
-    operator.run("snapshot", "restore", backup)
+    assert f"no longer work:\n  {other['AccessorID']}" in operator.run("snapshot", "restore", backup).err
     until(lambda: call(server, "PUT", "acl/token", {}, own["SecretID"])[0] == 200, "the leader to accept changes")
-    assert list_valid(server, *needed) == [True] * 3
+    assert list_valid(server, *needed) == [True] * 5
     assert list_valid(server, initial, rotated, other) == [False] * 3
 
 
@@ -112,7 +114,8 @@ def test_new_cluster_gets_all_tokens_even_after_an_older_backup(server: Agent, t
         for target in (rebuilt, server):
             for _ in range(10):
                 create(target)
-            Operator(target, MANAGEMENT).run("snapshot", "restore", older)
+            # In its own cluster, the second token would otherwise remain.
+            Operator(target, MANAGEMENT).run("snapshot", "restore", *["-revive-tokens"] * (target is server), older)
             assert list_valid(target, first, second) == [True, False]
             Operator(target, MANAGEMENT).run("snapshot", "restore", newer)
             assert list_valid(target, first, second) == [True, True]
