@@ -9,6 +9,7 @@ A page is read in three steps:
 Each statement aggregates its rows into one JSON string. Otherwise the thread would have to reacquire the GIL after every row.
 """
 
+import re
 import sqlite3
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple
@@ -17,6 +18,7 @@ import msgspec
 from msgspec.structs import replace
 
 from discovery.base.identifiers import fold
+from discovery.base.redaction import strip_url
 from discovery.features.history import schema
 from discovery.features.history.records import CATALOG, CHECKS, FOUND, KV, OBJECTS, TABLES, Gap
 from discovery.features.history.schema import GAPS, HistoryRequest
@@ -41,6 +43,9 @@ _STORED_AND_OPEN_GAPS: Final = """(
     SELECT (SELECT coalesce(max(id), 0) + 1 FROM gaps), 200, :gap_start, :gap_end, :gap_reason, :gap_tables WHERE :gap_end
 )"""
 
+_QUOTED_URL: Final = re.compile(r'(HTTP \w+ |\w+ ")(https?://.*?)(?="?: )', re.IGNORECASE)
+"""Start of the output of an HTTP check, with or without a response."""
+
 
 def format_time(column: str) -> str:
     """Return SQL that formats a time column as fixed-width RFC 3339, so that clients can compare times as strings."""
@@ -59,6 +64,14 @@ def _build_gap(start: str, end: str, reason: str, tables: str) -> schema.History
 
 def _add_author(row: msgspec.Struct, author: list[str] | None) -> msgspec.Struct:
     return replace(row, author=schema.ChangeAuthor(*author)) if author and any(author) else row
+
+
+def _build_check_row(*columns: Any) -> schema.CheckTransition:
+    row = schema.CheckTransition(*columns)
+    # Earlier releases and Consul quote the whole URL of an HTTP check, with its credentials.
+    if quoted := _QUOTED_URL.match(row.output):
+        return replace(row, output=quoted[1] + strip_url(quoted[2]) + row.output[quoted.end() :])
+    return row
 
 
 class Table(NamedTuple):
@@ -88,9 +101,7 @@ _AFTER_GAP: Final = f"""iif(
     previous_index NOT IN (0, coalesce({_OLDER_INDEX}, previous_index))
 )"""
 _TABLES: Final = {
-    CHECKS: Table(
-        CHECKS, _CATALOG_NAMES, f"{_CHANGE}, {_CATALOG_NAMES}, check_id, old_status, status, output", schema.CheckTransition
-    ),
+    CHECKS: Table(CHECKS, _CATALOG_NAMES, f"{_CHANGE}, {_CATALOG_NAMES}, check_id, old_status, status, output", _build_check_row),
     CATALOG: Table(CATALOG, _CATALOG_NAMES, f"{_CHANGE}, kind, {_CATALOG_NAMES}", schema.CatalogChange),
     KV: Table(KV, "key", f"{_CHANGE}, key, flags, iif(:omits_values, '', hex(value)), {_AFTER_GAP}", _build_key_row),
     OBJECTS: Table(OBJECTS, "kind, name", f"{_CHANGE}, kind, name, source", schema.ObjectChange),
