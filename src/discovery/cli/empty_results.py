@@ -16,12 +16,15 @@ class EmptyResults:
         self._explanation = ""
         self._is_certain = False
         self._has_content = False
+        self.reports_partial = False
+        """Whether to explain a filtered result that is not empty, too."""
 
     def record(self, body: bytes, get_header: Callable[[str], str | None], token_source: str) -> None:
         """Record the response to a read. `token_source` is the flag or variable that set the token, or empty without a token."""
-        if not _is_empty(body):
+        is_filtered = get_header("X-Consul-Results-Filtered-By-ACLs") == "true"
+        if not (is_filtered and self.reports_partial) and not _is_empty(body):
             self.record_content()
-        elif get_header("X-Consul-Results-Filtered-By-ACLs") == "true":
+        elif is_filtered:
             self._is_certain = True
             self._explanation = explain_filtering(token_source)
         elif not (token_source or self._is_certain) and get_header("X-Consul-Default-ACL-Policy") == "deny":

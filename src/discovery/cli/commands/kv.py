@@ -48,6 +48,8 @@ def _get(args: Arguments) -> None:
         key = args.positional[0].removeprefix("/")
     if not key and not many:
         raise CommandError(_MISSING_KEY)
+    if args.empty_results is not None:
+        args.empty_results.reports_partial = True
     with error_context(_QUERY_FAILED):
         if args.flag("keys") and args.flag("recurse") and args.flag("detailed") and not is_json(args):
             pairs = sorted(_read_pairs(args, key), key=itemgetter("Key"))

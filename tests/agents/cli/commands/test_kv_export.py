@@ -32,6 +32,11 @@ def test_export_fails_only_if_acls_hide_keys(tmp_path: Path, default_policy: str
         # The client agent may have cached the anonymous token's earlier rules.
         until(lambda: export(cluster.clients[0].address, "", "shop/").code == 1, "the new rules")
         until(lambda: export(cluster.clients[0].address, "", "shop/public/").code == 0, "the new rules")
+        for flag in ("-recurse", "-keys"):
+            for token in ("root", secret):
+                options = {"address": f"{server.address}:{HTTP_PORT}", "variables": {"CONSUL_HTTP_TOKEN": token}}
+                result = run_in_process("kv", "get", flag, "shop/", **options)
+                assert ("public" in result.out, "filtered by ACLs" in result.err) == (True, token == secret)
         for agent in cluster.agents:
             assert len(json.loads(export(agent.address, "root", "shop/").out)) == 2
             for token in ("", secret):
