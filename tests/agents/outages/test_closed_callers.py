@@ -65,7 +65,7 @@ def test_half_closed_caller_gets_each_response(cluster: Cluster, back_end: BackE
     back_end.sleep(2)
     for agent in cluster.agents:
         started = back_end.now()
-        for request in (*WRITES.values(), READ, READ.replace(b"1.1", b"1.0")):
+        for request in (*WRITES.values(), READ, READ.replace(b"1.1", b"1.0"), READ.replace(b"kv/key?raw", b"snapshot")):
             assert read_all(send(agent, request)).count(b" 200 OK") == 1, request[:30]
         pipeline = (WRITES["fast"] + READ) * 150 + b"GET /incomplete"
         assert read_all(send(agent, pipeline)).count(b" 200 OK") == 300

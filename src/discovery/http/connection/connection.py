@@ -323,7 +323,8 @@ class Connection(BaseConnection):
         request = exchange.request
         if exchange.body is not None:
             return bool(self._unread)
-        if request.method in SAFE_METHODS and exchange.uses_aiohttp:
+        # A snapshot is the only streamed response that ends by itself.
+        if request.method in SAFE_METHODS and exchange.uses_aiohttp and not request.target.startswith("/v1/snapshot"):
             return False
         return exchange.state is not ResponseState.PENDING or not is_blocking_query(request.method, request.target)
 

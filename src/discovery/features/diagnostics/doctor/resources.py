@@ -45,7 +45,7 @@ def check_disk(target: Target) -> Findings:
         text = f"This server keeps the backups of an earlier cluster, which made backups for {span}. The last one is {file}."
         action = (
             'If data is missing, restore it with "discovery snapshot restore"; all writes since the backup will be lost. '
-            "Otherwise, move this file and the older ones elsewhere. This warning ends after the next backup."
+            "Otherwise, move this file and the older ones elsewhere, which ends this warning at the next backup."
         )
         yield Finding(Level.WARNING, text, action)
     search = start_call(target.find_data_dir)
