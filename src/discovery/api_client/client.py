@@ -442,7 +442,9 @@ def send_request(
         request.putheader(name, value.encode(errors="surrogateescape"))
     request.endheaders()
     with contextlib.ExitStack() as on_error:
-        response = on_error.enter_context(ResponseReader(connection))
+        # `enter_context` would import `inspect`, which slows down every command.
+        response = ResponseReader(connection)
+        on_error.callback(response.close)
         for number, chunk in enumerate(body):
             if number and response.has_started():
                 break

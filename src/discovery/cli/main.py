@@ -5,7 +5,7 @@ import os
 import signal
 import sys
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager, redirect_stderr, redirect_stdout
+from contextlib import contextmanager, redirect_stderr, redirect_stdout
 from types import FrameType
 from typing import Final, NamedTuple, TextIO, cast
 
@@ -79,13 +79,16 @@ def run_program(load_schema: LoadSchema, arguments: Sequence[str]) -> int:
         if isinstance(stream, io.TextIOWrapper):
             stream.reconfigure(encoding="utf-8", errors="surrogateescape")
     try:
-        with ExitStack() as stack:
-            # The log of an agent has its own escapes. It replaces both streams until the process ends.
-            if not is_agent:
-                stack.enter_context(redirect_stdout(cast(TextIO, EscapingStream(sys.stdout))))
-                stack.enter_context(redirect_stderr(cast(TextIO, EscapingStream(sys.stderr))))
-                stack.enter_context(_repeat_discarded_interrupts())
+        # The log of an agent has its own escapes. It replaces both streams until the process ends.
+        if is_agent:
             code = _run_command(load_schema, arguments)
+        else:
+            with (
+                redirect_stdout(cast(TextIO, EscapingStream(sys.stdout))),
+                redirect_stderr(cast(TextIO, EscapingStream(sys.stderr))),
+                _repeat_discarded_interrupts(),
+            ):
+                code = _run_command(load_schema, arguments)
         sys.stdout.flush()
         return code
     except KeyboardInterrupt:

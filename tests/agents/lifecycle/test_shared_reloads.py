@@ -29,6 +29,11 @@ def test_callers_share_one_reload_that_reads_the_latest_files(tmp_path: Path, te
                 until(lambda number=number: agent.log().count("signal=hangup") == number, "the signal")
             caller = executor.submit(agent.status_of, "PUT", "/v1/agent/reload")
         assert caller.result()[0] == status
-        # The request may have arrived too late to share the second reload.
-        assert agent.log().count("configuration reloaded") + agent.log().count("configuration not reloaded") in (2, 3)
+
+        def count_reloads() -> int:
+            return agent.log().count("configuration reloaded") + agent.log().count("configuration not reloaded")
+
+        # A thread writes the log. The request may have arrived too late to share the second reload.
+        until(lambda: count_reloads() >= 2, "both reloads in the log")
+        assert count_reloads() <= 3
         assert ("new" in agent.http("GET", "/v1/agent/services")) == (status == 200)

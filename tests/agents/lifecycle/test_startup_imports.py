@@ -61,7 +61,8 @@ def agent(tmp_path: Path) -> Iterator[Agent]:
 def list_libraries(agent: Agent, thread: str = "") -> set[str]:
     """Return the installed libraries that a thread has imported. Empty: any thread."""
     imported = set(re.findall(rf"imported (\w+)\S* {thread}", agent.log()))
-    return (imported & list_installed_packages()) - {"discovery"}
+    # msgspec imports `typing_extensions` if it is installed. Only the tools of the tests need it.
+    return (imported & list_installed_packages()) - {"discovery", "typing_extensions"}
 
 
 def assert_loaded_in_thread(agent: Agent, library: str) -> None:

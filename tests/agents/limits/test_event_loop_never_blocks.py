@@ -26,7 +26,8 @@ from tests.unit.storage.rig import needs_strace
 
 pytestmark = pytest.mark.processes("disks")
 
-_INSTALLATION = "|".join(re.escape(str(path)) for path in (sys.prefix, sys.base_prefix, Path(discovery.__file__).parents[1]))
+_DIRECTORIES = (Path(sys.prefix), Path(sys.base_prefix), Path(discovery.__file__).parents[1])
+_INSTALLATION = "|".join(re.escape(str(each)) for path in _DIRECTORIES for each in (path, path.resolve()))
 EXCEPTIONS = {
     r"/proc/|/sys/|/dev/null|/memfd:": "The kernel answers from memory.",
     _INSTALLATION: "Python imports some modules on first use. No command can run while the disk with its own code hangs.",

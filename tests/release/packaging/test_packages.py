@@ -220,7 +220,7 @@ def test_bill_has_the_versions_of_python_and_both_openssls(dist: Path, contents:
     python_version, openssl_version = run(contents / "discovery", "-P", "-c", code).split()
     assert conda["python"]["cpe"].startswith(f"cpe:2.3:a:python:python:{python_version}:")
     assert conda["openssl"]["cpe"].startswith(f"cpe:2.3:a:openssl:openssl:{openssl_version}:")
-    assert f"OpenSSL {generic['openssl']['version']} ".encode() in next(contents.rglob("_rust.abi3.so")).read_bytes()
+    assert f"OpenSSL {generic['openssl']['version']} ".encode() in next(contents.rglob("_rust.*.so")).read_bytes()
 
 
 def test_bill_lists_the_libraries_of_the_web_interface(dist: Path, contents: Path) -> None:

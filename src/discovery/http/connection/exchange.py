@@ -15,7 +15,7 @@ from discovery.http.fastpath.response_cache import CachedResponse, Subscribers
 from discovery.http.guard import SAFE_METHODS
 from discovery.http.request.http_request import HttpRequest
 from discovery.http.request.parser import ChunkedBody, SizedBody
-from discovery.tasks import BackgroundTasks
+from discovery.tasks import BackgroundTasks, cancel_task
 
 
 class ResponseState(Enum):
@@ -86,7 +86,7 @@ class Exchange(msgspec.Struct):
             self.subscribers = None
             subscribers.refresh()
         if self.task is not None and self.request.method in SAFE_METHODS:
-            self.task.cancel()
+            cancel_task(self.task)
         self.hand_over_task(tasks)
         # A cancelled task refers to its frames, and thereby to this object. Together they would remain in memory.
         self.task = None
