@@ -137,7 +137,8 @@ class ClientDelegate:
         *,
         is_urgent: bool = False,
     ) -> WatchedReply[IndexedCheckServiceNodes]:
-        watched = await self.views.read(request, partial(forward, methods.HEALTH_SERVICE_NODES), is_urgent=is_urgent)
+        probe = partial(self._execute, self._forwarder.look_up, methods.HEALTH_SERVICE_NODES)
+        watched = await self.views.read(request, partial(forward, methods.HEALTH_SERVICE_NODES), is_urgent=is_urgent, probe=probe)
         await self.recovery.check(request, watched.reply)
         return watched
 

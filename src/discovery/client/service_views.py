@@ -388,11 +388,12 @@ class Views:
     # --- Reads -------------------------------------------------------------------------------------------------------
 
     async def read(
-        self, request: ServiceSpecificRequest, forward: Forward, *, is_urgent: bool = False
+        self, request: ServiceSpecificRequest, forward: Forward, *, is_urgent: bool = False, probe: Forward | None = None
     ) -> WatchedReply[IndexedCheckServiceNodes]:
         """Execute `Health.ServiceNodes` on a view if possible, else through `forward`. Raises `DiscoveryError`.
 
-        With `is_urgent`, the read waits neither for unreachable servers, nor for an index that this agent has returned.
+        With `is_urgent`, the read waits neither for unreachable servers, nor for an index that this agent has returned. `probe`
+        is like `forward`, but does not retry.
         """
         length = len(request.service_name) + len(request.datacenter) + len(request.token)
         is_excluded = request.ingress or request.peer_name or length > MAX_KEY_LENGTH
@@ -415,6 +416,9 @@ class Views:
             if step is _Step.ANSWER:
                 return self._answer(view, request, service, identity)
             if step is _Step.FORWARD:
+                if probe is not None and view.forward_at > -math.inf:
+                    # The servers have been rejecting reads. `probe` asks once, whereas the retries of `forward` would overlap.
+                    return await self._bypass(view, replace(_reduce_wait(read), min_query_index=0), service, probe)
                 return await self._bypass(view, _reduce_wait(read), service, forward)
             # Like a server, reply at once after a restore or with other permissions: the result may differ at the same index.
             read.is_due = True
