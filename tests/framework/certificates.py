@@ -20,16 +20,20 @@ def _to_pem(key: ec.EllipticCurvePrivateKey) -> str:
 class Ca:
     """CA that writes its certificates and their keys to a directory.
 
-    With a `parent` it is an intermediate one, and the files that it issues end with its chain.
+    With a `parent` it is an intermediate one, and the files that it issues end with its chain. Many real CAs omit the extensions
+    that RFC 5280 requires, and so does this one unless `is_strict`.
     """
 
-    def __init__(self, directory: Path, name: str = "ca", parent: Ca | None = None) -> None:
+    def __init__(self, directory: Path, name: str = "ca", parent: Ca | None = None, *, is_strict: bool = False) -> None:
+        self._is_strict = is_strict
         self._directory = directory
         self._key = ec.generate_private_key(ec.SECP256R1())
         self._name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
         constraints = x509.BasicConstraints(ca=True, path_length=None)
         signer = parent or self
         certificate = signer._builder(self._name, self._key).add_extension(constraints, critical=True)
+        if is_strict:
+            certificate = certificate.add_extension(x509.KeyUsage(*[False] * 5, True, True, False, False), critical=True)
         self._chain: bytes = parent._chain if parent else b""
         self.file = self._write(f"{name}.pem", certificate.sign(signer._key, hashes.SHA256()))
         self._chain = Path(self.file).read_bytes() if parent else b""
@@ -64,7 +68,7 @@ class Ca:
         return _to_pem(self._key)
 
     def _builder(self, subject: x509.Name, key: ec.EllipticCurvePrivateKey, days: float = 1) -> x509.CertificateBuilder:
-        return (
+        builder = (
             x509.CertificateBuilder()
             .subject_name(subject)
             .issuer_name(self._name)
@@ -73,6 +77,10 @@ class Ca:
             .not_valid_before(runtime.now() - datetime.timedelta(days=2))
             .not_valid_after(runtime.now() + datetime.timedelta(days=days))
         )
+        if not self._is_strict:
+            return builder
+        builder = builder.add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
+        return builder.add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(self._key.public_key()), critical=False)
 
     def _write(self, name: str, certificate: x509.Certificate) -> str:
         path = self._directory / name

@@ -129,7 +129,8 @@ async def test_only_idempotent_request_is_repeated(server: Server, start_backend
 
 @pytest.mark.parametrize("library", LIBRARIES)
 async def test_certificate_must_have_the_service_name(server: Server, start_backend, name: str, library: str, tmp_path) -> None:
-    ca, tls = Ca(tmp_path), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    # The TLS policy for a service is that of the HTTP library, and requests is strict.
+    ca, tls = Ca(tmp_path, is_strict=True), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     tls.load_cert_chain(*ca.issue(name, f"{name}.service.consul"))
     backend = start_backend(tls)
     server.register(name, backend.port)

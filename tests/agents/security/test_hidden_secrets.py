@@ -45,7 +45,7 @@ def secret_values() -> dict[str, Any]:
     }
     found["config_entries.bootstrap"] = [{"kind": "proxy-defaults", "name": "global", "config": {"token": f"{MARK}-entry"}}]
     cloud = f"provider=aws access_key_id={MARK} secret_access_key={MARK}"
-    return found | {key: [cloud] for key in JOIN_KEYS} | {"encrypt": GOSSIP_KEY}
+    return found | {key: [cloud] for key in JOIN_KEYS} | {"encrypt": GOSSIP_KEY, "acl.enabled": False, "audit.enabled": False}
 
 
 def secret_fields(shape: str) -> dict[str, Any]:

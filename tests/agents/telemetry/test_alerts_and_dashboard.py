@@ -25,10 +25,10 @@ DIRECTORY = ROOT / "monitoring"
 RULES = [rule for path in DIRECTORY.glob("*-alerts.yml") for rule in yaml.safe_load(path.read_text())["groups"][0]["rules"]]
 SELECTOR = re.compile(r"\w*\{[^}]*\}|\b(?:consul|raft|process)_\w+")
 OF_LEADER = re.compile("autopilot_|ranges_|commit_stalled|differing_servers|health_service|root_ca_expiry|members_")
-OF_OTHER_CLUSTERS = re.compile("replication_(lag|primary)|peering_")
-"""Series that need a secondary datacenter or a peer.
+OF_OTHER_CLUSTERS = re.compile("replication_(lag|primary)|peering_|bootstrap_missing|checks_frozen")
+"""Series that need a secondary datacenter, a peer, bootstrap entries or an external check.
 
-`tests/agents/datacenters/test_replaced_primary.py` and `test_silence.py` read them.
+`test_replaced_primary.py`, `test_silence.py`, `config_keys/test_servers.py` and `test_frozen_checks.py` read them.
 """
 
 

@@ -13,7 +13,8 @@ from tests.framework.waiting import until
 
 WEB: dict[str, Any] = {"Name": "web", "Port": 1}
 HTTP: dict[str, Any] = {"Name": "up", "ServiceID": "web", "HTTP": "http://127.0.0.1:1/up?full", "Interval": "1h"}
-DIRECT = "http://127.0.0.1:1/up?full"
+DIRECT = "http://127.0.0.1:1/up"
+"""Target as the output shows it, which is without the query."""
 
 
 def create_proxy(name: str = "web", **fields: object) -> dict[str, Any]:
@@ -47,7 +48,7 @@ def test_check_runs_through_the_proxy_in_any_order_until_that_is_removed(agent: 
     for order in permutations([WEB, HTTP, create_proxy()]):
         if order.index(WEB) < order.index(HTTP):
             register(agent, *order)
-            assert find_target(agent) == "http://127.0.0.9:23000/up?full"
+            assert find_target(agent) == "http://127.0.0.9:23000/up"
             until(lambda: agent.http("GET", "/v1/health/checks/web")[0]["ExposedPort"] == 23000, "the port in the catalog")
             agent.http("PUT", "/v1/agent/service/deregister/proxy")
             assert read_ports(agent) == {"up": 0}
@@ -61,7 +62,7 @@ def test_defaults_expose_the_checks(agent: Agent) -> None:
     for kind, name in (("proxy-defaults", "global"), ("service-defaults", "web")):
         agent.http("PUT", "/v1/config", {"Kind": kind, "Name": name, "Expose": {"Checks": True}})
         until(lambda: read_ports(agent) == {"up": 23000}, "the port")
-        assert find_target(agent) == "http://127.0.0.9:23000/up?full"
+        assert find_target(agent) == "http://127.0.0.9:23000/up"
         agent.http("DELETE", f"/v1/config/{kind}/{name}")
         until(lambda: find_target(agent) == DIRECT, "the direct route")
 
@@ -96,7 +97,7 @@ def test_ports_stay_after_a_reload_and_a_restart(agent: Agent, tmp_path: Path) -
     agent.kill()
     agent.start().ready()
     assert read_ports(agent) == {"up": 23000, "file": 23001}
-    assert find_target(agent) == "http://127.0.0.9:23000/up?full"
+    assert find_target(agent) == "http://127.0.0.9:23000/up"
     assert "127.0.0.9:23001" in agent.http("PUT", "/v1/agent/check/run/file")["Output"]
 
 

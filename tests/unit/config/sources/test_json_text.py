@@ -45,7 +45,7 @@ def test_json_nodes_have_correct_offsets() -> None:
         ("", "Expecting value (f:1:1)"),
         ("5", "expected an object in braces (f:1:1)"),
         ("null", "expected an object in braces (f:1:1)"),
-        ('{"a": 1,}', "Expecting property name enclosed in double quotes (f:1:9)"),
+        ('{"a": 1,}', "Illegal trailing comma before end of object (f:1:8)"),
         ('{"a": 1\n "b": 2}', "Expecting ',' delimiter (f:2:2)"),
         ('{"a" 1}', "Expecting ':' delimiter (f:1:6)"),
         ("{'a': 1}", "Expecting property name enclosed in double quotes (f:1:2)"),
