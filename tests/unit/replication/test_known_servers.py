@@ -8,7 +8,7 @@ from unittest import mock
 import pytest
 from msgspec.structs import replace
 
-from discovery.model.capabilities import Capability, CapabilityUnavailable
+from discovery.model.capabilities import NEW_RULES, Capability, CapabilityUnavailable
 from discovery.model.rpc.requests import BootstrapReply, BootstrapRequest
 from discovery.model.server_members import CAPABILITIES_TAG
 from discovery.replication import known_servers
@@ -19,7 +19,7 @@ from tests.framework.schema import SCHEMA
 from tests.framework.server_rig import ALIVE, FAILED, LEFT, Cluster, FakeMember, Node, node_id, start_cluster, unused_host
 from tests.framework.waiting import wait_until
 
-LASTING: Final = next(each for each in SCHEMA.capabilities.values() if not each.disposable)
+LASTING: Final = next(each for each in SCHEMA.capabilities.values() if not each.disposable and each is not NEW_RULES)
 FALSE_TAGS: Final = {CAPABILITIES_TAG: "", "read_replica": "1", "ca": "", "acls": "0"}
 QUICK: Final[dict[str, Any]] = {
     "autopilot": replace(autopilot.DEFAULTS, server_stabilization_time=Duration.from_seconds(0), cleanup_dead_servers=False),

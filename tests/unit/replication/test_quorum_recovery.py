@@ -403,7 +403,7 @@ KNOWN = Configuration((Server(ServerId("a"), Address("x:1")), Server(ServerId("b
         ('[{"id": "a", "address": "x:1"}, {"id": "b", "address": "x:1"}]', "unique"),
         ('["x:3"]', "unknown address x:3"),
         ('["\udcff"]', "Invalid UTF-8"),
-        ('[{"x": ' + "[" * 100_000, "recursion"),
+        ('[{"x": ' + "[" * 1_000_000, "Stack overflow"),
     ],
 )
 def test_invalid_peers_file_is_refused(tmp_path: Path, content: str, problem: str) -> None:

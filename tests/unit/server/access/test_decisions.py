@@ -267,7 +267,8 @@ RESULTS = {
 
 @pytest.mark.parametrize("permission", RESULTS)
 async def test_transaction_returns_only_visible_results(harness: StoreHarness, permission: str) -> None:
-    call, results = create_call(harness, None, permission), list(RESULTS.values())
+    call = create_call(harness, r.TxnRequest(ops=[r.TxnOp(check=r.TxnCheckOp(verb="get"))]), permission)
+    results = list(RESULTS.values())
     assert (await transactions.filter_results(call, r.TxnResponse(results=results))).results == [RESULTS[permission]]
     reply = await transactions.filter_read_results(call, r.TxnReadResponse(results=results))
     assert (reply.results, reply.results_filtered_by_acls) == ([RESULTS[permission]], True)
