@@ -11,11 +11,14 @@ from discovery.features.mesh.ca.certificates import create_key, create_root
 from tests.framework.agents import Agent, time_of_day
 from tests.framework.operations.acls import MANAGEMENT, call, send
 from tests.framework.operations.datacenters import (
+    REPLACED,
     Service,
     connect_all,
     create_servers,
     is_allowed,
+    operate,
     read_roots,
+    wait_for_errors,
     wait_for_same_root,
 )
 from tests.framework.waiting import until
@@ -116,7 +119,9 @@ def test_datacenter_that_becomes_secondary_keeps_its_services_and_denials(tmp_pa
 
         secondary.kill()
         secondary.flags = flags
-        wait_for_same_root(primary, secondary.start().ready())
+        wait_for_errors(secondary.start().ready(), REPLACED)
+        assert operate(secondary, "accept-primary").code == 0
+        wait_for_same_root(primary, secondary)
         after = Service(secondary)
         assert domain in after.leaf["ServiceURI"]
         connect_all(before, after)
