@@ -144,9 +144,9 @@ def test_subset_fails_over_behind_the_gateway(mesh: Mesh) -> None:
 
 
 def test_gateway_verifies_the_external_server(mesh: Mesh, tmp_path: Path) -> None:
-    ca, context = Ca(tmp_path), ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
+    ca = Ca(tmp_path)
+    context = ca.create_context(ssl.Purpose.CLIENT_AUTH)
     context.load_cert_chain(*ca.issue("db", "db.example"))
-    context.load_verify_locations(ca.file)
     context.verify_mode = ssl.CERT_REQUIRED
     add_external(mesh, "admin", context, "localhost")
     mesh.write(INTENTIONS, "admin", Sources=CALLERS)
