@@ -138,9 +138,10 @@ class _Reports:
                 reason = _NOT_REPORTED if is_missing and agent in reporters else ""
             if reason:
                 frozen.append(each._replace(check=replace(each.check, agent=agent, reason=reason)))
-        if frozen and await self._server.reader.read_in_steps(_has_esm):
+        if not frozen:
             return []
-        return frozen
+        has_esm = await self._server.reader.read_in_steps(_has_esm)
+        return [] if has_esm else frozen
 
 
 def _list_external_checks(store: StateStore) -> Steps[list[_Stored]]:
