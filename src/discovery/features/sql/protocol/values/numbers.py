@@ -3,6 +3,7 @@
 import math
 import re
 import struct
+from array import array
 from collections.abc import Callable
 from decimal import Decimal
 from typing import Final
@@ -61,9 +62,9 @@ def _create_float(name: str, layout: str, find_digits: Callable[[float], str], m
 
 def _find_single_digits(value: float) -> str:
     """Return the shortest text that stands for the same number of 32 bits."""
-    # Without a byte order, `struct` rounds a number that is too large to infinity, instead of raising an error.
-    packed = struct.pack("f", value)
-    return next(text for digits in range(1, 18) if struct.pack("f", float(text := f"{value:.{digits}g}")) == packed)
+    # A candidate can be too large. `array` rounds it to infinity, whereas `struct` raises an error.
+    single = array("f", [value])
+    return next(text for digits in range(1, 18) if array("f", [float(text := f"{value:.{digits}g}")]) == single)
 
 
 def _format_numeric(value: Decimal | int) -> str:
