@@ -43,7 +43,7 @@ EXEMPTED: Final = {
     "policy_ids": "PolicyBatchRequest",
     "prefix": "CreateRequest DeletePartRequest DeleteRequest HistoryRequest KeyListRequest KeySearchRequest KeyValuesRequest "
     "PartRequest UpdateRequest",
-    "prefixes": "ErasuresRequest KeyChangesRequest",
+    "prefixes": "CopyRequest ErasuresRequest KeyChangesRequest",
     "reason": "AgentCommand",
     "RegisterRequest.checks": "RegisterRequest",
     "registrations": "RegisterManyRequest",
