@@ -124,6 +124,26 @@ def test_local_wildcard_only_restricts_the_callers_of_a_peer(default: bool, acti
     assert [name for name in ("web", "shop") if matches_text(matcher, service_uri("east.consul", "dc2", name))] == ["web"]
 
 
+@given(
+    st.sampled_from(("PathExact", "PathPrefix")),
+    st.lists(st.text("a.+(", min_size=1, max_size=3), min_size=1, max_size=3),
+    st.data(),
+)
+def test_denied_path_is_denied_with_any_spelling_of_its_slashes(kind: str, segments: list[str], data) -> None:
+    slashes = st.lists(st.sampled_from(("/", "%2F", "%2f")), min_size=1, max_size=3).map("".join)
+    path, spelled = "/" + "/".join(segments), "".join(data.draw(slashes) + segment for segment in segments)
+
+    def allows(action: str, requested: str) -> bool:
+        intention = to_intention("web", "db", "", [(action, ({kind: path}, None), False)])
+        rules = build_rules([intention], identify_requests([]), allows_by_default=action == "deny", is_http=True)
+        return is_allowed(rules, {":uri": service_uri("a.consul", "dc1", "web")}, {":path": requested})
+
+    assert not allows("deny", spelled)
+    assert allows("deny", spelled + "x") == (kind == "PathExact")
+    assert allows("deny", "/x" + spelled)
+    assert allows("allow", spelled) == (spelled == path)
+
+
 def test_gateway_gets_no_access_without_a_caller_from_a_known_peer() -> None:
     headers = [forward(GATEWAY), *(forward(service_uri(domain, "dc1", "web")) for domain in ("a.consul", "north.consul"))]
     for peers, header in itertools.product((PEERS, []), headers):

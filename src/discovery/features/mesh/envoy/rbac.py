@@ -21,6 +21,8 @@ import re
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final, NamedTuple
 
+from msgspec.structs import replace
+
 from discovery.features.mesh.ca.identity import GATEWAY_PATH, service_uri_prefix, service_uri_suffix
 from discovery.features.mesh.entries.intentions import PermissionHTTP
 from discovery.features.mesh.entries.replies import ProxyIntention
@@ -40,6 +42,9 @@ _SEGMENT: Final = '[^/;,"]+'
 _MAX_ALLOWED_CHARACTERS: Final = 400_000
 _MAX_DENIED_CHARACTERS: Final = 40_000
 """Maximum total length of the names. Envoy rejects a listener with a much larger expression, and gateways share listeners."""
+
+_MAX_COVERED_PATH: Final = 1024
+"""Length above which a denied path is only matched literally, for the same reason."""
 
 
 class Callers(NamedTuple):
@@ -187,13 +192,25 @@ def _list_allowed(intention: ProxyIntention, *, allows_by_default: bool, is_http
     allowed: list[Json] = []
     not_denied: list[Json] = []
     for permission in intention.permissions:
-        condition = _match_request(permission.http or PermissionHTTP())
+        http = permission.http or PermissionHTTP()
         # No filter verifies tokens, so no request meets a JWT requirement.
         if permission.action == "allow" and not permission.jwt:
-            allowed.append(_match_all([condition, *not_denied]))
+            allowed.append(_match_all([_match_request(http), *not_denied]))
         else:
-            not_denied.append({"not_rule": condition})
+            not_denied += ({"not_rule": _match_request(each)} for each in _list_spellings(http))
     return [*allowed, _match_all(not_denied)] if allows_by_default else allowed
+
+
+def _list_spellings(http: PermissionHTTP) -> list[PermissionHTTP]:
+    """Return a denial and its variant for repeated and escaped slashes, because many services treat `//admin` like `/admin`.
+
+    The variant can't replace the literal match, because an expression doesn't match a path that is invalid UTF-8.
+    """
+    path = http.path_exact or http.path_prefix
+    if not path or len(path) > _MAX_COVERED_PATH:
+        return [http]
+    pattern = "(?:/|%2[fF])+".join(map(re.escape, path.split("/")))
+    return [http, replace(http, path_exact="", path_prefix="", path_regex=pattern if http.path_exact else f"{pattern}.*")]
 
 
 def _match_request(http: PermissionHTTP) -> Json:
