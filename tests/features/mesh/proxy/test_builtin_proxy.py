@@ -111,12 +111,14 @@ def test_closed_connections_leave_no_descriptors(host: Host, pair: Pair) -> None
     until(lambda: count() < before + 10, "the proxies to close their connections")
 
 
-def test_deny_intention_refuses_only_new_connections(host: Host) -> None:
-    with host.connect(TO_API) as connection:
-        assert echoes(connection)
+def test_deny_intention_ends_only_the_connections_of_its_source(host: Host, pair: Pair) -> None:
+    with host.connect(TO_API) as denied, create_context(host, "shop").wrap_socket(host.connect(pair.api_port)) as other:
+        assert echoes(denied)
+        assert echoes(other)
         host.set_intention("web", "api", Action="deny")
         host.wait_until_denied(TO_API)
-        assert echoes(connection)
+        assert denied.recv(1) == b""
+        assert echoes(other)
     host.set_intention("web", "api")
     host.wait_until_allowed(TO_API)
 

@@ -12,6 +12,7 @@ from discovery.api_client.client import Client
 from discovery.api_client.endpoint import Endpoint
 from discovery.features.mesh.proxy.instances import Instances
 from discovery.features.mesh.proxy.intentions import Intentions
+from discovery.features.mesh.proxy.streams import Stream
 from discovery.features.mesh.proxy.watches import RETRY_SECONDS, Watch
 
 
@@ -57,9 +58,9 @@ async def test_lagging_server_does_not_undo_a_denial() -> None:
         task = tasks.create_task(intentions.watch())
         await applied.wait()
         task.cancel()
-    assert not intentions.allows("spiffe://a.consul/ns/default/dc/dc1/svc/web")
-    assert intentions.allows("spiffe://a.consul/ns/default/dc/dc1/svc/other")
-    assert not intentions.allows("spiffe://a.consul/agent/client/dc/dc1/id/other")
+    assert not intentions.admit(Stream(), "spiffe://a.consul/ns/default/dc/dc1/svc/web")
+    assert intentions.admit(Stream(), "spiffe://a.consul/ns/default/dc/dc1/svc/other")
+    assert not intentions.admit(Stream(), "spiffe://a.consul/agent/client/dc/dc1/id/other")
 
 
 @pytest.mark.parametrize(("peer", "count"), [("", 1), ("east", 0)])

@@ -2,8 +2,10 @@
 
 import asyncio
 import logging
+from functools import cache
 from http import HTTPStatus
 from typing import Any, Final
+from weakref import WeakKeyDictionary
 
 from discovery.api_client.client import Client, RequestError, StatusError
 from discovery.features.mesh.ca.identity import ServiceIdentity, parse_uri
@@ -11,6 +13,7 @@ from discovery.model.mesh.config_entries import SERVICE_INTENTIONS
 from discovery.telemetry import fields
 
 from .protections import is_unknown_kind
+from .streams import Stream
 from .watches import Watch, run_in_thread
 
 _log = logging.getLogger("discovery.cli")
@@ -33,16 +36,19 @@ class Intentions:
         self._requires_jwt = False
         self._checked: tuple[int, list[dict[str, Any]]] | None = None
         """Index and intentions to which `_requires_jwt` applies."""
+        self._admitted = WeakKeyDictionary[Stream, ServiceIdentity]()
         self.loaded = asyncio.Event()
 
-    def allows(self, uri: str) -> bool:
-        """Return whether the client whose verified certificate has this URI may connect.
-
-        An intention with HTTP permissions counts as a denial, because this proxy does not read HTTP.
-        """
+    def admit(self, connection: Stream, uri: str) -> bool:
+        """Return whether the client whose verified certificate has this URI may connect. A later denial ends `connection`."""
         source = parse_uri(uri)
-        if self._requires_jwt or not isinstance(source, ServiceIdentity):
+        if self._requires_jwt or not isinstance(source, ServiceIdentity) or not self._allows(source):
             return False
+        self._admitted[connection] = source
+        return True
+
+    def _allows(self, source: ServiceIdentity) -> bool:
+        """Return the decision about `source`. HTTP permissions count as a denial, because this proxy does not read HTTP."""
         for intention in self._matches:
             if intention["SourceName"] in (source.service, "*") and intention["SourceNS"] in (source.namespace, "*"):
                 return intention.get("Action") == "allow"
@@ -57,6 +63,8 @@ class Intentions:
                 self._matches = [each for each in matches if not (each.get("SourcePeer") or each.get("SourceSamenessGroup"))]
                 self._allows_by_default = await run_in_thread(self._read_default)
                 self.loaded.set()
+                # Not after an error: a revoked token or a rate limit says nothing about the callers.
+                self._end_denied_connections()
             except RequestError as error:
                 watch.record_failure(error)
                 if (self._matches or self._allows_by_default) and await run_in_thread(self._is_refusal, error):
@@ -65,6 +73,13 @@ class Intentions:
                     )
                     self._matches = []
                     self._allows_by_default = False
+
+    def _end_denied_connections(self) -> None:
+        allows = cache(self._allows)
+        for connection, source in list(self._admitted.items()):
+            if not allows(source):
+                del self._admitted[connection]
+                connection.close()
 
     async def _read_matches(self, watch: Watch) -> list[dict[str, Any]]:
         body = await watch.read()

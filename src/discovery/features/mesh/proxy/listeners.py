@@ -73,7 +73,7 @@ class InboundListener:
         except OSError as error:
             _limited_log.warning("TLS handshake of a client failed", error=_describe(error))
             return False
-        is_allowed = self._certificates.is_service(uri) and self._intentions.allows(uri)
+        is_allowed = self._certificates.is_service(uri) and self._intentions.admit(client, uri)
         if not is_allowed:
             _limited_log.warning("connection denied by intentions", source=uri)
         return is_allowed
