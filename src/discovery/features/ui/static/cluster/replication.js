@@ -13,7 +13,7 @@ export function Replication({ reports }) {
   const { PrimaryDatacenter: primary, Replications: all } = report;
   if (report.IsPrimaryReplaced) {
     const text = `${primary} is a different or empty cluster, so this datacenter keeps its copies.`;
-    const advice = `If it has lost its data, restore a backup there, which loses later changes. Or accept it, which loses the copies:`;
+    const advice = `If it lost its data, restore a backup there, losing later changes. Or accept it, losing the copies:`;
     return html`
       <${Fact} title="Replication">
         <${Statement} state="critical">${text} ${advice} <code>discovery operator replication accept-primary</code><//>
