@@ -96,6 +96,7 @@ def test_doctor_names_the_hung_disk_and_exits(cluster: Cluster) -> None:
     assert report.startswith(f"error    disk           A disk on this machine is hung: writes in {client.data_dir} ")
 
 
+@pytest.mark.long
 def test_sigterm_does_not_wait_for_a_hung_disk(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path, 1, clients=1)
     with ExitStack() as stack:

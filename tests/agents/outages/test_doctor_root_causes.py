@@ -102,6 +102,7 @@ def test_server_names_a_client_that_announces_a_problem(tmp_path: Path) -> None:
         assert "ok clients: " in read_report(site, site.leader)
 
 
+@pytest.mark.long
 def test_rejected_registrations_are_visible_on_other_machines_until_they_are_fixed(tmp_path: Path) -> None:
     with run_site(tmp_path) as site:
         client, server = site.clients[0], site.followers[0]

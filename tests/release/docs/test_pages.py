@@ -19,8 +19,11 @@ PAGES = [
     for page in sorted(DOCS.rglob("*.md"))
     if read_commands(page.read_text()) and not read_scenario(page).startswith(OWN_TEST)
 ]
-SLOW_PAGES = [page for page in PAGES if page.parent.name in ("mesh", "advanced")]
-"""Pages on optional features. Each starts proxies or range processes, whose behavior other tests cover in CI."""
+SLOW_PAGES = [
+    *(page for page in PAGES if page.parent.name in ("mesh", "advanced")),
+    *(DOCS / f"operations/{name}.md" for name in ("agents", "deploy", "servers", "tls")),
+]
+"""Pages that start proxies, range processes or many agents, whose behavior other tests cover in CI."""
 
 
 @pytest.mark.parametrize(

@@ -240,6 +240,7 @@ def test_semaphore_replaces_a_failed_holder_after_the_lock_delay(agent: Agent, a
     agent.http("DELETE", "/v1/kv/dead?recurse")
 
 
+@pytest.mark.long
 def test_waiting_commands_outlast_their_agent_and_their_sessions(tmp_path: Path) -> None:
     """The agent in development mode returns without its data, so the locks are free and the sessions are gone."""
     with run_agent(tmp_path, "restarted", "-dev") as agent, contextlib.ExitStack() as stack:

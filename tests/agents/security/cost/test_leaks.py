@@ -135,6 +135,7 @@ def assert_cleanup_frees_memory(target: Target) -> None:
     assert not running | replayed, f"running: {running}, after the replay: {replayed}"
 
 
+@pytest.mark.long
 def test_locks_leave_no_long_keys(target: Target) -> None:
     for behavior in ("delete", "release"):
         body = {"Node": "n1", "Checks": [], "Behavior": behavior, "LockDelay": "60s"}
@@ -144,6 +145,7 @@ def test_locks_leave_no_long_keys(target: Target) -> None:
     assert_cleanup_frees_memory(target)
 
 
+@pytest.mark.long
 def test_acl_objects_leave_no_long_texts(target: Target) -> None:
     for number in range(5):
         texts = {"Name": f"long-{number}", "Description": create_name()}

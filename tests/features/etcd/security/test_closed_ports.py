@@ -135,6 +135,7 @@ class Impostor(Agent):
         super().__init__(directory, name, "-server", f"-node-id={node_id}", f"-retry-join={join.address}", ports)
 
 
+@pytest.mark.long
 def test_without_peer_tls_a_server_can_move_but_its_id_gives_another_host_nothing(tmp_path: Path) -> None:
     cluster = {name: fresh_address() for name in "abc"}
     first, second, third = (create_member(tmp_path, name, cluster, None) for name in cluster)

@@ -381,6 +381,7 @@ def count_listener_changes(mesh: Mesh) -> list[int]:
     return [mesh.read_stat(proxy, "listener_manager.listener_modified") for proxy in ("web", "db", "api-v1")]
 
 
+@pytest.mark.long
 def test_pitfall_new_root_before_its_leaves_rotation_fails_no_request(mesh: Mesh) -> None:
     changes, before = count_listener_changes(mesh), read_certificate(mesh, "db")
     _, key = create_signing_request(service_uri("a.consul", "dc1", "any"))
