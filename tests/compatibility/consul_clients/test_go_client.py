@@ -15,6 +15,7 @@ EXPECTED_FAILURES = {
         "TestAPI_RawV2ExportedServices": "needs the experimental API for resources below /api/",
         "TestAPI_ConfigEntries_IngressGateway": "stores TLS.SDS, a protection that proxies lack, which is refused as intended",
         "TestAPI_ConnectCAConfig_get_set": "needs `test_state`, a setting that exists only for Consul's own tests",
+        "TestAPI_OperatorUsage": "expects a count for the service kind `inference-gateway`, which does not exist here",
     },
     "github.com/hashicorp/consul/api/watch": {},
     "goclient": {},
