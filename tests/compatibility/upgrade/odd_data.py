@@ -56,5 +56,5 @@ CASES = {
 }
 
 LOCAL_SERVICES = [{"ID": "Job-A", "Name": "job", "Port": 1}, {"ID": "job-a", "Name": "job", "Port": 2}]
-"""Services of a client, whose IDs differ only in case. The catalog has room for one."""
+"""Services of a client, whose IDs differ only in case. The catalog treats such IDs as one."""
 LOCAL_READ = "catalog/service/job"
