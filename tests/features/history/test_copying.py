@@ -62,7 +62,7 @@ def test_history_survives_the_replacement_of_all_servers(tmp_path: Path) -> None
         erase(first)
         wait_for_pending(first)
         for number, old in enumerate(list(cluster.servers), 4):
-            until(lambda old=old: any(old.data_dir.glob("raft/snapshots/*")), "a snapshot")  # type: ignore[misc]
+            until(lambda old=old: any(old.data_dir.glob("raft/snapshots/*")), "a snapshot")
             wait_for_log(add_server(cluster, tmp_path, f"s{number}", *flags), COPIED)
             write(cluster.servers, "config/a", b"%d" % (number - 1))
             old.http("PUT", "/v1/agent/leave")
@@ -144,7 +144,7 @@ def test_older_server_is_not_asked_and_does_not_prevent_the_copy(tmp_path: Path,
             wait_for_log(add_server(cluster, tmp_path, "a-older", HISTORY), COPIED)
         called = []
         call = copying.Copier._call
-        monkeypatch.setattr(copying.Copier, "_call", lambda *args: called.append(args[1].name) or call(*args))  # type: ignore[func-returns-value]
+        monkeypatch.setattr(copying.Copier, "_call", lambda *args: called.append(args[1].name) or call(*args))
         new = add_server(cluster, tmp_path, "s3", HISTORY)
         wait_for_log(new, COPIED)
         assert (set(called), len(read(new, "kv"))) == ({"s1"}, 2)
