@@ -5,6 +5,7 @@ import random
 import re
 from collections.abc import AsyncGenerator, Callable, Mapping
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Final, NamedTuple
 
 from .connection import Connection, Response, log
@@ -55,7 +56,7 @@ class AsyncServices:
 
     async def instances(self, name: str, *, tag: str = "", datacenter: str = "") -> list[Instance]:
         """Return the healthy instances."""
-        return _parse_healthy(await read(self._connection, f"/v1/health/service/{name}", {"tag": tag, "dc": datacenter}))
+        return _parse_healthy(await read(self._connection, f"/v1/health/service/{name}", {"dc": datacenter}), tag)
 
     async def address(self, name: str, *, tag: str = "", datacenter: str = "") -> Address:
         """Return the address of a healthy instance, chosen at random by weight. Raises `NoInstance`."""
@@ -80,11 +81,11 @@ class AsyncServices:
 
         With `prefer_zone`, the agent prefers its zone if the service has opted in, as its DNS does.
         """
-        params = {"tag": tag, "dc": datacenter, "prefer-zone": "true" if prefer_zone else ""}
+        # The side that selects the instances needs the whole service to decide on panic.
+        params = {"dc": datacenter} | ({"tag": tag, "prefer-zone": "true"} if prefer_zone else {})
+        parse = partial(_parse_healthy, tag=tag)
         path = f"/v1/health/service/{name}"
-        return watch(
-            self._connection, path, params, _parse_healthy, on_error, timeout, may_start_stale=True, extract=_accept_panic
-        )
+        return watch(self._connection, path, params, parse, on_error, timeout, may_start_stale=True, extract=_accept_panic)
 
 
 class Services(Blocking[AsyncServices]):
@@ -121,7 +122,7 @@ def _accept_panic(path: str, response: Response) -> list[Any]:
     return [item | {"Checks": [each for each in item["Checks"] or () if each["Status"] != "critical"]} for item in items]
 
 
-def _parse_healthy(items: list[Any]) -> list[Instance]:
+def _parse_healthy(items: list[Any], tag: str) -> list[Instance]:
     """Select the instances as the agent's DNS does. Below the panic threshold, only those in maintenance are left out."""
     healthy = [
         item for item in items if all(check["Status"] not in ("critical", "maintenance") for check in item["Checks"] or ())
@@ -130,7 +131,8 @@ def _parse_healthy(items: list[Any]) -> list[Instance]:
         accepted = set(map(id, healthy))
         eligible = [item for item in items if id(item) in accepted or not any(map(_shows_maintenance, item["Checks"]))]
         healthy = eligible if eligible and len(healthy) / len(eligible) < threshold else healthy
-    return sort_instances(parse_instances(healthy, log.warning))
+    tagged = [item for item in healthy if not tag or tag.lower() in map(str.lower, item["Service"].get("Tags") or ())]
+    return sort_instances(parse_instances(tagged, log.warning))
 
 
 def _parse_threshold(item: Any) -> float:

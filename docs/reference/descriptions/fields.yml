@@ -1529,6 +1529,7 @@ DnsStatus:
   Instances: Number of instances that the token can read.
   Returned: Number of those instances that DNS returns.
   Obstacles: Why the other instances aren't returned.
+  Unhealthy: Number of returned instances that only the panic threshold keeps in DNS.
   IsPartial: Whether ACLs may have hidden something that the name refers to.
   Zones: Whether DNS prefers the agent's zone, and if not, why. Empty unless the service sets `prefer_zone`.
   NotExamined: Notes on what couldn't be examined.

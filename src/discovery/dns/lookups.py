@@ -5,8 +5,8 @@ For that name, the steps are:
 1. `names.py` turns the name into a *lookup*, which says what is asked for: here, the healthy instances of `web`.
 2. `Resolver` reads the instances of `web` with their checks from the catalog. By default any server may reply (`allow_stale`). If
    that server's last contact with the leader is older than `max_stale`, the read is repeated at the leader.
-3. Instances with a critical check are dropped, and with `only_passing` also those with a warning. If the service has a panic
-   threshold and too few instances remain, unhealthy ones are returned too (`model/selection/instances.py`).
+3. Instances with a critical check are dropped, and with `only_passing` also those with a warning. If the whole service is
+   below its panic threshold, unhealthy ones are returned too (`model/selection/instances.py`).
 4. `answers.py` builds the records from the instances' addresses. They are returned with the watch of the read, so that the
    response can be cached until the instances change.
 
@@ -56,6 +56,7 @@ from discovery.model.rpc.delegate import Watch
 from discovery.model.rpc.methods import Method
 from discovery.model.rpc.requests import (
     DCSpecificRequest,
+    IndexedCheckServiceNodes,
     NodeSpecificRequest,
     PreparedQueryExecuteRequest,
     PreparedQueryExecuteResponse,
@@ -337,7 +338,7 @@ class Resolver:
         return LookupResult(RecordSet(groups=[RecordGroup((record,)) for record in records]), watch, valid_seconds)
 
     async def _resolve_service(self, query: Query, lookup: ServiceLookup, search: _Search) -> LookupResult:
-        matching, watch, valid_seconds = await self._read_instances(lookup, search)
+        reply, watch, valid_seconds = await self._read_instances(lookup, search)
         view = self._view(query, lookup.datacenter, lookup.peer)
 
         def find_usable(healthy: list[CheckServiceNode]) -> list[CheckServiceNode]:
@@ -348,9 +349,9 @@ class Resolver:
 
         is_plain = lookup.datacenter in ("", self.datacenter) and not (lookup.peer or lookup.connect or lookup.ingress)
         policy = Policy(self.options.only_passing, locality=self.options.locality if is_plain else None, find_usable=find_usable)
-        selection, valid_seconds = self._select(matching, policy, valid_seconds)
+        selection, valid_seconds = self._select(reply, policy, valid_seconds)
         instances = selection.instances
-        if matching and search.budget.uses is not None:
+        if reply.nodes and search.budget.uses is not None:
             search.budget.uses.add_instances(lookup)
         if lookup.port_name:
             instances = [item async for batch in in_batches(instances) for item in select_named_port(batch, lookup.port_name)]
@@ -359,13 +360,13 @@ class Resolver:
             exists = lookup.service.startswith("_") and not lookup.tag
             if lookup.tag or lookup.port_name:
                 try:
-                    matching, other_watch, _ = await self._read_instances(replace(lookup, tag=""), search)
+                    whole, other_watch, _ = await self._read_instances(replace(lookup, tag=""), search)
                 except UnknownToNewCluster:
                     # The queried name is known to be empty, but names below it may exist.
                     return LookupResult(NO_DATA)
-                exists = await _has_name_below(matching, lookup)
+                exists = await _has_name_below(whole.nodes, lookup)
                 watch = _join_watches(watch, other_watch)
-                if matching and search.budget.uses is not None:
+                if whole.nodes and search.budget.uses is not None:
                     search.budget.uses.add_instances(lookup)
             return LookupResult(NO_DATA if exists else NOT_FOUND, watch, valid_seconds)
         ttl = self.options.service_ttl_seconds(lookup.service)
@@ -374,18 +375,18 @@ class Resolver:
 
     async def _read_instances(
         self, lookup: ServiceLookup, search: _Search
-    ) -> tuple[Sequence[CheckServiceNode], Watch | None, float]:
+    ) -> tuple[IndexedCheckServiceNodes, Watch | None, float]:
         options = self._query_options(lookup.datacenter)
         # A client agent then waits for its subscription, instead of asking the leader for each lookup.
         options["max_stale_duration"] = int(self.options.max_stale * 1e9)
         request = build_instances_request(lookup, **options)
         reply, watch, valid_seconds = await self._read(methods.HEALTH_SERVICE_NODES, request)
         search.budget.count_instances(len(reply.nodes or ()))
-        return reply.nodes or (), watch, valid_seconds
+        return reply, watch, valid_seconds
 
-    def _select(self, matching: Sequence[CheckServiceNode], policy: Policy, valid_seconds: float) -> tuple[Selection, float]:
+    def _select(self, reply: IndexedCheckServiceNodes, policy: Policy, valid_seconds: float) -> tuple[Selection, float]:
         """Return the instances for a response, and the seconds for which it may be cached."""
-        selection = select_instances(matching, policy)
+        selection = select_instances(reply.nodes, policy, reply.panic)
         if selection.is_panic:
             self.metrics.health_service_panic.of(selection.instances[0].service.service).inc()
             valid_seconds = min(valid_seconds, _PANIC_CACHE_SECONDS)
@@ -414,7 +415,8 @@ class Resolver:
         view = self._view(query, reply.datacenter or lookup.datacenter, reply.peer_name)
         ttl = self._prepared_query_ttl(reply)
         result, _ = await self._resolve_instances(query, reply.nodes, view, ttl, search, shuffled=False)
-        return replace(result, record_set=replace(result.record_set, subnet_scoped=True))
+        selection = Selection(reply.nodes, reply.is_panic)
+        return replace(result, record_set=replace(result.record_set, subnet_scoped=True), selection=selection)
 
     async def _has_query_below(self, lookup: PreparedQueryLookup) -> bool:
         """Return whether a prepared query may exist whose DNS name lies below the queried name.
@@ -478,8 +480,8 @@ class Resolver:
     # --- Zones and datacenters ---------------------------------------------------------------------------------------
 
     async def _resolve_name_servers(self, query: Query, lookup: ZoneApex, search: _Search) -> LookupResult:
-        matching, watch, valid_seconds = await self._read_instances(ServiceLookup(CONSUL_SERVICE), search)
-        servers, valid_seconds = self._select(matching, Policy(self.options.only_passing), valid_seconds)
+        reply, watch, valid_seconds = await self._read_instances(ServiceLookup(CONSUL_SERVICE), search)
+        servers, valid_seconds = self._select(reply, Policy(self.options.only_passing), valid_seconds)
         groups = build_name_server_groups(servers.instances, self._view(query, ""), self.options)
         if query.type == NS:
             return LookupResult(RecordSet(groups=groups, shuffled=True, max_groups=MAX_NAME_SERVERS), watch, valid_seconds)

@@ -1,14 +1,12 @@
-"""Comparison of names, ids, metadata and tags, as Consul does it."""
+"""Comparison of names and ids, as Consul does it."""
 
 import re
-from collections.abc import Iterator, Mapping, Sequence, Set
+from collections.abc import Iterator
 from string import hexdigits
 from typing import Final
 
 from discovery.base.errors import InvalidRequest, RequestFailed
-from discovery.base.identifiers import fold
-from discovery.model.records import CheckServiceNode
-from discovery.model.selection.instances import has_meta
+from discovery.model.selection.narrowing import narrow_instances as narrow_instances
 
 _UUID_LENGTH: Final = 36
 _UUID_DASHES: Final = (8, 13, 18, 23)
@@ -38,24 +36,6 @@ def _uuid_problem(text: str) -> str:
         return "uuid is improperly formatted"
     bad = next(character for character in text.replace("-", "") if character not in hexdigits)
     return f"encoding/hex: invalid byte: U+{ord(bad):04X} '{bad}'"
-
-
-def has_tags(tags: Sequence[str], wanted: Set[str]) -> bool:
-    """Return whether `tags` contains every tag of `wanted`, ignoring case. `wanted` must be in lower case."""
-    return not wanted or wanted <= {fold(tag) for tag in tags}
-
-
-def narrow_instances(
-    rows: list[CheckServiceNode], tags: Sequence[str], meta: Mapping[str, str] | None, *, connect: bool
-) -> list[CheckServiceNode]:
-    """Return the instances that have all `tags`, and whose nodes have the metadata `meta`. With `connect`, ignore `tags`.
-
-    If there is nothing to filter by, the result is `rows` itself and not a copy.
-    """
-    if not (meta or (tags and not connect)):
-        return rows
-    wanted = set(map(fold, () if connect else tags))
-    return [row for row in rows if has_tags(row.service.tags, wanted) and has_meta(row.node.meta, meta)]
 
 
 class PrefixLengths:

@@ -3,10 +3,11 @@
 import json
 import re
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
-from tests.framework.agents import Agent
+from tests.framework.agents import Agent, background, run_agent
 from tests.framework.waiting import until
 
 CONFIG = """
@@ -30,7 +31,7 @@ def register(agent: Agent, name: str, threshold: str, states: str) -> None:
     for number, state in enumerate(states, 1):
         check = {"Name": "_node_maintenance" if state == "m" else "up", "Status": "passing" if state == "p" else "critical"}
         service = {"Service": name, "Tags": [state], "Meta": {"panic_threshold": threshold}}
-        node = {"Node": f"{name}{number}", "Address": f"10.0.0.{number}"}
+        node = {"Node": f"{name}{number}", "Address": f"10.0.0.{number}", "NodeMeta": {"state": state}}
         agent.http("PUT", "/v1/catalog/register", {**node, "Service": service, "Check": check})
 
 
@@ -91,3 +92,39 @@ def test_definitions_accept_only_valid_threshold(agent: Agent) -> None:
     assert status == 400
     assert b"from 0 to 1" in text
     assert agent.http("GET", "/v1/agent/service/api")["Meta"] == {"panic_threshold": "0.25"}
+
+
+def test_no_narrowing_turns_a_dead_release_into_a_panic(agent: Agent) -> None:
+    register(agent, "pay", "0.3", "ppppppccc")
+    agent.http("POST", "/v1/query", {"Name": "pay", "Service": {"Service": "pay", "NodeMeta": {"state": "c"}}})
+    for narrowing in ("tag=c", "node-meta=state:c", "filter=Node.Node==pay9"):
+        for option in ("", "&cached", "&stale", "&index=1"):
+            assert look_up(agent, f"/v1/health/service/pay?passing&{narrowing}{option}") == (0, False)
+        assert look_up(agent, f"/v1/health/services?passing&{narrowing}", "pay")[0] == 0
+    assert look_up(agent, "/v1/query/pay/execute", "Nodes") == (0, False)
+    assert not agent.dns("c.pay.service.consul").rr
+
+
+def test_blocking_queries_follow_a_decision_that_other_instances_change(agent: Agent) -> None:
+    # Identical queries share a result of this length.
+    dead = "c" * 17
+    register(agent, "shared", "0.1", "pp" + dead)
+    path = "/v1/health/service/shared?passing&tag=c"
+    for states, expected in (("pxc", (17, True)), ("ppc", (0, False))):
+        index = agent.exchange("GET", path)[1]["X-Consul-Index"]
+        with background() as pool:
+            queries = [pool.submit(look_up, agent, f"{path}&index={index}{option}") for option in ("", "", "&stale")]
+            register(agent, "shared", "0.1", states)
+            assert [each.result() for each in queries] == [expected] * 3
+
+
+def test_decision_counts_only_the_instances_that_the_token_may_read(tmp_path: Path) -> None:
+    acl = 'acl { enabled = true default_policy = "deny" tokens { initial_management = "root" default = "root" } }'
+    with run_agent(tmp_path, "acl", "-dev", "-hcl", acl) as agent:
+        register(agent, "pay", "0.5", "ccppp")
+        for nodes, expected in (((1, 2, 3), 2), ((1, 3, 4), 0)):
+            rules = 'service "pay" { policy = "read" }' + "".join(f'node "pay{each}" {{ policy = "read" }}' for each in nodes)
+            policy = agent.http("PUT", "/v1/acl/policy", {"Name": f"sees-{expected}", "Rules": rules})
+            token = agent.http("PUT", "/v1/acl/token", {"Policies": [{"ID": policy["ID"]}]})["SecretID"]
+            for narrowing in ("tag=c", "filter=Node.Meta.state==c"):
+                assert look_up(agent, f"/v1/health/service/pay?passing&{narrowing}&token={token}")[0] == expected

@@ -66,7 +66,8 @@ class Catalog(NamedTuple):
         active = {number: each for number, each in self.match().items() if each.status != "maintenance"}
         accepted = ("passing",) if only_passing else ("passing", "warning")
         healthy = {number: each for number, each in active.items() if each.status in accepted}
-        if len(healthy) < Fraction(self.threshold) * len(active):
+        whole = [each.status in accepted for each in self.instances if each.status != "maintenance"]
+        if sum(whole) < Fraction(self.threshold) * len(whole):
             return set(active)
         near = {number for number, each in healthy.items() if each.zone == "a" and each.region != "west"}
         if has_zone and near and all(each.opts_in and each.zone for each in healthy.values()):
@@ -81,6 +82,10 @@ EXAMPLES = {
     "panic": Catalog([Instance("a"), *[Instance("b", "critical")] * 3], "0.5"),
     "all-critical": Catalog([Instance("a", "critical")] * 4, "0.5"),
     "panic-and-maintenance": Catalog([Instance("a", "maintenance"), Instance("a", "critical"), Instance("b", "critical")], "0.5"),
+    "dead-tag": Catalog([*[Instance("a", is_tagged=False)] * 4, *[Instance("a", "critical")] * 2], "0.5", "v1"),
+    "panic-outside-the-tag": Catalog(
+        [Instance("a"), Instance("b"), Instance("a", "critical"), *[Instance("a", "critical", is_tagged=False)] * 2], "0.5", "v1"
+    ),
     "near-but-few": Catalog([Instance("a"), Instance("b"), Instance("b"), Instance("a", "critical")], "0.75"),
     "half": Catalog([Instance("a", source="meta"), *[Instance("b", source="service")] * 3]),
     "below-half": Catalog([Instance("a"), *[Instance("b")] * 4]),

@@ -208,8 +208,14 @@ def test_status_lists_instances_that_are_left_out_and_follows_the_panic_threshol
     assert result.code == 0
     assert f'with 1 of 2 instances.\nExcluded: the check "{site.name}" of {site.name} on n1 is critical' in result.out
     site.register_external("n1", "critical", Meta={"panic_threshold": "1"})
-    assert "with 2 of 2 instances." in site.status().out
+    result = site.status()
+    assert "with 2 of 2 instances. 1 of them is unhealthy, and only in DNS because of the panic_threshold." in result.out
+    assert result.code == 3
     until(lambda: len(site.client.dns(f"{site.name}.service.consul").rr) == 2, "both instances to be in DNS")
+    site.register_external("n1", "critical", Meta={"panic_threshold": "1"}, Tags=["v2"])
+    result = site.run("status", f"v2.{site.name}.service.consul")
+    assert "with 1 of 1 instance. All of them are unhealthy" in result.out
+    assert result.code == 2
 
 
 @pytest.mark.parametrize(

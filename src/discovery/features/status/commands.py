@@ -89,6 +89,12 @@ def _read_dns_report(client: Client, name: str) -> _Json:
         is_old = isinstance(error, StatusError) and error.status == 404
         reason = "The agent must run a discovery version newer than 0.3." if is_old else _describe_failure(error)
         return {"Status": _UNKNOWN, "Summary": f"Cannot tell whether {name} is in DNS. {reason}"}
+    if unhealthy := reply.get("Unhealthy"):
+        is_down = unhealthy == reply["Returned"]
+        subject = "All of them are" if is_down else f"{unhealthy} of them {'is' if unhealthy == 1 else 'are'}"
+        summary = f"{_describe_presence(name, reply)} {subject} unhealthy, and only in DNS because of the panic_threshold."
+        status = (_UNKNOWN if reply["IsPartial"] else DOWN) if is_down else DEGRADED
+        return {"Status": status, "Summary": summary, **reply}
     if reply["Returned"]:
         return {"Status": _WELL, "Summary": _describe_presence(name, reply), **reply}
     first = reply["Obstacles"][0]
@@ -127,7 +133,7 @@ def _describe_presence(name: str, reply: _Json) -> str:
 
 def _format_dns_report(report: _Json) -> str:
     obstacles = report.get("Obstacles", [])
-    further = obstacles if report["Status"] == _WELL else [each for each in obstacles if each != obstacles[0]]
+    further = obstacles if report.get("Returned") else [each for each in obstacles if each != obstacles[0]]
     lines = [f"Excluded: {each['Reason']}: {each['NextStep']}." for each in further]
     if (unlisted := report.get("Instances", 0) - report.get("Returned", 0) - len(obstacles)) > 0:
         lines.append(f"Excluded: {_count(unlisted, 'more instance', 'more instances')}.")
@@ -407,6 +413,7 @@ STATUS: Final = Action(
     "It is 1 if the status is unknown because of an error, because there is no leader, or "
     "because the token cannot read all services and nodes. NAME is a service or any DNS name. With NAME, the command explains "
     "why the agent does not resolve it and how to fix that. The exit code is then 0 if the name resolves, 2 if it does not, and "
-    "1 if that is unknown. The output also lists any recorded callers.",
+    "1 if that is unknown. While a panic threshold keeps unhealthy instances in DNS, it is 3, or 2 if none is healthy. "
+    "The output also lists any recorded callers.",
     examples=("", "web", "green.web.service.consul"),
 )

@@ -132,7 +132,8 @@ class DnsStatus(Record, frozen=True):
 
     `service` and `datacenter` say whose callers belong to the name. They are empty unless the name stands for a service
     of this cluster, and this agent counts lookups. `zones` is a sentence about the zone preference, if the service has one.
-    `external_services` have external checks, about which the leader can tell whether they run.
+    `external_services` have external checks, about which the leader can tell whether they run. `unhealthy` counts the
+    instances that are in DNS only because of the panic threshold.
     """
 
     dns_name: str
@@ -147,6 +148,7 @@ class DnsStatus(Record, frozen=True):
     datacenter: str = ""
     zones: str = ""
     external_services: Sequence[str] = ()
+    unhealthy: int = 0
 
 
 class _Findings(NamedTuple):
@@ -157,6 +159,7 @@ class _Findings(NamedTuple):
     instances: int = 0
     answers: Sequence[str] = ()
     source: str = ""
+    unhealthy: int = 0
 
 
 class _DnsView(NamedTuple):
@@ -220,6 +223,7 @@ class _Examination:
         self._serves_pods = False
         """Whether DNS returns an instance whose health consul-k8s writes."""
         self._external_services: set[str] = set()
+        self._is_panic = False
         self._zones = ""
         self._in_other_zones: set[tuple[str, str]] = set()
         self._reads_all = authorizer.allows_all(NODE, Access.READ) and authorizer.allows_all(SERVICE, Access.READ)
@@ -262,6 +266,7 @@ class _Examination:
             datacenter=self._datacenter if has_callers else "",
             zones=self._zones,
             external_services=sorted(self._external_services) if self._is_local and self._has_leader and not frozen else [],
+            unhealthy=found.unhealthy,
         )
 
     # --- Reads ---
@@ -313,6 +318,7 @@ class _Examination:
             async for batch in in_batches(result.endpoints):
                 served |= {_identify(each.instance): each for each in batch if _is_usable(each.host)}
         for selection in filter(None, (each.selection for each in reversed(answered))):
+            self._is_panic |= selection.is_panic
             async for instances in in_batches(selection.omitted.get(Omission.OTHER_ZONE, ())):
                 self._in_other_zones.update(map(_identify, instances))
             # The decision depends on all instances, so it must not be shown to a caller that sees only some.
@@ -332,12 +338,18 @@ class _Examination:
     async def _examine_cached(self, served: dict[tuple[str, str], Endpoint], datacenter: str) -> _Findings | None:
         """Return what DNS serves from its caches while no server replies, or None if the caller may see none of it."""
         endpoints = list(served.values()) if self._knows_rules(datacenter) else []
-        hosts = [each.host async for batch in in_batches(endpoints) for each in batch if self._may_read(each.instance)]
-        if not hosts:
+        shown = [each async for batch in in_batches(endpoints) for each in batch if self._may_read(each.instance)]
+        if not shown:
             return None
         self._is_stale = True
         self._is_partial = not self._authorizer.allows_all(NODE, Access.READ)
-        return _Findings(hosts=hosts, instances=len(hosts))
+        return _Findings(hosts=[each.host for each in shown], instances=len(shown), unhealthy=self._count_unhealthy(shown, None))
+
+    def _count_unhealthy(self, served: Sequence[Endpoint], query: PreparedQuery | None) -> int:
+        """Return how many of the `served` instances only the panic threshold keeps in DNS."""
+        only_passing = isinstance(self._lookup, ServiceLookup) and self._dns.options.only_passing
+        policy = build_policy(query.service) if query else Policy(only_passing)
+        return len(split_by_health([each.instance for each in served], policy)[1]) if self._is_panic else 0
 
     def _may_read(self, instance: CheckServiceNode) -> bool:
         needs = [(NODE, instance.node.node), (SERVICE, instance.service.service)]
@@ -439,7 +451,8 @@ class _Examination:
             ]
             self._serves_pods = self._serves_pods or any(_identify(each) in served and _is_pod(each) for each in batch)
             self._external_services |= {each.service.service for each in batch if _has_external_check(each)}
-        return _Findings(obstacles, hosts, len(visible))
+        shown = [served[key] for key in map(_identify, visible) if key in served]
+        return _Findings(obstacles, hosts, len(visible), unhealthy=self._count_unhealthy(shown, query))
 
     async def _explain_frozen_checks(self) -> list[str]:
         """Return a sentence for `not_examined` if the instances have external checks that nothing runs."""

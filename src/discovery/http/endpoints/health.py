@@ -26,7 +26,7 @@ from discovery.model.rpc.requests import (
     ServiceDumpRequest,
     ServiceSpecificRequest,
 )
-from discovery.model.selection.instances import Policy, Selection, select_instances
+from discovery.model.selection.instances import Policy, Selection, decide_panic, select_instances
 from discovery.syntax.filters.syntax import FilterError
 from discovery.tasks import Pauses, in_batches
 from discovery.transport.filtering import apply_filter
@@ -134,12 +134,13 @@ async def _query_instances(context: RequestContext, *, connect: bool = False, in
         if gateway_tags:
             items = [item async for batch in in_batches(items) for item in batch if _matches(item, gateway_tags, {})]
         if policy:
-            return select_instances(items, policy)
+            is_whole = len(items) == len(reply.nodes)
+            return select_instances(items, policy, reply.panic or (None if is_whole else decide_panic(reply.nodes)))
         # The list of the reply is emptied after the response, so a shared selection needs a copy.
         return Selection(list(items) if is_shared else items)
 
     if key is not None:
-        selection = await context.api.watched_lists.select_once(key, reply.nodes, reply.index, select)
+        selection = await context.api.watched_lists.select_once(key, reply.nodes, (reply.index, reply.panic), select)
     else:
         selection = await context.compute_once("selection", select, lambda found: len(found.instances) * ROW_BYTES)
     items, is_panic, *_ = selection
@@ -182,19 +183,23 @@ async def read_services(
             if not folded_names or fold(item.service.service) in folded_names:
                 by_name.setdefault(item.service.service, []).append(item)
     context.found = list(by_name)
-    return result, by_name, await _remove_failing(by_name) if only_passing else []
+    return result, by_name, await _remove_failing(by_name, reply.nodes) if only_passing else []
 
 
-async def _remove_failing(by_name: dict[str, list[CheckServiceNode]]) -> list[str]:
+async def _remove_failing(by_name: dict[str, list[CheckServiceNode]], catalog: Sequence[CheckServiceNode]) -> list[str]:
     """Remove the instances that `?passing` excludes, and the services that have no instance left.
 
     Return the names of the services in panic: so few of their instances are healthy that unhealthy ones are returned too.
     """
+    whole: dict[str, list[CheckServiceNode]] = {fold(name): [] for name in by_name}
+    async for batch in in_batches(catalog):
+        for item in batch:
+            whole.get(fold(item.service.service), []).append(item)
     services_in_panic = []
     pauses = Pauses()
     for name in list(by_name):
         await pauses.pause_if_due()
-        by_name[name], is_panic, *_ = select_instances(by_name[name], Policy(only_passing=True))
+        by_name[name], is_panic, *_ = select_instances(by_name[name], Policy(only_passing=True), decide_panic(whole[fold(name)]))
         if is_panic:
             services_in_panic.append(name)
         elif not by_name[name]:

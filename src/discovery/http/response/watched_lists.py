@@ -49,8 +49,8 @@ class _EncodedList:
         self.rows: list[Any] = []
         self.encoded_rows: dict[int, bytes] = {}
         self.body = self.compressed = b""
-        self.candidates: tuple[int, list[Any]] = (0, [])
-        """State index and unfiltered rows from which `selection`, the cached result of a filter, was computed."""
+        self.candidates: tuple[object, list[Any]] = (None, [])
+        """Version and unfiltered rows from which `selection`, the cached result of a filter, was computed."""
         self.selection = Selection([])
 
     async def update(self, rows: list[Any], index: int) -> bool:
@@ -121,20 +121,20 @@ class WatchedLists:
         return True
 
     async def select_once(
-        self, key: Hashable, rows: list[Any], index: int, select: Callable[[], Awaitable[Selection]]
+        self, key: Hashable, rows: list[Any], version: object, select: Callable[[], Awaitable[Selection]]
     ) -> Selection:
         """Return the result of `select`, which filters `rows`.
 
-        Reuse the previous result if `key`, `index` and `rows` are unchanged. So `select` must depend only on `key` and the
-        immutable `rows`, and the caller must not modify the result.
+        Reuse the previous result if `key`, `version` and the immutable `rows` are unchanged. So `select` must depend only on
+        these, and the caller must not modify the result.
         """
         if not MIN_ROWS < len(rows) <= MAX_ROWS:
             return await select()
         encoded = self._use(key)
         async with encoded.lock:
-            if encoded.candidates != (index, rows):
+            if encoded.candidates != (version, rows):
                 encoded.selection = await select()
-                encoded.candidates = (index, list(rows))
+                encoded.candidates = (version, list(rows))
                 self._count(key, encoded)
             return encoded.selection
 

@@ -410,11 +410,20 @@ class IndexedHealthChecks(QueryMeta, frozen=True, kw_only=True):
     health_checks: list[HealthCheck] = always(new_list)
 
 
+class Panic(Record, frozen=True):
+    """Whether a service is below its panic threshold, for callers that accept warnings and for those that do not."""
+
+    with_warnings: bool = False
+    only_passing: bool = False
+
+
 class IndexedCheckServiceNodes(QueryMeta, frozen=True, kw_only=True):
     is_confirmed: ClassVar[bool] = True
     """False if a client agent has kept the instances from an earlier connection, and so possibly from another cluster."""
 
     nodes: list[CheckServiceNode] = always(new_list)
+    panic: Panic | None = None
+    """Decision for the whole service, if it has a threshold and the request has narrowed `nodes`. Not part of Consul's RPC."""
 
 
 class SubscribeRequest(Request, frozen=True, kw_only=True):

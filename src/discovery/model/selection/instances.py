@@ -1,7 +1,8 @@
 """The rule that selects which instances of a service a lookup returns. Every interface calls `select_instances`.
 
 1. Unhealthy instances are omitted.
-2. *Panic:* if the healthy fraction is below the service's `panic_threshold`, they are returned after all.
+2. *Panic:* if the healthy fraction of the whole service is below its `panic_threshold`, they are returned after all. Tags and
+   filters do not change that decision, or a lookup of a dead release would look healthy (`narrowing.py`).
 3. Otherwise, a service with `prefer_zone` gets only the instances in the caller's zone, if that zone has enough capacity.
 
 Both settings are part of the metadata of the instances, which servers of every release and of Consul store unchanged. The Python
@@ -9,13 +10,14 @@ client has its own copy of steps 1 and 2, and `tests/agents/catalog/test_selecti
 """
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
 from contextlib import suppress
 from enum import Enum, auto
 from typing import Final, NamedTuple
 
 from discovery.base.identifiers import fold
 from discovery.model.records import FAILING, PASSING, WARNING, CheckServiceNode, Locality, shows_maintenance
+from discovery.model.rpc.requests import Panic
 from discovery.syntax.go_text import go_quote
 
 PANIC_KEY: Final = "panic_threshold"
@@ -60,17 +62,16 @@ class Selection(NamedTuple):
     zone: ZoneDecision = ZoneDecision.NO_CALLER_ZONE
 
 
-def select_instances(matching: Sequence[CheckServiceNode], policy: Policy) -> Selection:
-    """Select from the instances that match a lookup's name and filters."""
+def select_instances(matching: Sequence[CheckServiceNode], policy: Policy, panic: Panic | None = None) -> Selection:
+    """Select from the instances that match a lookup. Unless they are the whole service, pass the service's `panic`."""
     healthy, unhealthy = split_by_health(matching, policy)
-    if unhealthy:
-        # An operator has removed the instances in maintenance on purpose, so they are neither counted nor returned.
-        threshold = _find_threshold(matching)
-        drained = [each for each in unhealthy if any(map(shows_maintenance, each.checks))] if threshold else []
-        if len(drained) < len(unhealthy) and len(healthy) / (len(matching) - len(drained)) < threshold:
-            excluded = set(map(id, drained))
-            eligible = [each for each in matching if id(each) not in excluded]
-            return Selection(eligible, True, {Omission.UNHEALTHY: drained}, ZoneDecision.PANIC)
+    if unhealthy and panic is None:
+        panic = decide_panic(matching, policy.ignored_checks)
+    if panic is not None and (panic.only_passing if policy.only_passing else panic.with_warnings):
+        drained = _list_drained(unhealthy)
+        excluded = set(map(id, drained))
+        eligible = [each for each in matching if id(each) not in excluded]
+        return Selection(eligible, len(drained) < len(unhealthy), {Omission.UNHEALTHY: drained}, ZoneDecision.PANIC)
     decision = _decide_zone(healthy, policy)
     if decision is not ZoneDecision.PREFERRED or policy.locality is None:
         return Selection(healthy, False, {Omission.UNHEALTHY: unhealthy}, decision)
@@ -79,6 +80,25 @@ def select_instances(matching: Sequence[CheckServiceNode], policy: Policy) -> Se
     for each in healthy:
         (near if _is_same_zone(find_locality(each), policy.locality) else far).append(each)
     return Selection(near, False, {Omission.UNHEALTHY: unhealthy, Omission.OTHER_ZONE: far}, decision)
+
+
+def decide_panic(service: Sequence[CheckServiceNode], ignored_checks: frozenset[str] = frozenset()) -> Panic | None:
+    """Decide on panic from all instances of a service. Return None if it has no threshold."""
+    threshold = find_threshold(service)
+    if not threshold:
+        return None
+
+    def is_below(*, only_passing: bool) -> bool:
+        healthy, unhealthy = split_by_health(service, Policy(only_passing, ignored_checks))
+        failing = len(unhealthy) - len(_list_drained(unhealthy))
+        return failing > 0 and len(healthy) / (len(healthy) + failing) < threshold
+
+    return Panic(is_below(only_passing=False), is_below(only_passing=True))
+
+
+def _list_drained(unhealthy: list[CheckServiceNode]) -> list[CheckServiceNode]:
+    """Return the instances in maintenance. An operator has removed them on purpose, so panic neither counts nor returns them."""
+    return [each for each in unhealthy if any(map(shows_maintenance, each.checks))]
 
 
 def split_by_health(
@@ -104,10 +124,10 @@ def is_valid_threshold(threshold: float) -> bool:
     return 0 <= threshold <= 1
 
 
-def _find_threshold(instances: Sequence[CheckServiceNode]) -> float:
+def find_threshold(instances: Sequence[CheckServiceNode]) -> float:
     """Return the highest panic threshold of the instances. A value that is not a number from 0 to 1 counts as 0."""
     texts = {meta[PANIC_KEY] for each in instances if (meta := each.service.meta) and PANIC_KEY in meta}
-    return max((_parse_threshold(text) or 0.0 for text in texts), default=0.0)
+    return max([_parse_threshold(text) or 0.0 for text in texts], default=0.0)
 
 
 def _parse_threshold(text: str) -> float | None:
@@ -165,6 +185,11 @@ def _find_weight(instance: CheckServiceNode) -> int:
     if (weights := instance.service.weights) is None:
         return 1
     return weights.warning if any(each.status == WARNING for each in instance.checks) else weights.passing
+
+
+def has_tags(tags: Sequence[str], wanted: Set[str]) -> bool:
+    """Return whether `tags` contains every tag of `wanted`, ignoring case. `wanted` must be in lower case."""
+    return not wanted or wanted <= {fold(tag) for tag in tags}
 
 
 def has_meta(meta: Mapping[str, str] | None, wanted: Mapping[str, str] | None) -> bool:

@@ -4,12 +4,18 @@ from collections.abc import Sequence
 
 from discovery.base.identifiers import fold
 from discovery.model.records import CheckServiceNode, NodeService, QueryService
-from discovery.model.selection.instances import Policy, has_meta
+from discovery.model.selection.instances import Policy, Selection, decide_panic, has_meta, select_instances
 
 
 def build_policy(wanted: QueryService) -> Policy:
     """Return which checks a prepared query accepts or ignores. It never prefers a zone."""
     return Policy(wanted.only_passing, frozenset(map(fold, wanted.ignore_check_ids or ())))
+
+
+def select_for_query(service: Sequence[CheckServiceNode], wanted: QueryService) -> Selection:
+    """Select from all instances of a service."""
+    policy = build_policy(wanted)
+    return select_instances(filter_matching(service, wanted), policy, decide_panic(service, policy.ignored_checks))
 
 
 def filter_matching(nodes: Sequence[CheckServiceNode], wanted: QueryService) -> list[CheckServiceNode]:
@@ -21,4 +27,4 @@ def filter_matching(nodes: Sequence[CheckServiceNode], wanted: QueryService) -> 
         tags = {tag.lower() for tag in service.tags}
         return required <= tags and excluded.isdisjoint(tags) and has_meta(service.meta, wanted.service_meta)
 
-    return [node for node in nodes if matches(node.service)]
+    return [node for node in nodes if matches(node.service) and has_meta(node.node.meta, wanted.node_meta)]

@@ -22,8 +22,8 @@ from discovery.model.records import CheckServiceNode, FailoverTarget, PreparedQu
 from discovery.model.rpc import methods
 from discovery.model.rpc import requests as r
 from discovery.model.selection.distance import sort_by_distance
-from discovery.model.selection.instances import Selection, select_instances, split_by_health
-from discovery.model.selection.prepared_queries import build_policy, filter_matching
+from discovery.model.selection.instances import Selection, find_threshold, split_by_health
+from discovery.model.selection.prepared_queries import build_policy, filter_matching, select_for_query
 from discovery.replication.store_reader import StoreReader
 from discovery.server.access.call import Call, Rule, select
 from discovery.server.access.guard import Guard
@@ -70,8 +70,8 @@ class PreparedQueryExecutor:
 
         The caller must still set the response's index and its information about the leader.
         """
-        matching, is_filtered = await self._find_instances(query, request)
-        nodes, is_panic, *_ = select_instances(matching, build_policy(query.service))
+        candidates, is_filtered = await self._find_instances(query, request)
+        nodes, is_panic, *_ = select_for_query(candidates, query.service)
         has_healthy = _has_healthy(nodes, query, is_panic=is_panic)
         # The nodes of a peer have no coordinates.
         if not query.service.peer:
@@ -87,8 +87,8 @@ class PreparedQueryExecutor:
         Return the instances in random order, without further failover.
         """
         query = request.query
-        matching, is_filtered = await self._find_instances(query, request)
-        selection = select_instances(matching, build_policy(query.service))
+        candidates, is_filtered = await self._find_instances(query, request)
+        selection = select_for_query(candidates, query.service)
         return await self._response(query, selection, request.limit, is_filtered=is_filtered)
 
     async def _response(
@@ -111,7 +111,7 @@ class PreparedQueryExecutor:
     async def _find_instances(
         self, query: PreparedQuery, request: r.PreparedQueryExecuteRequest | r.PreparedQueryExecuteRemoteRequest
     ) -> tuple[list[CheckServiceNode], bool]:
-        """Return the instances with the right tags and metadata in random order, and the value for `results_filtered_by_acls`.
+        """Return the instances to select from in random order, and the value for `results_filtered_by_acls`.
 
         The token stored in the query decides which instances are visible. If the query has no token, the request's token decides.
         """
@@ -120,7 +120,7 @@ class PreparedQueryExecutor:
             # The template of the query has produced an empty name.
             return [], False
         connect = wanted.connect or request.connect
-        matching = await self.reader.read(_find_matching, wanted, connect)
+        candidates = await self.reader.read(_find_candidates, wanted, connect)
         is_filtered = False
         if self.guard is not None:
             # Templates and remote queries let the caller choose these, so they are guesses like those of a direct query.
@@ -131,11 +131,11 @@ class PreparedQueryExecutor:
                 peer_name=wanted.peer,
                 tag_filter=bool(wanted.tags or wanted.service_meta or wanted.node_meta),
             )
-            visible = await self.guard.filter_instances(matching, selector, is_lent=bool(query.token))
-            matching = visible.nodes
+            visible = await self.guard.filter_instances(candidates, selector, is_lent=bool(query.token))
+            candidates = visible.nodes
             is_filtered = visible.results_filtered_by_acls
-        self.rng.shuffle(matching)
-        return matching, is_filtered
+        self.rng.shuffle(candidates)
+        return candidates, is_filtered
 
     def _sort(
         self, store: StateStore, nodes: list[CheckServiceNode], near: str, request: r.PreparedQueryExecuteRequest
@@ -226,9 +226,10 @@ class PreparedQueryExecutor:
         return list(dict.fromkeys((*nearest, *known)))
 
 
-def _find_matching(store: StateStore, wanted: QueryService, connect: bool) -> list[CheckServiceNode]:
-    found = store.reads_of(wanted.peer).check_service_nodes(wanted.service, connect=connect, meta=wanted.node_meta)
-    return filter_matching(found.value, wanted)
+def _find_candidates(store: StateStore, wanted: QueryService, connect: bool) -> list[CheckServiceNode]:
+    """Return the matching instances, or all if the decision on panic needs them."""
+    found = store.reads_of(wanted.peer).check_service_nodes(wanted.service, connect=connect).value
+    return found if find_threshold(found) else filter_matching(found, wanted)
 
 
 def _remote_request(

@@ -54,6 +54,7 @@ from discovery.model.query_results import QueryResult
 from discovery.model.rpc import methods
 from discovery.model.rpc.delegate import KeyRouter, LeaderContact, WatchedReply
 from discovery.model.rpc.methods import Method
+from discovery.model.selection.narrowing import add_missing_decision, is_narrowed, narrow_reply
 from discovery.replication.condition import Condition
 from discovery.replication.replica import Replica
 from discovery.replication.store_reader import Reader
@@ -71,6 +72,7 @@ from discovery.validation.sizes import is_small
 from .blocking_queries import BlockingQueries
 from .datacenters import ForwardToDatacenter
 from .follower_reads import FollowerReads
+from .narrowing import narrow
 from .selection import has_selection, read_selected
 from .shared_results import Reading, SharedQuery, SharedResults
 from .sizes import check_sizes
@@ -214,7 +216,7 @@ class Dispatcher:
             if method.servers_only:
                 # The receiver would check the address of this server instead of that of the caller.
                 raise RequestFailed(f"{method} is not forwarded to datacenter {datacenter!r}, expected {self.datacenter!r}")
-            return WatchedReply(await self.call_datacenter(datacenter, method, request))
+            return await self._complete(method, request, WatchedReply(await self.call_datacenter(datacenter, method, request)))
         router = self.key_router
         started = runtime.monotonic()
         if router is not None and method in router.methods and router.takes(method, request):
@@ -223,12 +225,18 @@ class Dispatcher:
             reply = await self.execute_in_group(method, request)
             router = await self._load_router(method) if method in self._partial_reads else None
             if router is None or not router.takes(method, request):
-                return reply
+                return reply if reply.watch is not None else await self._complete(method, request, reply)
         except DiscoveryError as error:
             router = await self._load_router(method) if is_moved(error) else None
             if router is None:
                 raise
         return WatchedReply(await resume_query(partial(router.call, method), reduce_wait(request, runtime.monotonic() - started)))
+
+    async def _complete[Reply](self, method: Method[Any, Reply], request: Any, watched: WatchedReply[Any]) -> WatchedReply[Reply]:
+        """Add what the reply of another server may be missing."""
+        if method == methods.HEALTH_SERVICE_NODES:
+            watched.reply = await add_missing_decision(watched.reply, request, partial(self.call, methods.HEALTH_SERVICE_NODES))
+        return watched
 
     async def call_datacenter[Reply](self, datacenter: str, method: Method[Any, Reply], request: Any) -> Reply:
         """Forward a client's request to another datacenter. Raises `DiscoveryError`.
@@ -337,7 +345,9 @@ class Dispatcher:
             return None
         if self.key_router is not None and method in self.key_router.methods:
             return None
-        reply = self._read_store(read, method, request, consistency, watched=watched)
+        reply: WatchedReply[Any] = self._read_store(read, method, request, consistency, watched=watched)
+        if method == methods.HEALTH_SERVICE_NODES:
+            reply.reply = narrow_reply(reply.reply, request)
         if not (request.allow_stale or self.may_read(consistency)):
             # The lease expired during the read, as in `_execute_as_leader`, which reads again.
             return None
@@ -393,6 +403,8 @@ class Dispatcher:
             execution = run(method, request, *details)
         else:
             execution = self._guard.execute(self.endpoints[method].rule, run, method, request, *details)
+        if method == methods.HEALTH_SERVICE_NODES and is_narrowed(request):
+            execution = narrow(execution, request)
         return track_author(execution, request, self.datacenter) if method.write else execution
 
     async def _execute_locally[Reply](self, method: Method[Any, Reply], request: Any) -> WatchedReply[Reply]:

@@ -32,11 +32,11 @@ from discovery.model.records import (
     build_service_node,
 )
 from discovery.model.rpc.requests import NodeInfo, NodeServiceList, NodeServices, ServiceUsage
-from discovery.model.selection.instances import has_meta
+from discovery.model.selection.instances import find_threshold, has_meta, has_tags
+from discovery.model.selection.narrowing import narrow_instances
 from discovery.state.config_entries import ConfigEntries, entry_topic, kind_topic
 from discovery.state.containers.chunks import Chunks, select_in_chunks, sort_in_chunks
 from discovery.state.containers.tables import Topics
-from discovery.state.lookup import has_tags, narrow_instances
 from discovery.validation.sizes import FREE_COPIES, FREE_NODE_BYTES, MAX_COPIED_BYTES, measure_bytes
 
 from .node_rows import NodeRows, list_instances
@@ -189,9 +189,15 @@ class CatalogReads:
     def check_service_nodes(
         self, name: str, *, tags: Sequence[str] = (), connect: bool = False, ingress: bool = False, meta: MetaFilters = None
     ) -> QueryResult[list[CheckServiceNode]]:
+        """Return the instances that a lookup needs: those with `tags` and `meta`, or all if the service has a panic threshold.
+
+        The caller removes those that its token may not read, decides on panic, and narrows the rest.
+        """
         keys, topics = self._select_instances(name, connect=connect, ingress=ingress)
         found = self._build_health(self._limit_copies(keys)) if connect or ingress else self._cached_health(fold(name), keys)
-        return self._topics.read(narrow_instances(found, tags, meta, connect=connect), *topics)
+        if (tags or meta) and not find_threshold(found):
+            found = narrow_instances(found, tags, meta, connect=connect)
+        return self._topics.read(found, *topics)
 
     def _cached_health(self, name: str, keys: Iterable[Key]) -> list[CheckServiceNode]:
         health = self.catalog.health_cache.get(name)

@@ -67,7 +67,7 @@ from discovery.model.records import CONSUL_SERVICE, NO_MESH_GATEWAY, CheckServic
 from discovery.model.rpc import methods
 from discovery.model.rpc import requests as r
 from discovery.model.rpc.delegate import Delegate
-from discovery.model.selection.instances import Policy, select_instances
+from discovery.model.selection.instances import Policy, decide_panic, select_instances
 from discovery.syntax.duration import Duration
 from discovery.syntax.filters.syntax import FilterError
 from discovery.tasks import in_batches
@@ -466,7 +466,8 @@ async def read_instances(
                 yield each
 
     locality = rules.locality if lookup.datacenter in ("", caller.datacenter) else None
-    instances, is_panic, *_ = select_instances(matching, Policy(only_passing, locality=locality, find_usable=find_usable))
+    policy = Policy(only_passing, locality=locality, find_usable=find_usable)
+    instances, is_panic, *_ = select_instances(matching, policy, reply.panic or decide_panic(reply.nodes))
     if lookup.port_name:
         instances = list(select_named_port(instances, lookup.port_name))
     is_remote = rules.translate_wan_addrs and lookup.datacenter != caller.datacenter
