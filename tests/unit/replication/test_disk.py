@@ -60,11 +60,14 @@ async def test_leader_with_failed_disk_refuses_all_requests(tmp_path: Path, monk
 async def test_follower_with_failed_disk_stops(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with start_cluster(tmp_path, 3) as cluster:
         leader, broken = await cluster.wait_for_reconciliation(), (await cluster.followers())[0]
+        raft, log = leader.server.replica._raft, broken.server.raft_node.log_store
+        # A follower that lags can store and apply entries before the leader has read its acknowledgement.
+        await wait_until(lambda: raft.progress[broken.id].match == raft.last_index, "the acknowledgement of all entries")
         break_disk(broken, monkeypatch)
-        acknowledged = leader.server.replica._raft.progress[broken.id].match
+        acknowledged = raft.progress[broken.id].match
         await leader.put("a", b"1")
         await stop_after_failure(cluster, broken)
-        assert leader.server.replica._raft.progress[broken.id].match == acknowledged
+        assert raft.progress[broken.id].match == acknowledged == log.last_index < raft.last_index
         await leader.put("b", b"2")
 
 

@@ -329,7 +329,7 @@ def corrupt(archive: bytes) -> Iterator[bytes]:
 
 async def test_corrupt_archive_is_refused_without_changes(tmp_path: Path) -> None:
     async with start_cluster(tmp_path, 1) as cluster:
-        (only,) = cluster.nodes
+        only = await cluster.wait_for_reconciliation()
         await fill(only, 20)
         archive = await save(only)
         await only.put("unchanged", b"1")

@@ -104,7 +104,7 @@ async def test_lease_expired_during_read_requires_quorum(tmp_path: Path, monkeyp
 
 async def test_concurrent_consistent_reads_share_heartbeat_round(tmp_path: Path) -> None:
     async with start_cluster(tmp_path, 3) as cluster:
-        leader = await cluster.leader()
+        leader = await cluster.wait_for_reconciliation()
         before = leader.metrics.raft_verify_leader.count
         await asyncio.gather(*(leader.get("a", require_consistent=True) for _ in range(50)))
         assert leader.metrics.raft_verify_leader.count - before == 1

@@ -148,7 +148,7 @@ async def test_tagged_addresses_move_with_the_member(tmp_path: Path) -> None:
 
 async def test_unchanged_member_causes_no_log_entry(tmp_path: Path) -> None:
     async with start_cluster(tmp_path, 1) as cluster:
-        (only,) = cluster.nodes
+        only = await cluster.wait_for_reconciliation()
         cluster.pool.put(client_member("client"))
         await wait_for_status(only, "client", "passing")
         before = only.server.store.index
