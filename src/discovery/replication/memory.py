@@ -10,9 +10,7 @@ Terms:
 - The *level* is the used memory in percent of the limit, without short peaks.
 - A *watermark* is a level from which one kind of growth is rejected (`state/growth.py`).
 
-The rule: the leader rejects a command before the log if its own level, or that of a voter that it needs for a quorum, has reached
-the watermark of the command. Followers report their level with their replies to heartbeats. Applying an entry never depends on
-memory. Each server also rejects large writes while those that it is already proposing or forwarding could fill its free memory.
+This module measures the level, and sizes the budget for requests. `memory_admission.py` decides which commands are rejected.
 
 For example, a client writes new keys in a loop:
 
@@ -31,12 +29,8 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-from discovery.base.errors import LowMemory, NoLeader
-from discovery.model.commands import Command
-from discovery.raft.core import Raft
-from discovery.raft.quorum import majority
-from discovery.state.growth import Watermark, find_watermark, shorten_outputs
-from discovery.state.store import StateStore
+from discovery.base.errors import LowMemory
+from discovery.state.growth import Watermark
 from discovery.syntax.byte_sizes import format_size, parse_size
 from discovery.tasks import runtime
 from discovery.tasks.request_budget import MEMORY_FRACTION, get_request_budget
@@ -55,8 +49,6 @@ EFFECTS: Final = (
 """What happens, by the number of watermarks that the level has reached."""
 AMPLE_PERCENT: Final = 60
 """Level below which a server has clearly more free memory than one at `Watermark.DATA`."""
-RESERVED_COMMANDS: Final = 256
-"""Number of commands with `Watermark.RESERVE` that a leader accepts while the level stays at or above the last watermark."""
 
 _CEILING_PERCENT: Final = 92
 _AMPLE_CEILING_PERCENT: Final = 96
@@ -73,7 +65,7 @@ _MAX_BYTES_PER_LOG_BYTE: Final = 32
 """Memory that one byte of a command may explain. Small rows need about ten times their size, with indexes."""
 _UNMEASURED_PERCENT: Final = 5
 """Growth that commands may explain before the next measurement is due."""
-_COPIES_IN_FLIGHT: Final = 4
+COPIES_IN_FLIGHT: Final = 4
 """Copies of a command that exist until it is applied: in its block, in frames for followers, in the log's writer, and decoded."""
 _NEAR_BYTES: Final = 256 << 20
 """Distance to the first watermark that fast writers can cover between two idle ticks."""
@@ -171,7 +163,7 @@ class MemoryMonitor:
 
         The leader cannot prevent that, because it does not consider a follower that it does not need for a quorum.
         """
-        if in_flight_bytes > max(MAX_BLOCK_BYTES, self.free_bytes / _COPIES_IN_FLIGHT):
+        if in_flight_bytes > max(MAX_BLOCK_BYTES, self.free_bytes / COPIES_IN_FLIGHT):
             raise LowMemory(max(self.percent, Watermark.DATA), Watermark.DATA)
 
     def _is_at_ceiling(self) -> bool:
@@ -284,73 +276,3 @@ def _release_free_memory() -> float:
     started = runtime.thread_time()
     process_memory.release_free_memory(is_urgent=True)
     return runtime.thread_time() - started
-
-
-class MemoryAdmission:
-    """Level of memory by which the leader of one Raft group admits commands.
-
-    `has_successor` returns whether the leader is about to transfer its leadership to a server with more memory.
-    `measure_proposals` returns the bytes of the commands that it has accepted but not applied.
-    """
-
-    def __init__(
-        self,
-        raft: Raft,
-        store: StateStore,
-        monitor: MemoryMonitor,
-        *,
-        has_successor: Callable[[], object],
-        measure_proposals: Callable[[], int],
-    ) -> None:
-        self._measure_proposals = measure_proposals
-        self._spare_bytes = 0.0
-        """Size of the further commands that the leader can have in flight."""
-        self._used_reserve = 0
-        self._raft = raft
-        self._store = store
-        self.monitor = monitor
-        self._has_successor = has_successor
-        self._contact_seconds = raft.options.timings().lease_timeout
-        self.percent = 0
-        """Highest level among the leader and the voters that it needs for a quorum. Call `update` when a level changes."""
-
-    def update(self) -> None:
-        raft = self._raft
-        voters = raft.configuration.voters()
-        heard_after = runtime.monotonic() - self._contact_seconds
-        levels = [
-            progress.disk.memory_percent if progress.disk else 0
-            for peer, progress in raft.progress.items()
-            if peer in voters and progress.last_contact >= heard_after and not progress.is_rebuilding
-        ]
-        in_flight_bytes = self._measure_proposals()
-        self._spare_bytes = self.monitor.free_bytes / _COPIES_IN_FLIGHT - in_flight_bytes
-        # Many writers at once could otherwise exhaust the memory before the next measurement.
-        burst = Watermark.DATA if self._spare_bytes < 0 and in_flight_bytes > MAX_BLOCK_BYTES else 0
-        self.percent = max([self.monitor.percent, burst, *sorted(levels)[: majority(len(voters)) - 1]])
-        if self.percent < Watermark.LAST:
-            self._used_reserve = 0
-
-    def record_proposal(self, size: int) -> None:
-        self.monitor.record_write(size)
-        self._spare_bytes -= size
-        if self._spare_bytes < 0 and self.percent < Watermark.DATA:
-            self.update()
-
-    def allows(self, watermark: Watermark) -> bool:
-        return self.percent < watermark
-
-    def admit[R](self, command: Command[R], watermark: Watermark | None = None) -> Command[R]:
-        """Return the command to propose. `watermark` replaces the one that `find_watermark` would choose.
-
-        Raises `LowMemory`, or `NoLeader` if another server is about to take over and can execute the command.
-        """
-        if self.allows(Watermark.DATA):
-            return command
-        watermark = watermark or find_watermark(self._store, command)
-        if watermark is Watermark.RESERVE and not self.allows(Watermark.LAST):
-            self._used_reserve += 1
-            watermark = Watermark.NEVER if self._used_reserve <= RESERVED_COMMANDS else Watermark.LAST
-        if not self.allows(watermark):
-            raise NoLeader if self._has_successor() else LowMemory(self.percent, watermark)
-        return command if self.allows(Watermark.LAST) else shorten_outputs(self._store, command)

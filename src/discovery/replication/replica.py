@@ -72,7 +72,8 @@ from .freshness import Freshness
 from .leadership import Leadership
 from .leadership_transfer import Handover
 from .log_writer import LogWriter
-from .memory import MemoryAdmission, MemoryMonitor
+from .memory import MemoryMonitor
+from .memory_admission import MemoryAdmission
 from .proposals import IsCommitted, Proposals, encode_proposal, nothing_committed
 from .read_barriers import ReadBarriers
 from .statistics import LeaderDelays, describe_raft

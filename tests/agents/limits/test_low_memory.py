@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from discovery.replication import memory
+from discovery.replication import memory_admission
 from discovery.state import growth
 from tests.framework.agents import SEEDS, Agent, BackEnd, Cluster, background, running
 from tests.framework.command_line import run_in_process
@@ -122,7 +122,7 @@ def test_operator_can_take_access_away_at_every_level(cluster: Cluster, monkeypa
         return f"connect/intentions/exact?source={source}&destination={destination}"
 
     (client,) = cluster.clients
-    monkeypatch.setattr(memory, "RESERVED_COMMANDS", 2)
+    monkeypatch.setattr(memory_admission, "RESERVED_COMMANDS", 2)
     allow, deny = {"Action": "allow"}, {"Action": "deny", "Description": "compromised " * 20}
     bodies = [{"SourceName": name, "DestinationName": "db"} for name in "ab"]
     ids = [succeed(client, "POST", "connect/intentions", body | allow)["ID"] for body in bodies]
