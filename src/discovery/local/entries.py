@@ -4,6 +4,7 @@ from typing import Final, Protocol
 
 import msgspec
 
+from discovery.base.identifiers import fold
 from discovery.model.agent import AgentProxy, AgentService
 from discovery.model.definitions import CheckSpec
 from discovery.model.mesh.service_kinds import CONNECT_PROXY, GATEWAYS
@@ -13,6 +14,11 @@ FILE: Final = "file"
 REMOTE: Final = "remote"
 LOCAL: Final = "local"
 """Values for the source of a definition: a configuration file (`FILE`), the API (`REMOTE`), or the agent itself (`LOCAL`)."""
+ZERO_DURATION: Final = "0s"
+"""Text that Consul shows for a standalone check's missing interval or timeout.
+
+For a check that is part of a service definition, Consul shows an empty string instead.
+"""
 
 
 class Runner(Protocol):
@@ -67,6 +73,14 @@ class Change(msgspec.Struct, frozen=True):
 
     check_id: str = ""
     output_only: bool = False
+
+
+def is_of_other_service(entry: CheckEntry, service_id: str) -> bool:
+    """Return whether the check `entry` belongs to a service other than `service_id`.
+
+    Return False if `entry` is a check of the node, or if `service_id` is empty.
+    """
+    return bool(service_id) and fold(entry.check.service_id) not in ("", fold(service_id))
 
 
 def is_proxy(service: NodeService) -> bool:

@@ -33,7 +33,6 @@ from discovery.model.records import (
     ExposePath,
     HealthCheck,
     NodeService,
-    is_reserved,
 )
 from discovery.model.rpc.delegate import Delegate
 from discovery.tasks import BackgroundTasks, keep_running, running_time, runtime
@@ -57,12 +56,9 @@ from .definitions import (
     STATUSES,
     assign_check_id,
     create_node_service,
-    require_scripts_allowed,
 )
-from .diff import normalize_service
 from .draining import DrainTimers
-from .duplicate_services import load_unique_services
-from .entries import FILE, LOCAL, REMOTE, Change, CheckEntry, Runner, ServiceEntry, is_proxy
+from .entries import FILE, LOCAL, REMOTE, ZERO_DURATION, Change, CheckEntry, Runner, ServiceEntry, is_of_other_service, is_proxy
 from .exposed_checks import ExposedChecks
 from .persist import RegistrationStore, SavedCheck, SavedService, list_file_names, list_owners, to_check_owner
 from .registration import (
@@ -76,8 +72,9 @@ from .registration import (
     require_free_ids,
 )
 from .registry import Registry
+from .restore import Restorer
 from .settings import Settings
-from .sidecar import list_omitted_checks, sidecar_id
+from .sidecar import sidecar_id
 from .states import CheckStates, hash_target
 from .tag_overrides import TagOverrides
 
@@ -91,13 +88,7 @@ _RESULT_SECONDS: Final = 0.5
 _RENEWAL_SECONDS: Final = 2.0
 """Time for which a failed node waits for the new results of its checks after a pause."""
 _MAX_LOGGED_OUTPUT: Final = 256
-_ZERO_DURATION: Final = "0s"
-"""Text that Consul shows for a standalone check's missing interval or timeout.
-
-For a check that is part of a service definition, Consul shows an empty string instead.
-"""
 _MAINTENANCE_TYPE: Final = "maintenance"
-_LOST_CHECK_OUTPUT: Final = "This critical check replaces one whose file was corrupt. Register that again or deregister this."
 
 
 class LocalState:
@@ -161,13 +152,7 @@ class LocalState:
         """
         self.reload_definitions(services, checks)
         with _refusing_unstorable(), self._exposed.batch():
-            saved_services = load_unique_services(self._store, self._registry.services)
-            for saved in saved_services:
-                self._restore_service(saved)
-            for saved_check in list(self._store.checks.load_all(lambda name: self._substitute_check(name, saved_services))):
-                self._restore_check(saved_check)
-            for entry in [each for each in self._registry.services.values() if each.sidecar and each.source != FILE]:
-                self._restore_default_checks(entry.as_registered)
+            Restorer(self, self._store, self._registry, self._settings, self._refused).restore()
         self._states.remove_except(set(self._registry.checks))
         self._drains.restore()
         self._exposed.finish_start()
@@ -307,9 +292,9 @@ class LocalState:
             self._put_service(entry, save=not is_new)
             with self._exposed.batch():
                 for check in prepared.checks:
-                    self._put_check(check, REMOTE)
+                    self.put_check(check, REMOTE)
             if is_new or has_new_checks:
-                self._save_service(entry)
+                self.save_service(entry)
         except DiscoveryError:
             if is_new and prepared.service_id in self._registry.services:
                 self.remove_service(prepared.service_id)
@@ -324,13 +309,13 @@ class LocalState:
         if present is not None and present.as_registered == entry:
             return
         if save:
-            self._save_service(entry)
+            self.save_service(entry)
         if present is not None and present.service.id != entry.service.id:
             self._store.services.remove(present.service.id)
             self._release_central_config(present.service.id)
-        self._activate(entry)
+        self.activate(entry)
 
-    def _activate(self, entry: ServiceEntry) -> None:
+    def activate(self, entry: ServiceEntry) -> None:
         """Put a service into the registry, with its central configuration merged in, and update its exposed checks."""
         self._registry.put_service(self._merge_central_config(entry))
         self._exposed.update(entry.service.id)
@@ -346,13 +331,13 @@ class LocalState:
         return self._central_config.merge(entry)
 
     def _merge_again(self, service_id: str) -> None:
-        self._activate(self._registry.services[service_id].as_registered)
+        self.activate(self._registry.services[service_id].as_registered)
 
     def _release_central_config(self, service_id: str) -> None:
         if self._central_config is not None:
             self._central_config.remove(service_id)
 
-    def _save_service(self, entry: ServiceEntry) -> None:
+    def save_service(self, entry: ServiceEntry) -> None:
         if entry.source == FILE:
             self._store.services.remove(entry.service.id)
             return
@@ -413,7 +398,7 @@ class LocalState:
             self._refused[service_id] = None
         else:
             del self._refused[service_id]
-        self._save_service(entry.as_registered)
+        self.save_service(entry.as_registered)
 
     def adopt_tags(self, service_id: str, tags: list[str]) -> None:
         """Replace a local service's tags with `tags`, which were read from the catalog.
@@ -441,9 +426,9 @@ class LocalState:
         if not self._has_check(prepared):
             self._require_memory()
         is_new = prepared.check_id not in self._registry.checks
-        self._put_check(prepared, REMOTE, unset_duration=_ZERO_DURATION)
+        self.put_check(prepared, REMOTE, unset_duration=ZERO_DURATION)
         if is_new and service is not None:
-            self._save_service(service.as_registered)
+            self.save_service(service.as_registered)
         _log_unusable([], [prepared])
         return list(find_check_warnings(prepared, self._settings.check_output_max_size))
 
@@ -451,7 +436,7 @@ class LocalState:
         entry = self._registry.checks.get(spec.check_id)
         return entry is not None and entry.spec == spec
 
-    def _put_check(
+    def put_check(
         self, spec: CheckSpec, source: str, *, restored: bool = False, save: bool = True, unset_duration: str = ""
     ) -> None:
         previous = self._registry.checks.get(spec.check_id)
@@ -463,14 +448,14 @@ class LocalState:
         if source == REMOTE and not restored:
             self._remove_duplicates_of(spec)
         # A reload has resolved the conflicts among files already.
-        if previous is not None and {source, previous.source} != {FILE} and _is_of_other_service(previous, spec.service_id):
+        if previous is not None and {source, previous.source} != {FILE} and is_of_other_service(previous, spec.service_id):
             self._keep_as_duplicate(previous)
         stored = self._states.load_valid(spec) if previous is None else None
         status, output = stored or _find_initial_result(spec, previous, restored)
         output = "" if self._settings.discard_check_output else output
-        check = self._create_health_check(spec, get_check_type(spec), status or CRITICAL, output, unset_duration)
+        check = self.create_health_check(spec, get_check_type(spec), status or CRITICAL, output, unset_duration)
         runner = self._create_runner(spec, status, output, source)
-        self._store_check(CheckEntry(check, spec, spec.token, source, runner, is_result_restored=stored is not None), save=save)
+        self.store_check(CheckEntry(check, spec, spec.token, source, runner, is_result_restored=stored is not None), save=save)
         if previous is not None and _has_new_target(spec, previous):
             self._states.remove(spec.check_id)
             if isinstance(runner, Periodic) and not spec.initial_delay:
@@ -482,7 +467,7 @@ class LocalState:
             if (
                 previous is not None
                 and isinstance(previous.runner, TtlCheck)
-                and not _is_of_other_service(previous, spec.service_id)
+                and not is_of_other_service(previous, spec.service_id)
             ):
                 runner.take_over(previous.runner)
             self._save_deadline(check, runner)
@@ -497,7 +482,7 @@ class LocalState:
         """
         if entry.spec is not None:
             spec = msgspec.structs.replace(entry.spec, status=entry.check.status)
-            self._put_check(rename_duplicate(spec, self._registry.checks), entry.source)
+            self.put_check(rename_duplicate(spec, self._registry.checks), entry.source)
 
     def _remove_duplicates_of(self, spec: CheckSpec) -> None:
         """Remove the checks of `spec`'s service that once had `spec`'s ID and were renamed to `duplicate:<ID>`.
@@ -561,7 +546,7 @@ class LocalState:
         with suppress(NotFound, RequestFailed):
             await self.run_check(check_id)
 
-    def _create_health_check(
+    def create_health_check(
         self, spec: CheckSpec, check_type: str, status: str, output: str, unset_duration: str = ""
     ) -> HealthCheck:
         entry = self._registry.services.get(spec.service_id)
@@ -619,7 +604,7 @@ class LocalState:
             default_token=self._settings.tokens.default,
         )
 
-    def _store_check(self, entry: CheckEntry, *, save: bool = True) -> None:
+    def store_check(self, entry: CheckEntry, *, save: bool = True) -> None:
         check_id = entry.check.check_id
         if save:
             self._save_check(entry)
@@ -644,7 +629,7 @@ class LocalState:
 
     def _save_check(self, entry: CheckEntry) -> None:
         if entry.source == FILE:
-            # At the start, `_restore_check` decides about a stored check with this ID.
+            # At the start, the `Restorer` decides about a stored check with this ID.
             if entry.check.check_id in self._registry.checks:
                 self._store.checks.remove(entry.check.check_id, *list_owners(entry.check.service_id))
             return
@@ -764,8 +749,8 @@ class LocalState:
         if enable == (present is not None):
             return
         if present is None:
-            check = self._create_health_check(spec, _MAINTENANCE_TYPE, CRITICAL, "")
-            self._store_check(CheckEntry(check, None, spec.token, LOCAL))
+            check = self.create_health_check(spec, _MAINTENANCE_TYPE, CRITICAL, "")
+            self.store_check(CheckEntry(check, None, spec.token, LOCAL))
         else:
             # The service may have had another spelling when it entered the mode.
             self.remove_check(present.check.check_id)
@@ -793,105 +778,7 @@ class LocalState:
                 self.remove_check(check_id)
         separate = {assign_check_id(check).check_id for check in checks}
         for check in definitions.checks.values():
-            self._put_check(check, FILE, unset_duration=_ZERO_DURATION if check.check_id in separate else "")
-
-    # --- Persisted registrations -------------------------------------------------------------------------------------
-
-    def _restore_service(self, saved: SavedService) -> None:
-        """Restore a service from disk, unless a newer definition has its ID."""
-        service_id = saved.service.id
-        present = self._registry.services.get(service_id)
-        if present is None:
-            service = normalize_service(saved.service)
-            source = saved.source or REMOTE
-            entry = ServiceEntry(service, saved.token, source, saved.locally_registered_as_sidecar)
-            self._activate(entry)
-            if saved.refused:
-                self._refused[service_id] = None
-            return
-        self._store.services.remove(service_id)
-        if fold(present.service.service) == fold(saved.service.service):
-            _log.debug("service exists, not restoring from disk", extra=fields(service=service_id))
-        else:
-            _log.warning(
-                "service not restored, because another one has its ID; register it with a unique ID",
-                extra=fields(service=service_id, other=present.service.service),
-            )
-
-    def _restore_default_checks(self, sidecar: ServiceEntry) -> None:
-        """Add the default checks to a sidecar that was restored from disk.
-
-        Without these checks, the sidecar would be healthy while its service fails. Consul 1.13 and later do not store them, so
-        they are always added to a sidecar that such a release has stored. Any other sidecar gets them only if it has no checks.
-        """
-        has_checks = not all(map(is_reserved, self._registry.check_ids_of(sidecar.service.id)))
-        if has_checks and not self._store.is_from_newer_consul(sidecar.service.id):
-            return
-        for check in list_omitted_checks(sidecar.service, sidecar.token):
-            if check.check_id not in self._registry.checks:
-                self._put_check(check, REMOTE, restored=True)
-        self._save_service(sidecar)
-
-    def _substitute_check(self, name: str, saved_services: Sequence[SavedService]) -> tuple[str, SavedCheck]:
-        """Create a critical check that replaces the corrupt check file `name`. Return the check's ID and the check.
-
-        If the lost check's service cannot be determined, the replacement becomes a check of the node.
-        """
-        owners = dict.fromkeys([NODE_MAINTENANCE, *self._registry.checks], "")
-        owners |= {prefix + key: key for key in self._registry.services for prefix in ("service:", SERVICE_MAINTENANCE_PREFIX)}
-        owners |= {check_id: saved.service.id for saved in saved_services for check_id in saved.check_ids or ()}
-        check_id = next((key for key in owners if name in list_file_names(key)), LOST_CHECK_PREFIX + name)
-        spec = CheckSpec(check_id=check_id, name="Lost check", service_id=owners.get(check_id, ""))
-        _log.warning(_LOST_CHECK_OUTPUT, extra=fields(check=check_id, service=spec.service_id))
-        service = self._registry.services.get(spec.service_id)
-        check = self._create_health_check(spec, "", CRITICAL, _LOST_CHECK_OUTPUT)
-        return check_id, SavedCheck(check=check, token=service.token if service else "", source=REMOTE)
-
-    def _restore_check(self, saved: SavedCheck) -> None:
-        check = saved.check
-        present = self._registry.checks.get(check.check_id)
-        is_overridden = present is not None and (
-            (present.check.check_id == check.check_id and not _is_of_other_service(present, check.service_id))
-            or (present.source == FILE and fold(present.check.service_id) == fold(check.service_id))
-        )
-        is_orphan = check.service_id and check.service_id not in self._registry.services
-        if is_overridden or is_orphan:
-            _log.debug("check not restored from disk", extra=fields(check=check.check_id, service=check.service_id))
-            self._store.checks.remove(check.check_id, *list_owners(check.service_id))
-            return
-        if saved.chk_type is None:
-            restored = msgspec.structs.replace(
-                check,
-                node=self._settings.node_name,
-                service_id=self._registry.services.spelling(check.service_id),
-                service_tags=check.service_tags or [],
-            )
-            self._store_check(CheckEntry(restored, None, saved.token, saved.source), save=False)
-            return
-        spec = msgspec.structs.replace(
-            saved.chk_type,
-            check_id=check.check_id,
-            name=check.name,
-            notes=check.notes,
-            service_id=check.service_id,
-            token=saved.token,
-        )
-        if present is not None or is_reserved(spec.check_id):
-            spec = rename_duplicate(spec, self._registry.checks)
-        try:
-            require_scripts_allowed(spec, REMOTE, self._settings)
-        except DiscoveryError as error:
-            _log.warning("Failed to restore check", extra=fields(check=check.check_id, error=error.text))
-            if spec.service_id:
-                # Without the check, its service would count as healthy.
-                failed = self._create_health_check(spec, get_check_type(spec), CRITICAL, error.text)
-                self._registry.put_check(CheckEntry(failed, None, spec.token, REMOTE), running_time.now())
-            return
-        unset_duration = _ZERO_DURATION if _ZERO_DURATION in (check.interval, check.timeout) else ""
-        is_renamed = spec.check_id != check.check_id
-        self._put_check(spec, REMOTE, restored=True, save=is_renamed, unset_duration=unset_duration)
-        if is_renamed:
-            self._store.checks.remove(check.check_id, to_check_owner(spec.check_id))
+            self.put_check(check, FILE, unset_duration=ZERO_DURATION if check.check_id in separate else "")
 
     # --- Services that stay critical ---------------------------------------------------------------------------------
 
@@ -940,14 +827,6 @@ def _refuse_renamed(noun: str, given: str, entries: FoldedDict[Any]) -> None:
 def _has_new_target(spec: CheckSpec, previous: CheckEntry) -> bool:
     """Return whether `previous` is passing, but examines a different address, command or service than `spec` does."""
     return previous.check.status == PASSING and previous.spec is not None and hash_target(previous.spec) != hash_target(spec)
-
-
-def _is_of_other_service(entry: CheckEntry, service_id: str) -> bool:
-    """Return whether the check `entry` belongs to a service other than `service_id`.
-
-    Return False if `entry` is a check of the node, or if `service_id` is empty.
-    """
-    return bool(service_id) and fold(entry.check.service_id) not in ("", fold(service_id))
 
 
 @contextmanager
