@@ -24,7 +24,7 @@ from discovery.syntax.duration import Nanoseconds
 from discovery.tasks import Pacing, follow
 from discovery.transport.dialer import Dialer
 from discovery.transport.rpc.client import RpcPool
-from discovery.transport.rpc.forwarder import Forwarder
+from discovery.transport.rpc.lookup_forwarder import LookupForwarder
 from discovery.transport.rpc.server_selection import ServerList
 from discovery.transport.tls import Tls, TlsOptions
 
@@ -95,7 +95,7 @@ class Subscribers:
         pool = RpcPool(Dialer(self._tls, bind_address=get_address(number), back_off=rng))
         servers = ServerList(rng)
         servers.update(self._addresses)
-        forwarder = Forwarder(pool, servers, rng, datacenter="dc1", hold_time=7)
+        forwarder = LookupForwarder(pool, servers, rng, datacenter="dc1", hold_time=7)
         try:
             async with asyncio.TaskGroup() as tasks:
                 tasks.create_task(follow(partial(self._register, forwarder, number), SYNC_PACING, ignore_error))
@@ -106,7 +106,7 @@ class Subscribers:
         finally:
             await pool.close()
 
-    async def _register(self, forwarder: Forwarder, number: int, _index: int) -> None:
+    async def _register(self, forwarder: LookupForwarder, number: int, _index: int) -> None:
         node, token = f"{NAME_PREFIX}{number}", MANAGEMENT_TOKEN if self._token else ""
         read = NodeSpecificRequest(node=node, token=token, allow_stale=True)
         await forwarder.call(methods.CATALOG_NODE_SERVICE_LIST, read)
@@ -114,7 +114,7 @@ class Subscribers:
         await forwarder.call(methods.CATALOG_REGISTER, RegisterRequest(node=node, address=get_address(number), token=token))
         self.unregistered -= 1
 
-    async def _subscribe(self, forwarder: Forwarder, number: int, index: int, cursor: str) -> None:
+    async def _subscribe(self, forwarder: LookupForwarder, number: int, index: int, cursor: str) -> None:
         failures = 0
         while True:
             request = ServiceSpecificRequest(service_name="web", token=self._token, min_query_index=index)
@@ -127,14 +127,14 @@ class Subscribers:
             self.indexes[number] = 0
             await asyncio.sleep(random.uniform(0, SPREAD_SECONDS * 2**failures))
 
-    async def _watch_key(self, forwarder: Forwarder, number: int) -> None:
+    async def _watch_key(self, forwarder: LookupForwarder, number: int) -> None:
         async def read(index: int) -> int:
             request = KeyRequest(key=f"config/{number % 500}", token=self._token, allow_stale=True, min_query_index=index)
             return (await forwarder.call(methods.KVS_GET, request)).index
 
         await follow(read, Pacing(), ignore_error)
 
-    async def _watch_permissions(self, forwarder: Forwarder) -> None:
+    async def _watch_permissions(self, forwarder: LookupForwarder) -> None:
         async def read(index: int) -> int:
             request = PermissionsRequest(token=self._token, min_query_index=index, max_query_time=Nanoseconds(30 * 10**9))
             return (await forwarder.call(methods.ACL_PERMISSIONS, request)).index

@@ -30,7 +30,8 @@ from discovery.model.server_members import Member
 from discovery.tasks import runtime, start_task
 from discovery.telemetry import Metrics
 from discovery.transport.dialer import Dialer
-from discovery.transport.rpc.forwarder import Forwarder, as_discovery_errors
+from discovery.transport.rpc.forwarder import as_discovery_errors
+from discovery.transport.rpc.lookup_forwarder import LookupForwarder
 from discovery.transport.rpc.server_selection import ServerList
 from discovery.transport.rpc.snapshots import restore_snapshot, save_snapshot
 
@@ -59,7 +60,7 @@ class ClientDelegate:
         access: AccessOptions,
         dialer: Dialer,
         servers: ServerList,
-        forwarder: Forwarder,
+        forwarder: LookupForwarder,
         is_responding: Callable[[], bool],
         hooks: ContactHooks,
         metrics: Metrics,

@@ -27,7 +27,7 @@ from discovery.tasks import keep_running, start_task
 from discovery.telemetry import Metrics
 from discovery.transport.dialer import Dialer
 from discovery.transport.rpc.client import RpcPool
-from discovery.transport.rpc.forwarder import Forwarder
+from discovery.transport.rpc.lookup_forwarder import LookupForwarder
 from discovery.transport.rpc.server_selection import ServerList
 from discovery.transport.tls import Tls
 
@@ -66,7 +66,7 @@ class ClientMode:
         self._dialer = Dialer(tls, back_off=rng)
         self._pool = RpcPool(self._dialer)
         self._servers = ServerList(rng)
-        self._forwarder = Forwarder(
+        self._forwarder = LookupForwarder(
             self._pool, self._servers, rng, datacenter=options.datacenter, hold_time=options.performance.rpc_hold_timeout
         )
         hooks = contact_hooks or ContactHooks()

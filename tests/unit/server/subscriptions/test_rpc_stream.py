@@ -22,9 +22,9 @@ from discovery.server.subscriptions import publisher, rpc_stream, topics
 from discovery.tasks import client_address
 from discovery.tasks.scheduler import WorkScheduler
 from discovery.transport.dialer import Dialer
-from discovery.transport.rpc import forwarder, subscriptions
+from discovery.transport.rpc import lookup_forwarder, subscriptions
 from discovery.transport.rpc.client import RpcPool
-from discovery.transport.rpc.forwarder import Forwarder
+from discovery.transport.rpc.lookup_forwarder import LookupForwarder
 from discovery.transport.rpc.server_selection import ServerList
 from discovery.wire import yamux
 from tests.framework.plugins.tiers import split_cases
@@ -42,7 +42,7 @@ class Client:
         self.pool, self.servers, self.stack = RpcPool(Dialer(None)), ServerList(random.Random(0)), stack
         self.servers.update(addresses[:1])
         self.servers.update(addresses)
-        self.forwarder = Forwarder(self.pool, self.servers, random.Random(0), datacenter="dc1", hold_time=1)
+        self.forwarder = LookupForwarder(self.pool, self.servers, random.Random(0), datacenter="dc1", hold_time=1)
         stack.push_async_callback(self.pool.close)
 
 
@@ -270,7 +270,7 @@ async def test_one_heartbeat_serves_all_subscriptions(tmp_path: Path, monkeypatc
 @pytest.mark.parametrize("fault", ["silent", "cut off", "stopping", "rebalanced"])
 async def test_subscriber_resumes_on_the_next_server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fault: str) -> None:
     monkeypatch.setattr(subscriptions, "HEARTBEAT_SECONDS", 0.05)
-    monkeypatch.setattr(forwarder, "MOVE_SECONDS", 0)
+    monkeypatch.setattr(lookup_forwarder, "MOVE_SECONDS", 0)
     async with start_cluster(tmp_path, 3) as cluster:
         leader, view = await cluster.wait_for_reconciliation(), View()
         follower = (await cluster.followers())[0]

@@ -14,7 +14,7 @@ from discovery.transport.dialer import Dialer
 from discovery.transport.listener import Listener
 from discovery.transport.rpc.client import RpcPool
 from discovery.transport.rpc.datacenters import DatacenterForwarder
-from discovery.transport.rpc.forwarder import Forwarder
+from discovery.transport.rpc.lookup_forwarder import LookupForwarder
 from discovery.transport.rpc.server import RpcServer
 from discovery.transport.rpc.server_selection import ServerList
 from discovery.transport.tls import Tls
@@ -86,7 +86,7 @@ class Cluster:
         self._stack.push_async_callback(pool.close)
         return pool
 
-    def client(self, *servers: Server, hold_time: float = 1.0) -> Forwarder:
+    def client(self, *servers: Server, hold_time: float = 1.0) -> LookupForwarder:
         """Return a client that tries the servers in this order."""
         known = ServerList(random.Random(1))
         for count in range(len(servers)):
@@ -94,7 +94,7 @@ class Cluster:
             known.first()
         while servers and known.first() != servers[0].address:
             known.demote(str(known.first()))
-        return Forwarder(self.pool(), known, random.Random(1), datacenter="dc1", hold_time=hold_time)
+        return LookupForwarder(self.pool(), known, random.Random(1), datacenter="dc1", hold_time=hold_time)
 
     def datacenter_forwarder(self, dialer: Dialer | None = None, **servers: list[Server]) -> DatacenterForwarder:
         forwarder = DatacenterForwarder(dialer or Dialer(None), random.Random(1))
