@@ -223,10 +223,9 @@ class SimulatedAgent:
             settings.dns_options(options, tokens),
             self.rng,
             node_name=options.node_name,
-            datacenter=options.datacenter,
             metrics=metrics,
-            identities=mode.identities,
-            agent=describe_agent(options, mode, self.local, None),
+            records=mode.records,
+            agent=describe_agent(options, mode, self.local),
         )
         self._goal = Goal(mode.find_missing_servers, lambda: False, asyncio.Event())
         self._small_services = max(WATCHED_SERVICES - 1, fleet.workload.agents // 5)
@@ -284,8 +283,8 @@ class SimulatedAgent:
 
     def read_view_indexes(self) -> dict[str, int]:
         """Return the index of each confirmed view, by service."""
-        views = self.delegate.views._views.values()
-        return {view.key.name: view.index for view in views if view.is_confirmed and not view.is_retired}
+        views = self.delegate.subscriptions.views.values()
+        return {view.key.name: view.index for view in views if view.contact.unconfirmed_since is None and not view.is_retired}
 
     def look_up(self, kind: str) -> None:
         """Make a DNS lookup, and count it under `kind` when it has finished."""
@@ -328,7 +327,7 @@ class SimulatedAgent:
 
     def _report_sync(self, failed_at: int) -> None:
         self.has_synced.set()
-        self.tasks.spawn(self.mode.cluster.record_sync())
+        self.tasks.spawn(self.mode.records.cluster.record_sync())
         if failed_at:
             self._fleet.pool.set_tag(self.number, SYNCED_TAG, str(failed_at))
 

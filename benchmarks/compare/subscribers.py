@@ -15,11 +15,11 @@ from tests.framework.agents import SERVER_PORT, Agent
 from tests.framework.certificates import Ca
 
 from discovery.base.errors import DiscoveryError
-from discovery.client.service_views import SPREAD_SECONDS
-from discovery.dns.lookup_limits import TIMEOUT_SECONDS
 from discovery.model.acl import PermissionsRequest
 from discovery.model.rpc import methods
 from discovery.model.rpc.requests import KeyRequest, NodeSpecificRequest, RegisterRequest, ServiceSpecificRequest
+from discovery.reads.subscriptions import SPREAD_SECONDS
+from discovery.reads.timeouts import TIMEOUT_SECONDS
 from discovery.syntax.duration import Nanoseconds
 from discovery.tasks import Pacing, follow
 from discovery.transport.dialer import Dialer

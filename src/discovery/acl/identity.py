@@ -15,6 +15,7 @@ from .rules import granting_rule, quote
 
 ANONYMOUS_ACCESSOR: Final = "00000000-0000-0000-0000-000000000002"
 """Accessor ID of the anonymous token, which applies to requests that send no token."""
+ANONYMOUS_SECRET: Final = "anonymous"
 
 
 class PermissionDenied(DiscoveryError):

@@ -4,8 +4,10 @@ from functools import cache
 
 from discovery.model.records import CheckServiceNode
 from discovery.model.rpc.requests import ServiceSpecificRequest
+from discovery.model.selection.narrowing import is_narrowed
 
 from .authorizer import Authorizer
+from .identity import EVERYONE, Identity
 from .permissions import NODE, SERVICE, Access
 from .rules import Match, Rule
 
@@ -37,6 +39,10 @@ def reads_all_instances(authorizer: Authorizer) -> bool:
     return authorizer.allows_all(NODE, Access.READ) and authorizer.allows_all(SERVICE, Access.READ)
 
 
+def can_read_instances(identity: Identity) -> bool:
+    return all(identity.authorizer.allows_any(Access.READ, [resource]) for resource in (SERVICE, NODE))
+
+
 def may_read_instance(authorizer: Authorizer, instance: CheckServiceNode) -> bool:
     return authorizer.allows(NODE, Access.READ, instance.node.node) and authorizer.allows(
         SERVICE, Access.READ, instance.service.service
@@ -55,3 +61,9 @@ def may_hide_instances(authorizer: Authorizer, request: ServiceSpecificRequest) 
     if not authorizer.allows(SERVICE, Access.READ, request.service_name):
         return True
     return not authorizer.allows_all(NODE, Access.READ) if request.tag_filter or request.node_meta_filters else None
+
+
+def is_filtered_for(identity: Identity, request: ServiceSpecificRequest, is_whole_filtered: bool) -> bool:
+    """Return `X-Consul-Results-Filtered-By-ACLs` for a reply that an agent has narrowed, given that for the whole service."""
+    may_hide = may_hide_instances(identity.authorizer, request) if is_narrowed(request) and identity is not EVERYONE else None
+    return is_whole_filtered if may_hide is None else may_hide and not identity.is_anonymous

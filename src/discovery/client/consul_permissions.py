@@ -4,11 +4,12 @@ Consul's servers cannot report changes of permissions either. So the agent asks 
 """
 
 from collections.abc import Iterable
-from typing import Final, Protocol
+from typing import Protocol
 
 import msgspec
 
 from discovery.acl.identities import IdentityHolder, identity_rules
+from discovery.acl.identity import ANONYMOUS_SECRET
 from discovery.model.acl import (
     AclLink,
     AclPolicy,
@@ -25,8 +26,6 @@ from discovery.model.rpc import methods
 from discovery.model.rpc.methods import Method
 from discovery.model.rpc.requests import QueryArguments
 
-_ANONYMOUS_SECRET: Final = "anonymous"
-
 
 class Call(Protocol):
     async def __call__[Request: msgspec.Struct, Reply](self, method: Method[Request, Reply], request: Request) -> Reply: ...
@@ -35,7 +34,7 @@ class Call(Protocol):
 async def read_permissions(call: Call, request: PermissionsRequest) -> Permissions:
     """Return what `Internal.Permissions` would return. Raises `DiscoveryError`."""
     datacenter = request.datacenter
-    secret = request.token or _ANONYMOUS_SECRET
+    secret = request.token or ANONYMOUS_SECRET
     options: QueryArguments = {"datacenter": datacenter, "token": secret, "allow_stale": request.allow_stale}
     reply = await call(methods.ACL_TOKEN_READ, TokenReadRequest(token_id=secret, token_id_type="secret", **options))
     token = reply.token

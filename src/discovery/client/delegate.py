@@ -14,19 +14,23 @@ from discovery.base.error_kinds import OUTAGE_KINDS
 from discovery.base.errors import DiscoveryError, NoServers, RateExceeded, is_unknown_method
 from discovery.base.rate_limit import TokenBucket
 from discovery.config.options import Options
-from discovery.dns.lookup_limits import limit_silence, limit_wait, track_cluster
 from discovery.model.acl import Permissions, PermissionsRequest
 from discovery.model.rpc import methods
 from discovery.model.rpc.delegate import ArchiveSink, KeyOutcome, KeyRouter, WatchedReply
 from discovery.model.rpc.methods import Method
 from discovery.model.rpc.requests import (
-    IndexedCheckServiceNodes,
     KeyRequest,
     KVSRequest,
+    QueryMeta,
     QueryOptions,
-    ServiceSpecificRequest,
 )
 from discovery.model.server_members import Member
+from discovery.reads.new_cluster import CONTENTS, LostReads
+from discovery.reads.reconnection import Recovery
+from discovery.reads.records import Records
+from discovery.reads.subscriptions import Source, Subscriptions
+from discovery.reads.timeouts import limit_wait, track_cluster
+from discovery.reads.views import ViewOptions, Views
 from discovery.tasks import runtime, start_task
 from discovery.telemetry import Metrics
 from discovery.transport.dialer import Dialer
@@ -36,10 +40,7 @@ from discovery.transport.rpc.server_selection import ServerList
 from discovery.transport.rpc.snapshots import restore_snapshot, save_snapshot
 
 from . import consul_permissions
-from .lost_services import LostServices
-from .reconnection import Recovery
 from .server_contact import ContactHooks
-from .service_views import Source, Views
 from .shared_queries import SharedQueries
 from .token_cache import ClientIdentityResolver
 
@@ -91,12 +92,19 @@ class ClientDelegate:
             duration=metrics.acl_resolve_token,
         )
         self._questions: dict[tuple[str, bool], asyncio.Task[Permissions]] = {}
-        source = Source(forwarder.subscribe, is_responding, lambda: forwarder.connection_error)
-        self.views = Views(options, source, self.identities, admit=self._admit_one, metrics=metrics, rng=rng)
-        self.cluster = track_cluster(self, lambda: dialer.connection_count, hooks.count_members)
-        self._lost_services = LostServices(self.cluster, options.datacenter)
+        cluster = track_cluster(self, lambda: dialer.connection_count, hooks.count_members)
+        self.records = Records(self.identities, options.datacenter, cluster)
+        self._lost_reads = LostReads(cluster, options.datacenter)
         read_health = partial(forwarder.look_up, methods.HEALTH_SERVICE_NODES)
-        self.recovery = Recovery(options.datacenter, read_health, self.cluster, hooks.may_be_alive)
+        self.recovery = Recovery(options.datacenter, read_health, cluster, hooks.may_be_alive)
+        source = Source(forwarder.subscribe, is_responding, lambda: forwarder.connection_error)
+        self.subscriptions = Subscriptions(source, self.records, self.recovery, self._admit_one, metrics, rng)
+        forwarder.on_attempt = self.subscriptions.on_contact_changed
+        probe = partial(self._execute, forwarder.look_up, methods.HEALTH_SERVICE_NODES)
+        times = (options.default_query_time, options.max_query_time, options.performance.rpc_hold_timeout)
+        self._views = Views(
+            ViewOptions(options.use_streaming_backend, *times), self.subscriptions, self.records, probe, metrics, rng
+        )
 
     @property
     def connect_seconds(self) -> float:
@@ -106,7 +114,7 @@ class ClientDelegate:
         self._rate_limit.configure(options.limits.rpc_rate, options.limits.rpc_max_burst)
 
     async def close(self) -> None:
-        await self.views.close()
+        await self.subscriptions.close()
         await self.identities.close()
         for question in self._questions.values():
             question.cancel()
@@ -117,40 +125,34 @@ class ClientDelegate:
     def call_watched[Request: msgspec.Struct, Reply](
         self, method: Method[Request, Reply], request: Request
     ) -> Coroutine[object, None, WatchedReply[Reply]]:
-        if method == methods.HEALTH_SERVICE_NODES:
-            # The method determines both types, which mypy cannot infer. A `cast` would add a call to every lookup.
-            return self._read_health(request)  # type: ignore[arg-type, return-value]
-        return self._call_server(self._forward, method, request)
+        return self._call(self._forward, method, request)
 
-    async def _read_health(self, request: ServiceSpecificRequest) -> WatchedReply[IndexedCheckServiceNodes]:
-        watched = await self._use_views(self._forward, request)
+    async def _call[Request: msgspec.Struct, Reply](
+        self, forward: _Forward[Request, Reply], method: Method[Request, Reply], request: Request, *, is_dns: bool = False
+    ) -> WatchedReply[Reply]:
+        """Execute a method on a view or a server, and reject a reply that may omit what exists."""
+        # The method determines the types, which mypy cannot infer. A `cast` would add a call to every lookup.
+        watched: WatchedReply[Reply]
+        if method == methods.HEALTH_SERVICE_NODES:
+            watched = await self._views.read(request, partial(forward, method), is_dns=is_dns)  # type: ignore[arg-type, assignment]
+        else:
+            watched = WatchedReply(await forward(method, request))
+        reply = watched.reply
+        if method in (methods.HEALTH_SERVICE_NODES, methods.PREPARED_QUERY_EXECUTE):
+            await self.recovery.check(request, reply)  # type: ignore[arg-type]
+            if method == methods.HEALTH_SERVICE_NODES and watched.watch is None:
+                await self.records.observe(request, reply)  # type: ignore[arg-type]
+        # DNS distrusts all empty replies of a new cluster, and adds the inherited instances.
+        if method in CONTENTS and not is_dns:
+            await self._check_lost(method, request, reply)  # type: ignore[arg-type]
+        return watched
+
+    async def _check_lost(self, method: str, request: QueryOptions, reply: QueryMeta) -> None:
         try:
-            await self._lost_services.check(request, watched.reply)
+            await self._lost_reads.check(method, request, reply)
         except DiscoveryError:
             self._metrics.client_rpc_unavailable.inc()
             raise
-        return watched
-
-    async def _use_views(
-        self,
-        forward: _Forward[ServiceSpecificRequest, IndexedCheckServiceNodes],
-        request: ServiceSpecificRequest,
-        *,
-        is_urgent: bool = False,
-    ) -> WatchedReply[IndexedCheckServiceNodes]:
-        probe = partial(self._execute, self._forwarder.look_up, methods.HEALTH_SERVICE_NODES)
-        watched = await self.views.read(request, partial(forward, methods.HEALTH_SERVICE_NODES), is_urgent=is_urgent, probe=probe)
-        await self.recovery.check(request, watched.reply)
-        return watched
-
-    async def _call_server[Request: msgspec.Struct, Reply](
-        self, forward: _Forward[Request, Reply], method: Method[Request, Reply], request: Request
-    ) -> WatchedReply[Reply]:
-        reply = await forward(method, request)
-        if method == methods.PREPARED_QUERY_EXECUTE:
-            # The method determines both types, as in `call_watched`.
-            await self.recovery.check(request, reply)  # type: ignore[arg-type]
-        return WatchedReply(reply)
 
     async def _forward[Request: msgspec.Struct, Reply](self, method: Method[Request, Reply], request: Request) -> Reply:
         if isinstance(request, QueryOptions) and request.min_query_index and not method.write:
@@ -188,11 +190,7 @@ class ClientDelegate:
         if method == methods.STATUS_RAFT_STATS:
             # DNS identifies the cluster right after a read, which may have used up the rate limit.
             return WatchedReply(await self._forwarder.look_up(method, request))
-        forward = partial(self._execute, self._forwarder.look_up)
-        if method == methods.HEALTH_SERVICE_NODES:
-            # The method determines both types, as in `call_watched`.
-            return limit_silence(await self._use_views(forward, request, is_urgent=True))  # type: ignore[arg-type]
-        return await self._call_server(forward, method, request)
+        return await self._call(partial(self._execute, self._forwarder.look_up), method, request, is_dns=True)
 
     async def _read_permissions(self, request: PermissionsRequest) -> Permissions:
         """Fetch a token's permissions from a server. Fail soon if none replies, because a caller is waiting.
@@ -269,20 +267,33 @@ class ClientDelegate:
 
     async def forward_reads(self, requests: Sequence[KeyRequest]) -> Sequence[KeyOutcome | Awaitable[KeyOutcome]]:
         admitted, refusals = self._admit(requests)
+        unfinished: dict[int, Awaitable[KeyOutcome]] = {}
         if admitted and (router := self._find_router(admitted[0].key)):
-            return self._count_failures(await router.call_many(methods.KVS_GET, admitted)) + refusals
-        outcomes, unfinished = await self._forwarder.try_many(methods.KVS_GET, admitted) if admitted else ([], {})
-        for position, rest in unfinished.items():
-            outcomes[position] = self._finish_read(rest)
+            outcomes = self._count_failures(await router.call_many(methods.KVS_GET, admitted))
+        else:
+            outcomes, unfinished = await self._forwarder.try_many(methods.KVS_GET, admitted) if admitted else ([], {})
+        for position, request in enumerate(admitted):
+            if position in unfinished:
+                outcomes[position] = self._finish_read(request, unfinished[position])
+            else:
+                outcomes[position] = await self._check_key(request, outcomes[position])
         return outcomes + refusals
 
-    async def _finish_read(self, rest: Awaitable[KeyOutcome]) -> KeyOutcome:
+    async def _finish_read(self, request: KeyRequest, rest: Awaitable[KeyOutcome]) -> KeyOutcome:
         try:
             outcome = await rest
         except Exception as error:
             outcome = error.with_traceback(None)
         if isinstance(outcome, Exception):
             self._metrics.client_rpc_failed.inc()
+        return await self._check_key(request, outcome)
+
+    async def _check_key(self, request: KeyRequest, outcome: KeyOutcome) -> KeyOutcome:
+        try:
+            if not isinstance(outcome, Exception):
+                await self._check_lost(methods.KVS_GET, request, outcome)
+        except DiscoveryError as error:
+            return error.with_traceback(None)
         return outcome
 
     async def write_keys(self, requests: Sequence[KVSRequest]) -> list[bool | Exception]:

@@ -302,6 +302,7 @@ class Agent:
             settings.http_options(options, self._schema.features),
             identities=AgentIdentities(self.mode.identities, self.tokens, options.node_name),
             access=self.access,
+            records=self.mode.records,
             direct_keys=self.mode.direct_keys,
             request_limit=self.mode.request_limit,
             write_audit_event=await self._open_audit_log(),
@@ -312,13 +313,12 @@ class Agent:
             settings.dns_options(options, self.tokens),
             self.rng,
             node_name=options.node_name,
-            datacenter=options.datacenter,
             metrics=self.metrics,
-            identities=self.mode.identities,
-            agent=describe_agent(options, self.mode, self.local, data_dir),
+            records=self.mode.records,
+            agent=describe_agent(options, self.mode, self.local),
             report_slow=self._slow_requests.report,
         )
-        self._has_loaded_answers = await self.dns.load_answers()
+        self._has_loaded_answers = data_dir is not None and await self.dns.load_answers(data_dir)
         self.metrics.rpc_queries_blocking.read = lambda: float(self.http.blocking_queries + self.mode.blocking_queries)
         responses = get_response_memory()
         self.metrics.responses_bytes.read = lambda: float(responses.used_bytes)
@@ -459,7 +459,7 @@ class Agent:
 
     def _report_sync(self, failed_at: int) -> None:
         """Handle a full sync. If the node was marked as failed, tell the leader, which may then mark it as alive again."""
-        self.tasks.spawn(self.mode.cluster.record_sync())
+        self.tasks.spawn(self.mode.records.cluster.record_sync())
         tags = self.gossip.lan.local_member().tags
         if failed_at and tags.get(SYNCED_TAG) != str(failed_at) and RESTART_TAG not in tags:
             self.gossip.lan.update_tags(tags | {SYNCED_TAG: str(failed_at)})
@@ -513,7 +513,7 @@ class Agent:
     async def _find_problems(self) -> set[str]:
         problems = {SYNC_REJECTED: self.syncer.has_lasting_rejection()}
         if not self.options.server:
-            problems |= {"disk": not await self.local.can_write_files(), NEW_CLUSTER: await self.mode.cluster.refresh()}
+            problems |= {"disk": not await self.local.can_write_files(), NEW_CLUSTER: await self.mode.records.cluster.refresh()}
         return {name for name, is_present in problems.items() if is_present}
 
     def _start_local_state(self) -> None:

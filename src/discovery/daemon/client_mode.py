@@ -85,12 +85,13 @@ class ClientMode:
         )
         self.delegate = self.client_delegate = self.direct_keys = delegate
         self.identities = delegate.identities
-        self.cluster = delegate.cluster
+        self.records = delegate.records
         # Methods that only pass the request on would add a call to every lookup.
         self.look_up = delegate.look_up
         self.call_unmetered = delegate.call_unmetered
         self._features = ClientFeatures(features, delegate)
         self._contact = ServerContact(self._pool, hooks, self._disconnect_if_unusable, delegate.recovery.set_cut_off)
+        self._has_found_servers = asyncio.Event()
         self._rebalancing: asyncio.Task[None] | None = None
         self._known_servers: dict[str, ServerMember] = {}
         """Servers that are alive in gossip, by name."""
@@ -151,8 +152,8 @@ class ClientMode:
         alive = self._known_servers.keys() - self._unconfirmed.keys()
         return "" if alive else "no live server is known"
 
-    def has_found_servers(self) -> bool:
-        return bool(self._servers)
+    async def wait_for_servers(self) -> None:
+        await self._has_found_servers.wait()
 
     def on_gossip_started(self) -> None:
         """Do nothing: `on_member_changed` reports each server."""
@@ -175,7 +176,7 @@ class ClientMode:
             if previous is not None and previous.rpc_address != server.rpc_address:
                 self._forwarder.on_server_failed(previous.rpc_address)
             self._update_servers()
-            self.delegate.views.on_server_changed()
+            self.delegate.subscriptions.on_server_changed()
             # A restarted server may have an empty or older catalog. One that has moved may have missed this node.
             if previous is None or _identify(previous) != _identify(server):
                 self._on_new_server()
@@ -197,6 +198,8 @@ class ClientMode:
 
     def _update_servers(self) -> None:
         self._servers.update([server.rpc_address for server in self._known_servers.values()] or self._contact.list_reachable())
+        if self._servers:
+            self._has_found_servers.set()
 
     def on_member_reaped(self, member: Member) -> None:
         self.on_member_changed(member)

@@ -1,19 +1,18 @@
 """Connection of the DNS server to the agent's mode and its local services."""
 
 from functools import partial
-from pathlib import Path
 
 from msgspec.structs import replace
 
 from discovery.base.identifiers import fold
 from discovery.config.options import Options
-from discovery.dns.lookup_limits import limit_wait
-from discovery.dns.stale_cache import LocalAgent
+from discovery.dns.server import LocalAgent
 from discovery.local.services import LocalState
-from discovery.model.records import CONSUL_SERVICE, CheckServiceNode
+from discovery.model.records import CONSUL_SERVICE, PASSING, SERF_CHECK_ID, CheckServiceNode
 from discovery.model.rpc.delegate import WatchedReply
 from discovery.model.rpc.methods import Method
 from discovery.model.rpc.requests import QueryOptions
+from discovery.reads.timeouts import limit_wait
 
 from .mode import AgentMode
 
@@ -38,16 +37,13 @@ class LookupDelegate:
         return self._mode.delegate.holds_lease()
 
 
-def describe_agent(options: Options, mode: AgentMode, local: LocalState, data_dir: Path | None) -> LocalAgent:
+def describe_agent(options: Options, mode: AgentMode, local: LocalState) -> LocalAgent:
+    """Return what DNS needs from the agent, and let the records apply the agent's own checks."""
+    mode.records.correct = partial(_correct_instance, local, fold(options.node_name))
     return LocalAgent(
-        datacenter=options.datacenter,
-        data_dir=data_dir,
-        cluster=mode.cluster,
-        correct=partial(_correct_instance, local, fold(options.node_name)),
         is_catching_up=lambda: options.server and mode.delegate.leader_contact() is None,
-        has_found_servers=mode.has_found_servers,
-        has_acls=options.acl.enabled,
-        denies_unchecked_tokens=options.acl.down_policy == "deny",
+        wait_for_servers=mode.wait_for_servers,
+        down_policy=options.acl.down_policy,
     )
 
 
@@ -58,13 +54,16 @@ def _correct_instance(local: LocalState, node: str, instance: CheckServiceNode) 
     registered = local.service_entries.get(instance.service.id)
     if registered is None or fold(registered.service.service) != fold(instance.service.service):
         return None
-    service = registered.service
-    if service.enable_tag_override:
-        service = replace(service, tags=instance.service.tags)
+    tags = instance.service.tags if registered.service.enable_tag_override else registered.service.tags
+    indexes = {"create_index": instance.service.create_index, "modify_index": instance.service.modify_index}
     stored = {check.check_id: check for check in instance.checks}
-    checks = []
-    for check_id in (*local.check_ids_of(""), *local.check_ids_of(service.id)):
+    # This agent is alive, whatever the servers have last said.
+    checks = [check for check in instance.checks if check.check_id == SERF_CHECK_ID and check.status == PASSING]
+    for check_id in (*local.check_ids_of(""), *local.check_ids_of(registered.service.id)):
         entry = local.check_entries[check_id]
+        known = stored.get(check_id, entry.check)
         # After a restart, a check can be critical only because it has not run yet.
-        checks.append(entry.check if entry.has_result or entry.is_result_restored else stored.get(check_id, entry.check))
-    return CheckServiceNode(instance.node, service, checks)
+        checks.append(
+            entry.check if (entry.has_result or entry.is_result_restored) and entry.check.status != known.status else known
+        )
+    return CheckServiceNode(instance.node, replace(registered.service, tags=tags, **indexes), checks)

@@ -10,10 +10,10 @@ import msgspec
 
 from discovery.acl.resolver import Identities
 from discovery.config.options import Options
-from discovery.dns.cluster_tracker import ClusterTracker
 from discovery.model.rpc.delegate import Delegate, DirectKeys, RequestLimit, WatchedReply
 from discovery.model.rpc.methods import Method
 from discovery.model.server_members import Member
+from discovery.reads.records import Records
 
 if TYPE_CHECKING:
     from discovery.server.context import ServerContext
@@ -43,11 +43,11 @@ class AgentMode(Protocol):
         """Execute a read like `delegate`, but do not wait for servers that cannot be reached. Raises `DiscoveryError`."""
 
     @property
-    def cluster(self) -> ClusterTracker:
-        """Tracker that notices servers that have lost their data."""
+    def records(self) -> Records:
+        """The agent's copies of the servers' replies, which DNS and HTTP share."""
 
-    def has_found_servers(self) -> bool:
-        """Return whether a client agent knows a server, or a server knows the leader."""
+    async def wait_for_servers(self) -> None:
+        """Wait until a client agent knows a server, or a server knows the leader."""
 
     @property
     def connect_seconds(self) -> float:

@@ -16,12 +16,12 @@ from discovery.acl.resolver import Identities
 from discovery.acl.settings import AccessOptions
 from discovery.base.identifiers import ServerId, join_host_port
 from discovery.config.options import Options
-from discovery.dns.cluster_tracker import ClusterTracker
-from discovery.dns.lookup_limits import track_cluster
 from discovery.model.feature import Schema
 from discovery.model.rpc.delegate import Delegate, DirectKeys, RequestLimit, WatchedReply
 from discovery.model.rpc.methods import Method
 from discovery.model.server_members import ALIVE, Member, find_servers
+from discovery.reads.records import Records
+from discovery.reads.timeouts import track_cluster
 from discovery.replication.raft_node import Storage, open_storage
 from discovery.server.execution.datacenters import WanPool
 from discovery.server.external_files import load_local_files
@@ -187,13 +187,15 @@ class ServerMode:
     ) -> WatchedReply[Reply]:
         return await self._server.call_watched(method, request)
 
-    def has_found_servers(self) -> bool:
-        return self._server.replica.known_leader
+    async def wait_for_servers(self) -> None:
+        replica = self._server.replica
+        while not replica.known_leader:
+            await replica.leadership.wait_for_change(self._options.performance.rpc_hold_timeout or 1)
 
     @cached_property
-    def cluster(self) -> ClusterTracker:
+    def records(self) -> Records:
         # A server's cluster does not change while it runs.
-        return track_cluster(self, lambda: 0)
+        return Records(self.identities, self._options.datacenter, track_cluster(self, lambda: 0))
 
     @property
     def connect_seconds(self) -> float:

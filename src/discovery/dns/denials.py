@@ -3,12 +3,13 @@
 from collections.abc import Callable
 
 from discovery.acl.identity import Identity, PermissionDenied
-from discovery.acl.permissions import NODE, SERVICE, Access
+from discovery.acl.instances import can_read_instances
+from discovery.acl.permissions import NODE, Access
+from discovery.model.rpc.delegate import Catalog, CatalogReply
 from discovery.model.rpc.methods import Method
 from discovery.model.rpc.requests import IndexedCheckServiceNodes, IndexedNodeServices, PreparedQueryExecuteResponse, QueryOptions
+from discovery.reads.record import has_content
 from discovery.telemetry import Metrics
-
-from .interfaces import Catalog, CatalogReply
 
 
 class NothingReadable(PermissionDenied):
@@ -45,13 +46,3 @@ def _is_hidden(reply: object, identity: Identity) -> bool:
     if isinstance(reply, IndexedNodeServices):
         return not identity.authorizer.allows_any(Access.READ, [NODE])
     return isinstance(reply, IndexedCheckServiceNodes | PreparedQueryExecuteResponse) and not can_read_instances(identity)
-
-
-def can_read_instances(identity: Identity) -> bool:
-    return all(identity.authorizer.allows_any(Access.READ, [resource]) for resource in (SERVICE, NODE))
-
-
-def has_content(reply: object) -> bool:
-    if isinstance(reply, IndexedCheckServiceNodes | PreparedQueryExecuteResponse):
-        return bool(reply.nodes)
-    return isinstance(reply, IndexedNodeServices) and reply.node_services is not None and reply.node_services.node is not None

@@ -3,25 +3,7 @@
 from collections.abc import Callable
 from typing import Protocol
 
-from discovery.model.rpc.delegate import Watch
-from discovery.model.rpc.methods import Method
-from discovery.model.rpc.requests import QueryOptions
-
-
-class CatalogReply[Reply](Protocol):
-    """Reply, and a watch that tells how long it is valid. Without a watch the reply must not be cached."""
-
-    @property
-    def reply(self) -> Reply: ...
-    @property
-    def watch(self) -> Watch | None: ...
-
-
-class Catalog(Protocol):
-    async def call_watched[QueryT: QueryOptions, Reply](
-        self, method: Method[QueryT, Reply], request: QueryT
-    ) -> CatalogReply[Reply]:
-        """Execute a read. Raises `DiscoveryError`."""
+from discovery.model.rpc.delegate import Catalog
 
 
 class DnsDelegate(Catalog, Protocol):

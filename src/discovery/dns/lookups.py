@@ -52,7 +52,7 @@ from discovery.model.capabilities import is_unavailable
 from discovery.model.mesh.virtual_ips import INTERNAL_VIRTUAL_IP
 from discovery.model.records import CONSUL_SERVICE, CheckServiceNode, PreparedQuery
 from discovery.model.rpc import methods
-from discovery.model.rpc.delegate import Watch
+from discovery.model.rpc.delegate import Catalog, Watch
 from discovery.model.rpc.methods import Method
 from discovery.model.rpc.requests import (
     DCSpecificRequest,
@@ -67,6 +67,8 @@ from discovery.model.rpc.requests import (
     ServiceSpecificRequest,
 )
 from discovery.model.selection.instances import Policy, Selection, select_instances
+from discovery.reads.dns_reads import KeptReply
+from discovery.reads.new_cluster import UnknownToNewCluster
 from discovery.syntax.duration import InvalidDuration
 from discovery.tasks import in_batches, map_in_batches, runtime
 from discovery.telemetry import Metrics
@@ -96,8 +98,6 @@ from .answers import (
     soa_record,
 )
 from .budget import Budget, BudgetExhausted
-from .cluster_tracker import UnknownToNewCluster
-from .interfaces import Catalog
 from .names import (
     AddressLookup,
     AliasLookup,
@@ -114,7 +114,6 @@ from .names import (
 )
 from .options import DnsOptions, parse_ttl, to_ttl
 from .recursor import NoResponse, Recursors
-from .stale_cache import StaleReply
 from .wire import (
     AAAA,
     ANY,
@@ -282,7 +281,7 @@ class Resolver:
         if self.options.allows_stale_reads and last_contact / 1e9 > self.options.max_stale:
             result = await self.catalog.call_watched(method, replace(request, allow_stale=False))
             last_contact = 0
-        elif last_contact > STALE_AFTER_NS or isinstance(result, StaleReply):
+        elif last_contact > STALE_AFTER_NS or (isinstance(result, KeptReply) and result.watch is None):
             self.metrics.dns_stale_queries.inc()
         return result.reply, result.watch, max(0, self.options.max_stale - last_contact / 1e9)
 

@@ -5,29 +5,32 @@ import functools
 import logging
 import random
 from collections import Counter
-from collections.abc import Awaitable, Callable, Coroutine, Hashable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
+from pathlib import Path
 from typing import Final
 
 import msgspec
 
 from discovery.acl.identity import Identity, is_lasting_refusal
-from discovery.acl.resolver import Identities
-from discovery.base.bounded_map import BoundedMap
-from discovery.base.error_kinds import OUTAGE_KINDS
+from discovery.acl.instances import can_read_instances
 from discovery.base.errors import DiscoveryError
 from discovery.model.lookups import LookupCounter, Use
-from discovery.tasks import BackgroundTasks, cancel_task, charge, get_scheduler, interrupted_by, runtime, start_task
+from discovery.model.rpc.delegate import Catalog
+from discovery.reads.dns_reads import DnsReads
+from discovery.reads.last_known import Retention
+from discovery.reads.records import Records
+from discovery.tasks import BackgroundTasks, charge, get_scheduler, runtime
 from discovery.telemetry import Metrics, fields
 from discovery.telemetry.delays import SLOW_SECONDS, ReportSlowRequest, SlowRequest
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 
-from .answers import LOOKUP_FAILED, REJECTED, UNRESOLVED, UNSUPPORTED, RecordGroup, RecordSet
+from .answers import REJECTED, UNRESOLVED, UNSUPPORTED, RecordSet
 from .budget import Budget, BudgetExhausted
 from .cache import CachedResponse, ResponseCache
 from .cache_key import NormalizedQuery, normalize_query, restore_case
-from .denials import DenialDetector, can_read_instances
-from .interfaces import Catalog, DnsDelegate, Send
+from .denials import DenialDetector
+from .interfaces import DnsDelegate, Send
 from .lookups import LookupResult, Resolver
 from .names import (
     AliasLookup,
@@ -44,11 +47,10 @@ from .names import (
 )
 from .options import DnsOptions, to_ttl
 from .recursor import NoResponse, Recursors
-from .refresh_cache import RefreshCache
 from .response_builder import build_response, response_limits
+from .serve_stale import CLIENT_RESPONSE_SECONDS, ServeStaleResolver
 from .shuffled_response import shuffle_response
 from .sockets import Sockets
-from .stale_cache import CLIENT_RESPONSE_SECONDS, FAILURE_RECHECK_SECONDS, MAX_REPLIES, LocalAgent, StaleCache
 from .tcp import Connections, TcpConnection
 from .udp import Listener, create_listener
 from .uses import Uses
@@ -68,7 +70,6 @@ from .wire import (
     SERVFAIL,
     MalformedMessage,
     Query,
-    Record,
     encode_error,
     encode_name,
     encode_truncated,
@@ -92,105 +93,15 @@ MAX_IN_FLIGHT: Final = 4096
 """Maximum number of lookups in progress. Further queries get SERVFAIL at once."""
 _FIRST_JOIN_SECONDS: Final = 3.0
 """Time after the start from which missing servers count as an outage, so that lookups no longer wait for them."""
-_TOKEN_WATCH_SECONDS: Final = 300.0
-"""Time after the last lookup for which a revocation is applied at once. An idle agent must not keep querying the servers."""
 
 
-class _Fallback:
-    """Lookup of stale data that starts in its own task if the lookup of current data takes too long."""
+class LocalAgent(msgspec.Struct, frozen=True, kw_only=True):
+    """What DNS needs from its agent."""
 
-    def __init__(self, resolve: Callable[[], Coroutine[object, None, LookupResult | None]]) -> None:
-        self._resolve = resolve
-        self._task: asyncio.Task[LookupResult | None] | None = None
-        self._on_found: Callable[[], None] | None = None
-
-    def start_later(self, on_found: Callable[[], None]) -> Callable[[], None]:
-        """Start after `CLIENT_RESPONSE_SECONDS`, and call `on_found` if there is data. Return a function that prevents both."""
-        timer = asyncio.get_running_loop().call_later(CLIENT_RESPONSE_SECONDS, self._start)
-        self._on_found = on_found
-
-        def unsubscribe() -> None:
-            timer.cancel()
-            self._on_found = None
-
-        return unsubscribe
-
-    def _start(self) -> None:
-        self._task = start_task(self._find())
-
-    async def _find(self) -> LookupResult | None:
-        result = await self._resolve()
-        if result is not None and self._on_found is not None:
-            self._on_found()
-        return result
-
-    async def get(self) -> LookupResult | None:
-        """Return the stale data, or None if there is none. Start the lookup now if it has not started yet."""
-        return await (self._task or self._resolve())
-
-    def cancel(self) -> None:
-        cancel_task(self._task)
-        self._task = None
-
-
-class ServeStaleResolver:
-    """Resolver that uses `stale_resolver` if `resolver` fails or takes too long.
-
-    Stale records have the TTL `ttl` in seconds, or their usual one if that is None.
-    """
-
-    def __init__(self, resolver: Resolver, stale_resolver: Resolver, *, ttl: int | None, clock: Callable[[], float]) -> None:
-        self._resolver = resolver
-        self._stale_resolver = stale_resolver
-        self._ttl = ttl
-        self._clock = clock
-        self._recheck_at: BoundedMap[Hashable, float] = BoundedMap(MAX_REPLIES)
-        """For each recently failed lookup, the time until which stale data is served without trying the catalog again.
-
-        The key is the datacenter for lookups of nodes and services, and the queried name for all other lookups.
-        """
-
-    async def resolve(self, query: Query, lookup: Lookup, budget: Budget) -> LookupResult:
-        # Other names are sources of their own, because a prepared query or an alias may have failed in any datacenter.
-        source = lookup.datacenter if isinstance(lookup, NodeLookup | ServiceLookup) else lowercase(query.name)
-        if self._clock() < (self._recheck_at.get(source) or 0.0):
-            stale_result = await self._resolve_stale(query, lookup, budget)
-            if stale_result is not None:
-                return stale_result
-        fallback = _Fallback(functools.partial(self._resolve_stale, query, lookup, budget))
-        fresh = None
-        try:
-            async with interrupted_by(fallback.start_later):
-                fresh = await self._resolver.resolve(query, lookup, budget)
-            if fresh is not None and fresh.record_set is not LOOKUP_FAILED:
-                return fresh
-            stale_result = await fallback.get()
-        finally:
-            fallback.cancel()
-        if stale_result is None:
-            assert fresh is not None, "only stale data interrupts the lookup"
-            return fresh
-        # Any other error is about this name, and the servers have current data for the others.
-        if fresh is None or (fresh.error is not None and fresh.error.kind in OUTAGE_KINDS):
-            self._recheck_at.put(source, self._clock() + FAILURE_RECHECK_SECONDS)
-        cause = {"error": fresh.error} if fresh is not None and fresh.error is not None else {}
-        _limited_log.warning("catalog cannot be read, DNS response contains stale data", name=format_name(query.name), **cause)
-        return stale_result
-
-    async def _resolve_stale(self, query: Query, lookup: Lookup, budget: Budget) -> LookupResult | None:
-        result = await self._stale_resolver.resolve(query, lookup, budget)
-        if result.record_set.rcode != NOERROR:
-            return None
-        return msgspec.structs.replace(result, record_set=self._with_short_ttl(result.record_set), watch=None, is_stale=True)
-
-    def _with_short_ttl(self, record_set: RecordSet) -> RecordSet:
-        if self._ttl is None:
-            return record_set
-        groups = [RecordGroup(self._with_ttl(group.records), self._with_ttl(group.additional)) for group in record_set.groups]
-        return msgspec.structs.replace(record_set, groups=groups, additional=self._with_ttl(record_set.additional))
-
-    def _with_ttl(self, records: Sequence[Record]) -> tuple[Record, ...]:
-        return tuple(msgspec.structs.replace(record, ttl=self._ttl) for record in records)
+    is_catching_up: Callable[[], bool] = lambda: False
+    """Function that returns whether this is a server that forwards stale reads. Its watches then miss the leader's changes."""
+    wait_for_servers: Callable[[], Awaitable[None]] | None = None
+    down_policy: str = ""
 
 
 class _Configuration(msgspec.Struct, frozen=True):
@@ -244,29 +155,23 @@ class DnsServer:
         rng: random.Random,
         *,
         node_name: str,
-        datacenter: str,
         metrics: Metrics,
-        identities: Identities,
+        records: Records,
         agent: LocalAgent,
         report_slow: ReportSlowRequest | None = None,
     ) -> None:
         self._report_slow = report_slow
         self._agent = agent
         self._first_join: asyncio.Task[None] | None = None
-        self._token_watch: asyncio.Task[None] | None = None
-        self._watch_token_until = 0.0
         self._delegate = delegate
-        self._identities = identities
-        self._permissions = ""
-        """Key that identifies the permissions that the DNS token had when the cached responses were created."""
-        self._identity: Identity | None = None
-        """That of the DNS token, if ACLs are enabled and the token is valid."""
+        self._identities = records.identities
+        self._cluster = records.cluster
         self._clock = runtime.current().clock
-        self._refresh_cache = RefreshCache(delegate, self._clock.monotonic, datacenter)
-        self._stale_cache = StaleCache(self._refresh_cache, self._clock.monotonic, self._agent)
+        self._reads = DnsReads(delegate, records, down_policy=agent.down_policy)
+        self._token = self._reads.token
         self._rng = rng
         self._node_name = node_name
-        self._datacenter = datacenter
+        self._datacenter = records.datacenter
         self._metrics = metrics
         self._listeners: list[Listener] = []
         self._servers: list[asyncio.Server] = []
@@ -281,25 +186,26 @@ class DnsServer:
         self.dropped = 0
         self.hits = 0
         self._config = self._configure(options)
+        self._reads.on_permissions = self._clear_responses
 
     def describe_problems(self) -> dict[str, str]:
         """Return what lookups have found to be wrong, as a section of the agent's statistics for `doctor`."""
         problems = {
-            "new_cluster": self._agent.cluster.is_new,
-            "token_denied": self._identity is not None and not can_read_instances(self._identity),
+            "new_cluster": self._cluster.is_new,
+            "token_denied": self._token.identity is not None and not can_read_instances(self._token.identity),
         }
         return {name: "true" for name, is_present in problems.items() if is_present}
 
-    async def load_answers(self) -> bool:
+    async def load_answers(self, data_dir: Path) -> bool:
         """Read the last known answers from the data directory, and return whether there are any. Call this before `start`."""
-        return await self._stale_cache.load()
+        return await self._reads.kept.load(data_dir)
 
     async def start(self, sockets: Sequence[Sockets]) -> None:
         """Serve the queries that arrive on the sockets, and set `self.addresses` to their addresses. `stop` closes them."""
         self.addresses += [udp.getsockname()[:2] for udp, _ in sockets]
         self._config.recursors.exclude(self.addresses)
-        if not self._agent.has_found_servers():
-            self._first_join = self._tasks.spawn(self._wait_for_servers())
+        if self._agent.wait_for_servers is not None:
+            self._first_join = self._tasks.spawn(self._wait_for_servers(self._agent.wait_for_servers))
         loop = asyncio.get_running_loop()
         for udp, tcp in sockets:
             self._listeners.append(create_listener(udp, self))
@@ -312,30 +218,27 @@ class DnsServer:
             server.close()
         self._connections.close()
         self._config.recursors.close()
-        self._refresh_cache.close()
-        cancel_task(self._token_watch)
         self._listeners.clear()
         self._servers.clear()
         self.addresses.clear()
         await self._tasks.cancel_all()
-        await self._stale_cache.close()
+        await self._reads.close()
 
     def reconfigure(self, options: DnsOptions) -> None:
         """Apply new options and clear the response caches. Raises `ValueError` for an invalid recursor."""
-        if options.token != self._config.options.token:
-            cancel_task(self._token_watch)
         self._config = self._configure(options)
         self._config.recursors.exclude(self.addresses)
 
     def _configure(self, options: DnsOptions) -> _Configuration:
         zones = Zones(options.zone(), options.alt_zone())
         recursors = Recursors(options, self._rng, self._metrics.dns_recursor_exceeded)
-        self._stale_cache.configure(options)
-        catalog = DenialDetector(self._stale_cache, lambda: self._identity, self._metrics)
+        self._reads.kept.configure(Retention(options.serve_stale_for, options.use_cache, options.cache_max_age))
+        self._token.configure(options.token, is_watched=options.serve_stale_for > 0)
+        catalog = DenialDetector(self._reads, lambda: self._token.identity, self._metrics)
         catalog_resolver = self._create_resolver(catalog, options, zones, recursors)
         resolver: Resolver | ServeStaleResolver = catalog_resolver
         if options.survives_outages:
-            stale_resolver = self._create_resolver(self._stale_cache.cached_replies, options, zones, recursors)
+            stale_resolver = self._create_resolver(self._reads.last_known, options, zones, recursors)
             ttl = to_ttl(options.serve_stale_ttl) if options.serve_stale_for else None
             resolver = ServeStaleResolver(catalog_resolver, stale_resolver, ttl=ttl, clock=self._clock.monotonic)
         return _Configuration(
@@ -366,15 +269,21 @@ class DnsServer:
         """Return the objects for a lookup with the DNS token (None), or with a caller's token, which bypasses all caches."""
         if token is None:
             if self._identities.enabled:
-                await self._update_permissions()
-                self._watch_token_until = self._clock.monotonic() + _TOKEN_WATCH_SECONDS
-                if self._config.options.serve_stale_for and (self._token_watch is None or self._token_watch.done()):
-                    self._token_watch = start_task(self._watch_token())
+                await self._token.prepare_lookup()
             return self._config
         config = self._config
         options = msgspec.structs.replace(config.options, token=token, token_source="the caller's token")
         resolver = self._create_resolver(self._delegate, options, config.zones, config.recursors)
         return msgspec.structs.replace(config, options=options, resolver=resolver, uses_caches=False)
+
+    def _clear_responses(self) -> None:
+        options = self._config.options
+        self._config = msgspec.structs.replace(
+            self._config,
+            udp_cache=self._create_cache(options),
+            reduced_udp_cache=self._create_cache(options),
+            tcp_cache=self._create_cache(options),
+        )
 
     def _create_cache(self, options: DnsOptions) -> ResponseCache:
         return ResponseCache(
@@ -402,7 +311,7 @@ class DnsServer:
     # --- Interface for the listeners ---------------------------------------------------------------------------------
 
     def find_cached_response(self, packet: bytes, client: str, now: float, *, tcp: bool) -> bytes | None:
-        if self._identities.enabled and not self._has_same_permissions():
+        if self._identities.enabled and not self._token.has_same_permissions():
             return None
         config = self._config
         cache = config.tcp_cache if tcp else config.udp_cache
@@ -420,7 +329,7 @@ class DnsServer:
         if self.lookups is not None:
             if cached.uses is None:
                 return None
-            self._count(cached.uses, client, self._identity)
+            self._count(cached.uses, client, self._token.identity)
         self.hits += 1
         self._metrics.dns_domain_query.inc(0.0)
         return response
@@ -478,61 +387,7 @@ class DnsServer:
         uses = Uses(self._datacenter)
         if not query.flags & INSPECTS:
             uses.add(classify(query.name, self._config.zones))
-        self._count(uses.found, client, self._identity if token is None else None)
-
-    # --- Permissions -------------------------------------------------------------------------------------------------
-
-    def _has_same_permissions(self) -> bool:
-        """Return whether the token for lookups still has the permissions with which the cached responses were created."""
-        try:
-            return self._identities.find(self._config.options.token).sharing_key == self._permissions
-        except DiscoveryError:
-            return False
-
-    async def _watch_token(self) -> None:
-        """Apply a revocation without waiting for a lookup, because a restarted agent would serve the answers from its file."""
-        while (seconds := self._watch_token_until - self._clock.monotonic()) > 0:
-            changed = asyncio.Event()
-            cancel = self._identities.on_change(self._config.options.token, changed.set)
-            try:
-                with suppress(TimeoutError):
-                    await asyncio.wait_for(changed.wait(), seconds)
-            finally:
-                cancel()
-            if changed.is_set():
-                await self._update_permissions()
-
-    async def _update_permissions(self) -> None:
-        """Clear all caches if the permissions of the DNS token have changed.
-
-        The servers, not this method, enforce the permissions.
-        """
-        # After a restart, the token is merely unchecked. But the agent forgets a known token when a server rejects it.
-        was_known = bool(self._identity and self._identity.accessor_id)
-        try:
-            self._identity = await self._identities.resolve(self._config.options.token)
-        except DiscoveryError as error:
-            self._identity = None
-            if was_known or is_lasting_refusal(error) or self._agent.denies_unchecked_tokens:
-                await self._stale_cache.apply_permissions(None)
-        else:
-            # An identity without an accessor comes from `acl.down_policy`, and not from a server.
-            if self._identity.accessor_id:
-                await self._stale_cache.apply_permissions(self._identity)
-            elif was_known:
-                await self._stale_cache.apply_permissions(None)
-        permissions = self._identity.sharing_key if self._identity else ""
-        if permissions == self._permissions:
-            return
-        self._permissions = permissions
-        self._refresh_cache.clear()
-        options = self._config.options
-        self._config = msgspec.structs.replace(
-            self._config,
-            udp_cache=self._create_cache(options),
-            reduced_udp_cache=self._create_cache(options),
-            tcp_cache=self._create_cache(options),
-        )
+        self._count(uses.found, client, self._token.identity if token is None else None)
 
     # --- Responses ---------------------------------------------------------------------------------------------------
 
@@ -570,14 +425,13 @@ class DnsServer:
             self._report_slow(SlowRequest(values, "other", seconds, seconds))
         if budget.uses is not None:
             if token is None:
-                self._count(budget.uses.found, client, self._identity)
+                self._count(budget.uses.found, client, self._token.identity)
             else:
                 await self._count_with_token(budget.uses.found, client, token)
 
-    async def _wait_for_servers(self) -> None:
-        deadline = self._clock.monotonic() + _FIRST_JOIN_SECONDS
-        while not self._agent.has_found_servers() and self._clock.monotonic() < deadline:  # noqa: ASYNC110
-            await asyncio.sleep(0.02)
+    async def _wait_for_servers(self, wait: Callable[[], Awaitable[None]]) -> None:
+        with suppress(TimeoutError):
+            await asyncio.wait_for(wait(), _FIRST_JOIN_SECONDS)
         self._first_join = None
 
     async def _wait_for_turn(self, client: str) -> bool:

@@ -39,6 +39,7 @@ from discovery.model.blocking_waits import draw_wait
 from discovery.model.feature import Schema
 from discovery.model.lookups import LookupCounter
 from discovery.model.rpc.delegate import Delegate, DirectKeys, RequestLimit
+from discovery.reads.records import Records
 from discovery.syntax.url_paths import clean_path, is_clean
 from discovery.tasks import OrderedSet, get_scheduler, interrupted_by, release_in_steps, runtime
 from discovery.tasks.request_budget import Owner
@@ -94,13 +95,16 @@ class HttpServer:
         *,
         identities: Identities,
         access: AccessOptions,
+        records: Records | None = None,
         direct_keys: DirectKeys | None = None,
         request_limit: RequestLimit | None,
         write_audit_event: WriteRecord | None,
         report_slow: ReportSlowRequest | None = None,
     ) -> None:
         """Create the server, with the routes of the features of `schema`. `request_limit` is the limit of `delegate`."""
-        self.api = ApiServices(schema, delegate, services, agent, metrics, options, identities=identities, access=access)
+        self.api = ApiServices(
+            schema, delegate, services, agent, metrics, options, identities=identities, access=access, records=records
+        )
         self._router = Router(schema.features)
         self.audit = AuditLog(self.api, write_audit_event) if write_audit_event else None
         self._guard = RequestGuard(options, request_limit, self.audit)

@@ -47,7 +47,6 @@ _DELETIONS: Final = ("acl-deletions",)
 """Topic of the last deletion of a policy or role."""
 _LONG_LIFETIME_NS: Final = 30 * 86400 * 10**9
 
-ANONYMOUS_SECRET: Final = "anonymous"
 GLOBAL_MANAGEMENT_ID: Final = "00000000-0000-0000-0000-000000000001"
 
 TOKEN, POLICY, ROLE, AUTH_METHOD, BINDING_RULE = OBJECT_KINDS

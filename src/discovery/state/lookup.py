@@ -6,7 +6,6 @@ from string import hexdigits
 from typing import Final
 
 from discovery.base.errors import InvalidRequest, RequestFailed
-from discovery.model.selection.narrowing import narrow_instances as narrow_instances
 
 _UUID_LENGTH: Final = 36
 _UUID_DASHES: Final = (8, 13, 18, 23)

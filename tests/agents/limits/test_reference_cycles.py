@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from discovery.http.request.read_cache import MAX_ENTRIES
+from discovery.reads.records import MAX_CACHED
 from tests.framework.agents import DNS_PORT, HTTP_PORT, Agent, running
 from tests.framework.waiting import until
 from tests.framework.workloads.mixed_activity import Activity, ProtectedCluster
@@ -122,5 +122,5 @@ def test_evicted_cached_reads_leave_no_garbage(cluster: ProtectedCluster, activi
             activity.call(cluster.servers[0], "GET", f"/v1/catalog/service/name-{number}?cached")
 
     numbers = itertools.count()
-    read_new_names(MAX_ENTRIES)
+    read_new_names(MAX_CACHED)
     assert find_garbage(cluster, read_new_names) == {}

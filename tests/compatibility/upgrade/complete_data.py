@@ -13,7 +13,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from discovery.dns import answer_file
+from discovery.reads import answer_file
 from tests.features.login.sso import build_method
 from tests.framework.agents import Agent
 from tests.framework.certificates import Ca

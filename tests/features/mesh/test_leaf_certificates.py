@@ -21,11 +21,10 @@ from discovery.features.mesh.schema import (
     CaConfigurationRequest,
     IssuedCertificate,
 )
-from discovery.http.request.read_cache import ReadCache
 from discovery.model.rpc.requests import DCSpecificRequest
 from tests.framework.server_rig import start_cluster
 from tests.framework.waiting import wait_until
-from tests.unit.http.identities import UNRESTRICTED
+from tests.unit.reads.helpers import create_cache
 
 TIMEOUT = 20.0
 
@@ -46,7 +45,7 @@ class Rig:
         self.signed = 0
         self.deleted_tokens: set[str] = set()
         self.now = time.time()
-        self.cache = ReadCache(self, identities=UNRESTRICTED)
+        self.cache = create_cache(delegate)
         self.certificates = LeafCertificates(self, self.cache, "dc1", Soon(), lambda: self.now)
 
     async def call(self, method: Any, request: Any) -> Any:

@@ -55,20 +55,26 @@ AREAS = {
         ["tests/unit/server/endpoints/test_keys_and_sessions.py", "tests/unit/server/endpoints/test_lock_delays.py"],
     ),
     "caches": Area(
-        ["http/fastpath/response_cache.py", "http/fastpath/cached_queries.py", "http/request/read_cache.py"],
+        ["http/fastpath/response_cache.py", "http/fastpath/cached_queries.py", "reads/read_cache.py", "reads/records.py"],
         [
             "tests/unit/http/fastpath/test_cached_*.py",
             "tests/unit/http/fastpath/test_blocking_queries.py",
             "tests/unit/http/fastpath/test_permissions.py",
-            "tests/unit/http/request/test_read_cache.py",
+            "tests/unit/reads/test_read_cache.py",
         ],
     ),
     "sharing": Area(
-        ["server/execution/shared_results.py", "client/shared_queries.py", "client/service_views.py"],
+        [
+            "server/execution/shared_results.py",
+            "client/shared_queries.py",
+            "reads/views.py",
+            "reads/view.py",
+            "reads/subscriptions.py",
+        ],
         [
             "tests/unit/server/endpoints/test_shared_results.py",
             "tests/unit/client/test_shared_queries.py",
-            "tests/unit/client/test_service_views.py",
+            "tests/unit/reads/test_views.py",
         ],
     ),
     "admission": Area(["server/leader/admission.py"], ["tests/unit/server/leader/test_admission.py"]),

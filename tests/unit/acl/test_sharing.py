@@ -1,7 +1,6 @@
 """Every mechanism that shares results between tokens does so exactly for the same pairs of identities."""
 
 import asyncio
-import random
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from itertools import combinations
 from typing import Any, cast
@@ -12,21 +11,19 @@ import pytest
 from discovery.acl.authorizer_cache import AuthorizerCache
 from discovery.acl.decision_log import DecisionLog, ReportingAuthorizer
 from discovery.acl.identity import ANONYMOUS_ACCESSOR, Identity
-from discovery.client.service_views import Source, Views
-from discovery.config.options import Options
 from discovery.http.options import HttpOptions
-from discovery.http.request.read_cache import ReadCache
 from discovery.model.records import DirEntry
 from discovery.model.rpc import methods
 from discovery.model.rpc import requests as r
+from discovery.reads.subscriptions import Source
 from discovery.server.access.call import Call
 from discovery.server.access.guard import _filter_once
 from discovery.server.execution.shared_results import _Cache, _SharedResult
 from discovery.syntax.duration import Nanoseconds
-from discovery.telemetry import Metrics
 from tests.unit.http.conftest import ApiHarness
 from tests.unit.http.fakes import META, FakeDelegate
 from tests.unit.http.identities import FakeIdentities
+from tests.unit.reads.helpers import create_cache, create_views
 
 compile_rules = AuthorizerCache(allow_by_default=False).get
 READER, OPERATOR = compile_rules(['key "a" { policy = "read" }']), compile_rules(['acl = "write"'])
@@ -66,7 +63,7 @@ async def count_reads_of_response_cache(*tokens: str) -> int:
 async def count_reads_of_read_cache(*tokens: str) -> int:
     delegate = FakeDelegate()
     delegate.replies[methods.KVS_GET] = lambda _: r.IndexedDirEntries(**META)
-    cache = ReadCache(delegate, Identities())
+    cache = create_cache(delegate, Identities())
     for token in tokens:
         await cache.get_simple(methods.KVS_GET, r.KeyRequest(key="a", token=token))
     return len(delegate.calls)
@@ -81,19 +78,12 @@ async def count_views(*tokens: str) -> int:
         return r.IndexedCheckServiceNodes(**META)
 
     admit = Mock(return_value=True)
-    views = Views(
-        Options(),
-        Source(subscribe, bool, lambda: None),
-        Identities(),
-        admit=admit,
-        metrics=Metrics(node="client"),
-        rng=random.Random(0),
-    )
+    views, subscriptions = create_views(Source(subscribe, bool, lambda: None), Identities(), admit)
     for token in tokens:
         await views.read(
             r.ServiceSpecificRequest(service_name="web", token=token, min_query_index=1, max_query_time=Nanoseconds(1)), forward
         )
-    await views.close()
+    await subscriptions.close()
     return admit.call_count
 
 

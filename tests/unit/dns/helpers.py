@@ -14,10 +14,10 @@ import msgspec
 
 from discovery.acl.resolver import Identities
 from discovery.dns.options import DnsOptions
-from discovery.dns.server import DnsServer
+from discovery.dns.server import DnsServer, LocalAgent
 from discovery.dns.sockets import bind_all
-from discovery.dns.stale_cache import LocalAgent
 from discovery.model.rpc.delegate import Delegate
+from discovery.reads.records import Records
 from discovery.telemetry import Metrics
 from tests.unit.dns.catalog import FakeCatalog, reference_catalog
 from tests.unit.http.identities import UNRESTRICTED
@@ -92,10 +92,9 @@ def make_server(
         options,
         random.Random(1),
         node_name="node1",
-        datacenter=datacenter,
         metrics=Metrics(node="node1"),
-        identities=identities,
-        agent=LocalAgent(is_catching_up=is_catching_up, has_acls=False, denies_unchecked_tokens=False),
+        records=Records(identities, datacenter),
+        agent=LocalAgent(is_catching_up=is_catching_up),
     )
 
 

@@ -4,14 +4,18 @@ import asyncio
 
 import pytest
 
-from discovery.base.errors import NoLeader, NoServers
+from discovery.base.errors import DiscoveryError, NoLeader, NoServers
 from discovery.dns.options import DnsOptions
-from discovery.dns.stale_cache import CLIENT_RESPONSE_SECONDS, FAILURE_RECHECK_SECONDS, LocalAgent, NotCached, StaleCache
+from discovery.dns.serve_stale import CLIENT_RESPONSE_SECONDS, FAILURE_RECHECK_SECONDS
 from discovery.model.rpc import methods
 from discovery.model.rpc.requests import ServiceSpecificRequest
+from discovery.reads.dns_reads import DnsReads
+from discovery.reads.last_known import Retention
+from discovery.reads.records import Records
 from tests.unit.dns.catalog import FakeCatalog, reference_catalog
 from tests.unit.dns.helpers import running_server
-from tests.unit.local.helpers import now, simulate
+from tests.unit.http.identities import UNRESTRICTED
+from tests.unit.local.helpers import simulate
 
 SERVE_STALE = DnsOptions(serve_stale_for=3600, serve_stale_ttl=7, service_ttl={"*": 60})
 
@@ -114,18 +118,15 @@ async def test_stale_data_survives_reconfiguration() -> None:
 def test_stale_reply_expires() -> None:
     async def scenario() -> None:
         catalog = reference_catalog()
-        cache = StaleCache(catalog, now, agent=LocalAgent(has_acls=False, denies_unchecked_tokens=False))
-        cache.configure(DnsOptions(serve_stale_for=10))
+        cache = DnsReads(catalog, Records(UNRESTRICTED, "dc1"), down_policy="")
+        cache.kept.configure(Retention(serve_stale_for=10))
         request = ServiceSpecificRequest(datacenter="dc1", service_name="web", allow_stale=True)
         await cache.call_watched(methods.HEALTH_SERVICE_NODES, request)
         await asyncio.sleep(9.9)
-        assert len((await cache.cached_replies.call_watched(methods.HEALTH_SERVICE_NODES, request)).reply.nodes) == 2
+        assert len((await cache.last_known.call_watched(methods.HEALTH_SERVICE_NODES, request)).reply.nodes) == 2
         await asyncio.sleep(0.2)
-        try:
-            await cache.cached_replies.call_watched(methods.HEALTH_SERVICE_NODES, request)
-        except NotCached:
-            return
-        raise AssertionError("the stored reply did not expire")
+        with pytest.raises(DiscoveryError, match="no recent reply"):
+            await cache.last_known.call_watched(methods.HEALTH_SERVICE_NODES, request)
 
     simulate(scenario())
 

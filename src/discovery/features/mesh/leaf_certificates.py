@@ -20,9 +20,9 @@ from discovery.base.bounded_map import BoundedMap
 from discovery.base.error_kinds import ErrorKind
 from discovery.base.errors import DiscoveryError
 from discovery.http.request.context import ApiServices
-from discovery.http.request.read_cache import CachedReply, ReadCache
 from discovery.model.rpc.delegate import Delegate
 from discovery.model.rpc.requests import DCSpecificRequest
+from discovery.reads.read_cache import CachedReply, ReadCache
 from discovery.syntax.duration import Nanoseconds
 from discovery.tasks import cancel_task, keep_running, load_module, report_failure, runtime, start_task
 from discovery.telemetry import fields

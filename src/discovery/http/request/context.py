@@ -32,6 +32,8 @@ from discovery.model.feature import Schema
 from discovery.model.rpc.delegate import Delegate, SharedResult, WatchedReply
 from discovery.model.rpc.methods import Method
 from discovery.model.rpc.requests import PreparedQueryExecuteResponse, QueryMeta, QueryOptions, QuerySource
+from discovery.reads.read_cache import ReadCache
+from discovery.reads.records import Records
 from discovery.syntax.filters.syntax import FilterError
 from discovery.syntax.go_text import clean_text, go_quote
 from discovery.tasks import Pauses, find_long_lists, runtime
@@ -42,7 +44,6 @@ from .http_request import HttpRequest
 from .json_body import DecodeError, Decoder, UnknownField, find_dropped_fields, parse_json, run_decoder
 from .owners import AcquiredLocks
 from .query_string import NO_PARAMS, Params, blocking_options, consistency_options
-from .read_cache import ReadCache
 from .shared_filters import is_for_other_records
 
 _SHORT_BODY_BYTES: Final = 64 * 1024
@@ -75,6 +76,7 @@ class ApiServices:
         *,
         identities: Identities,
         access: AccessOptions,
+        records: Records | None = None,
     ) -> None:
         self.schema = schema
         self.delegate = delegate
@@ -86,7 +88,7 @@ class ApiServices:
         self.access = access
         self.receiver = name_receiver(agent.node_name, agent.datacenter)
         self.clock = runtime.current().clock
-        self.cache = ReadCache(delegate, identities, datacenter=agent.datacenter, clock=self.clock.monotonic)
+        self.cache = ReadCache(delegate, identities, records or Records(identities, agent.datacenter))
         self.watched_lists = WatchedLists()
         self.locks = AcquiredLocks()
         self.true_reply = Reply(200, to_json(True, pretty=agent.dev), JSON)

@@ -33,7 +33,7 @@ import msgspec
 from discovery.model.records import DirEntry
 
 from .methods import Method
-from .requests import IndexedDirEntries, KeyRequest, KVSRequest, QueryMeta
+from .requests import IndexedDirEntries, KeyRequest, KVSRequest, QueryMeta, QueryOptions
 
 ROW_BYTES: Final = 512
 """Estimated memory for one row of a shared result."""
@@ -89,10 +89,22 @@ class SharedResult(Protocol):
         """
 
 
-class LatestContact(msgspec.Struct, gc=False):
-    """Monotonic time in seconds up to which a subscription is known to have all the leader's changes. Heartbeats advance it."""
+class CatalogReply[Reply](Protocol):
+    """Reply, and a watch that tells how long it is valid. Without a watch the reply must not be cached."""
 
-    at: float
+    @property
+    def reply(self) -> Reply: ...
+    @property
+    def watch(self) -> Watch | None: ...
+
+
+class Catalog(Protocol):
+    """The part of `Delegate` that reads."""
+
+    async def call_watched[QueryT: QueryOptions, Reply](
+        self, method: Method[QueryT, Reply], request: QueryT
+    ) -> CatalogReply[Reply]:
+        """Execute a read. Raises `DiscoveryError`."""
 
 
 class WatchedReply[ReplyT](msgspec.Struct, gc=False):
@@ -104,8 +116,6 @@ class WatchedReply[ReplyT](msgspec.Struct, gc=False):
     reply: ReplyT
     watch: NotifyingWatch | None = None
     shared: SharedResult | None = None
-    contact: LatestContact | None = None
-    """Set if the reply comes from a client agent's subscription."""
 
 
 class LeaderContact(msgspec.Struct, frozen=True, gc=False):

@@ -693,7 +693,10 @@ class PreparedQueryExecuteResponse(QueryMeta, frozen=True, kw_only=True):
     peer_name: str = ""
     """Cluster peer from which the instances were imported. `datacenter` is then empty."""
     is_panic: bool = False
-    """Whether the panic threshold has added unhealthy instances. Not part of Consul's RPC."""
+    """Whether the panic threshold has added unhealthy instances. Not part of Consul's RPC, like the next fields."""
+    only_passing: bool = False
+    ignore_check_ids: list[str] | None = None
+    """With `only_passing`, the query's rule for health, by which an agent judges its own instances during an outage."""
 
 
 class PreparedQueryExplainResponse(QueryMeta, frozen=True, kw_only=True):

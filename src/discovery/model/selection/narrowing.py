@@ -19,12 +19,17 @@ def is_narrowed(request: ServiceSpecificRequest) -> bool:
     return request.tag_filter or bool(request.node_meta_filters)
 
 
+def widen(request: ServiceSpecificRequest) -> ServiceSpecificRequest:
+    """Return the request for the whole service."""
+    return replace(request, service_tag="", service_tags=None, tag_filter=False, node_meta_filters=None, filter="")
+
+
 def narrow_reply[ReplyT: IndexedCheckServiceNodes](whole: ReplyT, request: ServiceSpecificRequest) -> ReplyT:
     """Return the reply to `request`, given the reply for the whole service. That is `whole` itself if nothing narrows it."""
     if not is_narrowed(request):
         return whole
     nodes = narrow_instances(whole.nodes, request.list_required_tags(), request.node_meta_filters, connect=request.connect)
-    return replace(whole, nodes=nodes, panic=decide_panic(whole.nodes))
+    return replace(whole, nodes=nodes, panic=whole.panic or decide_panic(whole.nodes))
 
 
 def narrow_instances(
@@ -51,7 +56,5 @@ async def add_missing_decision[ReplyT: IndexedCheckServiceNodes](
         return reply
     if not split_by_health(reply.nodes, Policy(only_passing=True))[1]:
         return reply
-    whole = await read(
-        replace(request, service_tag="", service_tags=None, tag_filter=False, node_meta_filters=None, min_query_index=0)
-    )
+    whole = await read(replace(widen(request), min_query_index=0))
     return replace(reply, panic=decide_panic(whole.nodes))

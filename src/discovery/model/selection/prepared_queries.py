@@ -3,7 +3,8 @@
 from collections.abc import Sequence
 
 from discovery.base.identifiers import fold
-from discovery.model.records import CheckServiceNode, NodeService, QueryService
+from discovery.model.records import FAILING, CheckServiceNode, NodeService, QueryService
+from discovery.model.rpc.requests import Panic, PreparedQueryExecuteResponse
 from discovery.model.selection.instances import Policy, Selection, decide_panic, has_meta, select_instances
 
 
@@ -16,6 +17,19 @@ def select_for_query(service: Sequence[CheckServiceNode], wanted: QueryService) 
     """Select from all instances of a service."""
     policy = build_policy(wanted)
     return select_instances(filter_matching(service, wanted), policy, decide_panic(service, policy.ignored_checks))
+
+
+def select_again(response: PreparedQueryExecuteResponse, current: Sequence[CheckServiceNode | None]) -> list[CheckServiceNode]:
+    """Return the instances of a response that its query still accepts. `current` has the state of each, or None if it is gone."""
+    panic = Panic(response.is_panic, response.is_panic)
+
+    def is_accepted(stored: CheckServiceNode, now: CheckServiceNode) -> bool:
+        # Consul and 0.7.0 do not send the policy, but it ignores the checks that were already failing.
+        ignored = [*(response.ignore_check_ids or ()), *(each.check_id for each in stored.checks if each.status in FAILING)]
+        return bool(select_instances([now], Policy(response.only_passing, frozenset(map(fold, ignored))), panic).instances)
+
+    pairs = zip(response.nodes or (), current, strict=True)
+    return [now for stored, now in pairs if now is not None and (now is stored or is_accepted(stored, now))]
 
 
 def filter_matching(nodes: Sequence[CheckServiceNode], wanted: QueryService) -> list[CheckServiceNode]:

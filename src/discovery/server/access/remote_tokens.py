@@ -26,7 +26,7 @@ from typing import Final, Protocol
 
 import msgspec
 
-from discovery.acl.identity import ANONYMOUS_ACCESSOR, PermissionDenied, TokenUnchecked, is_refusal
+from discovery.acl.identity import ANONYMOUS_ACCESSOR, ANONYMOUS_SECRET, PermissionDenied, TokenUnchecked, is_refusal
 from discovery.acl.settings import AccessOptions
 from discovery.base.bounded_map import BoundedMap
 from discovery.base.errors import DiscoveryError
@@ -35,7 +35,7 @@ from discovery.model.acl import TokenRow
 from discovery.model.rpc import methods
 from discovery.model.rpc.methods import Method
 from discovery.replication.store_reader import Reader
-from discovery.state.acl import ANONYMOUS_SECRET, GLOBAL_MANAGEMENT_ID
+from discovery.state.acl import GLOBAL_MANAGEMENT_ID
 from discovery.state.catalog_state import CatalogState
 from discovery.tasks import runtime, start_task
 

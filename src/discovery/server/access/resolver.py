@@ -17,13 +17,21 @@ from discovery.acl.authorizer import Authorizer
 from discovery.acl.authorizer_cache import AuthorizerCache
 from discovery.acl.decision_log import DecisionLog, ReportingAuthorizer
 from discovery.acl.explain import Source
-from discovery.acl.identity import ANONYMOUS_ACCESSOR, EVERYONE, UNKNOWN_ACCESSOR, Identity, TokenUnchecked, TokenUnknown
+from discovery.acl.identity import (
+    ANONYMOUS_ACCESSOR,
+    ANONYMOUS_SECRET,
+    EVERYONE,
+    UNKNOWN_ACCESSOR,
+    Identity,
+    TokenUnchecked,
+    TokenUnknown,
+)
 from discovery.acl.settings import AccessOptions
 from discovery.base.errors import DiscoveryError, NoLeader
 from discovery.model.acl import Permissions, TokenRow
 from discovery.replication import condition
 from discovery.replication.store_reader import Reader, StoreReader
-from discovery.state.acl import ANONYMOUS_SECRET, POLICIES, ROLES, TOKENS, AccessControl
+from discovery.state.acl import POLICIES, ROLES, TOKENS, AccessControl
 from discovery.state.catalog_state import CatalogState
 from discovery.state.watches import Watch
 from discovery.tasks import OrderedSet, runtime

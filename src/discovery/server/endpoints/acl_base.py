@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from discovery.acl.identity import Identity, TokenUnknown
+from discovery.acl.identity import ANONYMOUS_SECRET, Identity, TokenUnknown
 from discovery.acl.permissions import ACL, Access
 from discovery.base.error_kinds import ErrorKind
 from discovery.base.errors import DiscoveryError
@@ -25,7 +25,7 @@ from discovery.model.rpc.requests import QueryMeta, QueryOptions, Request
 from discovery.server.access.call import READ, SELF_CHECKED, WRITE, after_write
 from discovery.server.access.resolver import is_expired
 from discovery.server.context import ServerContext
-from discovery.state.acl import ANONYMOUS_SECRET, AccessControl
+from discovery.state.acl import AccessControl
 from discovery.state.containers.tables import with_indexes
 from discovery.tasks import authors, runtime
 

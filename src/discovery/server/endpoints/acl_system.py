@@ -8,7 +8,7 @@ from typing import Final
 from discovery.acl.authorizer import RESOURCES
 from discovery.acl.explain import explain
 from discovery.acl.identities import GLOBAL_MANAGEMENT
-from discovery.acl.identity import TokenUnknown
+from discovery.acl.identity import ANONYMOUS_SECRET, TokenUnknown
 from discovery.acl.permissions import KEY, Access, Permission
 from discovery.base.errors import InvalidRequest, RequestFailed
 from discovery.model import acl as a
@@ -16,7 +16,7 @@ from discovery.model.commands import AclBootstrap
 from discovery.model.rpc import methods
 from discovery.server.access.resolver import is_expired
 from discovery.server.access.tokens import create_token
-from discovery.state.acl import ANONYMOUS_SECRET, AccessControl
+from discovery.state.acl import AccessControl
 from discovery.tasks import DATA_THREADS, Pauses, runtime
 from discovery.telemetry import fields
 

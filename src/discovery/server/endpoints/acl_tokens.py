@@ -5,7 +5,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from discovery.acl.identities import has_service_identity
-from discovery.acl.identity import ANONYMOUS_ACCESSOR, Identity
+from discovery.acl.identity import ANONYMOUS_ACCESSOR, ANONYMOUS_SECRET, Identity
 from discovery.acl.permissions import ACL
 from discovery.base.error_kinds import ErrorKind
 from discovery.base.errors import DiscoveryError, InvalidRequest
@@ -18,7 +18,7 @@ from discovery.model.rpc import methods
 from discovery.server.access.call import READ, WRITE
 from discovery.server.access.resolver import is_expired
 from discovery.server.access.tokens import create_token, update_token
-from discovery.state.acl import ANONYMOUS_SECRET, TOKENS, AccessControl
+from discovery.state.acl import TOKENS, AccessControl
 from discovery.state.containers.chunks import Chunks
 from discovery.state.lookup import is_uuid, require_uuid
 from discovery.tasks import join_in_steps, runtime

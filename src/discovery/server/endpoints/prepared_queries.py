@@ -103,6 +103,8 @@ class PreparedQueryExecutor:
             peer_name=peer,
             peer_last_contact=await self.reader.read(StateStore.find_last_contact, peer) if peer else "",
             is_panic=selection.is_panic,
+            only_passing=query.service.only_passing,
+            ignore_check_ids=query.service.ignore_check_ids or None,
             results_filtered_by_acls=is_filtered,
         )
 

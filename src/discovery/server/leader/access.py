@@ -9,7 +9,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from discovery.acl.identities import BUILTIN_POLICIES, GLOBAL_MANAGEMENT, INITIAL_POLICIES
-from discovery.acl.identity import ANONYMOUS_ACCESSOR
+from discovery.acl.identity import ANONYMOUS_ACCESSOR, ANONYMOUS_SECRET
 from discovery.acl.rules import InvalidRules, parse
 from discovery.acl.settings import AccessOptions
 from discovery.base.errors import RequestFailed
@@ -18,7 +18,7 @@ from discovery.model.acl import AclPolicy, TokenRow
 from discovery.model.server_members import ServerMember, is_current
 from discovery.replication.replica import Replica
 from discovery.server.access.tokens import create_management_token
-from discovery.state.acl import ANONYMOUS_SECRET, AccessControl, with_hash
+from discovery.state.acl import AccessControl, with_hash
 from discovery.state.growth import Watermark
 from discovery.state.store import StateStore
 from discovery.tasks import runtime

@@ -40,7 +40,7 @@ from typing import Any, Final, Protocol
 
 from msgspec.structs import replace
 
-from discovery.acl.identity import ANONYMOUS_ACCESSOR, is_refusal
+from discovery.acl.identity import ANONYMOUS_ACCESSOR, ANONYMOUS_SECRET, is_refusal
 from discovery.acl.settings import AccessOptions
 from discovery.base.error_kinds import ErrorKind
 from discovery.base.errors import DiscoveryError, RequestFailed
@@ -53,7 +53,7 @@ from discovery.model.rpc.methods import Method
 from discovery.model.rpc.requests import Request
 from discovery.replication.replica import Replica
 from discovery.server.access.remote_tokens import CallDatacenter
-from discovery.state.acl import ANONYMOUS_SECRET, GLOBAL_MANAGEMENT_ID
+from discovery.state.acl import GLOBAL_MANAGEMENT_ID
 from discovery.state.store import StateStore
 from discovery.tasks import runtime
 from discovery.telemetry import Metrics, fields

@@ -20,6 +20,7 @@ from functools import partial
 from hashlib import blake2b
 from typing import Final
 
+from discovery.acl.identity import ANONYMOUS_SECRET
 from discovery.acl.instances import may_hide_instances
 from discovery.acl.permissions import NODE, SERVICE
 from discovery.base.errors import DiscoveryError, InvalidRequest, NoLeader, RequestFailed, ViewInvalid
@@ -31,7 +32,6 @@ from discovery.server.access.catalog_reads import sees_instance, sees_service
 from discovery.server.access.emptied_lookups import record_if_emptied
 from discovery.server.access.resolver import find_token
 from discovery.server.context import ServerContext
-from discovery.state.acl import ANONYMOUS_SECRET
 from discovery.tasks import OrderedSet, cancel_task, get_scheduler, runtime, start_task
 
 from .sources import find_missed, follow_datacenter, follow_store

@@ -56,6 +56,8 @@ class LookupForwarder(Forwarder):
         self._reconnection: asyncio.Task[None] | None = None
         self.connection_error: DiscoveryError | None = None
         """Why the last attempt to reach any server has failed, while subscriptions wait for one."""
+        self.on_attempt: Callable[[], None] = lambda: None
+        """Function that is called after each such attempt."""
         self.get_extra_seconds: Callable[[], float] = float
         """Function that returns how much longer gossip waits for a member because the pool is large.
 
@@ -142,6 +144,7 @@ class LookupForwarder(Forwarder):
                 await self.look_up(STATUS_PING, PingRequest(), attempt_seconds)
             except DiscoveryError as error:
                 self.connection_error = RequestFailed(error.text, kind=error.kind)
+            self.on_attempt()
             if self._find_connected() is None:
                 await asyncio.sleep(_RECONNECT_SECONDS * self._rng.uniform(0.5, 1.5))
         self.connection_error = None

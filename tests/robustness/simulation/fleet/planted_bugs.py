@@ -9,10 +9,8 @@ from unittest import mock
 from msgspec.structs import replace
 
 from discovery.base.errors import RequestFailed
-from discovery.client.reconnection import Recovery
 from discovery.daemon.agent import Agent
 from discovery.dns import cache as dns_cache
-from discovery.dns.cluster_tracker import ClusterTracker, KnownCluster
 from discovery.dns.server import DnsServer
 from discovery.features.etcd.rpc.backend import ServerBackend
 from discovery.features.etcd.state.keyspace import Keyspace
@@ -21,7 +19,6 @@ from discovery.features.peering.state import State as PeeringState
 from discovery.features.peering.state.imports import Imports
 from discovery.features.ranges.logic.freshness import Freshness
 from discovery.http.fastpath.response_cache import ResponseCache
-from discovery.http.request import read_cache
 from discovery.local import services
 from discovery.local.anti_entropy import Syncer
 from discovery.local.checks.ttl import TtlCheck
@@ -32,6 +29,9 @@ from discovery.model.records import CRITICAL, SERF_CHECK_ID, CheckServiceNode
 from discovery.model.rpc.methods import ACL_TOKEN_BATCH_READ
 from discovery.model.server_members import Member
 from discovery.raft.core import Raft
+from discovery.reads import records
+from discovery.reads.cluster_tracker import ClusterTracker, KnownCluster
+from discovery.reads.reconnection import Recovery
 from discovery.replication.leadership_transfer import Handover, WriteTimes
 from discovery.replication.replica import Replica
 from discovery.server.execution import lock_delays
@@ -221,7 +221,7 @@ BUGS: Final[dict[str, dict[tuple[object, str], object]]] = {
 }
 """Replacements by owner and attribute, for each name."""
 FEDERATION_BUGS: Final[dict[str, dict[tuple[object, str], object]]] = {
-    "cache-shared-between-datacenters": {(read_cache, "is_decided_locally"): lambda method, request, datacenter: True},
+    "cache-shared-between-datacenters": {(records, "is_decided_locally"): lambda method, request, datacenter: True},
     "promoted-secondary-bootstraps": {(AccessTask, "close_bootstrap_if_set_up"): _agree},
     "restore-not-replicated": {(AclReplicator, "_store_policies"): _skip_restored_policies},
     "replication-stops": {(AclReplicator, "_store_tokens"): _write_tokens_first},

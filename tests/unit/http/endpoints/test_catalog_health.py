@@ -7,7 +7,6 @@ import pytest
 
 from discovery.base.errors import RequestFailed
 from discovery.http.options import HttpOptions
-from discovery.http.request.read_cache import ReadCache
 from discovery.model.records import CheckServiceNode, Coordinate, HealthCheck, Node, NodeCoordinate, NodeService, ServiceNode
 from discovery.model.rpc import methods
 from discovery.model.rpc.requests import (
@@ -26,7 +25,7 @@ from discovery.model.rpc.requests import (
 )
 from tests.unit.http.conftest import ApiHarness
 from tests.unit.http.fakes import META, FakeDelegate
-from tests.unit.http.identities import UNRESTRICTED
+from tests.unit.reads.helpers import create_cache
 
 
 def build_instance(node: str, *statuses: str) -> CheckServiceNode:
@@ -318,8 +317,8 @@ async def test_cached_blocking_query_returns_when_index_decreases(api: ApiHarnes
     assert (await asyncio.wait_for(waiting, 30)).headers["X-Consul-Index"] == "2"
 
 
-async def test_cached_reply_ages_only_after_refresh_fails() -> None:
-    disconnected, now = asyncio.Event(), 0.0
+async def test_cached_reply_ages_only_after_refresh_fails(manual_clock) -> None:
+    disconnected = asyncio.Event()
 
     async def reply(request: Any) -> IndexedCheckServiceNodes:
         if request.min_query_index:
@@ -329,18 +328,18 @@ async def test_cached_reply_ages_only_after_refresh_fails() -> None:
 
     delegate = FakeDelegate()
     delegate.replies[methods.HEALTH_SERVICE_NODES] = reply
-    cache = ReadCache(delegate, clock=lambda: now, identities=UNRESTRICTED)
+    cache = create_cache(delegate)
 
     async def age() -> int | None:
         return (await cache.get_refreshed(methods.HEALTH_SERVICE_NODES, ServiceSpecificRequest(service_name="w"))).age
 
     ages = [await age()]
-    now = 300.0
+    manual_clock.seconds = 300.0
     ages.append(await age())
     disconnected.set()
     for _ in range(5):
         await asyncio.sleep(0)
-    now = 340.0
+    manual_clock.seconds = 340.0
     ages.append(await age())
     cache.close()
     assert ages == [None, 0, 40]

@@ -21,11 +21,11 @@ from discovery.http.endpoints.access import anyone, handler_decides, server_deci
 from discovery.http.openapi.operation import COMMON, READ, documented
 from discovery.http.request.context import RequestContext
 from discovery.http.request.json_body import Decoder
-from discovery.http.request.read_cache import CachedReply
 from discovery.http.response.reply import Reply
 from discovery.http.routes import Route
 from discovery.model.records import Record
 from discovery.model.rpc.requests import DCSpecificRequest
+from discovery.reads.read_cache import CachedReply
 from discovery.syntax.field_names import always, null
 
 _PEM_CHAIN: Final = b"Content-Type: application/pem-certificate-chain\r\n"

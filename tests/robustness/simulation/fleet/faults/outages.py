@@ -13,8 +13,8 @@ import signal
 from functools import partial
 from typing import Final
 
-from discovery.client.reconnection import RECOVERY_SECONDS
 from discovery.gossip.timing import LAN
+from discovery.reads.reconnection import RECOVERY_SECONDS
 from tests.framework.agents import SERF_PORT, SERVER_PORT
 from tests.robustness.simulation.fleet.fleet import ANSWER_SECONDS, CONNECTED_SECONDS, Fault, Machine, Part
 from tests.robustness.simulation.fleet.invariants.current_answers import (

@@ -22,9 +22,9 @@ from typing import Any, Final
 
 from dnslib import RCODE
 
-from discovery.dns.cluster_tracker import SETTLE_SECONDS
-from discovery.dns.stale_cache import CLIENT_RESPONSE_SECONDS, FAILURE_RECHECK_SECONDS
+from discovery.dns.serve_stale import CLIENT_RESPONSE_SECONDS, FAILURE_RECHECK_SECONDS
 from discovery.gossip.timing import LAN
+from discovery.reads.cluster_tracker import SETTLE_SECONDS
 from discovery.server.leader.reconcile_members import _JOIN_WAIT, _RESTART_WAIT
 from tests.framework.agents import HTTP_PORT, SERF_PORT, SERVER_PORT
 from tests.robustness.simulation.fleet.fleet import (

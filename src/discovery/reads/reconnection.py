@@ -10,12 +10,11 @@ such index. It waits for the failed nodes that its own gossip lists as alive, no
 
 import math
 from collections.abc import Awaitable, Callable
-from typing import Final, cast
+from typing import Final
 
 from msgspec.structs import replace
 
 from discovery.base.errors import RequestFailed
-from discovery.dns.cluster_tracker import ClusterTracker
 from discovery.model.records import CRITICAL, SERF_CHECK_ID, CheckServiceNode
 from discovery.model.rpc.requests import (
     IndexedCheckServiceNodes,
@@ -26,10 +25,13 @@ from discovery.model.rpc.requests import (
 from discovery.tasks import runtime
 from discovery.transport.rpc.subscriptions import SILENCE_SECONDS
 
+from .cluster_tracker import ClusterTracker
+
 RECOVERY_SECONDS: Final = 15.0
 """Time for the other clients to reconnect and sync. It covers the timeout of a connection attempt from before the repair."""
 
 _Lookup = ServiceSpecificRequest | PreparedQueryExecuteRequest
+_Reply = IndexedCheckServiceNodes | PreparedQueryExecuteResponse
 
 
 class Recovery:
@@ -65,33 +67,29 @@ class Recovery:
         if (index := self._trusted_index if now < self._until else None) != known.index_before_cut:
             self._cluster.update(replace(known, index_before_cut=index))
 
-    async def check(self, request: _Lookup, reply: IndexedCheckServiceNodes | PreparedQueryExecuteResponse) -> None:
-        """Raise `RequestFailed` if the reply may omit live instances, or list them as failed."""
-        if request.datacenter not in ("", self._datacenter) or getattr(request, "peer_name", None):
-            return
-        now = runtime.monotonic()
-        if now >= self._until:
-            self._trusted_index = max(self._trusted_index or 0, reply.index)
-            return
-        if not reply.known_leader:
-            # No node can return without a leader, and stale reads must keep working.
-            return
-        # A reply can be the first sign of the repair, unless it is from a view that has not noticed the cut yet.
-        if now > self._changed_at + SILENCE_SECONDS:
-            self._until = min(self._until, now + RECOVERY_SECONDS)
-        if await self._has_new_failure(request, reply):
+    async def check(self, request: _Lookup, reply: _Reply) -> None:
+        if await self.is_incomplete(request, reply):
             raise RequestFailed(
                 "this agent was cut off from the servers, and nodes of this service have not synced yet; retry in a few seconds"
             )
 
-    async def _has_new_failure(self, request: _Lookup, reply: IndexedCheckServiceNodes | PreparedQueryExecuteResponse) -> bool:
+    async def is_incomplete(self, request: _Lookup, reply: _Reply) -> bool:
+        """Return whether the reply may omit live instances, or list them as failed."""
+        if request.datacenter not in ("", self._datacenter) or getattr(request, "peer_name", None):
+            return False
+        now = runtime.monotonic()
+        if now >= self._until:
+            self._trusted_index = max(self._trusted_index or 0, reply.index)
+            return False
+        if not reply.known_leader:
+            # No node can return without a leader, and stale reads must keep working.
+            return False
+        # A reply can be the first sign of the repair, unless it is from a view that has not noticed the cut yet.
+        if now > self._changed_at + SILENCE_SECONDS:
+            self._until = min(self._until, now + RECOVERY_SECONDS)
         if isinstance(reply, PreparedQueryExecuteResponse) or request.filter:
             # The server has already removed the failed instances from this reply.
-            name = (
-                reply.service
-                if isinstance(reply, PreparedQueryExecuteResponse)
-                else cast(ServiceSpecificRequest, request).service_name
-            )
+            name = getattr(reply, "service", None) or getattr(request, "service_name", "")
             local = await self._read(ServiceSpecificRequest(service_name=name, token=request.token, connect=request.connect))
             if not local.nodes:
                 # A prepared query may have its own token, which sees more. So trust only instances from another cluster.

@@ -14,13 +14,12 @@ import msgspec
 from discovery.base.error_kinds import ErrorKind
 from discovery.base.errors import RequestFailed
 from discovery.model.rpc import methods
-from discovery.model.rpc.delegate import LatestContact, NotifyingWatch, WatchedReply
+from discovery.model.rpc.delegate import WatchedReply
 from discovery.model.rpc.methods import Method
 from discovery.model.rpc.requests import Empty, RaftStatsReply
-from discovery.tasks import finish_by, runtime
+from discovery.tasks import finish_by
 
 from .cluster_tracker import ClusterTracker
-from .refresh_cache import MAX_SILENCE_SECONDS
 
 TIMEOUT_SECONDS: Final = 1.2
 """Basic timeout of a read for DNS.
@@ -28,7 +27,6 @@ TIMEOUT_SECONDS: Final = 1.2
 It allows a first TLS connection to a distant datacenter, but is shorter than any DNS client waits.
 """
 _MAX_TIMEOUT_SECONDS: Final = 4.5
-_MIN_CACHE_SECONDS: Final = 0.5
 _CONNECTIONS_PER_LOOKUP: Final = 3
 """Factor for the part of the timeout that depends on the distance to the servers.
 
@@ -61,35 +59,6 @@ async def limit_wait[Reply](servers: Servers, call: Coroutine[object, None, Repl
         return await finish_by(asyncio.get_running_loop().time() + seconds, call)
     except TimeoutError:
         raise RequestFailed(f"no server responded within {seconds:.1f} s", kind=ErrorKind.SERVER_UNREACHABLE) from None
-
-
-class _ExpiringWatch:
-    """Watch that also counts as fired once `contact` is too old. That calls no callback, because DNS polls its watches."""
-
-    def __init__(self, watch: NotifyingWatch, contact: LatestContact) -> None:
-        self._watch = watch
-        self._contact = contact
-        self._earliest = runtime.monotonic() + _MIN_CACHE_SECONDS
-
-    @property
-    def fired(self) -> bool:
-        return self._watch.fired or runtime.monotonic() >= max(self._contact.at + MAX_SILENCE_SECONDS, self._earliest)
-
-    def on_fire(self, callback: Callable[[], object]) -> None:
-        self._watch.on_fire(callback)
-
-    def cancel(self) -> None:
-        self._watch.cancel()
-
-
-def limit_silence[Reply](watched: WatchedReply[Reply]) -> WatchedReply[Reply]:
-    """Return the reply with a watch that also fires `MAX_SILENCE_SECONDS` after the last contact with the leader.
-
-    A view cannot tell cached responses when it may no longer answer, because that depends on the contact with all servers.
-    """
-    if watched.watch is None or watched.contact is None:
-        return watched
-    return WatchedReply(watched.reply, _ExpiringWatch(watched.watch, watched.contact))
 
 
 def track_cluster(

@@ -5,8 +5,6 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from discovery.base.errors import RequestFailed
-from discovery.client.reconnection import RECOVERY_SECONDS, Recovery
-from discovery.dns.cluster_tracker import ClusterTracker, KnownCluster
 from discovery.model.records import CRITICAL, PASSING, SERF_CHECK_ID, CheckServiceNode, HealthCheck, Node, NodeService
 from discovery.model.rpc.requests import (
     IndexedCheckServiceNodes,
@@ -14,6 +12,8 @@ from discovery.model.rpc.requests import (
     PreparedQueryExecuteResponse,
     ServiceSpecificRequest,
 )
+from discovery.reads.cluster_tracker import ClusterTracker, KnownCluster
+from discovery.reads.reconnection import RECOVERY_SECONDS, Recovery
 
 INSTANCE = CheckServiceNode(node=Node(node="n1"), service=NodeService(service="web"), checks=[])
 

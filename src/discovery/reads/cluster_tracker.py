@@ -34,11 +34,6 @@ SETTLE_SECONDS: Final = 600.0
 """Also the longest time for which a cluster counts as new if `serve_stale_for` is not set."""
 
 
-class UnknownToNewCluster(DiscoveryError):
-    def __init__(self) -> None:
-        super().__init__('the servers are a new cluster that does not know this name; run "discovery doctor"')
-
-
 class KnownCluster(msgspec.Struct, frozen=True):
     """Hashes of the trusted cluster (see `RaftStatsReply`), and of the new cluster that replaced it at a Unix time, if any."""
 
@@ -49,7 +44,7 @@ class KnownCluster(msgspec.Struct, frozen=True):
     in_use_since: float = math.inf
     """Unix time at which the new cluster came into use."""
     index_before_cut: int | None = None
-    """Set while the agent is cut off from the servers, or has just regained them. See `client/reconnection.py`."""
+    """Set while the agent is cut off from the servers, or has just regained them. See `reconnection.py`."""
 
 
 class ClusterTracker:

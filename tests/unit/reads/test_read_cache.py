@@ -12,17 +12,18 @@ from msgspec.structs import replace
 
 from discovery.acl.identity import PermissionDenied
 from discovery.base.errors import NoLeader
-from discovery.client.service_views import ViewReply
 from discovery.http.options import HttpOptions
-from discovery.http.request.read_cache import MAX_ENTRIES, ReadCache
 from discovery.model.records import CheckServiceNode, Node, NodeService
 from discovery.model.rpc import methods
 from discovery.model.rpc import requests as r
+from discovery.reads.records import MAX_CACHED
+from discovery.reads.view import ViewReply
 from tests.framework.waiting import wait_until
 from tests.unit.http.conftest import ApiHarness
 from tests.unit.http.fakes import META, FakeDelegate
-from tests.unit.http.identities import UNRESTRICTED, FakeIdentities
+from tests.unit.http.identities import FakeIdentities
 from tests.unit.local.helpers import run_ready_tasks, simulate
+from tests.unit.reads.helpers import create_cache
 
 TOKENS = ("", "a", "b", "c")
 RULES = ("", 'service_prefix "" { policy = "read" }')
@@ -91,7 +92,7 @@ async def test_permissions_lost_in_another_datacenter_change_the_cached_reply() 
 
     delegate, request = FakeDelegate(), r.ServiceSpecificRequest(datacenter="dc2", token="a")
     delegate.replies[methods.HEALTH_SERVICE_NODES] = read_instances
-    cache = ReadCache(delegate, FakeIdentities(a=""))
+    cache = create_cache(delegate, FakeIdentities(a=""))
     assert (await cache.get_refreshed(methods.HEALTH_SERVICE_NODES, request)).reply.nodes
     await wait_until(lambda: len(delegate.calls) > 1, "the refresh")
     assert (await cache.get_refreshed(methods.HEALTH_SERVICE_NODES, request)).reply.nodes == []
@@ -100,7 +101,7 @@ async def test_permissions_lost_in_another_datacenter_change_the_cached_reply() 
 
 async def test_refusal_removes_the_cached_result_of_a_prepared_query() -> None:
     delegate, method = FakeDelegate(), methods.PREPARED_QUERY_EXECUTE
-    cache = ReadCache(delegate, FakeIdentities(a=""))
+    cache = create_cache(delegate, FakeIdentities(a=""))
     delegate.replies[method] = r.PreparedQueryExecuteResponse(nodes=list_instances("secret"))
     await cache.get_simple(method, r.PreparedQueryExecuteRequest(datacenter="dc2", token="a"))
     delegate.replies[method] = PermissionDenied("Permission denied")
@@ -113,13 +114,13 @@ async def test_refusal_removes_the_cached_result_of_a_prepared_query() -> None:
 
 @pytest.mark.parametrize(("datacenter", "failovers"), [("", 0), ("dc1", 0), ("dc1", 1), ("dc2", 0)])
 async def test_prepared_query_follows_the_permissions_of_its_token_and_in_another_datacenter(
-    datacenter: str, failovers: int
+    datacenter: str, failovers: int, manual_clock
 ) -> None:
-    delegate, method, now = FakeDelegate(), methods.PREPARED_QUERY_EXECUTE, [0.0]
-    cache = ReadCache(delegate, FakeIdentities(a=""), lambda: now[0], datacenter="dc1")
+    delegate, method = FakeDelegate(), methods.PREPARED_QUERY_EXECUTE
+    cache = create_cache(delegate, FakeIdentities(a=""))
 
     async def is_visible(seconds: float, reply: object) -> bool:
-        now[0], delegate.replies[method] = seconds, reply
+        manual_clock.seconds, delegate.replies[method] = seconds, reply
         request = r.PreparedQueryExecuteRequest(datacenter=datacenter, token="a")
         return bool((await cache.get_simple(method, request)).reply.nodes)
 
@@ -143,7 +144,7 @@ class Source:
         self.first: tuple[int, str] | None = None
         """Index and node for queries that do not wait. By default, the node has the name of their token."""
         self.reply_type = r.IndexedCheckServiceNodes
-        self.cache = ReadCache(self.delegate, self.identities, asyncio.get_running_loop().time, datacenter="dc1")
+        self.cache = create_cache(self.delegate, self.identities)
 
     async def _reply(self, request: Any) -> r.IndexedCheckServiceNodes:
         waits = request.min_query_index and request.max_query_time != 1
@@ -276,7 +277,7 @@ def test_reply_is_dropped_when_its_reader_has_other_permissions() -> None:
 )
 def test_options_of_the_caller_share_one_stale_read(fields: Any) -> None:
     async def scenario(source: Source) -> None:
-        same: Any = {"node_meta_filters": {"a": "", "b": ""}}
+        same: Any = {"node_meta_filters": {"a": "", "b": ""}, "with_times": True}
         assert [await source.read("a", **same | fields), await source.read("b", **same)] == ["first for a"] * 2
         assert source.delegate.calls[0][1] == r.ServiceSpecificRequest(token="a", allow_stale=True, **same)
 
@@ -293,12 +294,14 @@ def test_options_of_the_caller_share_one_stale_read(fields: Any) -> None:
         ({"stale_if_error": 10 * SECOND, "query_id_or_name": "other"}, NoLeader(), None),
     ],
 )
-async def test_reply_of_ten_seconds_is_used_only_if_the_request_allows(fields: Any, reply: Any, expected: str | None) -> None:
-    delegate, method, times = FakeDelegate(), methods.PREPARED_QUERY_EXECUTE, [100.0]
-    cache, request = ReadCache(delegate, clock=lambda: times[-1], identities=UNRESTRICTED), r.PreparedQueryExecuteRequest()
+async def test_reply_of_ten_seconds_is_used_only_if_the_request_allows(
+    fields: Any, reply: Any, expected: str | None, manual_clock
+) -> None:
+    delegate, method = FakeDelegate(), methods.PREPARED_QUERY_EXECUTE
+    cache, request = create_cache(delegate), r.PreparedQueryExecuteRequest()
     delegate.replies[method] = "old"
     await cache.get_simple(method, request)
-    times.append(110)
+    manual_clock.seconds += 10
     delegate.replies[method] = reply
     with pytest.raises(NoLeader) if expected is None else nullcontext():
         assert (await cache.get_simple(method, replace(request, **fields))).reply == expected
@@ -306,10 +309,10 @@ async def test_reply_of_ten_seconds_is_used_only_if_the_request_allows(fields: A
 
 async def test_oldest_reply_leaves_a_full_cache() -> None:
     delegate, method = FakeDelegate(), methods.PREPARED_QUERY_EXECUTE
-    cache, delegate.replies[method] = ReadCache(delegate, identities=UNRESTRICTED), "reply"
-    for number in (*range(MAX_ENTRIES + 1), 1, 0):
+    cache, delegate.replies[method] = create_cache(delegate), "reply"
+    for number in (*range(MAX_CACHED + 1), 1, 0):
         await cache.get_simple(method, r.PreparedQueryExecuteRequest(query_id_or_name=str(number)))
-    assert [request.query_id_or_name for _, request in delegate.calls[-2:]] == [str(MAX_ENTRIES), "0"]
+    assert [request.query_id_or_name for _, request in delegate.calls[-2:]] == [str(MAX_CACHED), "0"]
 
 
 def test_query_that_is_ahead_of_the_cache_keeps_waiting_while_no_server_replies() -> None:

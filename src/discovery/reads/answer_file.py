@@ -1,27 +1,35 @@
 """File with the last known DNS answers, so that they survive a restart during an outage.
 
 It holds only the fields from which DNS records are built, because check output, service metadata and proxy configuration can
-contain secrets. Lookups are identified by a hash, because they contain the token. The format is a CRC-32, then MessagePack.
+contain secrets. The format is a CRC-32, then MessagePack.
 """
 
 import asyncio
+import hashlib
 import logging
 import zlib
 from collections.abc import Callable
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 from msgspec.structs import replace
 
 from discovery.model.records import MAINTENANCE, OVERALL_CHECK, CheckServiceNode, HealthCheck, NodeService, shows_maintenance
-from discovery.model.rpc.requests import IndexedCheckServiceNodes, IndexedNodeServices, NodeServices, PreparedQueryExecuteResponse
+from discovery.model.rpc.requests import (
+    IndexedCheckServiceNodes,
+    IndexedNodeServices,
+    NodeServices,
+    PreparedQueryExecuteResponse,
+    QueryOptions,
+)
 from discovery.model.selection.instances import PANIC_KEY, ZONE_KEY, find_locality, prefers_zone
 from discovery.storage.pending_files import PendingFiles
 from discovery.tasks import DATA_THREADS, cancel_task, start_task
 from discovery.telemetry import fields
 
 from .cluster_tracker import KnownCluster
+from .record import narrow_to_tag
 
 _log = logging.getLogger(__name__)
 
@@ -35,16 +43,32 @@ _BYTES_PER_SECOND: Final = 100_000
 StoredReply = IndexedCheckServiceNodes | IndexedNodeServices | PreparedQueryExecuteResponse
 _REPLY_TYPES: Final[tuple[type[StoredReply], ...]] = (IndexedCheckServiceNodes, IndexedNodeServices, PreparedQueryExecuteResponse)
 """Types of stored replies. The file refers to them by position."""
+_encoder: Final = msgspec.msgpack.Encoder(enc_hook=int)
 
 
 class Answer[Reply](msgspec.Struct, frozen=True):
-    """Stored reply, with the Unix time at which it was read. `stale_cache.py` explains the other fields."""
+    """A record of DNS, with the Unix time at which it was read. `key` is from `name_lookup`.
+
+    0.7.0 wrote and reads only the fields up to `inherited`, which names the inherited instances within `reply`.
+    """
 
     key: bytes
     reply: Reply
     read_at: float
     cluster_hash: str
     inherited: frozenset[tuple[str, str]]
+    read: bytes = b""
+    service: bytes = b""
+    """`Key.read` of the whole service, if its replies update this record."""
+    tag: str = ""
+
+
+def name_lookup(method: str, request: QueryOptions) -> bytes:
+    """Return the hash by which 0.7.0 finds an answer. It contains the token."""
+    return hashlib.sha256(method.encode() + _encoder.encode(replace(request, allow_stale=True, max_stale_duration=0))).digest()
+
+
+_Row = tuple[int, Answer[Any], msgspec.Raw]
 
 
 class Grant(msgspec.Struct, frozen=True):
@@ -53,6 +77,8 @@ class Grant(msgspec.Struct, frozen=True):
     sharing_key: str = ""
     rules_key: str = ""
     cluster_hash: str = ""
+    reads_all: bool | None = None
+    """Whether these permissions cover all instances. 0.7.0 did not save this."""
 
 
 class Contents(msgspec.Struct, frozen=True):
@@ -126,7 +152,7 @@ def _encode(contents: Contents) -> bytes:
     free_bytes = MAX_BYTES - _MAX_HEADER_BYTES
     for answer in contents.answers:
         kind = next(position for position, each in enumerate(_REPLY_TYPES) if isinstance(answer.reply, each))
-        row = encoder.encode((kind, replace(answer, reply=None), _strip_reply(answer.reply)))
+        row = encoder.encode((kind, replace(answer, reply=None), _strip_reply(narrow_to_tag(answer.reply, answer.tag))))
         if len(row) <= free_bytes:
             free_bytes -= len(row)
             rows.append(msgspec.Raw(row))
@@ -140,13 +166,8 @@ def _read(path: Path) -> Contents:
         body = file.read(MAX_BYTES)
     if zlib.crc32(body) != checksum:
         raise ValueError("the checksum does not match")
-    cluster, grant, rows = msgspec.msgpack.decode(
-        body, type=tuple[KnownCluster, Grant, list[tuple[int, Answer[None], msgspec.Raw]]]
-    )
-    answers = [
-        Answer(row.key, msgspec.msgpack.decode(reply, type=_REPLY_TYPES[kind]), row.read_at, row.cluster_hash, row.inherited)
-        for kind, row, reply in rows
-    ]
+    cluster, grant, rows = msgspec.msgpack.decode(body, type=tuple[KnownCluster, Grant, list[_Row]])
+    answers = [replace(row, reply=msgspec.msgpack.decode(reply, type=_REPLY_TYPES[kind])) for kind, row, reply in rows]
     return Contents(cluster, grant, answers)
 
 

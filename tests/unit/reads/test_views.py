@@ -14,8 +14,6 @@ from msgspec.structs import replace
 from discovery.acl.identity import PermissionDenied, is_refusal
 from discovery.acl.settings import AccessOptions
 from discovery.base.errors import DiscoveryError, NoLeader, RequestFailed
-from discovery.client import service_views
-from discovery.client.service_views import ViewReply
 from discovery.config.options import Options
 from discovery.daemon.client_mode import ClientMode
 from discovery.model.records import CheckServiceNode, Connect, HealthCheck, NodeService, Proxy
@@ -23,6 +21,9 @@ from discovery.model.records import Node as CatalogNode
 from discovery.model.rpc import methods
 from discovery.model.rpc import requests as r
 from discovery.model.rpc.delegate import WatchedReply
+from discovery.reads import condition, subscriptions
+from discovery.reads.condition import Condition
+from discovery.reads.view import ViewReply
 from discovery.telemetry import Metrics
 from discovery.transport.tls import Tls, TlsOptions
 from tests.framework.plugins.tiers import split_cases
@@ -32,6 +33,7 @@ from tests.framework.virtual.event_loop import in_virtual_time
 from tests.framework.waiting import wait_until
 from tests.unit.http.identities import FakeIdentities
 from tests.unit.local.helpers import run_ready_tasks
+from tests.unit.reads.helpers import create_views
 from tests.unit.server.access.tokens import ROOT, Tokens, start_protected_cluster
 
 READ = methods.HEALTH_SERVICE_NODES
@@ -42,7 +44,7 @@ MILLISECOND = 10**6
 
 @pytest.fixture(autouse=True)
 def resume_soon(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(service_views, "SPREAD_SECONDS", 0.02)
+    monkeypatch.setattr(subscriptions, "SPREAD_SECONDS", 0.02)
 
 
 class Client:
@@ -83,10 +85,13 @@ class Client:
         return task
 
     def count_waiting(self) -> int:
-        return sum(view.waiting for view in self.delegate.views._views.values())
+        return sum(view.waiting for view in self.delegate.subscriptions.views.values())
+
+    def list_conditions(self) -> list[Condition]:
+        return list(map(self.delegate.subscriptions.find_condition, self.delegate.subscriptions.views.values()))
 
     def list_views(self) -> list[str]:
-        return [key.name for key in self.delegate.views._views]
+        return [key.name for key in self.delegate.subscriptions.views]
 
     def disconnect(self) -> None:
         for address in self.mode._servers.in_order():
@@ -300,9 +305,7 @@ async def test_default_consistency_needs_a_leader(tmp_path: Path) -> None:
             watch = (await client.read_view(WEB)).watch
             assert watch is not None
             with follower.isolated():
-                await wait_until(
-                    lambda: not any(view.has_leader() for view in client.delegate.views._views.values()), "a heartbeat"
-                )
+                await wait_until(lambda: Condition.CURRENT not in client.list_conditions(), "a heartbeat")
                 assert watch.fired
                 with pytest.raises(DiscoveryError, match="No cluster leader"):
                     await client.read(WEB, min_query_index=1)
@@ -327,7 +330,7 @@ async def test_view_without_a_server_is_not_used_and_resumes_on_another(tmp_path
 
 
 async def test_late_view_answers_with_its_age(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(service_views, "SILENCE_SECONDS", 0.05)
+    monkeypatch.setattr(subscriptions, "SILENCE_SECONDS", 0.05)
     async with start_cluster(tmp_path, 1) as cluster, start_client(cluster) as client:
         await (await cluster.wait_for_reconciliation()).register("a", "web")
         watch = (await client.read_view(STALE)).watch
@@ -436,9 +439,9 @@ async def test_view_of_proxies_is_refused_once_their_service_is_hidden(tmp_path:
 
 
 async def test_views_are_limited_and_expire(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(service_views, "MAX_VIEWS", 2)
-    monkeypatch.setattr(service_views, "MAX_INSTANCES", 2)
-    monkeypatch.setattr(service_views, "REPEAT_SECONDS", 3600.0)
+    monkeypatch.setattr(subscriptions, "MAX_VIEWS", 2)
+    monkeypatch.setattr(subscriptions, "MAX_INSTANCES", 2)
+    monkeypatch.setattr(subscriptions, "REPEAT_SECONDS", 3600.0)
     async with start_cluster(tmp_path, 1) as cluster, start_client(cluster) as client:
         server = await cluster.wait_for_reconciliation()
         for node, name in ("aw", "bw", "ax", "ay", "az"):
@@ -455,7 +458,7 @@ async def test_views_are_limited_and_expire(tmp_path: Path, monkeypatch: pytest.
         assert list_nodes(await client.read(WEB, service_name="z", min_query_index=1)) == ["a"]
         assert sorted(client.list_views()) == ["x", "y"], "too many views"
 
-        monkeypatch.setattr(service_views, "UNUSED_SECONDS", 0.01)
+        monkeypatch.setattr(subscriptions, "UNUSED_SECONDS", 0.01)
         await wait_until(lambda: server.server.publisher.count_subscriptions() == 1, "the unused view to end")
         assert client.list_views() == ["x"]
         await server.register("b", "x")
@@ -484,10 +487,8 @@ class Scripted:
         self.resumed_from = (0, "")
         """Index and cursor of the latest subscription."""
         self.is_responding = True
-        source = service_views.Source(self._subscribe, lambda: self.is_responding, lambda: None)
-        self.views = service_views.Views(
-            Options(), source, self.identities, admit=lambda: True, metrics=Metrics(node="n"), rng=random.Random(0)
-        )
+        source = subscriptions.Source(self._subscribe, lambda: self.is_responding, lambda: None)
+        self.views, self.feeds = create_views(source, self.identities)
 
     async def _subscribe(self, request: r.ServiceSpecificRequest, cursor: str) -> Any:
         self.resumed_from = (request.min_query_index, cursor)
@@ -531,7 +532,7 @@ async def start_scripted(*, has_acls: bool = True, **fields: Any) -> AsyncIterat
     await scripted.send(5, "zx", is_snapshot=True)
     assert list_nodes((await first).reply) == ["x", "z"]
     yield scripted
-    await scripted.views.close()
+    await scripted.feeds.close()
 
 
 @pytest.mark.parametrize(
@@ -615,7 +616,7 @@ async def test_scripted_read_that_starts_a_view_waits_for_its_snapshot(rules: st
     if not rules:
         await scripted.send(5, is_snapshot=True, permissions=scripted.identities.find("b").authorizer.key)
     assert (type((await second).reply), list_nodes((await second).reply)) == (ViewReply, expected)
-    await scripted.views.close()
+    await scripted.feeds.close()
 
 
 @in_virtual_time
@@ -625,7 +626,7 @@ async def test_scripted_read_fails_instead_of_asking_a_server_that_sends_no_snap
     with pytest.raises(RequestFailed, match="no server has sent the instances of this service for 30 s"):
         await scripted.read_from_server()
     assert len(scripted.subscriptions) == 1
-    await scripted.views.close()
+    await scripted.feeds.close()
 
 
 @pytest.mark.parametrize(
@@ -651,6 +652,20 @@ async def test_scripted_late_view_answers_stale_reads_for_a_while_if_a_server_re
         assert await scripted.find(**{"allow_stale": True, "min_query_index": 0} | fields) == expected
         await scripted.send(5)
         assert await scripted.find(**{"allow_stale": True, "min_query_index": 0} | fields) == "xz"
+
+
+@pytest.mark.parametrize(("update", "lifetime"), [({}, 3), ({"known_leader": False}, 0.5), (None, 0.5)])
+@in_virtual_time
+async def test_scripted_reply_for_dns_expires_with_silence_and_soon_if_the_view_is_not_current(
+    update: Any, lifetime: float
+) -> None:
+    async with start_scripted() as scripted:
+        await (asyncio.sleep(4) if update is None else scripted.send(5, **update))
+        watch = (await scripted.views.read(replace(STALE, token="a"), mock.AsyncMock(), is_dns=True)).watch
+        await asyncio.sleep(lifetime - 0.1)
+        assert not watch.fired
+        await asyncio.sleep(0.2)
+        assert watch.fired
 
 
 @pytest.mark.parametrize(
@@ -711,23 +726,23 @@ async def test_scripted_token_does_not_inherit_what_the_new_rules_of_another_tok
     # The server applies the new rules of `a` before the agent learns of them, for example after a reconnect.
     await scripted.send(5, "z", is_snapshot=True, permissions="narrowed", results_filtered_by_acls=True)
     assert list_nodes((await first).reply) == ["z"]
-    scripted.views._retire(*scripted.views._views.values())
+    scripted.feeds._retire(*scripted.feeds.views.values())
     second = await scripted.read(token="b", allow_stale=True, min_query_index=0)
     await asyncio.sleep(1)
     await scripted.send(5, "xz", is_snapshot=True)
     assert list_nodes((await second).reply) == ["x", "z"]
-    await scripted.views.close()
+    await scripted.feeds.close()
 
 
 async def test_scripted_stale_read_is_forwarded_after_a_refusal_although_the_clock_advances(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """This needs the real clock: in virtual time, two consecutive readings are equal."""
-    monkeypatch.setattr(service_views, "_CATCH_UP_SECONDS", 0.0)
-    monkeypatch.setattr(service_views, "_MOVE_SECONDS", 0.0)
+    monkeypatch.setattr(condition, "CATCH_UP_SECONDS", 0.0)
+    monkeypatch.setattr(condition, "MOVE_SECONDS", 0.0)
     async with start_scripted() as scripted:
-        (view,) = scripted.views._views.values()
-        scripted.views._handle_error(view, NoLeader(), has_received=True)
+        (view,) = scripted.feeds.views.values()
+        scripted.feeds._handle_error(view, NoLeader(), has_received=True)
         async with asyncio.timeout(TIMEOUT):
             await scripted.read_from_server()
 
@@ -736,11 +751,11 @@ async def test_scripted_stale_read_is_forwarded_after_a_refusal_although_the_clo
 async def test_scripted_refused_view_subscribes_again_once_a_forwarded_read_finds_a_leader(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(service_views, "SPREAD_SECONDS", 2.0)
+    monkeypatch.setattr(subscriptions, "SPREAD_SECONDS", 2.0)
     async with start_scripted() as scripted:
         # Every pause has its maximum length.
-        monkeypatch.setattr(scripted.views._rng, "uniform", max)
-        with mock.patch.object(scripted.views, "_apply", side_effect=NoLeader):
+        monkeypatch.setattr(scripted.feeds._rng, "uniform", max)
+        with mock.patch.object(scripted.feeds, "_apply", side_effect=NoLeader):
             for seconds in (2, 4, 8, 3):
                 await scripted.send(5)
                 await asyncio.sleep(seconds + 0.1)

@@ -8,12 +8,12 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from discovery.dns.answer_file import FILE_NAME, MAX_BYTES, Answer, AnswerFile, Contents, Grant, StoredReply, _strip_instance
-from discovery.dns.cluster_tracker import KnownCluster
 from discovery.dns.options import DnsOptions
 from discovery.dns.wire import AAAA, ANY, CNAME, RD, SRV, TXT, A, Query
 from discovery.model.records import MAINTENANCE, OVERALL_CHECK, CheckServiceNode, HealthCheck, Node, NodeService
 from discovery.model.rpc.requests import IndexedCheckServiceNodes
+from discovery.reads.answer_file import FILE_NAME, MAX_BYTES, Answer, AnswerFile, Contents, Grant, StoredReply, _strip_instance
+from discovery.reads.cluster_tracker import KnownCluster
 from discovery.validation.dns_names import parse_name
 from tests.framework.plugins.tiers import split_examples
 from tests.framework.samples.instances import INSTANCES, LOCALITIES, SECRET
