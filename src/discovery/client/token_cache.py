@@ -11,11 +11,16 @@ fails it, so the reply is current. An example:
 3. An operator changes a policy or deletes the token. The blocking query returns, and the change applies within a second.
 4. If no server confirms the token, the stored permissions remain valid for the cache's TTL. Then `acl.down_policy` decides.
    Unless that is `allow`, the agent never accepts a token that no server has returned before.
+
+An unknown token that keeps being used gets such a query too. Its callers then cost the servers nothing, and it works as soon as
+an operator creates it.
 """
 
 import asyncio
 import logging
+import math
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from functools import partial
 from typing import Final
 
@@ -35,6 +40,7 @@ from discovery.base.bounded_map import BoundedMap
 from discovery.base.errors import DiscoveryError, RequestFailed
 from discovery.model.acl import Permissions, PermissionsRequest
 from discovery.model.blocking_waits import MAX_JITTER_FACTOR
+from discovery.model.rpc.requests import replace_options
 from discovery.syntax.duration import Nanoseconds
 from discovery.tasks import BackgroundTasks, OrderedSet, Pacing, cancel_task, follow, keep_running, runtime
 from discovery.telemetry import Sample, fields
@@ -56,6 +62,9 @@ They are short, so that a token that was deleted during an outage stops working 
 """
 _GRACE_SECONDS: Final = 5.0
 _MIN_WAIT_SECONDS: Final = 1.0
+_UNKNOWN_CAPACITY: Final = 64
+_UNKNOWN_SECONDS: Final = 5.0
+"""Time without uses after which an unknown token is forgotten. It also limits the delay if no server reports its creation."""
 
 ReadPermissions = Callable[[PermissionsRequest], Awaitable[Permissions]]
 
@@ -109,6 +118,9 @@ class ClientIdentityResolver:
         self._wall_clock = wall_clock
         self._authorizers = AuthorizerCache(allow_by_default=options.allow_by_default)
         self._known: BoundedMap[str, _Known] = BoundedMap(_CAPACITY)
+        self._unknown_uses: BoundedMap[str, float] = BoundedMap(_CAPACITY)
+        self._awaited: set[str] = set()
+        """Unknown tokens for whose creation a query waits."""
         self._listeners: dict[str, OrderedSet[Callable[[], None]]] = {}
         self._lookups: dict[str, asyncio.Task[Identity]] = {}
         self._tasks = BackgroundTasks()
@@ -127,6 +139,9 @@ class ClientIdentityResolver:
             if known is not None and known.task is not None:
                 known.used_at = self._clock()
                 return self._decide(known)
+            if secret in self._awaited:
+                self._unknown_uses.put(secret, self._clock())
+                raise TokenUnknown
             lookup = self._lookups.get(secret)
             if lookup is None:
                 lookup = self._lookups[secret] = self._tasks.spawn(self._look_up(secret), expected=(DiscoveryError,))
@@ -206,8 +221,32 @@ class ClientIdentityResolver:
             self._forget(secret)
             if self._options.report_only:
                 return self._identify(Permissions(accessor_id=UNKNOWN_ACCESSOR))
+            if self._is_in_use(secret) and len(self._awaited) < _UNKNOWN_CAPACITY:
+                self._awaited.add(secret)
+                self._tasks.spawn(self._await_creation(secret, reply))
+            self._unknown_uses.put(secret, self._clock())
             raise TokenUnknown
         return self._use(secret, self._store(secret, reply, self._clock()), is_connected=True)
+
+    def _is_in_use(self, unknown: str) -> bool:
+        return self._clock() - self._unknown_uses.get(unknown, -math.inf) < _UNKNOWN_SECONDS
+
+    async def _await_creation(self, secret: str, reply: Permissions) -> None:
+        """Wait until a token exists, is no longer used, or no server can tell. The next use then asks a server again."""
+        request = PermissionsRequest(
+            datacenter=self._datacenter, token=secret, max_query_time=Nanoseconds(int(_UNKNOWN_SECONDS * 1e9))
+        )
+
+        async def read(index: int) -> int | None:
+            async with asyncio.timeout(_UNKNOWN_SECONDS + _GRACE_SECONDS):
+                changed = await self._wait(replace_options(request, min_query_index=index))
+            return changed.index if self._is_in_use(secret) and not changed.found else None
+
+        try:
+            with suppress(DiscoveryError, TimeoutError):
+                await follow(read, _PACING, index=max(1, reply.index))
+        finally:
+            self._awaited.remove(secret)
 
     async def _look_up_without_leader(self, secret: str) -> Identity:
         """Resolve a token with a stale read, after the normal read has failed.

@@ -22,7 +22,7 @@ from typing import Final, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from discovery.acl.identity import Identity
+from discovery.acl.identity import Identity, TokenUnknown
 from discovery.acl.instances import is_filtered_for
 from discovery.acl.permissions import SERVICE, Access
 from discovery.base.error_kinds import ErrorKind
@@ -156,7 +156,9 @@ class Views:
             return None
         try:
             identity = await self._identities.resolve(request.token)
-        except DiscoveryError:
+        except DiscoveryError as error:
+            if isinstance(error, TokenUnknown) and request.allow_stale and not self._is_remote(request):
+                raise
             return None
         if request.connect and not identity.authorizer.allows(SERVICE, Access.READ, request.service_name):
             # A server rejects this request, but its subscription would be empty.

@@ -311,3 +311,16 @@ def test_view_stops_answering_once_no_server_responds(
         site.run(0.5 if fault == "killed" else 6)
         assert site.client.dns("web.service.consul").header.rcode == RCODE.SERVFAIL
         assert site.client.status_of("GET", f"{PATH}&stale", timeout=60)[0] == 500
+
+
+def test_stale_reads_with_an_unknown_token_cost_a_fixed_amount(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, work: Counter[str]
+) -> None:
+    path = "/v1/health/service/web?stale&token=22222222-7b3c-4d58-9e21-0c4b8f7a6d13"
+    with run_site(tmp_path, monkeypatch, work, 1) as site:
+        for _ in range(100):
+            assert site.client.status_of("GET", path)[0] == 403
+            current_back_end().sleep(0.1)
+        assert work["Health.ServiceNodes"] + work["Internal.Permissions"] <= 10
+        site.cluster.leader().http("PUT", "/v1/acl/token", {"SecretID": path.rpartition("=")[2]})
+        until(lambda: site.client.status_of("GET", path)[0] == 200, "the new token", 0.2)

@@ -101,6 +101,31 @@ async def test_server_is_asked_once_and_reports_changes() -> None:
     await resolver.close()
 
 
+async def test_unknown_token_in_use_costs_no_requests_and_works_once_it_is_created() -> None:
+    servers = Servers()
+    resolver = create(servers, Clock())
+    for _ in range(50):
+        with pytest.raises(TokenUnknown):
+            await resolver.resolve("new")
+    assert len(servers.requests) == 2
+    servers.rules["new"] = ""
+    servers.change()
+    await run_tasks()
+    assert await resolver.resolve("new")
+    await resolver.close()
+
+
+async def test_many_unknown_tokens_keep_few_queries_open() -> None:
+    servers = Servers()
+    resolver = create(servers, Clock())
+    before = len(asyncio.all_tasks())
+    for number in range(1000):
+        with pytest.raises(TokenUnknown):
+            await resolver.resolve(str(number // 2))
+    assert len(asyncio.all_tasks()) - before == 64
+    await resolver.close()
+
+
 async def test_unknown_token_is_checked_with_the_leader_and_not_remembered() -> None:
     servers = Servers()
     resolver = create(servers, Clock())
