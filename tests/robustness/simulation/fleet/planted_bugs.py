@@ -31,6 +31,7 @@ from discovery.model.server_members import Member
 from discovery.raft.core import Raft
 from discovery.reads import records
 from discovery.reads.cluster_tracker import ClusterTracker, KnownCluster
+from discovery.reads.last_known import LastKnown
 from discovery.reads.reconnection import Recovery
 from discovery.replication.leadership_transfer import Handover, WriteTimes
 from discovery.replication.replica import Replica
@@ -247,6 +248,7 @@ OUTDATED_BUGS: Final[dict[str, dict[tuple[object, str], object]]] = {
     "isolated-reporter-stays": {(LivenessReports, "_is_isolated"): lambda reports, **_: False},
     "rebuilt-cluster-stays-distrusted": {(ClusterTracker, "_is_distrusted"): _distrust_until_answers_expire},
     "answer-file-used-before-join": {(DnsServer, "_wait_for_servers"): _agree},
+    "dns-keeps-own-copy": {(LastKnown, "_list_kept"): lambda *_: ()},
     "old-failure-counts-after-restart": {(Recovery, "_has_failed_in_cut"): _has_failed_at_any_time},
 }
 """The same for protections that keep a wrong answer although the agent can reach a leader."""
@@ -289,6 +291,7 @@ NEEDS: Final = {
     "isolated-reporter-stays": "keep_only_rpc",
     "rebuilt-cluster-stays-distrusted": "rebuild_cluster",
     "answer-file-used-before-join": "restart_with_old_answers",
+    "dns-keeps-own-copy": "lose_servers_after_failover",
     "old-failure-counts-after-restart": "restart_before_network",
 }
 """Parts and steps without which a bug hardly shows, for `rank_seeds`. Any seed can find the other bugs.

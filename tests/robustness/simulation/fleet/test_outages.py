@@ -13,6 +13,7 @@ _OUTAGES: Final = ("block_gossip_of_leader", "block_direction", "pause_servers",
 _SITUATIONS: Final = {
     "pause_primary": "replaced primary omitted",
     "keep_only_rpc": "unreachable client with RPC omitted",
+    "lose_servers_after_failover": "order of answers without a leader",
     "rebuild_cluster": "current answer of a rebuilt cluster",
     "restart_with_old_answers": "current answer of a starting agent",
     "restart_before_network": "unreachable machine omitted",
@@ -52,4 +53,5 @@ def test_answers_are_current_while_an_agent_reaches_a_leader(name: str) -> None:
 def test_outage_finds_the_planted_bug(bug: str) -> None:
     with plant(bug):
         result = _simulate_outage(NEEDS[bug])
-    assert ("omits the live instance" if bug in OUTAGE_BUGS else "is not current") in result.failure, result.describe()
+    expected = "is older than before" if bug == "dns-keeps-own-copy" else "is not current"
+    assert ("omits the live instance" if bug in OUTAGE_BUGS else expected) in result.failure, result.describe()

@@ -18,6 +18,7 @@ from discovery.reads.reconnection import RECOVERY_SECONDS
 from tests.framework.agents import SERF_PORT, SERVER_PORT
 from tests.robustness.simulation.fleet.fleet import ANSWER_SECONDS, CONNECTED_SECONDS, Fault, Machine, Part
 from tests.robustness.simulation.fleet.invariants.current_answers import (
+    CACHED,
     MAX_ROUND_TRIP_SECONDS,
     MIN_REPORTING_CLIENTS,
     MOVING,
@@ -178,6 +179,26 @@ class Outages(Part):
         for machine in (client, successor):
             fleet.call(machine, "PUT", f"/v1/agent/service/deregister/{PRIMARY}")
         answers.forbid(new)
+
+    @fault(4)
+    def lose_servers_after_failover(self, rng: random.Random) -> None:
+        """Move a service that a client has last resolved a while ago, but follows with `?cached`. Then lose all servers."""
+        fleet, answers = self.fleet, self._answers
+        self._prepare_clients(1)
+        client = self._pick_client_with_file(rng)
+        self._move(MOVING)
+        answers.ask_everything([client])
+        # The background lookups would bring DNS up to date.
+        answers.rest()
+        fleet.sleep(_OUTAGE_SECONDS / 2)
+        self._move(MOVING)
+        fleet.run(answers.ask(client, MOVING, CACHED))
+        stop = rng.choice([fleet.stop, fleet.find_part(Faults).pause_machine])
+        for server in fleet.servers:
+            stop(server)
+        fleet.sleep(2 * ANSWER_SECONDS)
+        self._keep_asking(client, _RETURN_SECONDS)
+        self._end_outage()
 
     def _announce_primary(self, machine: Machine) -> Instance:
         instance = self._answers.add(PRIMARY)

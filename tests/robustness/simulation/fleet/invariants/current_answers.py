@@ -40,6 +40,7 @@ from tests.robustness.simulation.fleet.steps import operation
 from tests.robustness.simulation.fleet.workloads.background import Background
 from tests.robustness.simulation.fleet.workloads.watchers import Watcher
 
+from .answer_order import AnswerOrder
 from .live_instances import LiveInstances
 
 RESIDENT: Final = "resident"
@@ -54,7 +55,8 @@ MAX_ROUND_TRIP_SECONDS: Final = ANSWER_SECONDS / 50
 """Latency up to which a link counts as working. A lookup may need many round trips, for example to open a connection."""
 _NAMES: Final = (RESIDENT, MOVING, PRIMARY)
 _DNS: Final = "DNS"
-_KINDS: Final = (_DNS, "?passing", "?stale&passing", "?cached&passing")
+CACHED: Final = "?cached&passing"
+_KINDS: Final = (_DNS, "?passing", "?stale&passing", CACHED)
 _EXTERNAL_NODE: Final = {"Node": "external", "Address": "192.0.2.9"}
 _LOOKUP_SECONDS: Final = CLIENT_RESPONSE_SECONDS + ANSWER_SECONDS
 _MOVE_CHANCE: Final = 0.15
@@ -95,6 +97,7 @@ class CurrentAnswers(Background):
         "unreachable machine omitted",
         "unreachable client with RPC omitted",
         "replaced primary omitted",
+        "order of answers without a leader",
     )
     pause_seconds = 1.0
 
@@ -116,6 +119,7 @@ class CurrentAnswers(Background):
         self._is_restoring = False
         self._is_rebuilt = False
         self.distrusted_until = 0.0
+        self._order = AnswerOrder()
 
     def configure(self, machine: Machine) -> None:
         self._residents[machine] = port = self._create_port()
@@ -172,10 +176,12 @@ class CurrentAnswers(Background):
             self._instances = {name: [] for name in _NAMES}
             self._servers_changed_at = self.fleet.now()
             self._is_restoring = False
+            self._order.reset(self.fleet.machines, self.fleet.now() + CONNECTED_SECONDS)
 
     def on_data_lost(self, machine: Machine) -> None:
         if not any(server.data_dir.exists() for server in self.fleet.servers):
             self.distrusted_until = math.inf
+            self._order.reset(self.fleet.machines, self.fleet.now())
             for instances in self._instances.values():
                 for instance in instances:
                     self.forbid(instance)
@@ -194,6 +200,7 @@ class CurrentAnswers(Background):
         fleet = self.fleet
         self._update()
         self._fault_changed_at[machine] = fleet.now()
+        self._order.reset([machine], fleet.now())
         self._unintroduced |= {pair for each in fleet.machines if not self._has_gossip(pair := frozenset({machine, each}))}
         if machine.is_server:
             self._servers_changed_at = fleet.now()
@@ -350,6 +357,12 @@ class CurrentAnswers(Background):
             has_responded = response.status > 0
             found = {entry["Service"]["Port"] for entry in response.json()} if response.status == 200 else str(response)
         self._judge(machine, name, kind, asked_at, found)
+        has_record = kind == CACHED or (kind == _DNS and "dns_config" in machine.config)
+        is_same_cluster = not self._is_restoring and asked_at >= self.distrusted_until
+        if name == MOVING and has_record and is_same_cluster and not (machine.is_server or isinstance(found, str)):
+            if problem := self._order.judge(machine, kind, found, asked_at, self.fleet.now()):
+                self.complain(f"{kind} for {name} on {machine} at {asked_at:.3f} is older than before: {problem}", lambda: False)
+            self.count("order of answers without a leader", not self._can_reach_leader(machine))
         return has_responded
 
     def _judge(self, machine: Machine, name: str, kind: str, asked_at: float, found: set[int] | str) -> None:
