@@ -48,6 +48,8 @@ _MAX_LAG_SECONDS: Final = 10.0
 """Maximum time for which reads wait for the view to reach an index that this agent has returned."""
 _NOT_CURRENT: Final = ("not current",)
 """Topic that fires soon after DNS has got a reply from a view that is not current, because no event marks the end of that."""
+_MIN_CONFIRMED_NS: Final = 10**7
+"""Lowest `max_stale` for which a view asks for a confirmation. With less, that would expire before it is used."""
 _NO_NODE: Final = {"consul-confirmation": "none"}
 """Metadata that no node has, because the prefix is reserved."""
 
@@ -203,7 +205,7 @@ class Views:
         return Action.WAIT if is_lagging or (view.reply_index < request.min_query_index and not read.is_due) else action
 
     def _needs_confirmation(self, view: View, request: ServiceSpecificRequest) -> bool:
-        return 0 < request.max_stale_duration < view.measure_age_ns() and not request.min_query_index
+        return _MIN_CONFIRMED_NS <= request.max_stale_duration < view.measure_age_ns() and not request.min_query_index
 
     async def _confirm(self, view: View) -> None:
         """Ask the leader for the service's index without its instances, which shows whether the view is still current."""

@@ -106,8 +106,8 @@ def test_cache_drops_the_data_of_a_lost_cluster(tmp_path: Path, back_end: BackEn
         server.kill()
         back_end.sleep(15)
         shutil.rmtree(server.data_dir / "raft")
-        server.start()
-        until(lambda: not read(query).value, "the empty catalog", 40)
+        register(server.start().ready(), "new")
+        until(lambda: len(read(query).value) == 1, "the new catalog, which has a lower index", 40)
 
 
 def test_lagging_follower_returns_no_older_result(tmp_path: Path) -> None:

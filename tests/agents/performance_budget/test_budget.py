@@ -36,13 +36,13 @@ def test_file_has_exactly_the_operations_that_are_counted() -> None:
 
 
 def test_extra_rpc_in_a_lookup_exceeds_the_budget(cluster: CountedCluster) -> None:
-    use_views = ClientDelegate._use_views
+    look_up = ClientDelegate._call
 
     async def ask_for_leader_first(delegate: ClientDelegate, *arguments: Any, **keywords: Any) -> Any:
-        await delegate.call(STATUS_LEADER, DCSpecificRequest(datacenter="dc1", allow_stale=True))
-        return await use_views(delegate, *arguments, **keywords)
+        await delegate.call_unmetered(STATUS_LEADER, DCSpecificRequest(datacenter="dc1", allow_stale=True))
+        return await look_up(delegate, *arguments, **keywords)
 
-    with mock.patch.object(ClientDelegate, "_use_views", ask_for_leader_first):
+    with mock.patch.object(ClientDelegate, "_call", ask_for_leader_first):
         deviations = "\n".join(list_deviations("first_dns_lookup", measure(cluster, "first_dns_lookup").figures))
     assert " calls " in deviations
     assert " messages " in deviations
