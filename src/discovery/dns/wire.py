@@ -8,6 +8,7 @@ module. Names are tuples of labels without the root, in the sender's letter case
 import functools
 import struct
 from collections.abc import Iterable
+from contextlib import suppress
 from typing import Final
 
 import msgspec
@@ -382,7 +383,14 @@ def encode_opt(edns: Edns, scoped: bool) -> bytes:
 
 
 def encode_error(packet: bytes, rcode: int) -> bytes:
-    """Return a response without a question section, for a query that was not decoded."""
+    """Return an error response to a packet that may be malformed.
+
+    SERVFAIL repeats the question of a valid query, because resolvers discard it otherwise (RFC 5452, section 9.1). The other
+    codes mean that the query was not understood, so they have only a header.
+    """
+    if rcode == SERVFAIL:
+        with suppress(MalformedMessage):
+            return encode_response(parse_query(packet), Response(rcode=rcode, answer=[], authority=[], additional=[]))
     flags = int.from_bytes(packet[2:4])
     return packet[:2] + (QR | flags & (OPCODE | RD) | rcode).to_bytes(2) + bytes(8)
 

@@ -3,6 +3,7 @@
 import asyncio
 
 import dns.message
+import dns.name
 import dns.rcode
 import pytest
 
@@ -42,3 +43,20 @@ async def test_flood_waits_for_other_clients_and_leaves_them_time(monkeypatch: p
         )
         assert codes[FLOODER][80:] + codes[OTHER] == [dns.rcode.NOERROR] * 21
         assert not client.server._waiting
+
+
+@pytest.mark.parametrize("use_edns", [False, True])
+@pytest.mark.parametrize("name", [b"wEb.Service.consul", b"\xc3\xa9.node.consul", b"a." * 126 + b"b", b"."])
+async def test_overloaded_server_repeats_the_question(monkeypatch: pytest.MonkeyPatch, name: bytes, use_edns: bool) -> None:
+    """Resolvers discard a response with a different question (RFC 5452, section 9.1), and wait for their timeout."""
+    monkeypatch.setattr(server_module, "MAX_IN_FLIGHT", 0)
+    query = dns.message.make_query(dns.name.from_text(name), "SRV", use_edns=use_edns)
+    packet, responses = query.to_wire(), []
+    async with running_server(reference_catalog()) as client:
+        for each in (packet, packet[:-1]):
+            client.server.handle_query(each, "10.0.0.1", responses.append, tcp=False)
+    response = dns.message.from_wire(responses[0])
+    assert (response.id, response.rcode(), response.edns) == (query.id, dns.rcode.SERVFAIL, query.edns)
+    assert [(each.name.labels, each.rdtype) for each in response.question] == [(query.question[0].name.labels, 33)]
+    assert len(responses[0]) <= len(packet)
+    assert len(responses[1]) == 12
