@@ -7,6 +7,7 @@ import sys
 from collections.abc import Callable
 from contextlib import suppress
 from functools import cache
+from itertools import product
 from pathlib import Path
 from typing import Final
 lazy import ctypes
@@ -80,7 +81,10 @@ def _read_allocator_reports() -> bytes:
 
 
 def read_memory_limit(root: Path = Path("/")) -> int:
-    """Return the bytes that this process may use: the machine's memory, or the lowest limit of its control groups."""
+    """Return the bytes that this process may use: the machine's memory, or the lowest limit of its control groups.
+
+    `memory.high` counts too, because the kernel stalls a process above it (Linux, admin-guide/cgroup-v2).
+    """
     limits = [os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")]
     try:
         groups = (root / "proc/self/cgroup").read_text().splitlines()
@@ -89,8 +93,8 @@ def read_memory_limit(root: Path = Path("/")) -> int:
     for _, controller, group in (line.split(":", 2) for line in groups):
         if controller in ("", "memory"):
             own = Path(group.lstrip("/"))
-            name = "memory.limit_in_bytes" if controller else "memory.max"
-            for directory in (own, *own.parents):
+            names = ["memory.limit_in_bytes"] if controller else ["memory.max", "memory.high"]
+            for directory, name in product((own, *own.parents), names):
                 # A container sees only some of these files, and "max" means that there is no limit.
                 with suppress(OSError, ValueError):
                     limits.append(int((root / "sys/fs/cgroup" / controller / directory / name).read_text()))
