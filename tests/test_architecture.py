@@ -153,6 +153,8 @@ PRELOADED_IMPORTS = {
     "features.mesh.agent": {"features.mesh.leader.bootstrap_trial", "features.mesh.validation"},
     # The validation of the configuration has imported it.
     "features.mesh.rpc": {"features.mesh.validation"},
+    # Handlers call `load_parser` before they parse a filter on the event loop.
+    "syntax.filters.syntax": {"syntax.filters.parser"},
     # `_LateProbe` loads the module from this table before it creates the probe.
     "local.checks.factory": {name.removeprefix("discovery.") for name in _LIBRARY_MODULES.values()},
 }

@@ -1,6 +1,5 @@
 """Filter expressions on the event loop, for the HTTP API and for RPC. `syntax.filters` parses and evaluates them."""
 
-import asyncio
 from collections.abc import Sequence
 from typing import Any
 
@@ -19,14 +18,12 @@ from discovery.model.rpc.requests import (
     ServiceDumpRequest,
 )
 from discovery.syntax.filters.evaluation import compile_filter
-from discovery.syntax.filters.syntax import get_parser
-from discovery.tasks import in_batches
+from discovery.tasks import in_batches, load_module
 
 
 async def load_parser() -> None:
     """Create the parser in a thread, unless this has been done. Call it before `compile_filter` on the event loop."""
-    if not get_parser.cache_info().currsize:
-        await asyncio.to_thread(get_parser)
+    await load_module("discovery.syntax.filters.parser")
 
 
 async def apply_filter[T](expression: str, record_type: type, items: Sequence[T]) -> list[T]:

@@ -8,12 +8,14 @@ from discovery.model.rpc.requests import NodeInfo
 from discovery.syntax.filters.evaluation import compile_filter
 from discovery.syntax.filters.syntax import FilterError
 from discovery.tasks import Pauses
+from discovery.transport.filtering import load_parser
 
 _FILTERED_BY_CONSUL: Final = (CheckServiceNode, ServiceNode, HealthCheck, Node, NodeService, AgentService, NodeInfo, MemberInfo)
 
 
 async def is_for_other_records(expression: str) -> bool:
     """Return whether an expression fits the records of the catalog or the agent. If not, it has a mistake such as a typo."""
+    await load_parser()
     pauses = Pauses()
     for record_type in _FILTERED_BY_CONSUL:
         try:

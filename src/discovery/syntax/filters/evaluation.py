@@ -18,7 +18,8 @@ import msgspec
 from discovery.syntax.go_text import go_quote, parse_bool
 from discovery.syntax.regular_expressions import InvalidPattern, PatternBudget
 
-from .syntax import And, Comparison, Expression, FilterError, Not, Or, parse_filter
+from .expressions import And, Comparison, Expression, Not, Or
+from .syntax import FilterError, parse_filter
 
 Predicate = Callable[[Any], bool]
 Adapter = Callable[[Comparison, Predicate], Predicate]

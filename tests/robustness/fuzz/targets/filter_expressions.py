@@ -12,7 +12,8 @@ from msgspec.structs import fields
 from discovery.model.agent import AgentService
 from discovery.model.records import CheckServiceNode, HealthCheck, Node, NodeService, ServiceNode
 from discovery.syntax.filters.evaluation import compile_filter
-from discovery.syntax.filters.syntax import MAX_DEPTH, And, Comparison, Expression, FilterError, Not, parse_filter
+from discovery.syntax.filters.expressions import And, Comparison, Expression, Not
+from discovery.syntax.filters.syntax import MAX_DEPTH, FilterError, parse_filter
 from tests.framework.samples.filters import INSTANCE, WEB
 from tests.robustness.fuzz.target import Target
 

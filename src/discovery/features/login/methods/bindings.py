@@ -21,7 +21,8 @@ from discovery.model.acl import (
 )  # fmt: skip
 from discovery.server.access.tokens import check_name
 from discovery.syntax.filters.evaluation import Predicate, compile_filter
-from discovery.syntax.filters.syntax import Comparison, FilterError
+from discovery.syntax.filters.expressions import Comparison
+from discovery.syntax.filters.syntax import FilterError
 from discovery.transport.filtering import load_parser
 
 from .attributes import JWT, OIDC, Attributes, JwtFields, ServiceAccount, from_claims, from_service_account

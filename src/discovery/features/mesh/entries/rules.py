@@ -19,7 +19,8 @@ from discovery.model.mesh.config_entries import FIXED_NAMES, WILDCARD, round_wei
 from discovery.model.records import is_empty
 from discovery.syntax.duration import decode_duration
 from discovery.syntax.field_names import match_names
-from discovery.syntax.filters.syntax import Comparison, Expression, FilterError, Not, parse_filter
+from discovery.syntax.filters.expressions import Comparison, Expression, Not
+from discovery.syntax.filters.syntax import FilterError, parse_filter
 from discovery.syntax.regular_expressions import InvalidPattern, PatternBudget
 from discovery.validation.problems import refuse_added
 
