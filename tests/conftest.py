@@ -17,7 +17,7 @@ from tests.framework.namespaces import isolate_process
 from tests.framework.plugins import back_ends
 from tests.framework.plugins.shares import Share, Twins
 from tests.framework.plugins.skips import SkipCheck
-from tests.framework.plugins.slowest_files import CostMeter, CostsByDirectory, LongestFirst, SlowestFiles
+from tests.framework.plugins.slowest_files import CostMeter, CostsByDirectory, EarlyFailures, LongestFirst, SlowestFiles
 from tests.framework.steady_clock import use_steady_clock
 from tests.framework.virtual.event_loop import START_TIME, ManualClock
 
@@ -131,7 +131,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--effect-of", metavar="SETTING", help="run only the tests whose mark effect_of names this setting")
     parser.addoption("--share", metavar="K/N", help="divide the tests into N shares, and run only share K, counted from 1")
     parser.addoption("--twins", metavar="K/N", help="run only share K of the cases that repeat virtual time on real processes")
-    parser.addoption("--slowest-files", type=int, default=0, metavar="N", help="print the N slowest files and CPU times")
+    parser.addoption("--slowest-files", type=int, default=0, metavar="N", help="print failures at once, and the N slowest files")
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
@@ -173,3 +173,4 @@ def pytest_configure(config: pytest.Config) -> None:
     if not is_worker and (count := config.getoption("slowest_files")):
         config.pluginmanager.register(SlowestFiles(count))
         config.pluginmanager.register(CostsByDirectory())
+        config.pluginmanager.register(EarlyFailures(config))

@@ -1,6 +1,7 @@
-"""The test files that take longest. Each file runs in one process, so these decide how long a run takes."""
+"""Order and reports of a long run. Each file runs in one process, so the slowest files decide how long the run takes."""
 
 import os
+import re
 from collections import defaultdict
 from collections.abc import Generator
 from typing import Any, Final
@@ -74,6 +75,21 @@ class SlowestFiles:
         terminalreporter.write_sep("=", f"slowest files, of {sum(self._seconds.values()):.0f} s in all processes")
         for name, seconds in sorted(self._seconds.items(), key=lambda item: -item[1])[: self._count]:
             terminalreporter.write_line(f"{seconds:7.1f} s  {name}")
+
+
+class EarlyFailures:
+    """Plugin that names each failure at once. pytest does that only at the end, which a cancelled run never reaches."""
+
+    def __init__(self, config: pytest.Config) -> None:
+        self._config = config
+
+    @pytest.hookimpl(trylast=True)
+    def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
+        if report.failed:
+            text = crash.message if (crash := getattr(report.longrepr, "reprcrash", None)) else str(report.longrepr)
+            # For a missing fixture, the error follows the source of the test.
+            first_line = (re.findall(r"^E +(.+)", text, re.MULTILINE) or [text.strip().partition("\n")[0]])[0]
+            self._config.get_terminal_writer().write(f"\nfailure in {report.nodeid}: {first_line:.300}\n", flush=True)
 
 
 def _read_costs() -> dict[str, float]:

@@ -1,5 +1,7 @@
-"""The report of the slowest files."""
+"""The reports of a long run."""
 
+import os
+import subprocess
 import sys
 from pathlib import Path
 from unittest import mock
@@ -7,6 +9,7 @@ from unittest import mock
 import pytest
 
 from tests.framework.agents import BackEnd
+from tests.framework.paths import ROOT
 from tests.framework.plugins.slowest_files import CostMeter, CostsByDirectory, SlowestFiles
 
 
@@ -48,3 +51,39 @@ def test_agent_start_and_cpu_time_are_counted_once(tmp_path: Path) -> None:
     assert min(costs["CPU s"], costs["in children"]) > 0.05
     later = _measure(meter)
     assert later["agent starts"] == later["in children"] == 0
+
+
+CONFTEST = """
+from tests.framework.plugins.slowest_files import EarlyFailures
+
+def pytest_configure(config):
+    if not hasattr(config, "workerinput"):
+        config.pluginmanager.register(EarlyFailures(config))
+"""
+FAILING_TESTS = """
+import pathlib, time
+
+def test_a():
+    raise ValueError("first\\nsecond")
+
+def test_b(missing):
+    pass
+
+def test_c():
+    while "test_b" not in pathlib.Path("output").read_text():
+        time.sleep(0.01)
+"""
+
+
+@pytest.mark.parametrize("workers", [0, 1])
+def test_failure_is_printed_while_later_tests_run(tmp_path: Path, workers: int) -> None:
+    (tmp_path / "conftest.py").write_text(CONFTEST)
+    (tmp_path / "test_x.py").write_text(FAILING_TESTS)
+    command = [sys.executable, "-m", "pytest", "-q", "-p", "xdist", "-p", "timeout", f"-n{workers}", "--timeout=60"]
+    environment = os.environ | {"PYTHONPATH": f"{ROOT}:{ROOT / 'src'}", "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    with (tmp_path / "output").open("w") as output:
+        subprocess.run(command, cwd=tmp_path, env=environment, stdout=output, check=False)
+    assert [line for line in (tmp_path / "output").read_text().splitlines() if line.startswith("failure in ")] == [
+        "failure in test_x.py::test_a: ValueError: first",
+        "failure in test_x.py::test_b: fixture 'missing' not found",
+    ]
