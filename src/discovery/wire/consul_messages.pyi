@@ -126,8 +126,20 @@ class NodeService(Message):
     socket_path: str; SOCKET_PATH_FIELD_NUMBER: ClassVar[int]
     peer_name: str; PEER_NAME_FIELD_NUMBER: ClassVar[int]
     locality: Locality; LOCALITY_FIELD_NUMBER: ClassVar[int]
-    def __init__(self, *, kind: str | None = ..., id: str | None = ..., service: str | None = ..., tags: Iterable[str] | None = ..., address: str | None = ..., meta: Iterable[StringEntry] | None = ..., port: int | None = ..., weights: Weights | None = ..., enable_tag_override: bool | None = ..., proxy: Proxy | None = ..., connect: Connect | None = ..., locally_registered_as_sidecar: bool | None = ..., raft_index: RaftIndex | None = ..., tagged_addresses: Iterable[AddressEntry] | None = ..., enterprise_meta: EnterpriseMeta | None = ..., socket_path: str | None = ..., peer_name: str | None = ..., locality: Locality | None = ...) -> None: ...
-    def HasField(self, name: Literal['weights', 'proxy', 'connect', 'raft_index', 'enterprise_meta', 'locality']) -> bool: ...
+    ports: MutableSequence[ServicePort]; PORTS_FIELD_NUMBER: ClassVar[int]
+    ai: AiRole; AI_FIELD_NUMBER: ClassVar[int]
+    def __init__(self, *, kind: str | None = ..., id: str | None = ..., service: str | None = ..., tags: Iterable[str] | None = ..., address: str | None = ..., meta: Iterable[StringEntry] | None = ..., port: int | None = ..., weights: Weights | None = ..., enable_tag_override: bool | None = ..., proxy: Proxy | None = ..., connect: Connect | None = ..., locally_registered_as_sidecar: bool | None = ..., raft_index: RaftIndex | None = ..., tagged_addresses: Iterable[AddressEntry] | None = ..., enterprise_meta: EnterpriseMeta | None = ..., socket_path: str | None = ..., peer_name: str | None = ..., locality: Locality | None = ..., ports: Iterable[ServicePort] | None = ..., ai: AiRole | None = ...) -> None: ...
+    def HasField(self, name: Literal['weights', 'proxy', 'connect', 'raft_index', 'enterprise_meta', 'locality', 'ai']) -> bool: ...
+
+class ServicePort(Message):
+    port: int; PORT_FIELD_NUMBER: ClassVar[int]
+    name: str; NAME_FIELD_NUMBER: ClassVar[int]
+    default: bool; DEFAULT_FIELD_NUMBER: ClassVar[int]
+    def __init__(self, *, port: int | None = ..., name: str | None = ..., default: bool | None = ...) -> None: ...
+
+class AiRole(Message):
+    role: str; ROLE_FIELD_NUMBER: ClassVar[int]
+    def __init__(self, *, role: str | None = ...) -> None: ...
 
 class HealthCheck(Message):
     node: str; NODE_FIELD_NUMBER: ClassVar[int]
@@ -194,7 +206,8 @@ class Proxy(Message):
     local_service_socket_path: str; LOCAL_SERVICE_SOCKET_PATH_FIELD_NUMBER: ClassVar[int]
     envoy_extensions: MutableSequence[EnvoyExtension]; ENVOY_EXTENSIONS_FIELD_NUMBER: ClassVar[int]
     access_logs: AccessLogs; ACCESS_LOGS_FIELD_NUMBER: ClassVar[int]
-    def __init__(self, *, destination_service_name: str | None = ..., destination_service_id: str | None = ..., local_service_address: str | None = ..., local_service_port: int | None = ..., config: bytes | None = ..., upstreams: Iterable[Upstream] | None = ..., mesh_gateway: MeshGateway | None = ..., expose: Expose | None = ..., mode: str | None = ..., transparent_proxy: TransparentProxy | None = ..., local_service_socket_path: str | None = ..., envoy_extensions: Iterable[EnvoyExtension] | None = ..., access_logs: AccessLogs | None = ...) -> None: ...
+    local_service_ports: MutableSequence[ServicePort]; LOCAL_SERVICE_PORTS_FIELD_NUMBER: ClassVar[int]
+    def __init__(self, *, destination_service_name: str | None = ..., destination_service_id: str | None = ..., local_service_address: str | None = ..., local_service_port: int | None = ..., config: bytes | None = ..., upstreams: Iterable[Upstream] | None = ..., mesh_gateway: MeshGateway | None = ..., expose: Expose | None = ..., mode: str | None = ..., transparent_proxy: TransparentProxy | None = ..., local_service_socket_path: str | None = ..., envoy_extensions: Iterable[EnvoyExtension] | None = ..., access_logs: AccessLogs | None = ..., local_service_ports: Iterable[ServicePort] | None = ...) -> None: ...
     def HasField(self, name: Literal['config', 'mesh_gateway', 'expose', 'transparent_proxy', 'access_logs']) -> bool: ...
 
 class Upstream(Message):
@@ -211,7 +224,8 @@ class Upstream(Message):
     local_bind_socket_mode: str; LOCAL_BIND_SOCKET_MODE_FIELD_NUMBER: ClassVar[int]
     destination_partition: str; DESTINATION_PARTITION_FIELD_NUMBER: ClassVar[int]
     destination_peer: str; DESTINATION_PEER_FIELD_NUMBER: ClassVar[int]
-    def __init__(self, *, destination_type: str | None = ..., destination_namespace: str | None = ..., destination_name: str | None = ..., datacenter: str | None = ..., local_bind_address: str | None = ..., local_bind_port: int | None = ..., config: bytes | None = ..., mesh_gateway: MeshGateway | None = ..., centrally_configured: bool | None = ..., local_bind_socket_path: str | None = ..., local_bind_socket_mode: str | None = ..., destination_partition: str | None = ..., destination_peer: str | None = ...) -> None: ...
+    destination_port: str; DESTINATION_PORT_FIELD_NUMBER: ClassVar[int]
+    def __init__(self, *, destination_type: str | None = ..., destination_namespace: str | None = ..., destination_name: str | None = ..., datacenter: str | None = ..., local_bind_address: str | None = ..., local_bind_port: int | None = ..., config: bytes | None = ..., mesh_gateway: MeshGateway | None = ..., centrally_configured: bool | None = ..., local_bind_socket_path: str | None = ..., local_bind_socket_mode: str | None = ..., destination_partition: str | None = ..., destination_peer: str | None = ..., destination_port: str | None = ...) -> None: ...
     def HasField(self, name: Literal['config', 'mesh_gateway']) -> bool: ...
 
 class MeshGateway(Message):

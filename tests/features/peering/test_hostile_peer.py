@@ -181,6 +181,7 @@ def test_invalid_instances_are_left_out_and_the_others_stay_current(side: Side, 
         build("db"), build("api", ""), build("api", id=""), build("api", port=-1), build("api", address="0.0.0.0"),
         build("api", kind="mesh-gateway"), build("api", tags=["a" * 5000]), build("api", tags=["a"] * 600),
         build("api", weights=records.Weights(2**40, 1)), build("api", kind="connect-proxy"),
+        build("api", ports=[records.ServicePort("http", -1, True)]),
     ]  # fmt: skip
     for number, instance in enumerate(invalid):
         assert "left out" in peer.offer_service("api", instance, build("api", f"good{number}"))

@@ -86,6 +86,8 @@ def _hide_details(instance: CheckServiceNode) -> CheckServiceNode:
         enable_tag_override=own.enable_tag_override,
         socket_path=own.socket_path,
         locality=own.locality,
+        ports=own.ports,
+        ai=own.ai,
     )
     return summarize_checks(replace(instance.node, create_index=0, modify_index=0), service, instance.checks)
 

@@ -480,6 +480,7 @@ def _validate(name: str, instance: CheckServiceNode) -> CheckServiceNode:
         raise InvalidRequest("it has no node or no ID")
     weights = service.weights or records.DEFAULT_WEIGHTS
     numbers = [service.port, weights.passing, weights.warning, *(each.port for each in (service.tagged_addresses or {}).values())]
+    numbers += [each.port for each in service.ports or ()]
     if max(numbers) > _MAX_PORT:
         raise InvalidRequest(f"a port or a weight of {service.id!r:.100} is not between 0 and {_MAX_PORT}")
     service = replace(service, weights=select_weights(weights))

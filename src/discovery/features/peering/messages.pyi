@@ -121,8 +121,20 @@ class Service(Message):
     tagged_addresses: MutableSequence[AddressEntry]; TAGGED_ADDRESSES_FIELD_NUMBER: ClassVar[int]
     socket_path: str; SOCKET_PATH_FIELD_NUMBER: ClassVar[int]
     locality: Locality; LOCALITY_FIELD_NUMBER: ClassVar[int]
-    def __init__(self, *, kind: str | None = ..., id: str | None = ..., service: str | None = ..., tags: Iterable[str] | None = ..., address: str | None = ..., meta: Iterable[StringEntry] | None = ..., port: int | None = ..., weights: Weights | None = ..., enable_tag_override: bool | None = ..., proxy: Proxy | None = ..., connect: Connect | None = ..., tagged_addresses: Iterable[AddressEntry] | None = ..., socket_path: str | None = ..., locality: Locality | None = ...) -> None: ...
-    def HasField(self, name: Literal['weights', 'proxy', 'connect', 'locality']) -> bool: ...
+    ports: MutableSequence[ServicePort]; PORTS_FIELD_NUMBER: ClassVar[int]
+    ai: AiRole; AI_FIELD_NUMBER: ClassVar[int]
+    def __init__(self, *, kind: str | None = ..., id: str | None = ..., service: str | None = ..., tags: Iterable[str] | None = ..., address: str | None = ..., meta: Iterable[StringEntry] | None = ..., port: int | None = ..., weights: Weights | None = ..., enable_tag_override: bool | None = ..., proxy: Proxy | None = ..., connect: Connect | None = ..., tagged_addresses: Iterable[AddressEntry] | None = ..., socket_path: str | None = ..., locality: Locality | None = ..., ports: Iterable[ServicePort] | None = ..., ai: AiRole | None = ...) -> None: ...
+    def HasField(self, name: Literal['weights', 'proxy', 'connect', 'locality', 'ai']) -> bool: ...
+
+class ServicePort(Message):
+    port: int; PORT_FIELD_NUMBER: ClassVar[int]
+    name: str; NAME_FIELD_NUMBER: ClassVar[int]
+    default: bool; DEFAULT_FIELD_NUMBER: ClassVar[int]
+    def __init__(self, *, port: int | None = ..., name: str | None = ..., default: bool | None = ...) -> None: ...
+
+class AiRole(Message):
+    role: str; ROLE_FIELD_NUMBER: ClassVar[int]
+    def __init__(self, *, role: str | None = ...) -> None: ...
 
 class Check(Message):
     node: str; NODE_FIELD_NUMBER: ClassVar[int]

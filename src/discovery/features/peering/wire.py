@@ -229,6 +229,8 @@ def _convert_service(service: m.Service) -> records.NodeService:
         connect=connect,
         socket_path=service.socket_path,
         locality=_convert_locality(service.locality),
+        ports=[records.ServicePort(each.name, each.port, each.default) for each in service.ports] or None,
+        ai=records.AiRole(service.ai.role) if service.ai.role else None,
     )
 
 
