@@ -9,6 +9,7 @@ moment. Its excess connections wait until others have become watches, have close
 
 import asyncio
 import logging
+import math
 from collections import deque
 from collections.abc import Iterator
 from contextvars import Context
@@ -21,7 +22,6 @@ from discovery.telemetry.rate_limited_log import RateLimitedLog
 
 _limited_log = RateLimitedLog(logging.getLogger(__name__))
 
-_POLL_SECONDS: Final = 0.02
 _IDLE_SECONDS: Final = 0.1
 """Time after a response from which a connection may be closed for a new one. Its client may be about to send the next request."""
 PATIENCE_SECONDS = 1.0
@@ -42,10 +42,13 @@ class CountedConnection(Protocol):
 class _Queue:
     """Connections of one address whose first request waits for a place."""
 
-    def __init__(self, now: float) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self.loop = loop
         self.connections: deque[CountedConnection] = deque()
-        self.progress_at = now
+        self.progress_at = loop.time()
         self.takes_newest = False
+        self.timer: asyncio.TimerHandle | None = None
+        """Call of `_serve` for the next deadline. It is None while a call is running or about to run."""
 
 
 class ConnectionLimits:
@@ -76,24 +79,31 @@ class ConnectionLimits:
             self._admitted[remote].discard(connection)
             if not self._admitted[remote]:
                 del self._admitted[remote]
+            if (queue := self._queues.get(remote)) is not None and queue.timer is not None:
+                queue.timer.cancel()
+                queue.timer = None
+                queue.loop.call_soon(self._serve, remote, context=Context())
 
     def enqueue(self, connection: CountedConnection) -> None:
         """Let a connection that `admit` has refused wait for a place. Its `end_wait` is called later, even if it has closed."""
         loop = asyncio.get_running_loop()
         if connection.remote not in self._queues:
-            self._queues[connection.remote] = _Queue(loop.time())
+            self._queues[connection.remote] = _Queue(loop)
             loop.call_soon(self._serve, connection.remote, context=Context())
         self._queues[connection.remote].connections.append(connection)
 
-    def _serve(self, remote: str) -> None:
+    def _serve(self, remote: str, due_at: float = -math.inf) -> None:
+        """Admit or reject waiting connections. This runs when a place is released, and when a deadline has come."""
         loop = asyncio.get_running_loop()
-        now = loop.time()
+        # A timer may fire slightly early.
+        now = max(loop.time(), due_at)
         queue = self._queues[remote]
+        queue.timer = None
         waiting = queue.connections
-        stalled_seconds = now - queue.progress_at
+        is_stalled = now >= queue.progress_at + PATIENCE_SECONDS
         # All applications on a host share one address, so one that leaks connections would otherwise lock out the others.
         admitted = sorted(self._admitted.get(remote, ()), key=lambda each: each.idle_since)
-        idle = (each for each in admitted if stalled_seconds >= PATIENCE_SECONDS or _is_idle(each, now))
+        idle = (each for each in admitted if is_stalled or now >= _compute_idle_time(each))
         for _ in range(len(waiting)):
             # Taking both ends in turn serves a heartbeat that arrives after a burst, and still lets no request wait forever.
             end = -1 if queue.takes_newest else 0
@@ -104,12 +114,16 @@ class ConnectionLimits:
             queue.takes_newest = not queue.takes_newest
             queue.progress_at = now
             connection.end_wait(is_admitted=True)
-        if now - queue.progress_at >= 2 * PATIENCE_SECONDS:
+        if now >= queue.progress_at + 2 * PATIENCE_SECONDS:
             while waiting:
                 self._exceeded.inc()
                 waiting.popleft().end_wait(is_admitted=False)
         if waiting:
-            loop.call_later(_POLL_SECONDS, self._serve, remote)
+            deadlines = [queue.progress_at + PATIENCE_SECONDS, queue.progress_at + 2 * PATIENCE_SECONDS]
+            # A connection that is busy now cannot be idle sooner than this, so the end of a request need not be reported.
+            deadlines += [now + _IDLE_SECONDS, *map(_compute_idle_time, admitted)]
+            due_at = min(each for each in deadlines if each > now)
+            queue.timer = loop.call_at(due_at, self._serve, remote, due_at)
         else:
             del self._queues[remote]
 
@@ -130,6 +144,7 @@ class ConnectionLimits:
         return True
 
 
-def _is_idle(connection: CountedConnection, now: float) -> bool:
+def _compute_idle_time(connection: CountedConnection) -> float:
+    """Return the time from which a connection may be closed for a new one, unless it is in use."""
     # A client repeats a request only if a connection that it has used before closes, so a new one gets more time.
-    return now - connection.idle_since >= (_IDLE_SECONDS if connection.has_had_request else PATIENCE_SECONDS)
+    return connection.idle_since + (_IDLE_SECONDS if connection.has_had_request else PATIENCE_SECONDS)

@@ -119,6 +119,27 @@ def test_queue_that_advances_serves_both_ends_in_turn_and_rejects_none(port: Por
         assert current.is_admitted
 
 
+def test_released_place_is_used_at_once(port: Port) -> None:
+    port.fill(2, first := FakeConnection(), second := FakeConnection())
+    waiting = [port.enqueue() for _ in range(2)]
+    port.wait(0.005)
+    port.limits.release(first)
+    port.limits.release(second)
+    port.wait(0.001)
+    assert [each.is_admitted for each in waiting] == [True, True]
+    port.wait(3 * PATIENCE_SECONDS)
+    assert port.exceeded.count == 0
+
+
+def test_connection_is_replaced_as_soon_as_it_counts_as_idle(port: Port) -> None:
+    port.fill(1, busy := FakeConnection())
+    waiting = port.enqueue()
+    port.wait(0.33)
+    busy.idle_since, busy.is_idle = port.loop.time(), True
+    port.wait(0.102)
+    assert waiting.is_admitted
+
+
 def test_repeated_release_frees_one_slot(port: Port) -> None:
     port.fill(2, connection := FakeConnection(), FakeConnection())
     port.limits.release(connection)
