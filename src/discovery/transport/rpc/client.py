@@ -563,6 +563,7 @@ class ServerConnection(MultiplexedConnection):
         self.received_bytes = 0
         self.received_at = -math.inf
         """Time of the event loop at which data last arrived."""
+        self.on_data: Callable[[], None] | None = None
         self._is_pinged = False
         self._clock = asyncio.get_running_loop().time
         self.abort_reason = ""
@@ -729,6 +730,8 @@ class ServerConnection(MultiplexedConnection):
         self._is_pinged = False
         self.received_bytes += len(data)
         self.received_at = self._clock()
+        if self.on_data is not None:
+            self.on_data()
         super().data_received(data)
 
     def stream_ended(self, stream_id: int) -> None:

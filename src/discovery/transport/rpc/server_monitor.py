@@ -19,7 +19,7 @@ from functools import partial
 
 from discovery.base.backoff import Backoff
 from discovery.base.error_kinds import ErrorKind
-from discovery.tasks import BackgroundTasks, OrderedSet, start_task
+from discovery.tasks import BackgroundTasks, OrderedSet, cancel_task, start_task
 from discovery.telemetry import fields
 
 from .client import NoReply, RpcError, RpcPool
@@ -57,7 +57,7 @@ class ServerMonitor:
             while self._callbacks[address]:
                 await asyncio.sleep(HEARTBEAT_SECONDS * self._rng.uniform(0.5, 1))
                 if self._callbacks[address] and await self._watch_until_error(address):
-                    await self._move(address, lambda: True, HEARTBEAT_SECONDS)
+                    await self._move(address, None, HEARTBEAT_SECONDS)
         finally:
             del self._callbacks[address]
 
@@ -79,21 +79,21 @@ class ServerMonitor:
                 raise heartbeat.error.copy()
             if (seconds := heartbeat.count_seconds_until_failing()) > 0:
                 backoff.reset()
-            elif await self._move(address, lambda: heartbeat.count_seconds_until_failing() <= 0, backoff.seconds):
+            elif await self._move(address, heartbeat, backoff.seconds):
                 heartbeat.fail(NoReply(address, sent=True, reason="the server is silent or has no leader"))
                 return
             else:
                 seconds = backoff.advance(jitter=self._rng)
             await asyncio.wait([heartbeat.task], timeout=seconds)
 
-    async def _move(self, failing: str, is_failing: Callable[[], bool], timeout_seconds: float) -> bool:
-        """Look for a server with a leader, and move to it if `is_failing` still holds. Return whether the agent has moved.
+    async def _move(self, failing: str, heartbeat: Heartbeat | None, timeout_seconds: float) -> bool:
+        """Look for a server with a leader, and move to it unless `heartbeat` recovers first. Return whether the agent has moved.
 
         Each server has `timeout_seconds` to reply. Later attempts allow more time, because all other servers may be slow.
         """
         for address in [each for each in self._servers.in_order() if each != failing]:
-            is_better = await self._has_leader(address, is_failing, timeout_seconds)
-            if not is_failing():
+            is_better = await self._has_leader(address, heartbeat, timeout_seconds)
+            if heartbeat is not None and heartbeat.count_seconds_until_failing() > 0:
                 self._pool.cancel_unused_dials()
                 break
             if is_better:
@@ -105,18 +105,18 @@ class ServerMonitor:
                 return True
         return False
 
-    async def _has_leader(self, address: str, is_needed: Callable[[], bool], timeout_seconds: float) -> bool:
+    async def _has_leader(self, address: str, failing: Heartbeat | None, timeout_seconds: float) -> bool:
         question = start_task(self._subscriptions.read_contact(address), expected=(RpcError, NoReply))
+        # Give up early if the first server recovers, before this one has spent time on the handshake.
+        recoveries = [] if failing is None else [start_task(failing.wait_for_recovery())]
         try:
-            # Give up early if the first server recovers, before this one has spent time on the handshake.
-            for _ in range(round(20 * timeout_seconds / HEARTBEAT_SECONDS)):
-                await asyncio.wait([question], timeout=HEARTBEAT_SECONDS / 20)
-                if question.done() or not is_needed():
-                    break
+            await asyncio.wait([question, *recoveries], timeout=timeout_seconds, return_when=asyncio.FIRST_COMPLETED)
             with suppress(RpcError, NoReply):
                 return question.done() and has_leader(question.result())
             return False
         finally:
             question.cancel()
+            for recovery in recoveries:
+                cancel_task(recovery)
             # The traceback of its exception may refer to this frame.
             del question

@@ -68,12 +68,23 @@ class Heartbeat:
         self._clock = asyncio.get_running_loop().time
         self._started_at = self._clock()
         self._leaderless_since = math.inf
+        self._changed = asyncio.Event()
         self.task = start_task(self._receive(connection), context=Context())
 
     def count_seconds_until_failing(self) -> float:
         """Return the time until the server is silent, or has been without a leader for longer than an election takes."""
         silent_at = max(self.connection.received_at, self._started_at) + SILENCE_SECONDS
         return min(silent_at, self._leaderless_since + _ELECTION_SECONDS) - self._clock()
+
+    async def wait_for_recovery(self) -> None:
+        """Return when the server no longer counts as failing. Only one task may wait at a time."""
+        self.connection.on_data = self._changed.set
+        try:
+            while self.count_seconds_until_failing() <= 0:
+                self._changed.clear()
+                await self._changed.wait()
+        finally:
+            self.connection.on_data = None
 
     def fail(self, error: RpcError | NoReply) -> None:
         self.error = error.copy()
@@ -88,6 +99,7 @@ class Heartbeat:
                     self.latest = await replies.receive() or self.latest
                     self._leaderless_since = math.inf if has_leader(self.latest) else min(self._leaderless_since, self._clock())
                     self.started.set()
+                    self._changed.set()
                     for reader in self.readers:
                         reader.wake()
         except (RpcError, NoReply) as error:
