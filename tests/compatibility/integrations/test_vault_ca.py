@@ -1,10 +1,12 @@
 """A real Vault as the mesh CA."""
 
 import json
+import shutil
 import signal
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack, suppress
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -15,6 +17,8 @@ from cryptography import x509
 from discovery.base.errors import DiscoveryError
 from discovery.features.mesh.ca import certificates
 from discovery.features.mesh.ca.identity import service_uri
+from discovery.features.mesh.ca.settings import parse_settings
+from discovery.features.mesh.leader.vault import Vault as VaultClient
 from discovery.features.mesh.schema import (
     CONNECT_CA_CONFIGURATION_SET,
     CONNECT_CA_SIGN,
@@ -32,24 +36,31 @@ from tests.framework.consul import ConsulAgent
 from tests.framework.installed_programs import needs
 from tests.framework.operations.datacenters import create_servers, read_roots, wait_for_same_root
 from tests.framework.operations.tls import SERVER_NAME, files
+from tests.framework.plugins.tiers import split_cases
 from tests.framework.server_rig import Node, start_cluster
 from tests.framework.waiting import until, wait_until
 from tests.unit.server.leader import ca_calls as ca
 
-from .vault import Vault, needs_vault
+from .vault import CURRENT, OLD, Vault
 
-pytestmark = needs_vault
 CONFIGURATION = "/v1/connect/ca/configuration"
 POLICY = """
 path "sys/mounts/mesh-*" { capabilities = ["create", "update"] }
 path "mesh-*" { capabilities = ["create", "read", "update"] }
 """
+KEY = {"common_name": "operator", "key_type": "ec", "key_bits": 256}
+CLUSTER_ID = "11111111-2222-3333-4444-555555555555"
+with_both_releases = pytest.mark.parametrize("vault", [CURRENT, OLD], indirect=True)
 
 
-@pytest.fixture
-def vault(tmp_path: Path) -> Iterator[Vault]:
-    """Start a Vault whose certificate is for the name `vault.example`, from the CA in `vault-ca.pem`."""
-    server = Vault(tmp_path, tls=Ca(tmp_path, "vault-ca").issue("vault", "vault.example"))
+@pytest.fixture(params=split_cases(short=[CURRENT], long=[OLD]))
+def vault(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Vault]:
+    """Start a Vault whose certificate is for the name `vault.example`, from the intermediate CA in `vault-ca.pem`."""
+    if shutil.which(request.param) is None:
+        pytest.skip(f"{request.param} is not in PATH")
+    root = Ca(tmp_path, "vault-root")
+    Ca(tmp_path, "sibling", root)
+    server = Vault(tmp_path, tls=Ca(tmp_path, "vault-ca", root).issue("vault", "vault.example"), program=request.param)
     try:
         server.start()
         server.initialize()
@@ -68,6 +79,19 @@ def config(vault: Vault, tmp_path: Path) -> dict[str, Any]:
 def assert_trusted(directory: Path, chain: str, *roots: str) -> None:
     for root in roots:
         assert "chain.pem: OK" in verify(directory, root, chain, time.time_ns() + 10**9)
+
+
+def enable_approle(vault: Vault, **role: object) -> dict[str, Any]:
+    """Return the settings for a login with the policy `mesh`."""
+    vault.call("POST", "sys/auth/approle", {"type": "approle"})
+    vault.call("POST", "auth/approle/role/mesh", {"policies": "mesh", **role})
+    params = vault.call("GET", "auth/approle/role/mesh/role-id")["data"]
+    params["secret_id"] = vault.call("POST", "auth/approle/role/mesh/secret-id", {})["data"]["secret_id"]
+    return {"Token": "", "AuthMethod": {"Type": "approle", "Params": params}}
+
+
+def forbid(vault: Vault, path: str) -> None:
+    vault.call("PUT", "sys/policy/mesh", {"policy": f'{POLICY} path "{path}" {{ capabilities = ["deny"] }}'})
 
 
 async def read_root(node: Node) -> str:
@@ -138,7 +162,8 @@ async def test_rotation_to_and_from_vault_keeps_both_roots_valid(tmp_path: Path,
         before = await ca.read_roots(node)
         await ca.configure(node, "vault", **config, LeafCertTTL="2h")
         refused = (({"Token": "not-the-token"}, 400), ({"IntermediatePKIPath": "other"}, 400))
-        for wrong, status in (*refused, ({"TLSServerName": "other"}, 503), ({"CAFile": ""}, 503)):
+        untrusted = ({"TLSServerName": "other"}, {"CAFile": ""}, {"CAFile": str(tmp_path / "sibling.pem")})
+        for wrong, status in (*refused, *((each, 503) for each in untrusted)):
             with pytest.raises(DiscoveryError) as error:
                 await ca.configure(node, "vault", **config | wrong)
             assert (error.value.status, "not-the-token" in error.value.text) == (status, False)
@@ -153,13 +178,10 @@ async def test_rotation_to_and_from_vault_keeps_both_roots_valid(tmp_path: Path,
 
 
 async def test_new_leader_logs_in_and_signs_only_approved_names(tmp_path: Path, vault: Vault, config: dict[str, Any]) -> None:
-    vault.call("POST", "sys/auth/approle", {"type": "approle"})
-    vault.call("POST", "auth/approle/role/mesh", {"policies": "mesh"})
-    params = vault.call("GET", "auth/approle/role/mesh/role-id")["data"]
-    params["secret_id"] = vault.call("POST", "auth/approle/role/mesh/secret-id", {})["data"]["secret_id"]
+    login = enable_approle(vault)
     async with start_cluster(tmp_path, 3, connect_ca={}) as cluster:
         old = await cluster.leader()
-        await ca.configure(old, "vault", **config | {"Token": "", "AuthMethod": {"Type": "approle", "Params": params}})
+        await ca.configure(old, "vault", **config | login)
         before = await ca.read_roots(old)
         vault.call("PUT", "sys/leases/revoke-prefix/auth/approle")
         await ca.sign(old)
@@ -175,17 +197,17 @@ async def test_new_leader_logs_in_and_signs_only_approved_names(tmp_path: Path, 
         assert (await ca.read_roots(node)).roots == before.roots
 
 
+@with_both_releases
 async def test_leader_reuses_renews_and_repairs_the_mounts(tmp_path: Path, vault: Vault, config: dict[str, Any]) -> None:
     def create_intermediate(path: str, ttl: str) -> str:
         vault.call("POST", f"sys/mounts/{path}", {"type": "pki"})
-        csr = vault.call("POST", f"{path}/intermediate/generate/internal", key)["data"]["csr"]
+        csr = vault.call("POST", f"{path}/intermediate/generate/internal", KEY)["data"]["csr"]
         signed = vault.call("POST", "mesh-root/root/sign-intermediate", {"csr": csr, "ttl": ttl, "common_name": "inter"})["data"]
         vault.call("POST", f"{path}/intermediate/set-signed", {"certificate": signed["certificate"]})
         return signed["certificate"].strip()
 
-    key = {"common_name": "operator", "key_type": "ec", "key_bits": 256}
     vault.call("POST", "sys/mounts/mesh-root", {"type": "pki"})
-    root = vault.call("POST", "mesh-root/root/generate/internal", {**key, "ttl": "700h"})["data"]["certificate"]
+    root = vault.call("POST", "mesh-root/root/generate/internal", {**KEY, "ttl": "700h"})["data"]["certificate"]
     intermediate = create_intermediate("mesh-inter", "100h")
     async with start_cluster(tmp_path, 1, connect_ca={}) as cluster:
         node = cluster.nodes[0]
@@ -204,8 +226,15 @@ async def test_leader_reuses_renews_and_repairs_the_mounts(tmp_path: Path, vault
         short = create_intermediate("short", "34s")
         await ca.configure(node, "vault", **config | {"IntermediatePKIPath": "short"})
         await wait_until(partial(is_replaced, short), "the renewal")
+        renewed = read_signer()
+        chain = (await ca.sign(node)).cert_pem
+        assert (renewed in chain, read_signer()) == (True, renewed)
+        assert_trusted(tmp_path, chain, root)
 
-        for corruption in (("POST", "short/intermediate/generate/internal", key), ("DELETE", "sys/mounts/short")):
+        losses = [("POST", "short/issuer/default/revoke", {}), ("DELETE", "short/issuer/default")]
+        if vault.program == OLD:
+            losses = [("POST", "short/intermediate/generate/internal", KEY)]
+        for corruption in (*losses, ("DELETE", "sys/mounts/short")):
             corrupt = read_signer()
             vault.call(*corruption)
             with suppress(DiscoveryError):
@@ -218,15 +247,14 @@ async def test_leader_replaces_an_intermediate_that_expired_while_it_was_off(
     tmp_path: Path, vault: Vault, config: dict[str, Any]
 ) -> None:
     """Vault has the real time, so the test gives the mount an intermediate that lasts only seconds."""
-    key = {"common_name": "operator", "key_type": "ec", "key_bits": 256}
     for path in ("mesh-root", "mesh-inter"):
         vault.call("POST", f"sys/mounts/{path}", {"type": "pki"})
-    root = vault.call("POST", "mesh-root/root/generate/internal", {**key, "ttl": "700h"})["data"]["certificate"]
+    root = vault.call("POST", "mesh-root/root/generate/internal", {**KEY, "ttl": "700h"})["data"]["certificate"]
     async with start_cluster(tmp_path, 1, connect_ca={}) as cluster:
         node = cluster.nodes[0]
         await ca.configure(node, "vault", **config)
         await node.stop()
-        csr = vault.call("POST", "mesh-inter/intermediate/generate/internal", key)["data"]["csr"]
+        csr = vault.call("POST", "mesh-inter/intermediate/generate/internal", KEY)["data"]["csr"]
         signed = vault.call("POST", "mesh-root/root/sign-intermediate", {"csr": csr, "ttl": "3s", "common_name": "inter"})["data"]
         vault.call("POST", "mesh-inter/intermediate/set-signed", {"certificate": signed["certificate"]})
         await wait_until(lambda: time.time() > signed["expiration"], "the end of the intermediate")
@@ -235,6 +263,82 @@ async def test_leader_replaces_an_intermediate_that_expired_while_it_was_off(
         chain = (await ca.sign(node)).cert_pem
         assert signed["certificate"].strip() not in chain
         assert_trusted(tmp_path, chain, root)
+
+
+def set_up(client: VaultClient) -> tuple[str, str]:
+    """Check both mounts as the leader does, sign a certificate, and return the root and the intermediate."""
+    root = client.open_root(CLUSTER_ID)
+    signer = client.open_intermediate(root, (), CLUSTER_ID)
+    csr, _ = certificates.create_signing_request(service_uri(f"{CLUSTER_ID}.consul", "dc1", "web"))
+    client.sign(certificates.parse_signing_request(csr), [root], signer, 0)
+    return root.root_cert, signer.root_cert
+
+
+@contextmanager
+def unreadable(file: Path) -> Iterator[None]:
+    content = file.read_bytes()
+    file.write_text("{")
+    yield
+    file.write_bytes(content)
+
+
+@with_both_releases
+def test_storage_error_of_vault_creates_no_key(vault: Vault, config: dict[str, Any]) -> None:
+    client = VaultClient(parse_settings(config, "vault"))
+    before = set_up(client)
+    files = {file for file in (vault.data / "logical").rglob("_*") if file.is_file()}
+    statuses = set()
+    for file in sorted(files):
+        with unreadable(file):
+            try:
+                assert set_up(client) == before, file
+            except DiscoveryError as error:
+                statuses.add(error.status)
+    assert 503 in statuses
+    assert set_up(client) == before
+    assert {file for file in (vault.data / "logical").rglob("_*") if file.is_file()} == files
+
+
+@pytest.mark.parametrize("vault", [CURRENT], indirect=True)
+def test_failing_steps_of_a_renewal_create_one_key_and_one_issuer(vault: Vault, config: dict[str, Any]) -> None:
+    token = vault.call("POST", "auth/token/create", {"policies": ["mesh"]})["auth"]["client_token"]
+    client = VaultClient(parse_settings(config | {"Token": token}, "vault"))
+    set_up(client)
+    vault.call("POST", "mesh-inter/issuer/default/revoke", {})
+    for path in ("mesh-root/root/sign-intermediate", "mesh-inter/intermediate/set-signed", "mesh-inter/config/issuers"):
+        forbid(vault, path)
+        for _ in range(3):
+            with pytest.raises(DiscoveryError, match=path):
+                set_up(client)
+    forbid(vault, "mesh-inter/sign/*")
+    with pytest.raises(DiscoveryError, match="check the token and its policy"):
+        set_up(client)
+    forbid(vault, "none")
+    set_up(client)
+    assert [len(vault.call("LIST", f"mesh-inter/{kind}")["data"]["keys"]) for kind in ("keys", "issuers")] == [2, 2]
+
+
+@with_both_releases
+def test_renewal_begins_again_if_its_key_is_lost(vault: Vault, config: dict[str, Any]) -> None:
+    token = vault.call("POST", "auth/token/create", {"policies": ["mesh"]})["auth"]["client_token"]
+    client = VaultClient(parse_settings(config | {"Token": token}, "vault"))
+    forbid(vault, "mesh-inter/intermediate/set-signed")
+    with pytest.raises(DiscoveryError, match="set-signed"):
+        set_up(client)
+    forbid(vault, "none")
+    vault.call("DELETE", "sys/mounts/mesh-inter")
+    vault.call("POST", "sys/mounts/mesh-inter", {"type": "pki"})
+    vault.call("POST", "mesh-inter/intermediate/generate/internal", KEY)
+    set_up(client)
+
+
+def test_forbidden_request_does_not_use_up_the_login(vault: Vault, config: dict[str, Any]) -> None:
+    forbid(vault, "sys/mounts/mesh-inter/tune")
+    client = VaultClient(parse_settings(config | enable_approle(vault, secret_id_num_uses=1), "vault"))
+    with ThreadPoolExecutor() as threads:
+        for renewal in [threads.submit(client.renew_token) for _ in range(4)]:
+            renewal.result()
+    assert set_up(client) == set_up(client)
 
 
 @needs("consul")

@@ -14,21 +14,27 @@ from tests.framework.agents import fresh_address
 from tests.framework.waiting import until
 
 needs_vault = pytest.mark.skipif(shutil.which("vault") is None, reason="vault is not in PATH")
+OLD, CURRENT = "vault", "vault-current"
+"""Names in PATH of a Vault before 1.11, whose mounts have one key each, and of a current one. `.ci/run` installs both."""
 
 
 class Vault:
     """One Vault server. `storage` is its block of that name, by default a directory. `tls` has the files of its certificate."""
 
-    def __init__(self, directory: Path, storage: dict[str, Any] | None = None, tls: tuple[str, str] | None = None) -> None:
+    def __init__(
+        self, directory: Path, storage: dict[str, Any] | None = None, tls: tuple[str, str] | None = None, program: str = OLD
+    ) -> None:
+        self.program = program
         self.address = fresh_address()
         self.url = f"{'https' if tls else 'http'}://{self.address}:8200"
         self.token = self.key = ""
         self.process: subprocess.Popen[bytes] | None = None
         self._file = directory / f"vault-{self.address}.json"
+        self.data = self._file.with_suffix("")
         self.log_file = self._file.with_suffix(".log")
         listener = {"tls_cert_file": tls[0], "tls_key_file": tls[1]} if tls else {"tls_disable": "true"}
         settings = {
-            "storage": storage or {"file": {"path": str(directory / f"vault-{self.address}")}},
+            "storage": storage or {"file": {"path": str(self.data)}},
             "listener": {"tcp": {"address": f"{self.address}:8200", **listener}},
             "api_addr": self.url,
             "disable_mlock": True,
@@ -42,7 +48,7 @@ class Vault:
     def start(self) -> None:
         """Start the process, and wait until it responds. It is sealed."""
         with self.log_file.open("ab") as log:
-            self.process = subprocess.Popen(["vault", "server", f"-config={self._file}"], stdout=log, stderr=log)
+            self.process = subprocess.Popen([self.program, "server", f"-config={self._file}"], stdout=log, stderr=log)
         until(lambda: self.call("GET", "sys/seal-status"), "Vault to respond")
 
     def initialize(self) -> None:

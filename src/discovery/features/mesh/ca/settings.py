@@ -129,14 +129,14 @@ class InvalidSettings(InvalidRequest):
 
 
 class VaultUnavailable(RequestFailed):
-    """Error for a Vault that is sealed or does not respond."""
+    """Error for a Vault that is sealed, fails or does not respond."""
 
     status = 503
 
     def __init__(self, address: str, reason: str) -> None:
         super().__init__(
             f"Vault at {strip_url(address)} is unavailable, so no certificates are signed: {reason}; "
-            "unseal it, or check the connection from the leader"
+            "check its status and its log, and the connection from the leader"
         )
 
 

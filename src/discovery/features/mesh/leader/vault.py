@@ -2,13 +2,20 @@
 
 A *mount* is one instance of Vault's PKI secrets engine. It holds a private key, and signs with it. The root mount signs the
 certificate of the intermediate mount, which signs the leaf certificates. Paths and permissions are those of Consul's provider.
-Source: Vault's HTTP API of the PKI secrets engine.
+
+A key is created only if Vault has said that the mount has none that can sign, or if the intermediate is due. Any other error says
+nothing about the keys. Since Vault 1.11, each new key stays in the mount, so a renewal that has failed continues at that step.
+
+Source: Vault's HTTP API of the PKI secrets engine; `builtin/logical/pki` in its source; responses of Vault 1.1.3 and 2.0.1.
 """
 
 import asyncio
+import re
 import ssl
+import threading
 import warnings
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 from urllib.parse import quote
@@ -17,7 +24,7 @@ import requests
 from hvac.adapters import RawAdapter
 from requests.adapters import HTTPAdapter
 
-from discovery.base.errors import RequestFailed
+from discovery.api_client.tls_context import create_client_context
 from discovery.base.redaction import Redactor
 from discovery.features.mesh.ca import certificates
 from discovery.features.mesh.ca.identity import ca_uri, common_name, service_uri, trust_domain
@@ -38,8 +45,22 @@ _KEY_SECONDS: Final = 60.0
 """Timeout of a request that creates a key."""
 _MAX_RENEWAL_SECONDS: Final = 3600.0
 _THREADS: Final = 8
-_UNAVAILABLE: Final = (412, 429, 501, 502, 503, 504)
+_UNAVAILABLE: Final = (412, 429, 500, 501, 502, 503, 504)
+_NO_KEY: Final = re.compile(
+    # Before Vault 1.11: a new mount, one that awaits the certificate for its new key, and a certificate for another key.
+    "backend must be configured with a CA certificate|stored CA information not able to be parsed"
+    "|could not find an existing private key|does not match private key"
+    # Since then: no default issuer, one without a key, and a revoked one.
+    "|no default issuer|unable to fetch corresponding key|requested usage issuing-certificates"
+)
+"""Texts with which Vault says that a mount has no usable key. Their status is 400 or 500, as for a failure of its storage."""
+_BACKDATING: Final = "30s"
+"""Vault backdates a new CA by this much, and a current one rejects a certificate that would begin before its issuer."""
 _POOL: Final = ThreadPool("vault", _THREADS)
+
+
+class _NoKey(VaultRefused):
+    """Vault's statement that a mount has no usable key."""
 
 
 class _TlsAdapter(HTTPAdapter):
@@ -47,12 +68,12 @@ class _TlsAdapter(HTTPAdapter):
 
     def __init__(self, settings: VaultSettings) -> None:
         super().__init__(pool_maxsize=_THREADS)
-        files = [Path(settings.ca_file)] if settings.ca_file else []
+        files = [settings.ca_file] if settings.ca_file else []
         if settings.ca_path and not files:
-            files = [path for path in Path(settings.ca_path).iterdir() if path.is_file()]
-        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        if not (settings.ca_file or settings.ca_path):
-            context.load_default_certs()
+            files = [str(path) for path in Path(settings.ca_path).iterdir() if path.is_file()]
+            if not files:
+                raise FileNotFoundError(f"{settings.ca_path} has no files")
+        context = create_client_context(ca_file=files.pop() if files else None)
         for path in files:
             context.load_verify_locations(path)
         if settings.cert_file:
@@ -84,7 +105,12 @@ class Vault:
         self.settings = settings
         self._vault = settings.vault
         self._token = settings.vault.token
+        self._login_lock = threading.Lock()
         self._session: requests.Session | None = None
+        self._requests: dict[str, tuple[str, str]] = {}
+        """Result of `create_request` that has no certificate yet, by the id of the cluster."""
+        self._certificate: tuple[str, str] | None = None
+        """Arguments of a `set_intermediate` that has not finished."""
 
     async def run[*Arguments, T](
         self, method: Callable[[*Arguments], T], *args: *Arguments, seconds: float = 2 * _KEY_SECONDS
@@ -122,16 +148,23 @@ class Vault:
             if method == "GET" and not is_retry and isinstance(cause, BrokenPipeError | ConnectionResetError):
                 return self._send(method, path, namespace, body, token, is_retry=True)
             raise VaultUnavailable(self._vault.address, self._redact(str(cause))) from None
+        if response.status_code in (400, 500) and _NO_KEY.search(response.text):
+            raise _NoKey(f"Vault has no usable key for {path}: {self._describe(response)}")
         if response.status_code in _UNAVAILABLE:
             raise VaultUnavailable(self._vault.address, self._describe(response))
         return response
 
     def _request(self, method: str, path: str, namespace: str, body: object = None) -> requests.Response:
-        if self._token:
-            response = self._send(method, path, namespace, body, self._token)
+        if token := self._token:
+            response = self._send(method, path, namespace, body, token)
             if response.status_code != 403 or self._vault.login is None:
                 return response
-        self._log_in()
+            # Vault also returns 403 for what the policy forbids. A login would not help, and may use up an AppRole's secret ID.
+            if self._send("GET", "auth/token/lookup-self", self._vault.namespace, None, token).status_code != 403:
+                return response
+        with self._login_lock:
+            if self._token == token:
+                self._log_in()
         return self._send(method, path, namespace, body, self._token)
 
     def _call(self, mount: Mount, path: str, body: object = None, *needed: str) -> dict[str, Any]:
@@ -191,25 +224,24 @@ class Vault:
 
     # --- Mounts -------------------------------------------------------------------------------------------------------
 
-    def _read_pem(self, mount: Mount, name: str) -> str | None:
-        """Return the PEM text at the path `name` of a mount: None if the mount is missing, and empty if it has no certificate."""
-        response = self._request("GET", f"{mount.path}/{name}", mount.namespace)
-        if response.status_code == 404:
-            return None
-        # Vault 1.11 and later report a mount without a certificate as an error.
-        if response.status_code in (400, 500) and "no default issuer" in response.text:
-            return ""
-        if not response.ok:
-            self._decode(response, f"{mount.path}/{name}")
-        return response.text.strip()
-
     def _open_mount(self, mount: Mount, lifetime: int) -> str:
-        """Create a mount if it is missing. Return its certificate, or an empty text."""
-        certificate = self._read_pem(mount, "ca/pem")
-        if certificate is None:
+        """Create a mount if it is missing. Return its certificate, or an empty text.
+
+        The paths `ca/pem` and `ca_chain` are of no use, because they turn each error into an empty response (`pathFetchRead`).
+        """
+        path = f"{mount.path}/cert/ca"
+        try:
+            response = self._request("GET", path, mount.namespace)
+        except _NoKey:
+            return ""
+        if response.status_code == 404 and "no handler for route" in response.text:
             body = {"type": "pki", "description": "Mesh CA", "config": {"max_lease_ttl": _ttl(lifetime)}}
             self._call(Mount("sys/mounts", mount.namespace), mount.path, body)
-        return certificate or ""
+            return ""
+        # This is a mount without a certificate before Vault 1.11. A proxy's 404 has another body.
+        if response.status_code == 404 and response.text.strip() == '{"errors":[]}':
+            return ""
+        return str(self._decode(response, path, "certificate")["certificate"])
 
     def _describe_key(self, kind: str, cluster_id: str) -> dict[str, object]:
         return {**_name_ca(kind, cluster_id), "key_type": self.settings.key_type, "key_bits": self.settings.key_bits}
@@ -227,7 +259,9 @@ class Vault:
         if not certificate:
             body = {**self._describe_key("pri", cluster_id), "ttl": _ttl(lifetime)}
             certificate = self._call(mount, "root/generate/internal", body, "certificate")["certificate"]
-        chain = certificates.join_certificates(certificate, self._read_pem(mount, "ca_chain") or "")
+        chain = certificates.join_certificates(
+            certificate, self._call(mount, "cert/ca_chain", None, "certificate")["certificate"]
+        )
         return certificates.describe_ca(chain, cluster_id, _ROOT_NAME)
 
     def cross_sign(self, new_root: str) -> str:
@@ -253,6 +287,10 @@ class Vault:
         mount = self._vault.intermediate
         settings = self.settings
         certificate = self._open_mount(mount, settings.intermediate_ttl)
+        if self._certificate is not None:
+            with suppress(_NoKey):
+                self.set_intermediate(*self._certificate)
+                certificate = self._open_mount(mount, settings.intermediate_ttl)
         if certificates.is_issued_by(certificate, certificate):
             raise VaultRefused(
                 f"{mount.path} has a root certificate, which an intermediate would replace: check IntermediatePKIPath"
@@ -267,35 +305,45 @@ class Vault:
             "allowed_uri_sans": "spiffe://*",
             "key_type": "any",
             "max_ttl": _ttl(settings.leaf_ttl),
-            "not_before_duration": "60s",
+            "not_before_duration": _BACKDATING,
         }
         self._call(mount, f"roles/{_ROLE}", role)
+        if not certificates.is_issued_by(certificate, root.root_cert):
+            return None
+        signer = certificates.describe_intermediate(certificate, "", root, cross_signed)
+        if needs_intermediate(signer, root, runtime.time_ns()):
+            return None
+        # Before Vault 1.11, an interrupted renewal leaves the old certificate without its key.
+        csr, _ = certificates.create_signing_request(service_uri("test.invalid", "test", "test"))
         try:
-            signer = certificates.describe_intermediate(certificate, "", root, cross_signed)
-            if needs_intermediate(signer, root, runtime.time_ns()):
-                return None
-            # Before Vault 1.11, an interrupted renewal leaves the old certificate without its key.
-            csr, _ = certificates.create_signing_request(service_uri("test.invalid", "test", "test"))
             self.sign(certificates.parse_signing_request(csr), [root], signer, 0)
-        except VaultUnavailable:
-            raise
-        except RequestFailed:
+        except _NoKey:
             return None
         return signer
 
     def create_request(self, kind: str, cluster_id: str) -> tuple[str, str]:
-        """Create a key in the intermediate mount. Return the signing request, and the id of the key (since Vault 1.11)."""
-        data = self._call(self._vault.intermediate, "intermediate/generate/internal", self._describe_key(kind, cluster_id), "csr")
-        return data["csr"], data.get("key_id") or ""
+        """Return a signing request for a new key in the intermediate mount, and the id of the key (since Vault 1.11)."""
+        if cluster_id not in self._requests:
+            body = self._describe_key(kind, cluster_id)
+            data = self._call(self._vault.intermediate, "intermediate/generate/internal", body, "csr")
+            self._requests[cluster_id] = data["csr"], data.get("key_id") or ""
+        return self._requests[cluster_id]
 
     def set_intermediate(self, certificate: str, key_id: str) -> None:
-        """Let the intermediate mount sign with this certificate."""
+        """Let the intermediate mount sign with this certificate. After a failure, `find_intermediate` tries again."""
         mount = self._vault.intermediate
-        imported = self._call(mount, "intermediate/set-signed", {"certificate": certificate})
+        self._requests.clear()
+        self._certificate = certificate, key_id
+        try:
+            imported = self._call(mount, "intermediate/set-signed", {"certificate": certificate})
+        except _NoKey:
+            self._certificate = None
+            raise
         # Since Vault 1.11, a mount has several issuers, and continues to sign with its former default.
         for issuer, key in (imported.get("mapping") or {}).items():
             if key == key_id:
                 self._call(mount, "config/issuers", {**self._call(mount, "config/issuers"), "default": issuer})
+        self._certificate = None
 
     def open_intermediate(self, root: CaRoot, cross_signed: Sequence[str], cluster_id: str) -> CaRoot:
         """Return the row of the intermediate in a primary datacenter. Create or renew it if necessary."""
