@@ -1,5 +1,6 @@
-"""Exponential backoff."""
+"""Pauses before a retry."""
 
+from collections.abc import Mapping
 from random import Random
 
 
@@ -21,3 +22,12 @@ class Backoff:
         self.seconds = min(2 * seconds, self._max_seconds)
         self.count += 1
         return seconds if jitter is None else jitter.uniform(seconds / 2, seconds)
+
+
+def read_retry_after(status: int, headers: Mapping[str, str]) -> int | None:
+    """Return the seconds after which an HTTP server wants the same request again, or None if it doesn't ask for that.
+
+    Source: RFC 9110, section 10.2.3; `checkWait` in client-go, which also accepts only a number, with the status 429 or 5xx.
+    """
+    seconds = headers.get("Retry-After", "")
+    return int(seconds) if (status == 429 or status >= 500) and seconds.isdecimal() and len(seconds) < 10 else None

@@ -9,7 +9,7 @@ from typing import Any
 
 import jwt
 from aiohttp import web
-from cryptography.hazmat.primitives.asymmetric import ec, rsa
+from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from tests.framework.agents import time_of_day
@@ -24,8 +24,11 @@ class Signer:
     def __init__(self, key_id: str = "first", algorithm: str = "RS256") -> None:
         self.key_id = key_id
         self.algorithm = algorithm
-        is_rsa = not algorithm.startswith("ES")
-        self.key: Any = rsa.generate_private_key(65537, 2048) if is_rsa else ec.generate_private_key(ec.SECP256R1())
+        self.key: Any
+        if curve := {"ES256": ec.SECP256R1, "ES384": ec.SECP384R1, "ES512": ec.SECP521R1}.get(algorithm):
+            self.key = ec.generate_private_key(curve())
+        else:
+            self.key = ed25519.Ed25519PrivateKey.generate() if algorithm == "EdDSA" else rsa.generate_private_key(65537, 2048)
 
     @property
     def pem(self) -> str:
@@ -52,6 +55,8 @@ class OidcProvider:
         self.issuer = ""
         self.ca = ""
         self.fetches = 0
+        self.responses: list[web.Response] = []
+        """What the next requests for the key set get instead of it."""
         self.metadata: dict[str, Any] = {}
 
     def add_routes(self, router: web.UrlDispatcher) -> None:
@@ -65,6 +70,8 @@ class OidcProvider:
 
     async def keys(self, _: web.Request) -> web.Response:
         self.fetches += 1
+        if self.responses:
+            return self.responses.pop(0)
         return web.json_response({"keys": [signer.jwk for signer in self.signers]})
 
 
@@ -79,6 +86,8 @@ class KubernetesApi:
         """Status of the review, by token."""
         self.accounts: dict[tuple[str, str], dict[str, str]] = {}
         """Annotations by namespace and name."""
+        self.responses: list[web.Response] = []
+        """What the next reviews get instead of their result."""
 
     def _check_reviewer(self, request: web.Request) -> None:
         if request.headers.get("Authorization") != f"Bearer {self.reviewer}":
@@ -86,6 +95,8 @@ class KubernetesApi:
 
     async def review(self, request: web.Request) -> web.Response:
         self._check_reviewer(request)
+        if self.responses:
+            return self.responses.pop(0)
         if request.content_type != "application/json":
             raise web.HTTPUnsupportedMediaType
         body = await request.json()
@@ -114,7 +125,7 @@ async def serve(provider: OidcProvider | KubernetesApi, directory: Path) -> Asyn
     ca = Ca(directory)
     provider.ca = Path(ca.file).read_text()  # noqa: ASYNC240 (a small file of this test)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    context.load_cert_chain(*ca.issue("provider"))
+    context.load_cert_chain(*ca.issue("provider", "provider.test"))
     runner = web.AppRunner(application)
     await runner.setup()
     site = web.TCPSite(runner, HOST, 0, ssl_context=context)

@@ -5,8 +5,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from aiohttp import web
 
 from discovery.acl.identity import PermissionDenied
+from discovery.base.errors import DiscoveryError
 from discovery.features.login.methods.verification import LoginVerifier
 from discovery.model.acl import AuthMethod
 
@@ -45,7 +47,7 @@ async def test_service_account_becomes_attributes(api: KubernetesApi) -> None:
         ({"authenticated": "yes", "user": USER}, "service account jwt not valid"),
         ({"authenticated": True, "user": {"username": "admin"}}, "username returned is not a service account"),
         ({"authenticated": True, "user": {"username": "system:serviceaccount:..:web"}}, "not a service account"),
-        ({"authenticated": True, "user": USER}, "serviceaccounts/web: unexpected status 404"),
+        ({"authenticated": True, "user": USER}, "service account shop/web does not exist"),
         ({}, "service account jwt not valid"),
     ],
 )
@@ -55,7 +57,25 @@ async def test_refused_review_refuses_login(api: KubernetesApi, status: dict[str
         await login(api, "pod")
 
 
-async def test_invalid_reviewer_token_refuses_login(api: KubernetesApi) -> None:
+async def test_invalid_reviewer_token_is_not_blamed_on_the_client(api: KubernetesApi) -> None:
     api.tokens["pod"] = {"authenticated": True, "user": USER}
-    with pytest.raises(PermissionDenied, match="unexpected status 401"):
+    with pytest.raises(DiscoveryError, match="unexpected status 401") as error:
         await login(api, "pod", Signer().sign())
+    assert error.value.status == 503
+
+
+@pytest.mark.parametrize(
+    ("status", "headers"), [(429, {}), (429, {"Retry-After": "600"}), (500, {}), (307, {"Location": "/elsewhere"})]
+)
+async def test_failed_review_is_an_outage(api: KubernetesApi, status: int, headers: dict[str, str]) -> None:
+    api.responses = [web.Response(status=status, headers=headers)]
+    with pytest.raises(DiscoveryError, match=f"unexpected status {status}") as error:
+        await login(api, "pod")
+    assert error.value.status == 503
+
+
+async def test_throttled_review_is_repeated(api: KubernetesApi) -> None:
+    api.tokens["pod"] = {"authenticated": True, "user": USER}
+    api.accounts["shop", "web"] = {}
+    api.responses = [web.Response(status=status, headers={"Retry-After": "0"}) for status in (429, 503)]
+    assert (await login(api, "pod"))["serviceaccount.name"] == "web"

@@ -26,7 +26,7 @@ from .claims import InvalidClaim, check_id_token, find_missing, map_claims
 from .config import OidcConfig, is_https, read_oidc_config
 from .json_client import ProviderFailed, ProviderUnavailable, request_json
 from .pending_logins import PendingLogin, PendingLogins
-from .verification import LoginVerifier, build_refusal
+from .verification import LoginVerifier, build_outage, build_refusal
 
 _MAX_CLIENT_LENGTH: Final = 1024
 _MAX_EXCHANGES: Final = 256
@@ -126,7 +126,7 @@ class CodeFlow:
             claims = await self._verifier.read_claims(config, id_token)
         except InvalidClaim:
             # The provider may have replaced its key a moment ago, even under the same ID.
-            (await self._verifier.find_remote_keys(config)).expire()
+            (await self._verifier.find_remote_keys(config)).allow_refresh()
             claims = await self._verifier.read_claims(config, id_token)
         check_id_token(claims, config.client_id, login.nonce)
         if not metadata.get("userinfo_endpoint"):
@@ -167,7 +167,7 @@ def _explain_failure(method: AuthMethod) -> Iterator[None]:
     try:
         yield
     except ProviderUnavailable as error:
-        raise DiscoveryError(f'the provider of auth method "{method.name}" is unavailable: {error}', status=503) from None
+        raise build_outage(method, error) from None
     except (InvalidClaim, ProviderFailed) as error:
         raise build_refusal(method, error) from None
 

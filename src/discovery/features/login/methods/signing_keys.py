@@ -1,22 +1,29 @@
 """Public keys that verify the signatures of JWTs: fixed keys, a key set at a URL, or the one that an OIDC provider names."""
 
 import asyncio
+import logging
+from contextlib import suppress
 from typing import Any, Final
 
 import jwt
 import msgspec
-from cryptography.hazmat.primitives.asymmetric import ec, rsa
+from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 from cryptography.hazmat.primitives.serialization import load_pem_public_key
 from cryptography.x509 import load_pem_x509_certificate
 
 from discovery.tasks import runtime
+from discovery.telemetry.rate_limited_log import RateLimitedLog
 
-from .json_client import ProviderFailed, request_json
+from .json_client import ProviderFailed, ProviderUnavailable, request_json
 
-type PublicKey = rsa.RSAPublicKey | ec.EllipticCurvePublicKey
+PublicKey = rsa.RSAPublicKey | ec.EllipticCurvePublicKey | ed25519.Ed25519PublicKey
 
+_limited_log = RateLimitedLog(logging.getLogger(__name__))
+_CURVES: Final = {"ES256": "secp256r1", "ES384": "secp384r1", "ES512": "secp521r1"}
 _MAX_AGE_SECONDS: Final = 300.0
 """Time after which keys are fetched again, so that a key which the provider has revoked becomes invalid."""
+_MAX_OUTAGE_AGE_SECONDS: Final = 3600.0
+"""Age up to which the last keys stay in use while fetches fail."""
 _MIN_AGE_SECONDS: Final = 2.0
 """Minimum time between fetches because of unknown keys or after a failure, which any client can cause."""
 
@@ -24,14 +31,16 @@ _MIN_AGE_SECONDS: Final = 2.0
 def load_public_key(data: bytes) -> PublicKey:
     """Return the key from a PEM public key or certificate. Raises `ValueError`."""
     key = load_pem_x509_certificate(data).public_key() if b"BEGIN CERTIFICATE" in data else load_pem_public_key(data)
-    if not isinstance(key, rsa.RSAPublicKey | ec.EllipticCurvePublicKey):
+    if not isinstance(key, PublicKey):
         raise ValueError("data does not contain any valid RSA or ECDSA public keys")
     return key
 
 
 def is_suitable(key: PublicKey, algorithm: str) -> bool:
-    """Return whether a key can verify signatures of this algorithm."""
-    return isinstance(key, ec.EllipticCurvePublicKey) is algorithm.startswith("ES")
+    """Return whether a key can verify signatures of this algorithm (RFC 7518, section 3.1; RFC 8037, section 3.1)."""
+    if isinstance(key, ec.EllipticCurvePublicKey):
+        return key.curve.name == _CURVES.get(algorithm)
+    return algorithm.startswith(("RS", "PS")) if isinstance(key, rsa.RSAPublicKey) else algorithm == "EdDSA"
 
 
 class KeySet(msgspec.Struct, frozen=True):
@@ -55,29 +64,44 @@ class RemoteKeys:
         self._is_discovery = is_discovery
         self._fetched_at = float("-inf")
         self._keys = KeySet(())
-        self._failure: ProviderFailed | None = None
-        self._failed_at = float("-inf")
+        self._failure: ProviderUnavailable | None = None
+        self._tried_at = float("-inf")
         self._lock = asyncio.Lock()
 
-    def expire(self) -> None:
-        self._fetched_at = float("-inf")
+    def allow_refresh(self) -> None:
+        """Let the next `refresh` fetch the keys, however recent they are."""
+        self._tried_at = float("-inf")
 
-    async def get(self, key_id: str = "", algorithm: str = "") -> KeySet:
-        """Return the key set. Fetch it again if it is old, or does not contain a key for this header. Raises `ProviderFailed`."""
+    async def get(self) -> KeySet:
+        """Return the key set, and fetch it again if it is old. Raises `ProviderUnavailable`."""
+        age = runtime.monotonic() - self._fetched_at
+        # During an outage, only one login waits for the next attempt.
+        if age <= (_MAX_OUTAGE_AGE_SECONDS if self._failure and self._lock.locked() else _MAX_AGE_SECONDS):
+            return self._keys
+        try:
+            return await self.refresh()
+        except ProviderUnavailable as error:
+            if age > _MAX_OUTAGE_AGE_SECONDS:
+                raise
+            _limited_log.warning("keys of an identity provider not fetched, logins use the last ones", error=error)
+            return self._keys
+
+    async def refresh(self) -> KeySet:
+        """Return the result of a new fetch, or of one that has just ended. Raises `ProviderUnavailable`."""
         async with self._lock:
-            age = runtime.monotonic() - self._fetched_at
-            is_unknown = algorithm and not self._keys.find(key_id, algorithm)
-            if age > _MAX_AGE_SECONDS or (is_unknown and age > _MIN_AGE_SECONDS):
-                # If the provider hangs, each waiting login would otherwise wait for the timeouts of all earlier ones.
-                if self._failure is not None and runtime.monotonic() - self._failed_at <= _MIN_AGE_SECONDS:
-                    raise self._failure.with_traceback(None)
+            # If the provider hangs, each waiting login would otherwise wait for the timeouts of all earlier ones.
+            if runtime.monotonic() - self._tried_at > _MIN_AGE_SECONDS:
                 try:
                     self._keys = await self._fetch()
                 except ProviderFailed as error:
-                    self._failure = error
-                    self._failed_at = runtime.monotonic()
-                    raise
-                self._fetched_at = runtime.monotonic()
+                    # The request has no credentials, so no failure says anything about those of the login.
+                    self._failure = ProviderUnavailable(error.url, error.reason)
+                else:
+                    self._failure = None
+                    self._fetched_at = runtime.monotonic()
+                self._tried_at = runtime.monotonic()
+            if self._failure is not None:
+                raise self._failure.with_traceback(None)
             return self._keys
 
     async def _fetch(self) -> KeySet:
@@ -94,13 +118,18 @@ class RemoteKeys:
 
 
 def _read_keys(url: str, document: dict[str, Any]) -> tuple[tuple[str, PublicKey], ...]:
-    """Return the keys for signatures in a JWKS document. Other keys and unknown types are ignored, as RFC 7517 requires."""
-    try:
-        parsed = jwt.PyJWKSet.from_dict(document).keys
-    except (jwt.PyJWTError, AttributeError, TypeError, ValueError) as error:
-        raise ProviderFailed(url, f"the response is not a JWKS document: {error}") from None
-    return tuple(
-        (str(key.key_id or ""), key.key)
-        for key in parsed
-        if key.public_key_use in (None, "sig") and isinstance(key.key, rsa.RSAPublicKey | ec.EllipticCurvePublicKey)
-    )
+    """Return the keys for signatures in a JWKS document, which has none if the provider has withdrawn them all.
+
+    Unusable keys are ignored (RFC 7517, section 5). `use` may have other values than `sig` and `enc` (section 4.2), such as
+    `jwt-svid` in a SPIFFE bundle.
+    """
+    members = document.get("keys")
+    if not isinstance(members, list):
+        raise ProviderFailed(url, 'the response is not a JWKS document: it has no list "keys"')
+    keys = []
+    for member in members:
+        with suppress(jwt.PyJWTError, AttributeError, TypeError, ValueError):
+            key = jwt.PyJWK(member)
+            if key.public_key_use != "enc" and isinstance(key.key, PublicKey):
+                keys.append((str(key.key_id or ""), key.key))
+    return tuple(keys)

@@ -21,9 +21,10 @@ from .claims import InvalidClaim, check_claims, map_claims
 from .config import ALGORITHMS, JwtConfig, check_method, read_jwt_config, read_kubernetes_config
 
 if TYPE_CHECKING:
-    from .signing_keys import KeySet, PublicKey, RemoteKeys
+    from .signing_keys import PublicKey, RemoteKeys
 
-_DEFAULT_ALGORITHMS: Final = ("RS256",)
+_DEFAULT_ALGORITHMS: Final = (*ALGORITHMS, "EdDSA")
+"""Consul documents RS256 as the default, but accepts whatever suits the key (`verifyVanillaJWT` in its source)."""
 _MAX_KEY_SETS: Final = 64
 _MAX_BEARER: Final = 64 * 1024
 _MAX_REVIEWS: Final = 64
@@ -39,10 +40,16 @@ class LoginVerifier:
         self._reviews: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
 
     async def verify(self, method: AuthMethod, bearer: str) -> Attributes:
-        """Return the attributes of the login. Raises `PermissionDenied`, whose text names the check that failed."""
+        """Return the attributes of the login. Raises `PermissionDenied`, whose text names the check that failed.
+
+        A failure of the provider says nothing about the bearer token, and raises a `DiscoveryError` with the status 503.
+        """
         if method.type == OIDC:
             # An ID token alone does not prove that its holder has logged in.
             raise InvalidRequest(f'auth method "{method.name}" has the type oidc: use "discovery login -type=oidc"')
+        await load_module("discovery.features.login.methods.json_client")
+        from discovery.features.login.methods.json_client import ProviderFailed
+
         try:
             if len(bearer) > _MAX_BEARER:
                 raise InvalidClaim(f"the bearer token is longer than {_MAX_BEARER} bytes")
@@ -55,6 +62,8 @@ class LoginVerifier:
             assert method.type == KUBERNETES
             async with self._reviews.setdefault(method.name, asyncio.Semaphore(_MAX_REVIEWS)):
                 return await _verify_kubernetes(method, bearer)
+        except ProviderFailed as error:
+            raise build_outage(method, error) from None
         except (InvalidClaim, DiscoveryError) as error:
             raise build_refusal(method, error) from None
 
@@ -64,22 +73,24 @@ class LoginVerifier:
         algorithm = header.get("alg")
         key_id = str(header.get("kid") or "")
         allowed = config.algorithms or _DEFAULT_ALGORITHMS
-        if algorithm not in allowed or algorithm not in ALGORITHMS:
+        if algorithm not in allowed or algorithm not in _DEFAULT_ALGORITHMS:
             raise InvalidClaim(
                 f"the signature algorithm is {algorithm!r:.100}, expected {' or '.join(allowed)} (JWTSupportedAlgs)"
             )
-        keys = await self._load_keys(config, key_id, algorithm)
-        claims = _check_signature(bearer, keys.find(key_id, algorithm), algorithm)
-        check_claims(claims, config, runtime.time(), keys.issuer)
-        return claims
-
-    async def _load_keys(self, config: JwtConfig, key_id: str, algorithm: str) -> KeySet:
         await load_module("discovery.features.login.methods.signing_keys")
         from discovery.features.login.methods.signing_keys import KeySet, load_public_key
 
-        if config.public_keys:
-            return KeySet(tuple(("", load_public_key(pem.encode())) for pem in config.public_keys))
-        return await (await self.find_remote_keys(config)).get(key_id, algorithm)
+        remote = None if config.public_keys else await self.find_remote_keys(config)
+        keys = await remote.get() if remote else KeySet(tuple(("", load_public_key(pem.encode())) for pem in config.public_keys))
+        claims = _check_signature(bearer, keys.find(key_id, algorithm), algorithm)
+        # A provider may replace a key that has no ID, or reuse the ID (OpenID Connect Core 10.1.1 only covers new IDs).
+        if claims is None and remote and (fetched := await remote.refresh()) is not keys:
+            keys = fetched
+            claims = _check_signature(bearer, keys.find(key_id, algorithm), algorithm)
+        if claims is None:
+            raise InvalidClaim("no known key successfully validated the token signature")
+        check_claims(claims, config, runtime.time(), keys.issuer)
+        return claims
 
     async def find_remote_keys(self, config: JwtConfig) -> RemoteKeys:
         """Return the cache for the keys at the URL of `config`."""
@@ -99,6 +110,10 @@ def build_refusal(method: AuthMethod, reason: Exception) -> PermissionDenied:
     return PermissionDenied(text, kind=ErrorKind.CREDENTIALS_REFUSED)
 
 
+def build_outage(method: AuthMethod, reason: Exception) -> DiscoveryError:
+    return DiscoveryError(f'the provider of auth method "{method.name}" is unavailable: {reason}', status=503)
+
+
 def _read_header(bearer: str) -> dict[str, Any]:
     """Return the header of a JWT, which is not verified yet."""
     import jwt
@@ -109,8 +124,8 @@ def _read_header(bearer: str) -> dict[str, Any]:
         raise InvalidClaim("the bearer token is not a JWT") from None
 
 
-def _check_signature(bearer: str, keys: list[PublicKey], algorithm: str) -> dict[str, Any]:
-    """Return the claims of a JWT if one of the keys has signed it."""
+def _check_signature(bearer: str, keys: list[PublicKey], algorithm: str) -> dict[str, Any] | None:
+    """Return the claims of a JWT, or None if none of the keys has signed it."""
     import jwt
 
     # The claims have rules of their own here (`claims`), which differ from those of the library.
@@ -122,13 +137,15 @@ def _check_signature(bearer: str, keys: list[PublicKey], algorithm: str) -> dict
             continue
         except (jwt.PyJWTError, ValueError, RecursionError) as error:
             raise InvalidClaim(f"the bearer token is not valid: {clean_text(str(error)[:200])}") from None
-    raise InvalidClaim("no known key successfully validated the token signature")
+    return None
 
 
 async def _verify_kubernetes(method: AuthMethod, bearer: str) -> Attributes:
-    """Let the API server review the token, and read the service account that it belongs to."""
-    await load_module("discovery.features.login.methods.json_client")
-    from discovery.features.login.methods.json_client import request_json
+    """Let the API server review the token, and read the service account that it belongs to.
+
+    Source: Kubernetes API reference (TokenReview). The result is in the body, so an HTTP error is not about the reviewed token.
+    """
+    from discovery.features.login.methods.json_client import ProviderFailed, request_json
 
     config = read_kubernetes_config(method)
     reviewer = f"Bearer {config.token}"
@@ -145,7 +162,12 @@ async def _verify_kubernetes(method: AuthMethod, bearer: str) -> Attributes:
             pass
         case _:
             raise InvalidClaim("lookup failed: username returned is not a service account")
-    account = await request_json(f"{config.url}/api/v1/namespaces/{namespace}/serviceaccounts/{name}", config.ca, reviewer)
+    try:
+        account = await request_json(f"{config.url}/api/v1/namespaces/{namespace}/serviceaccounts/{name}", config.ca, reviewer)
+    except ProviderFailed as error:
+        if error.provider_status == 404:
+            raise InvalidClaim(f"lookup failed: service account {namespace}/{name} does not exist") from None
+        raise
     service = _get_object(_get_object(account, "metadata"), "annotations").get(_SERVICE_NAME_ANNOTATION)
     return from_service_account(ServiceAccount(namespace, str(service or name), str(user.get("uid") or "")))
 
