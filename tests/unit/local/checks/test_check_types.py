@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from aiohttp import web
+from aiohttp import test_utils, web
 
 from discovery.base.errors import RequestFailed
 from discovery.local.checks import program
@@ -476,6 +476,50 @@ async def test_docker_check_status_depends_on_exit_code(tmp_path: Path, code: in
     assert requests == [{"AttachStdout": True, "AttachStderr": True, "Tty": False, "Cmd": ["ls"]}]
     assert missing.status == "critical"
     assert "404" in missing.output
+
+
+async def test_docker_check_starts_no_command_while_its_last_one_runs() -> None:
+    started = asyncio.Queue[str]()
+    states: dict[str, web.Response] = {}
+
+    async def handler(request: web.Request) -> web.StreamResponse:
+        _, kind, name, action = request.path.split("/")
+        if kind == "containers":
+            return web.json_response({"Id": f"e{len(states)}"}, status=201)
+        if action == "json":
+            return web.Response(status=states[name].status, body=states[name].body, content_type="application/json")
+        states[name] = web.json_response({"Running": True, "ExitCode": None})
+        await (response := web.StreamResponse()).prepare(request)
+        started.put_nowait(name)
+        await asyncio.Event().wait()
+        return response
+
+    async def start_and_give_up() -> str:
+        """Do what the timeout does, once the command runs."""
+        run = asyncio.create_task(probe.run())
+        name = await asyncio.wait_for(started.get(), 30)
+        run.cancel()
+        await asyncio.wait([run])
+        return name
+
+    async with test_utils.TestServer(_app(handler)) as server:
+        probe = DockerProbe("abc", ["sleep", "3600"], 30, 4096, f"tcp://127.0.0.1:{server.port}")
+        for end in (web.json_response({"Running": False, "ExitCode": 0}), web.json_response({}, status=404)):
+            name = await start_and_give_up()
+            result = await probe.run()
+            assert (result.status, "still running" in result.output) == ("critical", True)
+            states[name] = web.json_response({"message": "no space left on device"}, status=500)
+            result = await probe.run()
+            assert (result.status, "status 500: no space left on device" in result.output) == ("critical", True)
+            assert started.empty()
+            states[name] = end
+        assert await start_and_give_up() == "e2"
+
+
+@pytest.mark.parametrize("engine", ["ssh://user:secret@host", "tcp://[", "tcp://127.0.0.1:port"])
+async def test_docker_check_explains_an_unusable_docker_host(engine: str) -> None:
+    result = await DockerProbe("abc", ["ls"], TIMEOUT, 4096, engine).run()
+    assert (result.status, "DOCKER_HOST" in result.output, "secret" in result.output) == ("critical", True, False)
 
 
 async def test_docker_check_is_critical_without_engine(tmp_path: Path) -> None:
