@@ -14,6 +14,8 @@ def _clean_environment(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> Iter
     """Also require that no library logs, at any level: their messages contain credentials."""
     prefixes = ("AWS_", "ECS_", "KUBE", "BOTO", "REQUESTS_")
     kept = {name: value for name, value in os.environ.items() if not name.startswith(prefixes)}
+    # A test that has no fake of the metadata service must not reach a real one.
+    kept["AWS_EC2_METADATA_SERVICE_ENDPOINT"] = "http://127.0.0.1:1"
     caplog.set_level(logging.DEBUG)
     with mock.patch.dict(os.environ, kept | {"HOME": str(tmp_path), "no_proxy": "*"}, clear=True):
         yield

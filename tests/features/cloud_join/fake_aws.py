@@ -48,6 +48,8 @@ class FakeAws:
         self.instances = [Instance("10.0.0.1")]
         self.used_keys: list[str] = []
         self.has_imds_v2 = True
+        self.throttled: set[int] = set()
+        """Numbers of the requests that ECS throttles, from 1."""
         self._pages: dict[str, tuple[int, dict[str, Any]]] = {}
         self.app = web.Application()
         self.app.router.add_post("/", self._ec2)
@@ -106,6 +108,8 @@ class FakeAws:
 
     async def _ecs(self, request: web.Request) -> web.Response:
         await self._verify(request, "ecs")
+        if len(self.used_keys) in self.throttled:
+            return web.json_response({"__type": "ThrottlingException", "message": "Rate exceeded"}, status=400)
         version, action = request.headers["X-Amz-Target"].split(".")
         require(
             (version, request.content_type) == ("AmazonEC2ContainerServiceV20141113", "application/x-amz-json-1.1"), "Unknown"

@@ -51,6 +51,12 @@ async def test_lookup_finds_tagged_addresses_on_all_pages(aws: FakeAws, environm
     assert await find_addresses(ENTRY | {"tag_value": role, "service": service}, environment) == ["10.0.0.1", "10.0.0.3"]
 
 
+async def test_throttled_request_is_repeated_by_itself(aws: FakeAws, environment: dict[str, str]) -> None:
+    aws.throttled = {2, 6}
+    assert await find_addresses(ENTRY | {"service": "ecs"}, environment) == ["10.0.0.1"]
+    assert len(aws.used_keys) == 5 + len(aws.throttled)
+
+
 async def test_address_type_selects_the_address(aws: FakeAws, environment: dict[str, str]) -> None:
     xml = (
         "<ipAddress>192.0.2.1</ipAddress><networkInterfaceSet><item><privateIpAddress>10.9.9.9</privateIpAddress>"
@@ -104,6 +110,7 @@ async def test_ec2_and_sts_trust_configured_ca_or_system_ca(tmp_path: Path, sett
             "AWS_WEB_IDENTITY_TOKEN_FILE": str(tmp_path / "token"),
             "AWS_ROLE_ARN": ROLE,
             "SSL_CERT_FILE": system_ca,
+            "AWS_MAX_ATTEMPTS": "1",
         }
         return await find_addresses(ENTRY | {"region": REGION}, variables | {setting: chosen_ca})
 
@@ -131,7 +138,7 @@ async def test_metadata_falls_back_to_version_1_unless_disabled(aws: FakeAws, en
     [
         (KEY | {"secret_access_key": f"{SECRET}x"}, {}, "", "SignatureDoesNotMatch"),
         ({"region": "us-east-1"}, {}, "", "AuthFailure"),
-        ({"endpoint": "http://127.0.0.1:1"}, {}, "", "request to 127.0.0.1:1 failed"),
+        ({"endpoint": "http://127.0.0.1:1"}, {"AWS_MAX_ATTEMPTS": "1"}, "", "request to 127.0.0.1:1 failed"),
         ({"endpoint": "http://["}, {}, "", "invalid endpoint"),
         ({"region": REGION}, {"AWS_EC2_METADATA_DISABLED": "true"}, "", "no AWS credentials found"),
         ({}, {"AWS_CONTAINER_CREDENTIALS_FULL_URI": "http://192.0.2.1/"}, "", "require HTTPS"),

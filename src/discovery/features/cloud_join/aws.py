@@ -1,6 +1,7 @@
 """Addresses of the running EC2 instances or ECS tasks that have a tag (`provider=aws`).
 
-Source: API references of EC2 (DescribeInstances) and ECS (ListClusters, ListTasks, DescribeTasks).
+Source: API references of EC2 (DescribeInstances) and ECS (ListClusters, ListTasks, DescribeTasks); AWS SDKs and Tools
+Reference Guide (retry behavior).
 """
 
 import os
@@ -25,6 +26,7 @@ _ADDRESS_PATHS: Final = {
     "public_v6": "NetworkInterfaces[].Ipv6Addresses[].Ipv6Address",
 }
 """JMESPath expressions inside an instance, by `addr_type`."""
+_ATTEMPTS: Final = 5
 _THREADS: Final = ThreadPool("aws", 4)
 _MODELS: Final = Loader()
 """Shared by all lookups, because no other thread runs while the description of EC2 is parsed."""
@@ -68,8 +70,9 @@ def _create_client(parameters: Mapping[str, str]) -> Any:
     if session.get_config_variable("ca_bundle") is None and "REQUESTS_CA_BUNDLE" not in os.environ:
         # By default, botocore trusts only its bundled CAs. The session's setting also applies to its STS clients.
         session.set_config_variable("ca_bundle", ssl.get_default_verify_paths().cafile)
-    # `retry_join` repeats the whole lookup.
-    session.set_default_client_config(Config(connect_timeout=5, read_timeout=20, retries={"total_max_attempts": 1}))
+    # This mode repeats a throttled request with backoff. To begin the lookup again would add load, and a long one would never end.
+    retries: dict[str, Any] = {"mode": "standard", "total_max_attempts": session.get_config_variable("max_attempts") or _ATTEMPTS}
+    session.set_default_client_config(Config(connect_timeout=5, read_timeout=20, retries=retries))
     if "access_key_id" in parameters and "secret_access_key" in parameters:
         session.set_credentials(parameters["access_key_id"], parameters["secret_access_key"], parameters.get("session_token"))
     if endpoint := parameters.get("endpoint"):
