@@ -3,6 +3,7 @@
 import base64
 import json
 import ssl
+import tempfile
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
@@ -19,6 +20,7 @@ from .lookups import find_addresses
 
 TOKEN = "token-of-the-account"
 ENTRY = {"provider": "k8s", "namespace": "infra", "label_selector": "app=discovery,role=server"}
+THROTTLED = web.AppKey("throttled", set[str])
 PLUGIN_API = "client.authentication.k8s.io/v1"
 PLUGIN = {
     "apiVersion": PLUGIN_API,
@@ -54,13 +56,16 @@ def refuse(status: int, message: str) -> web.Response:
 
 
 async def list_pods(request: web.Request) -> web.Response:
-    """Return the matching pods among the next two, so that some pages are empty."""
+    """Return the matching pods among the next two, so that some pages are empty. Throttle each page once."""
     if request.headers.get("Authorization") != f"Bearer {TOKEN}" and not request.get_extra_info("peercert"):
         return refuse(401, "Unauthorized")
     if request.match_info["namespace"] != "infra":
         return refuse(403, 'pods is forbidden: User "agent" cannot list pods')
     if request.headers.get("Accept") != "application/json":
         return refuse(406, "unsupported media type")
+    if request.query_string not in request.app[THROTTLED]:
+        request.app[THROTTLED].add(request.query_string)
+        return web.Response(status=429, headers={"Retry-After": "0"})
     start = {f"a+b/{index}=": index for index in range(len(PODS))}[request.query.get("continue", "a+b/0=")]
     end = start + min(2, int(request.query["limit"]))
     labels = {tuple(term.split("=")) for term in request.query.get("labelSelector", "").split(",") if term}
@@ -85,6 +90,7 @@ async def port(tmp_path: Path) -> AsyncIterator[int | None]:
     tls.load_cert_chain(*ca.issue("api"))
     tls.verify_mode = ssl.CERT_OPTIONAL
     app = web.Application()
+    app[THROTTLED] = set()
     app.router.add_get("/api/v1/namespaces/{namespace}/pods", list_pods)
     server = test_utils.TestServer(app)
     await server.start_server(ssl=tls)
@@ -111,13 +117,34 @@ async def test_kubeconfig_user_is_authenticated(port: int, tmp_path: Path, user:
     assert await find_addresses(ENTRY | {"kubeconfig": write_kubeconfig(tmp_path, port, user, {})}, {}) == ADDRESSES
 
 
-async def test_kubeconfig_may_embed_certificates(port: int, tmp_path: Path) -> None:
-    ca, certificate, key = (
-        base64.b64encode((tmp_path / name).read_bytes()).decode() for name in ("ca.crt", "user.pem", "user.key")
-    )
-    user = {"client-certificate-data": certificate, "client-key-data": key}
+@pytest.mark.parametrize("source", ["kubeconfig", "plugin"])
+async def test_embedded_certificates_leave_no_files(
+    port: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, source: str
+) -> None:
+    (temporary := tmp_path / "tmp").mkdir()
+    monkeypatch.setattr(tempfile, "tempdir", str(temporary))
+    texts = [(tmp_path / name).read_text() for name in ("ca.crt", "user.pem", "user.key")]
+    ca, certificate, key = (base64.b64encode(text.encode()).decode() for text in texts)
+    user: dict[str, Any] = {"client-certificate-data": certificate, "client-key-data": key}
+    if source == "plugin":
+        status = {"clientCertificateData": texts[1], "clientKeyData": texts[2]}
+        output = json.dumps({"apiVersion": PLUGIN_API, "kind": "ExecCredential", "status": status})
+        user = {"exec": {"apiVersion": PLUGIN_API, "command": "printf", "args": ["%s", output]}}
     path = write_kubeconfig(tmp_path, port, user, {"certificate-authority": "", "certificate-authority-data": ca})
-    assert await find_addresses(ENTRY, {"KUBECONFIG": f"/missing:{path}"}) == ADDRESSES
+    for _ in range(2):
+        assert await find_addresses(ENTRY, {"KUBECONFIG": f"/missing:{path}"}) == ADDRESSES
+        assert not list(temporary.iterdir())
+
+
+@pytest.mark.parametrize(
+    "user", [{"exec": PLUGIN | {"command": "./shell"}}, {"client-certificate": "../user.pem", "client-key": "../user.key"}]
+)
+async def test_path_is_relative_to_the_kubeconfig_that_has_it(port: int, tmp_path: Path, user: dict[str, Any]) -> None:
+    (directory := tmp_path / "users").mkdir()
+    (directory / "shell").symlink_to("/bin/sh")
+    (directory / "config").write_text(json.dumps({"users": [{"name": "u", "user": user}]}))
+    paths = f"{directory / 'config'}:{write_kubeconfig(tmp_path, port, {}, {})}"
+    assert await find_addresses(ENTRY, {"KUBECONFIG": paths}) == ADDRESSES
 
 
 @pytest.mark.parametrize(

@@ -35,7 +35,7 @@ async def watch_from_start(kubeconfig: Path) -> None:
         pass
 
     async with connect(str(kubeconfig)) as api:
-        await api.watch(Service, "1", ignore)
+        await api.watch(Service, "1", lambda: None, ignore)
 
 
 @pytest.mark.effect_of("kubernetes_sync.kubeconfig")

@@ -4,12 +4,15 @@ Source: Kubernetes API reference (list pods, retrieving large result sets in chu
 """
 
 import asyncio
+import base64
 import logging
 import os
 import re
 import ssl
+import tempfile
 import urllib.request
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import ExitStack
 from typing import Any, Final
 from urllib.parse import urlsplit
 
@@ -18,8 +21,10 @@ import msgspec
 import yaml
 from kubernetes_asyncio.client import ApiClient, Configuration, CoreV1Api
 from kubernetes_asyncio.config import ConfigException, incluster_config, kube_config
+from kubernetes_asyncio.config.exec_provider import ExecProvider
 
 from discovery.api_client.tls_context import create_client_context
+from discovery.base.backoff import read_retry_after
 from discovery.base.errors import RequestFailed
 from discovery.base.identifiers import join_host_port
 from discovery.base.limits import MAX_PORT
@@ -34,6 +39,8 @@ _MAX_RESPONSE_BYTES: Final = 64 << 20
 _READ_BUFFER_BYTES: Final = 2 << 20
 """Buffer for one event of a watch. Kubernetes stores objects of up to 1.5 MiB."""
 _CREDENTIALS_SECONDS: Final = 120.0
+_MAX_RETRIES: Final = 10
+_MAX_RETRY_SECONDS: Final = 60
 _THREADS: Final = ThreadPool("kubeconfig", 4)
 
 
@@ -66,24 +73,28 @@ async def create_client(kubeconfig: str) -> ApiClient:
 
 async def _load_client(kubeconfig: str) -> tuple[ApiClient, ssl.SSLContext]:
     """Return a client whose session is closed, and the TLS context for its next session. Blocks."""
-    # Cancelling the caller does not reach this loop, so a plugin that hangs would occupy the thread forever.
-    configuration = await asyncio.wait_for(_configure(kubeconfig), _CREDENTIALS_SECONDS)
-    context = create_client_context(ca_file=configuration.ssl_ca_cert)
-    if configuration.cert_file:
-        context.load_cert_chain(configuration.cert_file, configuration.key_file, password="")
-    if not configuration.verify_ssl:
-        context.check_hostname = False
-        context.verify_mode = ssl.CERT_NONE
-    async with ApiClient(configuration) as client:
-        return client, context
+    with ExitStack() as files:
+        # Cancelling the caller does not reach this loop, so a plugin that hangs would occupy the thread forever.
+        configuration = await asyncio.wait_for(_configure(kubeconfig, files), _CREDENTIALS_SECONDS)
+        context = create_client_context(ca_file=configuration.ssl_ca_cert)
+        if configuration.cert_file:
+            context.load_cert_chain(configuration.cert_file, configuration.key_file, password="")
+        if not configuration.verify_ssl:
+            context.check_hostname = False
+            context.verify_mode = ssl.CERT_NONE
+        async with ApiClient(configuration) as client:
+            return client, context
 
 
-async def _configure(kubeconfig: str) -> Configuration:
-    """Return the access to the API of `kubeconfig`, else of the default files, else of the pod."""
+async def _configure(kubeconfig: str, files: ExitStack) -> Configuration:
+    """Return the access to the API of `kubeconfig`, else of the default files, else of the pod.
+
+    Its certificates and keys may be in temporary files, which last as long as `files`.
+    """
     configuration = Configuration()
     wanted = kubeconfig or os.environ.get("KUBECONFIG") or os.path.expanduser("~/.kube/config")  # noqa: ASYNC240 (no file access)
     if paths := os.pathsep.join(path for path in wanted.split(os.pathsep) if os.access(path, os.R_OK)):
-        await _load_kubeconfig(paths, configuration)
+        await _load_kubeconfig(paths, configuration, files)
     elif kubeconfig or not os.environ.get("KUBERNETES_SERVICE_HOST"):
         raise RequestFailed(f"cannot read {wanted}. Outside of a pod, the entry needs kubeconfig=PATH with a readable file")
     else:
@@ -102,12 +113,52 @@ async def _configure(kubeconfig: str) -> Configuration:
     return configuration
 
 
-async def _load_kubeconfig(paths: str, configuration: Configuration) -> None:
+class _Loader(kube_config.KubeConfigLoader):
+    """Loader that reads paths as kubectl does, and keeps no files.
+
+    The library would copy embedded certificates to temporary files once, and fail forever after something has deleted them.
+    Source: `ResolveLocalPaths` and `GetAuthInfoFileReferences` in client-go; Kubernetes documentation (credential plugins).
+    """
+
+    async def resolve(self, files: ExitStack) -> None:
+        """Run the credential plugin, and replace each certificate and key by an absolute path. Blocks."""
+        user = self._user or kube_config.ConfigNode("user", {})
+        if "exec" in user:
+            plugin = user["exec"]
+            if os.sep in plugin["command"]:
+                plugin.value["command"] = _resolve_path(user, plugin["command"])
+            status = await ExecProvider(plugin).run()
+            del user.value["exec"]
+            if token := status.get("token"):
+                user.value["token"] = token
+            if status.get("clientCertificateData"):
+                for name, field in (("client-certificate", "clientCertificateData"), ("client-key", "clientKeyData")):
+                    user.value[f"{name}-data"] = base64.b64encode(status.get(field, "").encode())
+        entries: Any = ((self._cluster, "certificate-authority"), (user, "client-certificate"), (user, "client-key"))
+        for entry, name in entries:
+            path = entry.value.pop(name, None)
+            if data := entry.value.pop(f"{name}-data", None):
+                # OpenSSL reads a key only from a file.
+                file = files.enter_context(tempfile.NamedTemporaryFile(buffering=0))
+                file.write(base64.b64decode(data))
+                path = file.name
+            if path:
+                entry.value[name] = _resolve_path(entry, path)
+
+
+def _resolve_path(entry: kube_config.ConfigNode, path: str) -> str:
+    """Return the absolute form of a path, which is relative to the file that has `entry`."""
+    return os.path.abspath(os.path.join(os.path.dirname(entry.path or ""), path))
+
+
+async def _load_kubeconfig(paths: str, configuration: Configuration, files: ExitStack) -> None:
     try:
-        files = kube_config.KubeConfigMerger(paths)
+        merged = kube_config.KubeConfigMerger(paths)
         # For kubectl the first file with a current context decides, for the library the last one.
-        context = next(filter(None, (file.get("current-context") for file in files.config_files.values())), None)
-        await kube_config.KubeConfigLoader(files.config, context, config_base_path=None).load_and_set(configuration)
+        context = next(filter(None, (file.get("current-context") for file in merged.config_files.values())), None)
+        loader = _Loader(merged.config, context, config_base_path=None)
+        await loader.resolve(files)
+        await loader.load_and_set(configuration)
     except (ConfigException, yaml.YAMLError, TypeError, ValueError) as error:
         # The library's texts quote the user's entry and the plugin's output, which contain secrets.
         if str(error).startswith("exec:"):
@@ -115,14 +166,26 @@ async def _load_kubeconfig(paths: str, configuration: Configuration) -> None:
         raise RequestFailed(f'{paths} is not a valid kubeconfig file. Check it with "kubectl get pods"') from None
 
 
+async def send_request(call: Callable[..., Awaitable[Any]], **query: object) -> aiohttp.ClientResponse:
+    """Call a method of the library, and return the unread response. Repeat a throttled request as often as client-go does."""
+    retries = 0
+    while True:
+        response: aiohttp.ClientResponse = await call(_preload_content=False, **query)
+        seconds = read_retry_after(response.status, response.headers)
+        if seconds is None or retries == _MAX_RETRIES:
+            return response
+        response.release()
+        retries += 1
+        await asyncio.sleep(min(seconds, _MAX_RETRY_SECONDS))
+
+
 async def _fetch_page(client: ApiClient, namespace: str, query: Mapping[str, Any]) -> Any:
     """Return a list of pods as JSON. To build the library's objects would block the event loop much longer."""
     host = urlsplit(str(client.configuration.host)).hostname
     content = bytearray()
     try:
-        response: Any = await CoreV1Api(client).list_namespaced_pod(
-            namespace, limit=100, _preload_content=False, _request_timeout=20, **query
-        )
+        list_pods = CoreV1Api(client).list_namespaced_pod
+        response = await send_request(list_pods, namespace=namespace, limit=100, _request_timeout=20, **query)
         async for chunk in response.content.iter_any():
             content += chunk
             if len(content) > _MAX_RESPONSE_BYTES:

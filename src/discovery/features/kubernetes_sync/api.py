@@ -3,7 +3,7 @@
 Source: Kubernetes API concepts (efficient detection of changes, watch bookmarks, retrieving large result sets in chunks).
 """
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from types import GenericAlias
 from typing import Any, Final
@@ -13,9 +13,9 @@ import msgspec
 from kubernetes_asyncio.client import ApiClient, CoreV1Api, DiscoveryV1Api
 
 from discovery.base.errors import RequestFailed
-from discovery.features.cloud_join.kubernetes import create_client, describe_client_error
+from discovery.features.cloud_join.kubernetes import create_client, describe_client_error, send_request
 
-from .mirror import WATCH_SECONDS, Expired, OnEvent
+from .mirror import WATCH_SECONDS, Expired, Interrupted, OnEvent
 from .objects import EndpointSlice, Node, Object, Service
 
 _PAGE_SIZE: Final = 200
@@ -79,9 +79,10 @@ class HttpApi:
                 return objects, page.metadata.resource_version
             query = {"_continue": page.metadata.next_page}
 
-    async def watch(self, kind: type[Object], version: str, on_event: OnEvent) -> None:
+    async def watch(self, kind: type[Object], version: str, on_start: Callable[[], object], on_event: OnEvent) -> None:
         query = {"resource_version": version, "allow_watch_bookmarks": True, "timeout_seconds": WATCH_SECONDS}
         async with self._request(kind, watch=True, **query) as response:
+            on_start()
             async for line in response.content:
                 event = msgspec.json.decode(line, type=_Event)
                 if event.type == "ERROR":
@@ -91,20 +92,20 @@ class HttpApi:
     @asynccontextmanager
     async def _request(self, kind: type[Object], **query: object) -> AsyncIterator[aiohttp.ClientResponse]:
         try:
-            async with await self._calls[kind](_preload_content=False, **query) as response:
+            async with await send_request(self._calls[kind], **query) as response:
                 if response.status != 200:
                     is_json = response.content_type == "application/json"
                     text = msgspec.json.decode(await response.read(), type=_Status).message if is_json else response.reason
                     raise _convert(_Status(response.status, text))
                 yield response
         except TimeoutError:
-            raise RequestFailed("the API server did not respond in time") from None
+            raise Interrupted("the API server did not respond in time") from None
         except (aiohttp.ClientError, aiohttp.http.HttpProcessingError, OSError) as error:
-            raise RequestFailed(f"request to the API server failed: {describe_client_error(error)}") from None
+            raise Interrupted(f"request to the API server failed: {describe_client_error(error)}") from None
         except (msgspec.DecodeError, ValueError) as error:
             raise RequestFailed(f"malformed or incomplete response of the API server ({type(error).__name__})") from None
 
 
 def _convert(status: _Status) -> RequestFailed:
     text = f"the API server returned status {status.code}: {status.message:.400}"
-    return Expired(text) if status.code in (401, 410) else RequestFailed(text)
+    return {401: Expired, 410: Expired, 429: Interrupted}.get(status.code, RequestFailed)(text)

@@ -2,7 +2,7 @@
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import AbstractAsyncContextManager, suppress
 from typing import Final, Protocol
 
@@ -29,14 +29,24 @@ class Expired(RequestFailed):
     """The version or the credentials of a watch are too old, which happens in normal operation."""
 
 
+class Interrupted(RequestFailed):
+    """A request was throttled or has lost its connection, so a watch can resume from its last version.
+
+    Any other error may mean that the version is unusable, and calls for new lists. Source: `Reflector` in client-go.
+    """
+
+
 class Api(Protocol):
     """Connection to the API server. Its methods raise `RequestFailed`."""
 
     async def list_all(self, kind: type[Object]) -> tuple[list[Object], str]:
         """Return the current objects of all namespaces, and their version."""
 
-    async def watch(self, kind: type[Object], version: str, on_event: OnEvent) -> None:
-        """Report the changes after `version` with their types, for `WATCH_SECONDS`."""
+    async def watch(self, kind: type[Object], version: str, on_start: Callable[[], object], on_event: OnEvent) -> None:
+        """Report the changes after `version` with their types, for `WATCH_SECONDS`.
+
+        Call `on_start` when the API server has accepted the watch.
+        """
 
 
 class Outage:
@@ -88,6 +98,9 @@ class Mirror:
         self._objects: dict[type[Object], dict[Key, Object]] = {Service: {}, EndpointSlice: {}}
         if with_nodes:
             self._objects[Node] = {}
+        self._versions: dict[type[Object], str] = {}
+        """Version of the copy by kind. It is empty while new lists are needed."""
+        self._next_list_at = 0.0
         self._wants_list = asyncio.Event()
         self._waiting: list[asyncio.Future[None]] = []
 
@@ -103,12 +116,15 @@ class Mirror:
         while True:
             try:
                 async with self._connect() as api:
-                    await self._watch_all(api, await self._list_all(api))
+                    if not self._versions or self._wants_list.is_set() or runtime.monotonic() >= self._next_list_at:
+                        await self._list_all(api)
+                    await self._watch_all(api)
             except RequestFailed as error:
                 await self.outage.report_and_pause(error)
 
-    async def _list_all(self, api: Api) -> dict[type[Object], str]:
-        """Replace the copy, and return the version of each kind."""
+    async def _list_all(self, api: Api) -> None:
+        """Replace the copy."""
+        self._versions = {}
         self._wants_list.clear()
         served = len(self._waiting)
         lists = {kind: await api.list_all(kind) for kind in self._objects}
@@ -121,33 +137,42 @@ class Mirror:
             if not done.done():
                 done.set_result(None)
         del self._waiting[:served]
-        return {kind: version for kind, (_, version) in lists.items()}
+        self._versions = {kind: version for kind, (_, version) in lists.items()}
+        self._next_list_at = runtime.monotonic() + _LIST_SECONDS
 
-    async def _watch_all(self, api: Api, versions: dict[type[Object], str]) -> None:
+    async def _watch_all(self, api: Api) -> None:
         """Apply changes until new lists are needed. Raises `RequestFailed`."""
         started = runtime.monotonic()
+        accepted = {kind: asyncio.Event() for kind in self._versions}
         try:
             async with asyncio.TaskGroup() as group:
-                watches = [group.create_task(self._watch(api, kind, version)) for kind, version in versions.items()]
-                # A role may allow lists and forbid watches, so an outage ends only when these have lasted.
-                if not await wait_for(self._wants_list, 1.0):
-                    self.outage.end()
-                    await wait_for(self._wants_list, _LIST_SECONDS)
-                for watch in watches:
-                    watch.cancel()
+                tasks = [group.create_task(self._watch(api, kind, event)) for kind, event in accepted.items()]
+                tasks.append(group.create_task(self._end_outage(accepted.values())))
+                await wait_for(self._wants_list, self._next_list_at - started)
+                for task in tasks:
+                    task.cancel()
         except* RequestFailed as failures:
             error = failures.exceptions[0]
+            if not all(isinstance(each, Interrupted) for each in failures.exceptions):
+                self._versions = {}
         else:
+            self._versions = {}
             return
         if not isinstance(error, Expired) or runtime.monotonic() - started < 1.0:
             raise error
 
-    async def _watch(self, api: Api, kind: type[Object], version: str) -> None:
+    async def _end_outage(self, accepted: Iterable[asyncio.Event]) -> None:
+        """End an outage when all watches have begun and lasted. A role may allow lists and forbid watches."""
+        for event in accepted:
+            await event.wait()
+        await asyncio.sleep(1.0)
+        self.outage.end()
+
+    async def _watch(self, api: Api, kind: type[Object], accepted: asyncio.Event) -> None:
         pauses = Pauses()
 
         async def apply(event: str, changed: Object) -> None:
-            nonlocal version
-            version = changed.metadata.resource_version
+            self._versions[kind] = changed.metadata.resource_version
             if event != "BOOKMARK":
                 self._put(kind, changed.key, None if event == "DELETED" else changed)
             await pauses.pause_if_due()
@@ -156,9 +181,9 @@ class Mirror:
             started = runtime.monotonic()
             try:
                 async with asyncio.timeout(_SILENT_SECONDS):
-                    await api.watch(kind, version, apply)
+                    await api.watch(kind, self._versions[kind], accepted.set, apply)
             except TimeoutError:
-                raise RequestFailed(f"the API server has not ended a watch of {WATCH_SECONDS} seconds") from None
+                raise Interrupted(f"the API server has not ended a watch of {WATCH_SECONDS} seconds") from None
             await asyncio.sleep(started + 1.0 - runtime.monotonic())
 
     def _put(self, kind: type[Object], key: Key, new: Object | None) -> None:

@@ -2,7 +2,7 @@
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Iterable, Mapping
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from typing import Any
 
 import msgspec
@@ -122,9 +122,10 @@ class FakeApi:
         await asyncio.sleep(0.1)
         return found, version
 
-    async def watch(self, kind: type[Object], version: str, on_event: OnEvent) -> None:
+    async def watch(self, kind: type[Object], version: str, on_start: Callable[[], object], on_event: OnEvent) -> None:
         number, position, end = self._watches, int(version), runtime.monotonic() + WATCH_SECONDS
         self._watches += 1
+        on_start()
         while runtime.monotonic() < end:
             if number < self._silent_before:
                 await asyncio.Event().wait()
