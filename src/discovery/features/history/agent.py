@@ -1,17 +1,22 @@
 """Startup of the history in an agent: sets up the file, the recorder and the reader."""
 
+import logging
+import sqlite3
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
+from typing import Final
 
 from msgspec.structs import replace
 
 from discovery.config.options import History
+from discovery.daemon.errors import StartFailed
 from discovery.daemon.features import AgentContext
 from discovery.daemon.kept_limits import keep_limit
 from discovery.model.rpc.requests import QueryOptions
 from discovery.tasks import load_module
+from discovery.telemetry import fields
 
 from . import records as r
 from .http import OwnHistory
@@ -21,9 +26,13 @@ from .recording.recorder import Recorder
 from .schema import HISTORY_ERASURES, SERVER_ERASURES, Erasures, ErasuresRequest
 from .store import FILE_NAME, HistoryStore
 
+_MIN_SQLITE: Final = (3, 35)
+"""First release with `AS MATERIALIZED`. Source: SQLite's documentation of the WITH clause."""
+
 
 @asynccontextmanager
 async def run(agent: AgentContext) -> AsyncIterator[None]:
+    _check_sqlite(agent)
     history = replace(
         agent.options.history,
         max_rows=keep_limit(agent, "history.max_rows", agent.options.history.max_rows, History().max_rows),
@@ -50,6 +59,20 @@ async def run(agent: AgentContext) -> AsyncIterator[None]:
         yield
     finally:
         await store.stop()
+
+
+def _check_sqlite(agent: AgentContext) -> None:
+    """Raise `StartFailed` if the library is too old. With pipx, it is that of the system."""
+    if sqlite3.sqlite_version_info >= _MIN_SQLITE:
+        return
+    text = (
+        f"the history needs SQLite {'.'.join(map(str, _MIN_SQLITE))} or later, but this Python uses {sqlite3.sqlite_version}: "
+        'install the deb or rpm package, which has its own SQLite, or set history.retention = "0s"'
+    )
+    if not agent.options.dev_mode:
+        raise StartFailed(text)
+    # Development mode enables the history by itself, and must start without a configuration.
+    logging.getLogger(__package__).error("some history queries will fail", extra=fields(error=text))
 
 
 async def _offer(agent: AgentContext, reader: HistoryReader) -> None:
