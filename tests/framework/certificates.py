@@ -17,6 +17,12 @@ def _to_pem(key: ec.EllipticCurvePrivateKey) -> str:
     return key.private_bytes(serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()).decode()
 
 
+def remove_chain(file: str) -> None:
+    """Keep only the first certificate in a file."""
+    first = x509.load_pem_x509_certificate(Path(file).read_bytes())
+    Path(file).write_bytes(first.public_bytes(serialization.Encoding.PEM))
+
+
 class Ca:
     """CA that writes its certificates and their keys to a directory.
 
@@ -39,7 +45,13 @@ class Ca:
         self._chain = Path(self.file).read_bytes() if parent else b""
 
     def issue(
-        self, name: str, *dns_names: str, days: float = 1, address: str = "", usage: x509.ObjectIdentifier | None = None
+        self,
+        name: str,
+        *dns_names: str,
+        days: float = 1,
+        address: str = "",
+        usage: x509.ObjectIdentifier | None = None,
+        uri: str = "",
     ) -> tuple[str, str]:
         """Create a certificate for 127.0.0.1, `address` and the names, which expires in `days` days. Negative: it has expired.
 
@@ -48,6 +60,7 @@ class Ca:
         key = ec.generate_private_key(ec.SECP256R1())
         names: list[x509.GeneralName] = [x509.DNSName(dns_name) for dns_name in dns_names]
         names += [x509.IPAddress(ipaddress.ip_address(address))] if address else []
+        names += [x509.UniformResourceIdentifier(uri)] if uri else []
         alternatives = x509.SubjectAlternativeName([x509.IPAddress(ipaddress.ip_address("127.0.0.1")), *names])
         subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
         certificate = self._builder(subject, key, days).add_extension(alternatives, critical=False)

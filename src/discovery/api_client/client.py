@@ -476,21 +476,11 @@ def _connect(endpoint: Endpoint, timeout_seconds: float) -> socket.socket:
 
 def _create_tls_context(files: TlsFiles) -> ssl.SSLContext:
     try:
-        # Loading the certificates of the system takes long, and without verification they have no effect.
-        if files.ca_file or files.ca_path or not files.verify:
-            context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-            for certificates in (*([files.ca_file] if files.ca_file else ()), *list_certificates(files.ca_path)):
-                context.load_verify_locations(certificates)
-        else:
-            context = create_client_context()
-        if files.cert:
-            context.load_cert_chain(files.cert, files.key or None)
-    except (OSError, ssl.SSLError) as error:
+        return create_client_context(
+            ca_file=files.ca_file, ca_path=files.ca_path, cert_file=files.cert, key_file=files.key, verify=files.verify
+        )
+    except OSError as error:
         raise EndpointError(f"TLS files cannot be used: {error}") from None
-    if not files.verify:
-        context.check_hostname = False
-        context.verify_mode = ssl.CERT_NONE
-    return context
 
 
 def list_certificates(directory: str) -> list[str]:

@@ -1,14 +1,30 @@
 """TLS context for clients of an agent or of another system."""
 
 import ssl
+from pathlib import Path
+
+from discovery.tls_contexts import create_context, list_ca_files, load_cas, load_key_pair
 
 
-def create_client_context(*, ca_file: str | None = None, ca_pem: str | None = None) -> ssl.SSLContext:
-    """Return a context that trusts the given CAs, or else those of the system. Blocks. Raises `OSError` for unusable CAs.
+def create_client_context(
+    *,
+    ca_file: str | None = None,
+    ca_pem: str | None = None,
+    ca_path: str = "",
+    cert_file: str = "",
+    key_file: str = "",
+    verify: bool = True,
+) -> ssl.SSLContext:
+    """Return a context that trusts the given CAs, or else those of the system. Blocks. Raises `OSError` for unusable files.
 
-    As in Consul, a trusted CA may be an intermediate, and certificates may omit extensions that RFC 5280 requires. Many CAs of
-    Kubernetes and etcd omit them, and `ssl.create_default_context` rejects those.
+    Without `key_file`, the key is in `cert_file`.
     """
-    context = ssl.create_default_context(cafile=ca_file, cadata=ca_pem)
-    context.verify_flags = context.verify_flags & ~ssl.VERIFY_X509_STRICT | ssl.VERIFY_X509_PARTIAL_CHAIN
+    context = create_context(ssl.SSLContext, verify=verify)
+    for source in filter(None, (ca_file and Path(ca_file), ca_pem, *(list_ca_files(ca_path) if ca_path else ()))):
+        load_cas(context, source)
+    # Loading the certificates of the system takes long, and without verification they have no effect.
+    if verify and not (ca_file or ca_pem or ca_path):
+        context.load_default_certs()
+    if cert_file:
+        load_key_pair(context, Path(cert_file), Path(key_file or cert_file))
     return context

@@ -24,9 +24,10 @@ from cryptography.hazmat.primitives.serialization import pkcs12
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from discovery.storage.files import atomic_write
+from discovery.syntax.pem import load_certificates, load_private_key
 from discovery.tasks import runtime
+from discovery.tls_contexts import provide_file
 from discovery.transport.tls import InvalidTls, TlsOptions, find_rejection
-from discovery.transport.tls_handshake import provide_file
 
 from .errors import CommandError
 from .values import read_file
@@ -110,7 +111,7 @@ class Ca:
 def chains_to(chain: Sequence[x509.Certificate], trusted: bytes) -> bool:
     """Return whether a CA in the PEM text `trusted` has issued a certificate of `chain`. Expiry is ignored."""
     try:
-        anchors = x509.load_pem_x509_certificates(trusted)
+        anchors = load_certificates(trusted)
     except ValueError:
         return False
     return any(_is_issued_by(one, anchor) for one in chain for anchor in anchors)
@@ -149,7 +150,7 @@ def create_ca(common_name: str, days: int, permitted_domains: Sequence[str] = ()
 def load_ca(certificate_path: str, key_path: str) -> Ca:
     """Read a CA and its chain, but not yet its key. Raises `CommandError`."""
     try:
-        chain = x509.load_pem_x509_certificates(read_file(certificate_path, "Error reading CA"))
+        chain = load_certificates(read_file(certificate_path, "Error reading CA"))
     except ValueError:
         raise CommandError(
             f'{certificate_path} is not a PEM certificate. Pass the CA certificate that "tls ca create" wrote.'
@@ -168,7 +169,7 @@ def load_ca(certificate_path: str, key_path: str) -> Ca:
 def load_key(path: str, context: str = "Error reading the key") -> PrivateKey:
     """Read a private key. Raises `CommandError`."""
     try:
-        key = serialization.load_pem_private_key(read_file(path, context), password=None)
+        key = load_private_key(read_file(path, context))
     except ValueError, TypeError, UnsupportedAlgorithm:
         raise CommandError(
             f'{path} is not a PEM private key without a password. Pass the CA key that "tls ca create" wrote.'

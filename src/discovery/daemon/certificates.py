@@ -20,6 +20,7 @@ from discovery.config.sources.tree import ConfigError
 from discovery.local.checks.tls import AgentTls
 from discovery.local.checks.tls import TlsContexts as CheckContexts
 from discovery.telemetry import fields
+from discovery.tls_contexts import load_key_pair
 from discovery.transport.tls import (
     InvalidTls,
     PortableTls,
@@ -30,13 +31,12 @@ from discovery.transport.tls import (
     list_certificate_files,
     read_contexts,
 )
-from discovery.transport.tls_handshake import load_issued_certificate
 
 _log = logging.getLogger(__name__)
 
 REJECTION_ACTION: Final = (
-    "Unless the other agents trust different CAs, put the root CA in ca_file, and a valid certificate followed by its "
-    'intermediate CAs in cert_file. See "Troubleshoot TLS errors" in docs/operations/tls.md.'
+    "Unless the other agents trust different CAs, put the issuing CA or its root in ca_file, and a valid certificate followed by "
+    'its intermediate CAs in cert_file. See "Troubleshoot TLS errors" in docs/operations/tls.md.'
 )
 _OTHER_KEYS: Final = {"verify_incoming": ("verify_incoming_rpc",)}
 """Additional top-level configuration keys that can set a TLS option. The dict's key is the name of that option."""
@@ -115,14 +115,14 @@ class Certificates:
         if issued is None:
             return
         if rpc.outgoing is not None and not rpc.options.cert_file:
-            load_issued_certificate(rpc.outgoing, issued.certificate, issued.key)
+            load_key_pair(rpc.outgoing, issued.certificate, issued.key)
             rpc.outgoing.check_hostname = issued.check_names or rpc.options.verify_server_hostname
         for interface in (contexts.https, contexts.grpc):
             if interface.incoming is not None and interface.options.awaits_certificate:
-                load_issued_certificate(interface.incoming, issued.certificate, issued.key)
+                load_key_pair(interface.incoming, issued.certificate, issued.key)
         if contexts.checks.is_missing_certificate:
             for context in contexts.checks.create_all():
-                load_issued_certificate(context, issued.certificate, issued.key)
+                load_key_pair(context, issued.certificate, issued.key)
 
     @property
     def files(self) -> FileVersions:
@@ -204,7 +204,7 @@ def read_certificates(loaded: LoadedConfig) -> Contexts:
 def describe_rejection(options: Options) -> str:
     """Return why agents with the same settings would reject this agent's RPC certificate, or an empty string.
 
-    This is never an error, because the other agents may trust different CAs.
+    `validate`, `doctor` and a starting agent only warn, because the other agents may trust different CAs. A migration fails.
     """
     rpc = rpc_options(options)
     try:
@@ -253,7 +253,7 @@ def _list_files(*interfaces: TlsOptions) -> list[str]:
     for options in interfaces:
         paths += [options.cert_file, options.key_file, options.ca_file, options.client_cert_file, options.client_key_file]
         if options.ca_path and not options.ca_file:
-            paths += [options.ca_path, *map(str, sorted(Path(options.ca_path).glob("*")))]
+            paths += [options.ca_path, *map(str, sorted(Path(options.ca_path).rglob("*")))]
     return list(dict.fromkeys(filter(None, paths)))
 
 
@@ -273,7 +273,7 @@ def _read_for_checks(options: Options, loaded: LoadedConfig) -> CheckContexts:
     if rpc.ca_file:
         ca_certificates = [Path(rpc.ca_file)]
     elif rpc.ca_path:
-        ca_certificates = list_certificate_files(Path(rpc.ca_path))
+        ca_certificates = list_certificate_files(rpc.ca_path)
     else:
         ca_certificates = []
     contexts = CheckContexts(AgentTls(ca_files=tuple(map(str, ca_certificates)), cert_file=rpc.cert_file, key_file=rpc.key_file))

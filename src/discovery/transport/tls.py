@@ -11,9 +11,13 @@ servers may have old certificates without this name, unless `verify_server_hostn
 Only the CA of `ca_file` or `ca_path` can name a server. Those that `Tls.trust` adds can be replaced over the API, so their
 certificates are only those of client agents, whatever names they contain. Outgoing connections never trust them.
 
+A wildcard such as `*.dc1.consul` names a server only if this server's own certificate has it too. Otherwise it is more likely
+the certificate of client agents.
+
 Source: Consul documentation, agent encryption with TLS.
 """
 
+import re
 import ssl
 from contextlib import ExitStack, suppress
 from pathlib import Path
@@ -23,7 +27,9 @@ import msgspec
 lazy from cryptography import x509
 
 from discovery.base.bounded_map import BoundedMap
+from discovery.syntax.pem import load_certificate
 from discovery.tasks import runtime
+from discovery.tls_contexts import create_context, list_ca_files, load_cas, load_key_pair, provide_file
 
 from .tls_handshake import (
     AlertingContext,
@@ -32,8 +38,6 @@ from .tls_handshake import (
     describe_tls_error,
     is_from_added_ca,
     list_ca_certificates,
-    load_issued_certificate,
-    provide_file,
 )
 
 _VERSIONS: Final = {
@@ -43,7 +47,7 @@ _VERSIONS: Final = {
     "tls13": ssl.TLSVersion.TLSv1_3,
 }
 
-BEGIN_CERTIFICATE: Final = b"-----BEGIN CERTIFICATE-----"
+_MESH_IDENTITY: Final = re.compile(r"spiffe://[^/]+\.consul/", re.IGNORECASE)
 _REASONS: Final = {
     "KEY_VALUES_MISMATCH": "the key does not belong to the certificate",
     "NO_CERTIFICATE_OR_CRL_FOUND": "it holds no certificate in PEM",
@@ -142,7 +146,7 @@ class PortableTls(msgspec.Struct, frozen=True):
             return context
         if not self.certificate:
             return None
-        load_issued_certificate(context, self.certificate, self.key)
+        load_key_pair(context, self.certificate, self.key)
         return context
 
 
@@ -154,7 +158,7 @@ def read_contexts(options: TlsOptions) -> TlsContexts:
         # OpenSSL takes several milliseconds to create its first context.
         return TlsContexts(options, None, None)
     files = _read_files(options)
-    incoming = _create_context(ssl.PROTOCOL_TLS_SERVER, options)
+    incoming = _create_context(options, is_server=True)
     outgoing = None
     if options.alpn_protocols:
         incoming.set_alpn_protocols(options.alpn_protocols)
@@ -162,17 +166,17 @@ def read_contexts(options: TlsOptions) -> TlsContexts:
         incoming.verify_mode = ssl.CERT_REQUIRED
     has_certificate = options.cert_file and options.cert_file not in options.absent_files
     if options.issues_certificates and has_certificate:
-        incoming.intermediates = _read_intermediates(options.cert_file)
+        incoming.intermediates = _read_intermediates(options)
     if options.verify_outgoing or options.verify_server_hostname:
         outgoing = _create_outgoing_context(options)
         outgoing.check_hostname = options.verify_server_hostname or options.verify_server_address
     if has_certificate:
-        _check_own_name(options)
+        _check_own_name(options, files.get("cert_file", b""))
     return TlsContexts(
         options,
         incoming if options.cert_file or options.awaits_certificate else None,
         outgoing,
-        _create_context(ssl.PROTOCOL_TLS_SERVER, options) if options.issues_certificates else None,
+        _create_context(options, is_server=True) if options.issues_certificates else None,
         files,
     )
 
@@ -185,7 +189,7 @@ def _read_files(options: TlsOptions) -> dict[str, bytes]:
     names = ("ca_file", "cert_file", "key_file", "client_cert_file", "client_key_file")
     paths = {option: [Path(path)] for option in names if (path := getattr(options, option))}
     if options.ca_path and not options.ca_file and options.ca_path not in options.absent_files:
-        paths["ca_file"] = list_certificate_files(Path(options.ca_path))
+        paths["ca_file"] = list_certificate_files(options.ca_path)
     files = {}
     for option, parts in paths.items():
         # OpenSSL reports the same error, with the setting.
@@ -291,35 +295,54 @@ class Tls:
         """
         if not (self._options.issues_certificates and self._options.verify_incoming):
             return True
-        certificate = tls_session.getpeercert() or {}
-        uris = [str(name[1]) for name in certificate.get("subjectAltName", ()) if name[0] == "URI"]
-        return not any("/svc/" in uri or "/gateway/mesh/dc/" in uri for uri in uris)
+        return not any("/svc/" in uri or "/gateway/mesh/dc/" in uri for uri in _list_names(tls_session, "URI"))
 
     def find_server_refusal(self, tls_session: ssl.SSLObject) -> TlsFailure | None:
         """Return the reason why the peer's certificate cannot belong to a server of this datacenter, or None if it can."""
-        certificate = tls_session.getpeercert() or {}
-        if self.server_name_setting and ("DNS", self.server_name()) not in certificate.get("subjectAltName", ()):
-            return TlsFailure(f"certificate that does not contain the name {self.server_name()}", self.server_name_setting)
-        if certificate and is_from_added_ca(tls_session):
+        name = self.server_name()
+        if self.server_name_setting and name.lower() not in (names := {each.lower() for each in _list_names(tls_session, "DNS")}):
+            if (wildcard := _to_wildcard(name)) not in names:
+                return TlsFailure(f"certificate that does not contain the name {name}", self.server_name_setting)
+            if wildcard not in (read_dns_names(self.portable.files.get("cert_file", b"")) or ()):
+                return TlsFailure(f"certificate for {wildcard}, a name that this server's own does not have", "cert_file")
+        # The files may contain the mesh CA too.
+        has_mesh_identity = any(map(_MESH_IDENTITY.match, _list_names(tls_session, "URI")))
+        if has_mesh_identity or (tls_session.getpeercert() and is_from_added_ca(tls_session)):
             return TlsFailure("certificate from the mesh CA, which cannot name a server", "ca_file or ca_path")
         return None
+
+
+def _list_names(tls_session: ssl.SSLObject, kind: str) -> list[str]:
+    """Return the alternative names of one kind in the peer's certificate."""
+    return [str(name[1]) for name in (tls_session.getpeercert() or {}).get("subjectAltName", ()) if name[0] == kind]
 
 
 def _server_name(options: TlsOptions, datacenter: str | None = None) -> str:
     return f"server.{datacenter or options.datacenter}.{options.domain.rstrip('.')}"
 
 
-def _check_own_name(options: TlsOptions) -> None:
+def _to_wildcard(name: str) -> str:
+    return f"*.{name.partition('.')[2].lower()}"
+
+
+def read_dns_names(certificate: bytes | str) -> set[str] | None:
+    """Return the DNS names of a PEM certificate in lower case, or None if only OpenSSL can read the certificate."""
+    try:
+        names = load_certificate(certificate).extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    except x509.ExtensionNotFound:
+        return set()
+    except ValueError, x509.InvalidVersion, x509.DuplicateExtension, x509.UnsupportedGeneralNameType:
+        return None
+    return {name.lower() for name in names.get_values_for_type(x509.DNSName)}
+
+
+def _check_own_name(options: TlsOptions, certificate: bytes) -> None:
     """Raise `InvalidTls` if other servers with the same options would reject the Raft connections of this one."""
     if not (options.has_raft_peers and options.verify_incoming and options.verify_raft_hostname):
         return
-    certificate = x509.load_pem_x509_certificate(Path(options.cert_file).read_bytes())
     name = _server_name(options)
-    try:
-        names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-    except x509.ExtensionNotFound:
-        names = x509.SubjectAlternativeName([])
-    if name not in names.get_values_for_type(x509.DNSName):
+    names = read_dns_names(certificate)
+    if names is not None and names.isdisjoint((name.lower(), _to_wildcard(name))):
         raise InvalidTls(
             "cert_file",
             f"{options.cert_file} does not contain the name {name}, so other servers reject the Raft connections of this one: "
@@ -335,19 +358,13 @@ def find_rejection(options: TlsOptions, *, is_server: bool) -> str:
     """
     if not (options.cert_file and (options.verify_outgoing or options.verify_server_hostname)):
         return ""
-    incoming = _create_context(ssl.PROTOCOL_TLS_SERVER, options)
+    incoming = _create_context(options, is_server=True)
     incoming.verify_mode = ssl.CERT_REQUIRED if options.verify_incoming else ssl.CERT_NONE
     outgoing = _create_outgoing_context(options)
     outgoing.check_hostname = is_server and options.verify_server_hostname
     outgoing.verify_mode = ssl.CERT_REQUIRED if is_server else ssl.CERT_NONE
-    requests = ssl.MemoryBIO()
-    replies = ssl.MemoryBIO()
-    client = outgoing.wrap_bio(replies, requests, server_hostname=_server_name(options) if outgoing.check_hostname else None)
-    server = incoming.wrap_bio(requests, replies, server_side=True)
     try:
-        for session in (client, server) * _HANDSHAKE_ROUNDS:
-            with suppress(ssl.SSLWantReadError):
-                session.do_handshake()
+        _shake_hands(outgoing, incoming, _server_name(options))
     except ssl.SSLCertVerificationError as error:
         return error.verify_message.rstrip(".")
     except ssl.SSLError as error:
@@ -355,13 +372,25 @@ def find_rejection(options: TlsOptions, *, is_server: bool) -> str:
     return ""
 
 
+def _shake_hands(outgoing: ssl.SSLContext, incoming: ssl.SSLContext, name: str) -> ssl.SSLObject:
+    """Complete a handshake in memory, and return the client's session. Raises `ssl.SSLError`."""
+    requests = ssl.MemoryBIO()
+    replies = ssl.MemoryBIO()
+    client = outgoing.wrap_bio(replies, requests, server_hostname=name if outgoing.check_hostname else None)
+    server = incoming.wrap_bio(requests, replies, server_side=True)
+    for session in (client, server) * _HANDSHAKE_ROUNDS:
+        with suppress(ssl.SSLWantReadError):
+            session.do_handshake()
+    return client
+
+
 def _create_outgoing_context(options: TlsOptions) -> AlertingContext:
     own = msgspec.structs.replace(options, cert_file=options.client_cert_file, key_file=options.client_key_file)
-    return _create_context(ssl.PROTOCOL_TLS_CLIENT, own if own.cert_file else options)
+    return _create_context(own if own.cert_file else options, is_server=False)
 
 
-def _create_context(protocol: int, options: TlsOptions) -> AlertingContext:
-    context = AlertingContext(protocol)
+def _create_context(options: TlsOptions, *, is_server: bool) -> AlertingContext:
+    context = create_context(AlertingContext, is_server=is_server)
     if options.min_version not in _VERSIONS:
         raise InvalidTls("tls_min_version", f"tls_min_version is {options.min_version!r}, expected one of {', '.join(_VERSIONS)}")
     context.minimum_version = _VERSIONS[options.min_version]
@@ -397,7 +426,7 @@ def _load_ca_certificates(context: ssl.SSLContext, options: TlsOptions) -> None:
     if options.ca_file:
         _load_ca(context, "ca_file", Path(options.ca_file))
     elif options.ca_path:
-        for path in list_certificate_files(Path(options.ca_path)):
+        for path in list_certificate_files(options.ca_path):
             _load_ca(context, "ca_path", path)
     elif options.verify_incoming or options.verify_outgoing or options.verify_server_hostname:
         raise InvalidTls("ca_file", "certificates cannot be verified without ca_file or ca_path, set one of them")
@@ -405,21 +434,27 @@ def _load_ca_certificates(context: ssl.SSLContext, options: TlsOptions) -> None:
 
 def _load_ca(context: ssl.SSLContext, option: str, path: Path) -> None:
     try:
-        context.load_verify_locations(path)
+        load_cas(context, path)
     except OSError as error:
         raise InvalidTls(option, f"{option} {path} can't be used: {_describe_reason(error)}") from None
 
 
-def _read_intermediates(cert_file: str) -> list[CaCertificate]:
-    parser = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    _load_ca(parser, "cert_file", Path(cert_file))
-    return [each for each in list_ca_certificates(parser) if each.subject != each.issuer]
+def _read_intermediates(options: TlsOptions) -> list[CaCertificate]:
+    """Return the CAs of this server's verified chain. The rest of `cert_file` may have the issuers of a trusted intermediate."""
+    outgoing = _create_context(options, is_server=False)
+    outgoing.check_hostname = False
+    try:
+        chain = _shake_hands(outgoing, _create_context(options, is_server=True), "").get_verified_chain()
+    except ssl.SSLError:
+        # `find_rejection` reports this.
+        return []
+    return list_ca_certificates("".join(map(ssl.DER_cert_to_PEM_cert, chain)))
 
 
-def list_certificate_files(directory: Path) -> list[Path]:
+def list_certificate_files(directory: str) -> list[Path]:
     """Return the files in `ca_path` that contain certificates. Raises `InvalidTls` if there are none."""
     try:
-        found = [path for path in sorted(directory.iterdir()) if path.is_file() and BEGIN_CERTIFICATE in path.read_bytes()]
+        found = list_ca_files(directory)
     except OSError as error:
         raise InvalidTls("ca_path", f"ca_path {directory} can't be used: {_describe_reason(error)}") from None
     if not found:
@@ -431,11 +466,10 @@ def _load_certificate(context: ssl.SSLContext, options: TlsOptions) -> None:
     if not options.cert_file or options.cert_file in options.absent_files:
         return
     if options.key_file in options.absent_files:
-        _load_ca(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), "cert_file", Path(options.cert_file))
+        _load_ca(create_context(ssl.SSLContext), "cert_file", Path(options.cert_file))
         return
     try:
-        # Without a password, OpenSSL would ask for one on the terminal. It is ignored for keys that are not encrypted.
-        context.load_cert_chain(options.cert_file, options.key_file or None, password="")
+        load_key_pair(context, Path(options.cert_file), Path(options.key_file or options.cert_file))
     except OSError as error:
         files = f"cert_file {options.cert_file} and key_file {options.key_file or '(not set)'}"
         raise InvalidTls("cert_file", f"{files} can't be used: {_describe_reason(error)}") from None

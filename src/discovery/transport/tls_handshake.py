@@ -1,4 +1,4 @@
-"""TLS handshakes, descriptions of failed handshakes, and certificates that exist only in memory.
+"""TLS handshakes, and descriptions of failed handshakes.
 
 A description states what is wrong with which certificate, and names the responsible configuration option. After a failed
 handshake, `accept_tls` and `connect_tls` send the TLS alert, so that the peer can log the reason too. The event loop alone would
@@ -8,15 +8,14 @@ discard this alert.
 import asyncio
 import contextlib
 import ipaddress
-import os
 import re
 import socket
 import ssl
-import tempfile
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from contextvars import ContextVar
-from pathlib import Path
 from typing import Any, Final, NamedTuple
+
+from discovery.tls_contexts import create_context, load_cas
 
 from .connection_types import SNAPSHOT
 
@@ -135,23 +134,23 @@ class _AlertingSession(ssl.SSLObject):
 class CaCertificate(NamedTuple):
     """CA certificate in DER format.
 
-    Its subject and issuer are stored without case and spaces, so that names that OpenSSL treats as equal also compare as equal
-    here.
+    Its subject is stored without case and spaces, so that names that OpenSSL treats as equal also compare as equal here.
     """
 
     subject: frozenset[str]
-    issuer: frozenset[str]
     certificate: bytes
 
 
-def list_ca_certificates(context: ssl.SSLContext) -> list[CaCertificate]:
-    """Return the CAs that a context has loaded."""
+def list_ca_certificates(pem: str) -> list[CaCertificate]:
+    """Return the CAs in a PEM text, as OpenSSL lists them. Raises `ssl.SSLError`."""
 
     def fold(name: Any) -> frozenset[str]:
         return frozenset("".join(value.lower().split()) for part in name for _, value in part)
 
+    context = create_context(ssl.SSLContext)
+    load_cas(context, pem)
     loaded = zip(context.get_ca_certs(), context.get_ca_certs(binary_form=True), strict=True)
-    return [CaCertificate(fold(fields["subject"]), fold(fields["issuer"]), certificate) for fields, certificate in loaded]
+    return [CaCertificate(fold(fields["subject"]), certificate) for fields, certificate in loaded]
 
 
 class AlertingContext(ssl.SSLContext):
@@ -161,7 +160,7 @@ class AlertingContext(ssl.SSLContext):
     added_ca_certificates: frozenset[bytes] = frozenset()
     """Certificates in DER that this context trusts only because of `add_ca_certificates`."""
     intermediates: Sequence[CaCertificate] = ()
-    """Intermediate CAs in this agent's certificate file. They are valid only together with a trusted root."""
+    """CAs in the verified chain of this agent's certificate. It ends at a CA of the files, so these add no trust to that one."""
     allowed_common_names: Sequence[str] = ()
     allowed_hosts: Sequence[str] = ()
 
@@ -185,19 +184,19 @@ class AlertingContext(ssl.SSLContext):
     def add_ca_certificates(self, ca_certificates: str) -> None:
         """Trust the CAs in a PEM text, and remember which of them are new. Raises `ssl.SSLError`."""
         # Only what OpenSSL lists is loaded, so that no certificate is trusted without being remembered in the same encoding.
-        parser = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-        parser.load_verify_locations(cadata=ca_certificates)
         known = self.get_ca_certs(binary_form=True)
-        for subject, _, certificate in list_ca_certificates(parser):
+        for subject, certificate in list_ca_certificates(ca_certificates):
             if certificate in known:
                 continue
             # OpenSSL takes the first loaded issuer with a matching name, before those that the peer sends. So a copy of an
             # intermediate's name would lock out the other servers. If always loaded, it would hide its successor.
             for intermediate in self.intermediates:
                 if intermediate.subject == subject:
-                    self.load_verify_locations(cadata=intermediate.certificate)
-            self.added_ca_certificates |= {certificate}
-            self.load_verify_locations(cadata=certificate)
+                    load_cas(self, ssl.DER_cert_to_PEM_cert(intermediate.certificate))
+            # The servers' own issuer may also be the mesh CA.
+            if (subject, certificate) not in self.intermediates:
+                self.added_ca_certificates |= {certificate}
+                load_cas(self, ssl.DER_cert_to_PEM_cert(certificate))
 
     def wrap_bio(self, incoming: ssl.MemoryBIO, outgoing: ssl.MemoryBIO, *arguments: Any, **options: Any) -> ssl.SSLObject:
         session = super().wrap_bio(incoming, outgoing, *arguments, **options)
@@ -220,7 +219,7 @@ def _is_name_of(host: str, kind: str, name: object) -> bool:
 def is_from_added_ca(session: ssl.SSLObject) -> bool:
     """Return whether the peer's certificate may have been accepted only because of `AlertingContext.add_ca_certificates`.
 
-    This compares the root certificate of the verified chain, and not the issuer's name, which any CA could copy. A resumed
+    This compares the last certificate of the verified chain, and not the issuer's name, which any CA could copy. A resumed
     session has no chain, so the result is True if any CAs were added. That does not affect agents, because they never
     resume sessions.
     """
@@ -255,23 +254,6 @@ async def connect_tls(sock: socket.socket, protocol: asyncio.BaseProtocol, conte
         raise
     finally:
         _handshaking.reset(token)
-
-
-def load_issued_certificate(context: ssl.SSLContext, certificate: str, key: str) -> None:
-    """Use a certificate that a server has issued. The key is only in memory, if the system allows it."""
-    with provide_file(f"{certificate}\n{key}".encode()) as path:
-        context.load_cert_chain(path)
-
-
-@contextlib.contextmanager
-def provide_file(content: bytes) -> Iterator[str]:
-    """Yield the path of a file with this content, because OpenSSL reads only files. It is in memory, if the system allows it."""
-    has_memory_files = hasattr(os, "memfd_create") and Path("/proc/self/fd").exists()
-    # A temporary file can be read by the current user only, and exists for a moment.
-    with open(os.memfd_create("certificate"), "wb") if has_memory_files else tempfile.NamedTemporaryFile() as file:
-        file.write(content)
-        file.flush()
-        yield f"/proc/self/fd/{file.fileno()}" if has_memory_files else file.name
 
 
 def describe_tls_error(error: ssl.SSLError, *, verified_by: str, expected_name: str = "") -> TlsFailure:

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from discovery.daemon.certificates import Certificates, Contexts
 from discovery.local.checks.tls import TlsContexts as CheckContexts
@@ -19,10 +20,11 @@ from discovery.transport.listener import Listener
 from discovery.transport.rpc.server import RpcServer, is_called_by_server
 from discovery.transport.tls import TlsOptions, read_contexts
 from discovery.wire import msgpack_rpc
-from tests.framework.certificates import Ca
+from tests.framework.certificates import Ca, remove_chain
 from tests.unit.transport.rpc.helpers import METHODS, start_listener
 
 SERVER = "server.dc1.consul"
+WILDCARD = "*.dc1.consul"
 Pair = tuple[str, str]
 
 
@@ -176,3 +178,55 @@ async def test_outgoing_connection_refuses_a_server_of_the_mesh(tmp_path: Path) 
     async with forged.listen():
         with pytest.raises(OSError, match=r"the peer's certificate is (invalid|from an unknown authority)"):
             await Dialer(port.certificates.rpc, timeout=30).dial(forged.address, RAFT, Connection())
+
+
+async def test_intermediate_in_ca_file_is_trusted_without_its_siblings(tmp_path: Path) -> None:
+    """A mesh CA that copies the name of the parent must not make the parent trusted, which the certificate file contains."""
+    port = Port(tmp_path, depth=1)
+    parent = port.issuer
+    issuer, sibling = Ca(tmp_path, "trusted", parent), Ca(tmp_path, "sibling", parent)
+    pair = issuer.issue("own", SERVER)
+    append_certificates(pair[0], port.root)
+    remove_chain(issuer.file)
+    port.options = replace(port.options, ca_file=issuer.file, cert_file=pair[0], key_file=pair[1])
+    port.certificates.replace(port.read())
+    async with port.listen():
+        for name in ("mesh", "issuer", "ca", "trusted"):
+            port.trust(Ca(tmp_path / "mesh", name))
+            assert await port.find_roles(pair) == ("server", "server")
+            for other in (sibling, parent, port.root):
+                assert await port.find_roles(other.issue("other", SERVER)) == ("refused", "refused")
+
+
+async def test_mesh_ca_below_the_trusted_root_names_no_server(tmp_path: Path) -> None:
+    port = Port(tmp_path, depth=1)
+    port.trust(mesh := Ca(tmp_path / "mesh", "mesh", port.root))
+    async with port.listen():
+        assert await port.find_roles(mesh.issue("forged", SERVER)) == ("client", "refused")
+        assert await port.find_roles(port.pair) == ("server", "server")
+
+
+@pytest.mark.parametrize("depth", [0, 1])
+async def test_ca_of_both_servers_and_mesh_names_only_the_servers(tmp_path: Path, depth: int) -> None:
+    port = Port(tmp_path, depth=depth)
+    port.trust(port.issuer)
+    agent = port.issuer.issue("agent", SERVER, uri="spiffe://1234.consul/agent/client/dc/dc1/id/a")
+    async with port.listen():
+        assert await port.find_roles(port.pair) == ("server", "server")
+        assert await port.find_roles(agent) == ("client", "refused")
+
+
+@pytest.mark.parametrize("own", [(SERVER,), ("SERVER.DC1.Consul",), (WILDCARD,), (SERVER, WILDCARD), (SERVER, "*.example.com")])
+async def test_wildcard_names_a_server_only_if_the_own_certificate_has_it(tmp_path: Path, own: tuple[str, ...]) -> None:
+    port = Port(tmp_path)
+    pair = port.root.issue("own", *own)
+    port.options = replace(port.options, cert_file=pair[0], key_file=pair[1], has_raft_peers=True)
+    port.certificates.replace(port.read())
+    port.trust(mesh := Ca(tmp_path / "mesh", "mesh"))
+    is_server = dict.fromkeys(("*.consul", "*.dc2.consul", "*.*.consul", "s*.dc1.consul", "client.dc1.consul"), False)
+    is_server |= {SERVER: True, SERVER.upper(): True, WILDCARD: WILDCARD in own}
+    async with port.listen():
+        for name, expected in is_server.items():
+            roles = await port.find_roles(port.root.issue("peer", name))
+            assert roles == (("server", "server") if expected else ("client", "refused")), name
+        assert await port.find_roles(mesh.issue("forged", WILDCARD)) == ("client", "refused")

@@ -11,8 +11,8 @@ import pytest
 from discovery.base.errors import InvalidRequest
 from discovery.features.mesh.ca import certificates
 from discovery.features.mesh.ca.identity import ServerIdentity, agent_uri, gateway_uri, server_uri
+from discovery.tls_contexts import load_key_pair
 from discovery.transport.tls import Tls, TlsOptions
-from discovery.transport.tls_handshake import load_issued_certificate
 from tests.framework.agents import SERVER_PORT, Agent, running
 from tests.framework.certificates import Ca
 from tests.framework.virtual.agents import run_virtual_agents
@@ -42,7 +42,7 @@ def test_server_port_does_not_trust_the_roots_of_a_peer(tmp_path: Path) -> None:
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
         # With this version, the handshake ends only when the server has accepted the certificate.
         context.maximum_version = ssl.TLSVersion.TLSv1_2
-        load_issued_certificate(context, leaf["CertPEM"], leaf["PrivateKeyPEM"])
+        load_key_pair(context, leaf["CertPEM"], leaf["PrivateKeyPEM"])
         with closing(back_end.connect((server.address, SERVER_PORT), 10)) as plain:
             plain.sendall(b"\x03")
             context.wrap_socket(plain).close()

@@ -27,6 +27,7 @@ from discovery.cli.flags import Arguments, Flag, FlagType, program_name
 from discovery.cli.output import FORMAT, print_result
 from discovery.cli.values import read_file
 from discovery.model.certificate_roles import is_ca
+from discovery.syntax.pem import load_certificate, load_certificates
 from discovery.tasks import runtime
 
 _PEM_SUFFIXES: Final = (".pem", ".crt", ".cer", ".cert")
@@ -119,7 +120,7 @@ def _find_browser_file(certificate: Path) -> Path | None:
 def _read_all(path: Path) -> list[x509.Certificate]:
     """Return the certificates in a PEM file. Other files, such as keys, have none."""
     try:
-        return x509.load_pem_x509_certificates(read_file(str(path), "Error reading the certificate")) if path.is_file() else []
+        return load_certificates(read_file(str(path), "Error reading the certificate")) if path.is_file() else []
     except ValueError:
         return []
 
@@ -132,7 +133,7 @@ def _has_other_content(path: Path) -> bool:
 def _read_certificate(path: str) -> x509.Certificate:
     data = read_file(path, "Error reading the certificate")
     try:
-        certificate = x509.load_pem_x509_certificate(data)
+        certificate = load_certificate(data)
     except ValueError:
         raise CommandError(f"{path} is not a PEM certificate") from None
     if is_ca(certificate):

@@ -22,6 +22,7 @@ from discovery.cli.commands.acl_setup import create_token
 from discovery.cli.endpoint import resolve_default_endpoint
 from discovery.cli.init.cluster_files import list_hosts, read_setting
 from discovery.cli.init.recommended_config import format_https_address
+from discovery.syntax.pem import load_certificate
 
 _TIMEOUT_SECONDS: Final = 10.0
 
@@ -77,7 +78,7 @@ def _find_tunnel(files: TlsFiles, servers: Sequence[str]) -> Endpoint | None:
     keys = []
     for host in servers:
         with contextlib.suppress(OSError, ValueError):
-            keys.append(x509.load_pem_x509_certificate(Path(host, "tls/agent.pem").read_bytes()).public_key())
+            keys.append(load_certificate(Path(host, "tls/agent.pem").read_bytes()).public_key())
     problems = []
     for address in addresses:
         tunnel = Endpoint(tls=files._replace(server_name=cli.tls.server_name)).move_to(address)

@@ -7,16 +7,15 @@ from pathlib import Path
 from typing import Final
 
 import msgspec
-lazy from cryptography import x509
 
 from discovery.config.sources.read import read_file_versions
 from discovery.config.sources.tree import ConfigError
 from discovery.daemon.certificates import Certificates
 from discovery.model.certificate_roles import is_ca
+from discovery.syntax.pem import extract_blocks, load_certificates
 from discovery.tasks import CONFIG_THREADS, keep_running, runtime, start_task
 from discovery.tasks.ticks import sleep_until_tick
 from discovery.telemetry import Gauge, Metrics, fields
-from discovery.transport.tls import BEGIN_CERTIFICATE
 
 _log = logging.getLogger(__name__)
 
@@ -174,7 +173,7 @@ def read_expiry(path: Path) -> list[Expiry]:
 
 
 def _parse_expiry(data: bytes, file: str) -> list[Expiry]:
-    certificates = x509.load_pem_x509_certificates(data) if BEGIN_CERTIFICATE in data else []
+    certificates = load_certificates(data) if extract_blocks(data, "CERTIFICATE") else []
     return [
         Expiry(
             file=file,

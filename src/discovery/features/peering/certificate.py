@@ -28,8 +28,8 @@ from discovery.state.store import StateStore
 from discovery.tasks import runtime
 from discovery.telemetry import fields
 from discovery.telemetry.rate_limited_log import RateLimitedLog
+from discovery.tls_contexts import load_key_pair
 from discovery.transport.tls import read_contexts
-from discovery.transport.tls_handshake import load_issued_certificate
 
 from .schema import PEERING_SIGN_SERVER
 
@@ -63,7 +63,7 @@ class ServerCertificate:
             options = replace(grpc_options(self._get_options()), **files, verify_incoming=False, awaits_certificate=True)
             context = read_contexts(options).incoming
             assert context is not None
-            load_issued_certificate(context, self._chain, self._key)
+            load_key_pair(context, self._chain, self._key)
             self._context = context
         return self._context
 

@@ -8,6 +8,7 @@ from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from discovery.base.errors import InvalidRequest
+from discovery.syntax.pem import load_certificates
 
 MAX_ROOTS: Final = 32
 
@@ -18,7 +19,7 @@ def normalize_roots(roots: Sequence[str]) -> list[str]:
     Envoy rejects a whole listener for one invalid root, so the roots of a peer could otherwise stop the updates of local proxies.
     """
     try:
-        certificates = [each for text in roots for each in x509.load_pem_x509_certificates(text.encode())]
+        certificates = [each for text in roots for each in load_certificates(text)]
         if not 0 < len(certificates) <= MAX_ROOTS:
             raise InvalidRequest(f"the trust bundle has {len(certificates)} roots, expected 1 to {MAX_ROOTS}")
         for each in certificates:

@@ -6,6 +6,7 @@ import ssl
 from collections.abc import Sequence
 from typing import Final
 
+from discovery.tls_contexts import create_context, load_cas
 from discovery.transport.dialer import configure_socket
 from discovery.transport.grpc.client import ClientCall
 from discovery.transport.network_errors import describe_network_error
@@ -45,16 +46,14 @@ def _create_context(server_name: str, roots: Sequence[str]) -> ssl.SSLContext:
     # With an empty name, the event loop would accept the certificate of any service of the peer.
     if not server_name:
         raise DialError("the peering has no server name", needs_new_token=True)
-    context = AlertingContext(ssl.PROTOCOL_TLS_CLIENT)
+    context = create_context(AlertingContext)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     context.hostname_checks_common_name = False
-    # The root of a mesh can be an intermediate of another CA.
-    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
     # Consul's servers select no protocol, so the result is not checked.
     context.set_alpn_protocols(["h2"])
     try:
-        context.load_verify_locations(cadata="\n".join(roots))
-    except ssl.SSLError, ValueError, TypeError:
+        load_cas(context, "\n".join(roots))
+    except ssl.SSLError, ValueError:
         raise DialError("the peer's roots are not certificates in PEM", needs_new_token=True) from None
     return context
 

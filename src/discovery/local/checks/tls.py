@@ -3,6 +3,7 @@
 import asyncio
 import ssl
 from collections.abc import Awaitable, Callable
+from pathlib import Path
 from typing import Final
 
 import msgspec
@@ -11,6 +12,7 @@ from discovery.base.errors import RequestFailed
 from discovery.model.definitions import CheckSpec
 from discovery.tasks import ThreadPool
 from discovery.tasks.resolver import require_free_descriptor
+from discovery.tls_contexts import create_context, load_cas, load_key_pair
 
 from .result import NotStarted
 
@@ -79,9 +81,9 @@ class TlsContexts:
 
     def _create(self, skip_verify: bool, http2: bool) -> ssl.SSLContext:
         agent = self._agent or AgentTls()
-        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        context = create_context(ssl.SSLContext, verify=not skip_verify)
         for file in agent.ca_files:
-            context.load_verify_locations(file)
+            load_cas(context, Path(file))
         # Even without verification, OpenSSL would search the system's directory for an unknown issuer in each handshake.
         if not agent.ca_files and not skip_verify:
             # OpenSSL ignores a file that it cannot open, and the context would then never trust its CAs.
@@ -93,12 +95,8 @@ class TlsContexts:
         context.minimum_version = ssl.TLSVersion.TLSv1_2
         # As in Consul, servers may lack secure renegotiation (RFC 5746).
         context.options |= ssl.OP_LEGACY_SERVER_CONNECT
-        context.verify_flags = context.verify_flags & ~ssl.VERIFY_X509_STRICT | ssl.VERIFY_X509_PARTIAL_CHAIN
         if agent.cert_file:
-            context.load_cert_chain(agent.cert_file, agent.key_file or None)
-        if skip_verify:
-            context.check_hostname = False
-            context.verify_mode = ssl.CERT_NONE
+            load_key_pair(context, Path(agent.cert_file), Path(agent.key_file or agent.cert_file))
         if http2:
             context.set_alpn_protocols(_HTTP2)
         return context

@@ -14,6 +14,7 @@ from discovery.base.backoff import Backoff
 from discovery.tasks import OrderedSet, charge, get_scheduler, keep_running, runtime, start_task
 from discovery.tasks.request_budget import Owner, Reservation
 from discovery.telemetry.rate_limited_log import RateLimitedLog
+from discovery.tls_contexts import create_context
 from discovery.transport.tls_handshake import HandshakeRefused, accept_tls
 
 _log = RateLimitedLog(logging.getLogger(__name__))
@@ -27,7 +28,7 @@ _HANDSHAKE: Final = 0x16
 _PLAIN_HTTP: Final = b"HTTP/1.0 400 Bad Request\r\n\r\nClient sent an HTTP request to an HTTPS server.\n"
 """Consul's response to plain HTTP on the HTTPS port."""
 _MAX_DISCARDED_BYTES: Final = 64 * 1024
-_WITHOUT_CERTIFICATE: Final = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+_WITHOUT_CERTIFICATE: Final = create_context(ssl.SSLContext, is_server=True)
 """Context that fails each handshake with an alert."""
 _RECORD_HEAD_BYTES: Final = 5
 _MAX_RECORD_BYTES: Final = _RECORD_HEAD_BYTES + 2**14

@@ -13,7 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from discovery.transport.tls_handshake import load_issued_certificate
+from discovery.tls_contexts import load_key_pair
 from tests.framework.agents import HTTP_PORT, Agent
 from tests.framework.waiting import TIMEOUT_SECONDS, until
 
@@ -137,5 +137,5 @@ def create_context(host: Host, service: str = "") -> ssl.SSLContext:
     context.load_verify_locations(cadata=host.http("GET", "connect/ca/roots?pem=true").decode())
     if service:
         leaf = host.http("GET", f"agent/connect/ca/leaf/{service}")
-        load_issued_certificate(context, leaf["CertPEM"], leaf["PrivateKeyPEM"])
+        load_key_pair(context, leaf["CertPEM"], leaf["PrivateKeyPEM"])
     return context

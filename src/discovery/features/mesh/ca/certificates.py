@@ -21,6 +21,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from discovery.base.errors import InvalidRequest, RequestFailed
 from discovery.features.mesh.schema import CaRoot, IssuedCertificate, StoredCa
+from discovery.syntax.pem import extract_blocks, load_certificate, load_certificates, load_private_key
 from discovery.syntax.timestamp import Timestamp
 
 from .identity import (
@@ -81,7 +82,7 @@ def _format_key(key: PrivateKey) -> str:
 def _load_key(text: str) -> PrivateKey:
     """Read a private key. The error does not contain it."""
     try:
-        key = serialization.load_pem_private_key(text.encode(), password=None)
+        key = load_private_key(text)
     except ValueError, TypeError, UnsupportedAlgorithm:
         raise InvalidSettings("PrivateKey is not a private key in PEM without a password") from None
     if not isinstance(key, ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey):
@@ -126,7 +127,7 @@ def create_root(private_key: str, cluster_id: str, serial: int, now: int, lifeti
 def describe_root(root_cert: str, private_key: str, cluster_id: str) -> CaRoot:
     """Return the record of a root certificate. Raises `InvalidSettings` if it cannot be used with the key."""
     try:
-        certificate = x509.load_pem_x509_certificate(root_cert.encode())
+        certificate = load_certificate(root_cert)
         is_ca = certificate.extensions.get_extension_for_class(x509.BasicConstraints).value.ca
     except ValueError, x509.ExtensionNotFound:
         raise InvalidSettings("RootCert is not a CA certificate in PEM format") from None
@@ -138,7 +139,7 @@ def describe_root(root_cert: str, private_key: str, cluster_id: str) -> CaRoot:
 
 def describe_ca(root_cert: str, cluster_id: str, name: str = _ROOT_NAME) -> CaRoot:
     """Return the record of the first certificate in a text. Raises `RequestFailed` unless it has an EC or an RSA key."""
-    certificate = x509.load_pem_x509_certificate(root_cert.encode())
+    certificate = load_certificate(root_cert)
     key = certificate.public_key()
     if not isinstance(key, ec.EllipticCurvePublicKey | rsa.RSAPublicKey):
         raise InvalidSettings("the CA certificate must have an EC or an RSA key")
@@ -150,7 +151,7 @@ def describe_ca(root_cert: str, cluster_id: str, name: str = _ROOT_NAME) -> CaRo
         external_trust_domain=cluster_id,
         not_before=_to_timestamp(certificate.not_valid_before_utc),
         not_after=_to_timestamp(certificate.not_valid_after_utc),
-        root_cert=root_cert if root_cert.endswith("\n") else f"{root_cert}\n",
+        root_cert=extract_blocks(root_cert, "CERTIFICATE").decode(),
         active=True,
         private_key_type="rsa" if isinstance(key, rsa.RSAPublicKey) else "ec",
         private_key_bits=key.key_size,
@@ -162,8 +163,8 @@ def cross_sign(new_root: str, old_root: str, old_key: str, serial: int, now: int
 
     With it, a client that still trusts only the old root can verify the certificates that the new root has signed.
     """
-    new = x509.load_pem_x509_certificate(new_root.encode())
-    old = x509.load_pem_x509_certificate(old_root.encode())
+    new = load_certificate(new_root)
+    old = load_certificate(old_root)
     start = _to_datetime(now) - _CLOCK_DRIFT
     builder = (
         x509.CertificateBuilder()
@@ -183,14 +184,14 @@ def cross_sign(new_root: str, old_root: str, old_key: str, serial: int, now: int
 
 def select_cross_signed(root: CaRoot) -> list[str]:
     """Return the certificates in a root's `intermediate_certs` that certify the root's own key. `cross_sign` creates these."""
-    key = x509.load_pem_x509_certificate(root.root_cert.encode()).public_key()
-    return [pem for pem in root.intermediate_certs or () if x509.load_pem_x509_certificate(pem.encode()).public_key() == key]
+    key = load_certificate(root.root_cert).public_key()
+    return [pem for pem in root.intermediate_certs or () if load_certificate(pem).public_key() == key]
 
 
 def join_certificates(*texts: str) -> str:
     """Return all certificates in `texts` as one text, in order and without duplicates. Raises `RequestFailed` for invalid PEM."""
     try:
-        found = [each for text in texts if text for each in x509.load_pem_x509_certificates(text.encode())]
+        found = [each for text in texts if text for each in load_certificates(text)]
     except ValueError:
         raise RequestFailed("the CA has returned something other than a PEM certificate") from None
     return "".join(dict.fromkeys(map(_to_pem, found)))
@@ -199,8 +200,8 @@ def join_certificates(*texts: str) -> str:
 def is_issued_by(certificate: str, issuer: str) -> bool:
     """Return whether `certificate` is a valid PEM certificate that `issuer` has signed."""
     try:
-        signed = x509.load_pem_x509_certificate(certificate.encode())
-        signed.verify_directly_issued_by(x509.load_pem_x509_certificate(issuer.encode()))
+        signed = load_certificate(certificate)
+        signed.verify_directly_issued_by(load_certificate(issuer))
     except ValueError, TypeError, InvalidSignature:
         return False
     return True
@@ -247,7 +248,7 @@ def sign_intermediate(request: str, root: CaRoot, ca: StoredCa, serial: int, now
     """Return the certificate of a CA that can only sign leaf certificates. Raises `RequestFailed`."""
     public_key = check_intermediate_request(request, ca.cluster_id)
     domain = trust_domain(ca.cluster_id)
-    issuer = x509.load_pem_x509_certificate(root.root_cert.encode())
+    issuer = load_certificate(root.root_cert)
     identifier = _key_id(public_key)
     name = _create_name(f"sec-{identifier.hex()[:8]}.consul.ca.{ca.cluster_id[:8]}.consul")
     builder = _begin_certificate(issuer, serial, now, lifetime).subject_name(name).public_key(public_key)
@@ -292,7 +293,7 @@ def _load_signing_request(text: str) -> tuple[CertificatePublicKeyTypes, x509.Su
     if "CERTIFICATE REQUEST-----" not in text:
         raise InvalidRequest("first PEM-block should be CERTIFICATE REQUEST type")
     try:
-        request = x509.load_pem_x509_csr(text.encode())
+        request = x509.load_pem_x509_csr(extract_blocks(text))
         is_valid = request.is_signature_valid
         names = request.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
         public_key = request.public_key()
@@ -338,7 +339,7 @@ def sign(request: SigningRequest, root: CaRoot, private_key: str, serial: int, n
 
     After a rotation, `cert_pem` also has the certificates that connect the root with the previous root.
     """
-    issuer = x509.load_pem_x509_certificate(root.root_cert.encode())
+    issuer = load_certificate(root.root_cert)
     certificate = (
         _begin_certificate(issuer, serial, now, lifetime)
         .subject_name(_create_name(common_name(request.identity)))
@@ -356,7 +357,7 @@ def sign(request: SigningRequest, root: CaRoot, private_key: str, serial: int, n
 
 def describe_leaf(chain: str, request: SigningRequest, index: int) -> IssuedCertificate:
     """Return the reply with a signed certificate. Raises `RequestFailed` if that has other names than the approved ones."""
-    certificate = x509.load_pem_x509_certificate(chain.encode())
+    certificate = load_certificate(chain)
     identity = request.identity
     approved = list_names(request)
     uri = approved[0]

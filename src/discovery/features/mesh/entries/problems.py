@@ -27,6 +27,7 @@ from discovery.model.mesh.service_kinds import INGRESS_GATEWAY, TERMINATING_GATE
 from discovery.model.rpc.requests import ConfigEntryRequest
 from discovery.state.config_entries import ConfigEntries
 from discovery.syntax.filters.syntax import FilterError, parse_filter
+from discovery.syntax.pem import load_certificate
 from discovery.validation.envoy_access_logs import find_format_problems
 from discovery.validation.problems import Problem, Problems
 
@@ -190,7 +191,7 @@ def _check_hosts(hosts: list[str]) -> _Problems:
 
 def _check_certificate(entry: ConfigEntry) -> _Problems:
     try:
-        key = x509.load_pem_x509_certificate(entry.get("Certificate", "").encode()).public_key()
+        key = load_certificate(entry.get("Certificate", "")).public_key()
     except ValueError, x509.InvalidVersion, exceptions.UnsupportedAlgorithm:
         yield "Certificate is not a PEM certificate"
         return

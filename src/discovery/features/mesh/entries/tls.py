@@ -3,7 +3,7 @@
 from typing import Final
 
 lazy from cryptography import exceptions, x509
-lazy from cryptography.hazmat.primitives.serialization import load_pem_private_key
+lazy from cryptography.hazmat.primitives.serialization import load_pem_private_key  # noqa: TID251
 
 from discovery.base.errors import InvalidRequest
 from discovery.model.records import is_empty
@@ -57,7 +57,8 @@ class InlineCertificate(NewerEntry, frozen=True, kw_only=True):
 
     def validate(self) -> None:
         try:
-            public_key = x509.load_pem_x509_certificate(self.certificate.encode()).public_key()
+            # Envoy gets the texts as they are, so they must be readable without `extract_blocks`.
+            public_key = x509.load_pem_x509_certificate(self.certificate.encode()).public_key()  # noqa: TID251
         except ValueError, x509.InvalidVersion, exceptions.UnsupportedAlgorithm:
             raise InvalidRequest("Certificate is not a PEM certificate") from None
         try:

@@ -13,7 +13,7 @@ from discovery.features.mesh.entries.tls import TLSParameters
 from discovery.features.mesh.envoy.tls import list_cipher_suites
 from discovery.features.mesh.envoy.values import Json
 from discovery.telemetry import fields
-from discovery.transport.tls_handshake import load_issued_certificate
+from discovery.tls_contexts import create_context, load_cas, load_key_pair
 
 from .watches import Watch
 
@@ -94,7 +94,7 @@ class Certificates:
         self.loaded.set()
 
     def _create_context(self, *, is_server: bool) -> ssl.SSLContext:
-        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if is_server else ssl.PROTOCOL_TLS_CLIENT)
+        context = create_context(ssl.SSLContext, is_server=is_server)
         parameters = (self._parameters.incoming if is_server else self._parameters.outgoing) or TLSParameters()
         context.minimum_version = ssl.TLSVersion.TLSv1_3 if parameters.tls_min_version == "TLSv1_3" else ssl.TLSVersion.TLSv1_2
         if parameters.tls_max_version == "TLSv1_2":
@@ -110,6 +110,6 @@ class Certificates:
         else:
             # On some CPUs, OpenSSL's default X25519 is several times slower. Every proxy supports P-256 for its own key.
             context.set_ecdh_curve("prime256v1")
-        context.load_verify_locations(cadata="\n".join(root["RootCert"] for root in self._roots["Roots"]))
-        load_issued_certificate(context, self._leaf["CertPEM"], self._leaf["PrivateKeyPEM"])
+        load_cas(context, "\n".join(root["RootCert"] for root in self._roots["Roots"]))
+        load_key_pair(context, self._leaf["CertPEM"], self._leaf["PrivateKeyPEM"])
         return context

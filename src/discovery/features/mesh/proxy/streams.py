@@ -157,7 +157,8 @@ class TlsStream(Stream):
         super().__init__(on_connected)
         self._incoming = ssl.MemoryBIO()
         self._outgoing = ssl.MemoryBIO()
-        self._tls = context.wrap_bio(self._incoming, self._outgoing, context.protocol == ssl.PROTOCOL_TLS_SERVER, server_name)
+        is_server = context.protocol == ssl.PROTOCOL_TLS_SERVER  # noqa: TID251
+        self._tls = context.wrap_bio(self._incoming, self._outgoing, is_server, server_name)
         self._is_established = False
         self._handshake_ended = asyncio.Event()
         self._handshake_error = ""

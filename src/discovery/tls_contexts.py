@@ -1,0 +1,61 @@
+"""Creation of all TLS contexts, with one policy for certificate chains.
+
+Each trusted certificate is a trust anchor, whether it is a root, an intermediate or a leaf. Its issuer and its siblings gain no
+trust from it. Certificates may omit extensions that RFC 5280 requires, as those of many CAs for Kubernetes and etcd do.
+
+The functions that read files block, and raise `OSError`, which includes `ssl.SSLError`.
+
+Source: `Certificate.Verify` in Go's `crypto/x509`, and `LoadCAs` in Consul's `tlsutil`.
+"""
+
+import contextlib
+import os
+import ssl
+from collections.abc import Iterator
+from pathlib import Path
+lazy import tempfile
+
+from discovery.syntax.pem import extract_blocks
+
+
+def create_context[Context: ssl.SSLContext](kind: type[Context], *, is_server: bool = False, verify: bool = True) -> Context:
+    """Return a context that trusts no CA yet. A client verifies its peer unless `verify` is false. A server does not."""
+    context = kind(ssl.PROTOCOL_TLS_SERVER if is_server else ssl.PROTOCOL_TLS_CLIENT)
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+    if not verify:
+        context.check_hostname = False
+        context.verify_mode = ssl.CERT_NONE
+    return context
+
+
+def load_cas(context: ssl.SSLContext, source: Path | str) -> None:
+    """Trust the certificates in a file, or in a PEM text."""
+    with provide_file(extract_blocks(source.read_bytes() if isinstance(source, Path) else source, "CERTIFICATE")) as path:
+        context.load_verify_locations(path)
+
+
+def load_key_pair(context: ssl.SSLContext, certificate: Path | str, key: Path | str) -> None:
+    """Present a certificate with its chain. It and its key are each a file or a PEM text."""
+    chain, secret = (each.read_bytes() if isinstance(each, Path) else each for each in (certificate, key))
+    with provide_file(extract_blocks(chain, "CERTIFICATE") + extract_blocks(secret, "PRIVATE KEY")) as path:
+        # Without a password, OpenSSL would ask for one on the terminal. It is ignored for keys that are not encrypted.
+        context.load_cert_chain(path, password="")
+
+
+def list_ca_files(directory: str) -> list[Path]:
+    """Return the files with certificates in a directory and below it. OpenSSL itself reads only files with hashes as names."""
+    # `rglob` hides the errors of the directory itself.
+    os.listdir(directory)
+    files = filter(Path.is_file, Path(directory).rglob("*"))
+    return sorted(path for path in files if extract_blocks(path.read_bytes(), "CERTIFICATE"))
+
+
+@contextlib.contextmanager
+def provide_file(content: bytes) -> Iterator[str]:
+    """Yield the path of a file with this content, because OpenSSL reads only files. It is in memory, if the system allows it."""
+    has_memory_files = hasattr(os, "memfd_create") and Path("/proc/self/fd").exists()
+    # A temporary file can be read by the current user only, and exists for a moment.
+    with open(os.memfd_create("certificate"), "wb") if has_memory_files else tempfile.NamedTemporaryFile() as file:
+        file.write(content)
+        file.flush()
+        yield f"/proc/self/fd/{file.fileno()}" if has_memory_files else file.name
