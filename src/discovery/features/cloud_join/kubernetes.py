@@ -9,7 +9,6 @@ import logging
 import os
 import re
 import ssl
-import tempfile
 import urllib.request
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import ExitStack
@@ -31,6 +30,7 @@ from discovery.base.limits import MAX_PORT
 from discovery.syntax.go_text import parse_bool
 from discovery.tasks import ThreadPool
 from discovery.telemetry import fields
+from discovery.tls_contexts import provide_file
 
 _log = logging.getLogger("discovery.cloud")
 
@@ -76,14 +76,16 @@ async def _load_client(kubeconfig: str) -> tuple[ApiClient, ssl.SSLContext]:
     with ExitStack() as files:
         # Cancelling the caller does not reach this loop, so a plugin that hangs would occupy the thread forever.
         configuration = await asyncio.wait_for(_configure(kubeconfig, files), _CREDENTIALS_SECONDS)
-        context = create_client_context(ca_file=configuration.ssl_ca_cert)
-        if configuration.cert_file:
-            context.load_cert_chain(configuration.cert_file, configuration.key_file, password="")
-        if not configuration.verify_ssl:
-            context.check_hostname = False
-            context.verify_mode = ssl.CERT_NONE
-        async with ApiClient(configuration) as client:
-            return client, context
+        context = create_client_context(
+            ca_file=configuration.ssl_ca_cert,
+            cert_file=configuration.cert_file or "",
+            key_file=configuration.key_file or "",
+            verify=configuration.verify_ssl,
+        )
+    # The library would read these files for a context of its own, which is never used.
+    configuration.ssl_ca_cert = configuration.cert_file = configuration.key_file = None
+    async with ApiClient(configuration) as client:
+        return client, context
 
 
 async def _configure(kubeconfig: str, files: ExitStack) -> Configuration:
@@ -138,10 +140,7 @@ class _Loader(kube_config.KubeConfigLoader):
         for entry, name in entries:
             path = entry.value.pop(name, None)
             if data := entry.value.pop(f"{name}-data", None):
-                # OpenSSL reads a key only from a file.
-                file = files.enter_context(tempfile.NamedTemporaryFile(buffering=0))
-                file.write(base64.b64decode(data))
-                path = file.name
+                path = files.enter_context(provide_file(base64.b64decode(data)))
             if path:
                 entry.value[name] = _resolve_path(entry, path)
 

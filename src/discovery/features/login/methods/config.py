@@ -11,6 +11,7 @@ from discovery.base.errors import InvalidRequest
 from discovery.model.acl import AuthMethod
 from discovery.syntax.duration import Duration, InvalidDuration, decode_duration
 from discovery.syntax.field_names import match_fields
+from discovery.syntax.pem import load_certificates
 from discovery.tasks import load_module
 
 from .attributes import JWT, KUBERNETES, OIDC
@@ -171,13 +172,11 @@ def _check_jwt(config: JwtConfig, load_public_key: Callable[[bytes], object]) ->
         for target in targets:
             if targets.count(target) > 1:
                 raise _invalid(f'{name} contains multiple mappings for key "{target}"')
-    from cryptography.x509 import load_pem_x509_certificates
-
     for number, pem in enumerate(config.public_keys):
         _check_pem(f"error parsing public key JWTValidationPubKeys[{number}]", load_public_key, pem)
     for name, pem in (("JWKSCACert", config.jwks_ca), ("OIDCDiscoveryCACert", config.discovery_ca)):
         if pem:
-            _check_pem(f"error checking {name}", load_pem_x509_certificates, pem)
+            _check_pem(f"error checking {name}", load_certificates, pem)
 
 
 def _check_oidc(method: AuthMethod, config: OidcConfig) -> None:
@@ -197,13 +196,11 @@ def _check_oidc(method: AuthMethod, config: OidcConfig) -> None:
 
 
 def _check_kubernetes(config: KubernetesConfig) -> None:
-    from cryptography.x509 import load_pem_x509_certificates
-
     if not config.host:
         raise _invalid("Config.Host is required")
     if not config.ca:
         raise _invalid("Config.CACert is required")
-    _check_pem("error parsing kubernetes ca cert", load_pem_x509_certificates, config.ca)
+    _check_pem("error parsing kubernetes ca cert", load_certificates, config.ca)
     if not config.token:
         raise _invalid("Config.ServiceAccountJWT is required")
     if not _JWT_FORMAT.fullmatch(config.token):

@@ -9,8 +9,8 @@ import jwt
 import msgspec
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 from cryptography.hazmat.primitives.serialization import load_pem_public_key
-from cryptography.x509 import load_pem_x509_certificate
 
+from discovery.syntax.pem import extract_blocks, load_certificate
 from discovery.tasks import runtime
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 
@@ -30,7 +30,7 @@ _MIN_AGE_SECONDS: Final = 2.0
 
 def load_public_key(data: bytes) -> PublicKey:
     """Return the key from a PEM public key or certificate. Raises `ValueError`."""
-    key = load_pem_x509_certificate(data).public_key() if b"BEGIN CERTIFICATE" in data else load_pem_public_key(data)
+    key = load_certificate(data).public_key() if b"BEGIN CERTIFICATE" in data else load_pem_public_key(extract_blocks(data))
     if not isinstance(key, PublicKey):
         raise ValueError("data does not contain any valid RSA or ECDSA public keys")
     return key

@@ -11,7 +11,6 @@ Source: Vault's HTTP API of the PKI secrets engine; `builtin/logical/pki` in its
 
 import asyncio
 import re
-import ssl
 import threading
 import warnings
 from collections.abc import Callable, Sequence
@@ -68,20 +67,14 @@ class _TlsAdapter(HTTPAdapter):
 
     def __init__(self, settings: VaultSettings) -> None:
         super().__init__(pool_maxsize=_THREADS)
-        files = [settings.ca_file] if settings.ca_file else []
-        if settings.ca_path and not files:
-            files = [str(path) for path in Path(settings.ca_path).iterdir() if path.is_file()]
-            if not files:
-                raise FileNotFoundError(f"{settings.ca_path} has no files")
-        context = create_client_context(ca_file=files.pop() if files else None)
-        for path in files:
-            context.load_verify_locations(path)
-        if settings.cert_file:
-            # Without a password, OpenSSL would prompt for one.
-            context.load_cert_chain(settings.cert_file, settings.key_file or None, password="")
+        context = create_client_context(
+            ca_file=settings.ca_file,
+            ca_path="" if settings.ca_file else settings.ca_path,
+            cert_file=settings.cert_file,
+            key_file=settings.key_file,
+            verify=not settings.skips_verification,
+        )
         if settings.skips_verification:
-            context.check_hostname = False
-            context.verify_mode = ssl.CERT_NONE
             # urllib3 would print this between the lines of the log, which may be JSON.
             warnings.filterwarnings("ignore", "Unverified HTTPS request")
         self._options = {
