@@ -14,11 +14,10 @@ def use_sqlite(monkeypatch: pytest.MonkeyPatch, version: str) -> None:
     monkeypatch.setattr(sqlite3, "sqlite_version_info", tuple(map(int, version.split("."))))
 
 
-async def test_old_sqlite_stops_the_start_and_names_both_versions(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_old_sqlite_stops_the_start_and_names_both_versions(monkeypatch: pytest.MonkeyPatch) -> None:
     use_sqlite(monkeypatch, "3.34.1")
     with pytest.raises(StartFailed, match=r"needs SQLite 3\.35 or later, but this Python uses 3\.34\.1"):
-        async with agent.run(Mock(options=Mock(dev_mode=False))):
-            pytest.fail("the history has started")
+        agent.prepare(Mock(options=Mock(dev_mode=False)))
 
 
 @pytest.mark.parametrize(("version", "dev_mode", "errors"), [("3.35.0", False, 0), ("3.100.0", False, 0), ("3.34.1", True, 1)])
@@ -26,5 +25,5 @@ def test_sufficient_sqlite_or_development_mode_allows_the_start(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, version: str, dev_mode: bool, errors: int
 ) -> None:
     use_sqlite(monkeypatch, version)
-    agent._check_sqlite(Mock(options=Mock(dev_mode=dev_mode)))
+    agent.prepare(Mock(options=Mock(dev_mode=dev_mode)))
     assert len(caplog.records) == errors

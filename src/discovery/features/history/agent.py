@@ -30,9 +30,22 @@ _MIN_SQLITE: Final = (3, 35)
 """First release with `AS MATERIALIZED`. Source: SQLite's documentation of the WITH clause."""
 
 
+def prepare(agent: AgentContext) -> None:
+    """Raise `StartFailed` if SQLite is too old. With pipx, it is that of the system."""
+    if sqlite3.sqlite_version_info >= _MIN_SQLITE:
+        return
+    text = (
+        f"the history needs SQLite {'.'.join(map(str, _MIN_SQLITE))} or later, but this Python uses {sqlite3.sqlite_version}: "
+        'install the deb or rpm package, which has its own SQLite, or set history.retention = "0s"'
+    )
+    if not agent.options.dev_mode:
+        raise StartFailed(text)
+    # Development mode enables the history by itself, and must start without a configuration.
+    logging.getLogger(__package__).error("some history queries will fail", extra=fields(error=text))
+
+
 @asynccontextmanager
 async def run(agent: AgentContext) -> AsyncIterator[None]:
-    _check_sqlite(agent)
     history = replace(
         agent.options.history,
         max_rows=keep_limit(agent, "history.max_rows", agent.options.history.max_rows, History().max_rows),
@@ -59,20 +72,6 @@ async def run(agent: AgentContext) -> AsyncIterator[None]:
         yield
     finally:
         await store.stop()
-
-
-def _check_sqlite(agent: AgentContext) -> None:
-    """Raise `StartFailed` if the library is too old. With pipx, it is that of the system."""
-    if sqlite3.sqlite_version_info >= _MIN_SQLITE:
-        return
-    text = (
-        f"the history needs SQLite {'.'.join(map(str, _MIN_SQLITE))} or later, but this Python uses {sqlite3.sqlite_version}: "
-        'install the deb or rpm package, which has its own SQLite, or set history.retention = "0s"'
-    )
-    if not agent.options.dev_mode:
-        raise StartFailed(text)
-    # Development mode enables the history by itself, and must start without a configuration.
-    logging.getLogger(__package__).error("some history queries will fail", extra=fields(error=text))
 
 
 async def _offer(agent: AgentContext, reader: HistoryReader) -> None:
