@@ -70,7 +70,7 @@ def _create_client(parameters: Mapping[str, str]) -> Any:
     if session.get_config_variable("ca_bundle") is None and "REQUESTS_CA_BUNDLE" not in os.environ:
         # By default, botocore trusts only its bundled CAs. The session's setting also applies to its STS clients.
         session.set_config_variable("ca_bundle", ssl.get_default_verify_paths().cafile)
-    # This mode repeats a throttled request with backoff. To begin the lookup again would add load, and a long one would never end.
+    # This mode repeats a throttled request with backoff. If the whole lookup began again, a long one would never end.
     retries: dict[str, Any] = {"mode": "standard", "total_max_attempts": session.get_config_variable("max_attempts") or _ATTEMPTS}
     session.set_default_client_config(Config(connect_timeout=5, read_timeout=20, retries=retries))
     if "access_key_id" in parameters and "secret_access_key" in parameters:

@@ -126,7 +126,7 @@ class _Loader(kube_config.KubeConfigLoader):
         """Run the credential plugin, and replace each certificate and key by an absolute path. Blocks."""
         user = self._user or kube_config.ConfigNode("user", {})
         if "exec" in user:
-            plugin = user["exec"]
+            plugin: Any = user["exec"]
             if os.sep in plugin["command"]:
                 plugin.value["command"] = _resolve_path(user, plugin["command"])
             status = await ExecProvider(plugin).run()

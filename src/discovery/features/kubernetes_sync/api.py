@@ -96,7 +96,7 @@ class HttpApi:
                 if response.status != 200:
                     is_json = response.content_type == "application/json"
                     text = msgspec.json.decode(await response.read(), type=_Status).message if is_json else response.reason
-                    raise _convert(_Status(response.status, text))
+                    raise _convert(_Status(response.status, text or ""))
                 yield response
         except TimeoutError:
             raise Interrupted("the API server did not respond in time") from None

@@ -2,7 +2,7 @@
 
 Source: Docker Engine API, "Exec" (create, start, inspect). The output arrives in frames with a header of eight bytes, whose last
 four bytes are the length of the frame. An error has its reason in the field `message`. The engine does not end a command when
-its client disconnects, and has no call to end one (moby/moby#9098), so a check waits for its last command before it starts another.
+its client disconnects, and has no call to end one (moby/moby#9098), so a check starts no command while its last one runs.
 """
 
 import asyncio

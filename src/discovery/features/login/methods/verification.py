@@ -145,6 +145,7 @@ async def _verify_kubernetes(method: AuthMethod, bearer: str) -> Attributes:
 
     Source: Kubernetes API reference (TokenReview). The result is in the body, so an HTTP error is not about the reviewed token.
     """
+    await load_module("discovery.features.login.methods.json_client")
     from discovery.features.login.methods.json_client import ProviderFailed, request_json
 
     config = read_kubernetes_config(method)
