@@ -15,7 +15,7 @@ ARGUMENT_ERRORS = [
     ("kv put a @/nosuch", "Error! Failed to read file: open /nosuch: no such file or directory"),
     ("kv put -cas a 3", "Must specify -modify-index with -cas!"),
     ("kv put -acquire lk", "Error! Missing -session (required with -acquire and -release)"),
-    ("kv put -base64 a ab!", "Error! Cannot base 64 decode data: illegal base64 data at input byte 2"),
+    ("kv put -base64 a ab!", "Error! Cannot base 64 decode data: illegal base64 data: Only base64 data is allowed"),
     ("kv delete", "Error! Missing KEY argument"),
     ("kv delete a b", "Too many arguments (expected 1, got 2)"),
     ("kv delete -cas a", "Must specify -modify-index with -cas!"),

@@ -42,9 +42,9 @@ INVALID_NAME = "is not a valid DNS name, expected labels of 1 to 63 bytes, separ
         ('alt_domain = "dc1"', "alt_domain cannot start with {service,connect,node,query,addr,dc1}"),
         ('ui_content_path = "/a b/"', "ui-content-path can only contain alphanumeric, -, _, or /. received: /a b/"),
         ('ui_content_path = "/v1/"', "ui-content-path cannot have 'v[0-9]'. received: /v1/"),
-        ('encrypt = "abc"', "encrypt has invalid key: illegal base64 data at input byte 0"),
-        ('encrypt = "abcd*"', "encrypt has invalid key: illegal base64 data at input byte 4"),
-        ('encrypt = "abcdabcd="', "encrypt has invalid key: illegal base64 data at input byte 8"),
+        ('encrypt = "abc"', "encrypt has invalid key: illegal base64 data: Incorrect padding"),
+        ('encrypt = "abcd*"', "encrypt has invalid key: illegal base64 data: Only base64 data is allowed"),
+        ('encrypt = "abcdabcd="', "encrypt has invalid key: illegal base64 data: Excess padding not allowed"),
         ('encrypt = "YWJj"', "encrypt has invalid key: key size must be 16, 24 or 32 bytes, not 3"),
         (
             'node_meta { "consul-x" = "1" }',

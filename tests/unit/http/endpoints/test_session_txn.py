@@ -213,7 +213,7 @@ async def test_transaction_results_contain_null_for_empty_tags(api: ApiHarness) 
         (b"", 400, "Failed to parse body: EOF"),
         (b"{}", 400, "Failed to parse body: json: cannot unmarshal object into Go value of type api.TxnOps"),
         ([{"Bogus": 1}], 400, 'Failed to parse body: json: unknown field "Bogus"'),
-        ([kv_operation("set", Value="!")], 400, "Failed to parse body: illegal base64 data at input byte 0"),
+        ([kv_operation("set", Value="!")], 400, "Failed to parse body: illegal base64 data: Only base64 data is allowed"),
         ([kv_operation("get")] * 129, 413, "Transaction contains too many operations (129 > 128)"),
     ],
 )
