@@ -8,19 +8,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
+lazy import fcntl
 
-try:
-    import fcntl
-except ImportError:
-    _HAS_FILE_LOCKS = False
-else:
-    _HAS_FILE_LOCKS = True
-try:
-    import psutil
-except ImportError:
-    _HAS_PSUTIL = False
-else:
-    _HAS_PSUTIL = True
+lazy import psutil
 
 _MEMBERS_BYTE: Final = 0
 
@@ -29,13 +19,10 @@ class WorkerGroup:
     """Membership in a group of processes, as POSIX locks on an empty file. They end with the process, and forks inherit none.
 
     Members share a lock on the first byte. Each process that has joined also locks the byte at its process ID until it exits.
-    Without `fcntl`, each process is the only member of its group. Raises `OSError` if the temporary directory is unusable.
+    Raises `OSError` if the temporary directory is unusable.
     """
 
     def __init__(self, key: str) -> None:
-        self._supervisor_id: int | None = None
-        if not _HAS_FILE_LOCKS:
-            return
         path = Path(tempfile.gettempdir(), f"discovery-{os.geteuid()}-{key}.lock")
         self._file = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
         if os.fstat(self._file).st_uid != os.geteuid():
@@ -50,24 +37,21 @@ class WorkerGroup:
 
     def join(self) -> None:
         """Become a member. This waits while the last member of an earlier group deregisters the instance."""
-        if _HAS_FILE_LOCKS:
-            fcntl.lockf(self._file, fcntl.LOCK_SH, 1, _MEMBERS_BYTE)
-            fcntl.lockf(self._file, fcntl.LOCK_EX, 1, os.getpid())
+        fcntl.lockf(self._file, fcntl.LOCK_SH, 1, _MEMBERS_BYTE)
+        fcntl.lockf(self._file, fcntl.LOCK_EX, 1, os.getpid())
 
     def refresh(self) -> None:
         """Prevent that the system removes the file as unused."""
-        if _HAS_FILE_LOCKS:
-            os.utime(self._file)
+        os.utime(self._file)
 
     def leave(self) -> None:
-        if _HAS_FILE_LOCKS:
-            fcntl.lockf(self._file, fcntl.LOCK_UN, 1, _MEMBERS_BYTE)
+        fcntl.lockf(self._file, fcntl.LOCK_UN, 1, _MEMBERS_BYTE)
 
     @contextmanager
     def lock_if_empty(self) -> Iterator[bool]:
         """Yield whether the group has no members. If so, no process can join during the block. Call `leave` first."""
         try:
-            yield not _HAS_FILE_LOCKS or self._try_lock(fcntl.LOCK_EX, _MEMBERS_BYTE)
+            yield self._try_lock(fcntl.LOCK_EX, _MEMBERS_BYTE)
         finally:
             self.leave()
 
@@ -77,7 +61,7 @@ class WorkerGroup:
 
     def has_starting_worker(self) -> bool:
         """Return whether the supervisor has started a later worker that has not joined yet, as during a reload."""
-        if not (_HAS_PSUTIL and self.has_supervisor()):
+        if not self.has_supervisor():
             return False
         own = psutil.Process()
         with suppress(psutil.Error):

@@ -19,7 +19,6 @@ from .servers import TOKEN, Server
 DIRECTORY = ROOT / "packaging/python-client"
 USE = """
 import sys
-sys.modules.update(fcntl=None, psutil=None)
 import asyncio, time
 from discovery_client import AsyncClient, Client, Service, register_wsgi
 
@@ -42,16 +41,10 @@ def test_library_has_the_version_of_the_agent() -> None:
 
 
 def test_only_adapters_import_optional_packages() -> None:
-    optional = {"aiohttp": {"aiohttp"}, "httpx": {"httpx"}, "requests": {"requests", "urllib3"}, "workers": {"psutil"}}
+    optional = {"aiohttp": {"aiohttp"}, "httpx": {"httpx"}, "requests": {"requests", "urllib3"}}
     for path in (DIRECTORY / "discovery_client").glob("*.py"):
-        assert list_imports(path) <= {"httpcore", *optional.get(path.stem, ())}, path
+        assert list_imports(path) <= {"httpcore", "psutil", *optional.get(path.stem, ())}, path
         assert "from discovery" not in path.read_text()
-
-
-@pytest.mark.long
-def test_library_works_without_fcntl_and_psutil(server: Server, name: str) -> None:
-    run(sys.executable, "-c", USE, server.address, TOKEN, name)
-    assert name not in server.http("GET", "/v1/agent/services")
 
 
 @pytest.mark.long
@@ -69,8 +62,8 @@ def test_library_installs_alone_and_outlives_the_agent(server: Server, name: str
     pip = ("env", "-u", "PYTHONPATH", sys.executable, "-m", "pip", "--disable-pip-version-check", f"--python={python}")
     with package_registries():
         run(*pip, "install", "--no-compile", "./packaging/python-client", directory=source)
-    assert len(run(*pip, "freeze").splitlines()) <= 8
-    assert not list((tmp_path / "venv").rglob("*.so"))
+    assert len(run(*pip, "freeze").splitlines()) <= 9
+    assert {path.parent.name for path in (tmp_path / "venv").rglob("*.so")} <= {"psutil"}
     assert list((tmp_path / "venv").rglob("discovery_client/py.typed"))
 
     run(sys.executable, "-c", "import setuptools.build_meta as backend; backend.build_wheel('dist')", directory=source)
