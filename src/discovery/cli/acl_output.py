@@ -4,6 +4,8 @@ import base64
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final
 
+from discovery.syntax.timestamp import Timestamp
+
 from .output import escape_unprintable
 
 type AclObject = Mapping[str, Any]
@@ -36,8 +38,7 @@ def format_metadata(item: AclObject, is_shown: bool) -> dict[str, object]:
 
 def _format_time(text: str) -> str:
     """Return a time in Go's default format."""
-    date, _, time = text.partition("T")
-    return f"{date} {time.removesuffix('Z').removesuffix('+00:00')} +0000 UTC"
+    return str(Timestamp.parse(text)).replace("T", " ").replace("Z", " +0000 UTC")
 
 
 def _list_identities(item: AclObject) -> dict[str, list[tuple[str, str]]]:

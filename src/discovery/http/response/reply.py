@@ -7,9 +7,9 @@ of records), and `?pretty` indents by four spaces and ends with a newline.
 import asyncio
 import functools
 import struct
-import time
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from email.utils import formatdate
 from http import HTTPStatus
 from typing import Any, Final
 
@@ -144,9 +144,7 @@ def _status_line(status: int) -> bytes:
 
 @functools.lru_cache(maxsize=2)
 def encode_date_header(unix_seconds: int) -> bytes:
-    # Unlike `strftime`, `asctime` has English names in every locale.
-    weekday, month, day, clock, year = time.asctime(time.gmtime(unix_seconds)).split()
-    return f"Date: {weekday}, {day:0>2} {month} {year} {clock} GMT\r\n".encode()
+    return f"Date: {formatdate(unix_seconds, usegmt=True)}\r\n".encode()
 
 
 def date_header() -> bytes:
