@@ -61,19 +61,15 @@ _ROOT_DISK_THREAD: Final = ThreadPool("root-disk", 1)
 _ROOT_DISK_SECONDS: Final = 5.0
 
 
-_CHECK_SNAKE_CASE: Final = (
-    "script_args", "deregister_critical_service_after", "docker_container_id", "tls_skip_verify", "service_id",
-    "tls_server_name", "tcp_use_tls", "grpc_use_tls", "h2ping_use_tls", "disable_redirects", "os_service",
-)  # fmt: skip
 _service_body: Final = Decoder(
     ServiceSpec,
     {
         ServiceSpec: FieldRules(snake_case=("enable_tag_override", "tagged_addresses", "socket_path", "panic_threshold")),
-        CheckSpec: FieldRules(snake_case=_CHECK_SNAKE_CASE, hidden=("id",)),
+        CheckSpec: FieldRules(snake_case=CheckSpec.__struct_fields__, hidden=("id",)),
         **PROXY_RULES,
     },
 )
-_check_body: Final = Decoder(CheckSpec, {CheckSpec: FieldRules(snake_case=_CHECK_SNAKE_CASE, hidden=("check_id",))})
+_check_body: Final = Decoder(CheckSpec, {CheckSpec: FieldRules(snake_case=CheckSpec.__struct_fields__, hidden=("check_id",))})
 
 _ALL_SEGMENTS: Final = "_all"
 _STATUSES: Final = (PASSING, WARNING, CRITICAL)

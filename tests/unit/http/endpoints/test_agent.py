@@ -140,6 +140,13 @@ async def test_register_service_accepts_snake_case_fields(api: ApiHarness) -> No
     assert api.services.calls == [("add_service", spec, False)]
 
 
+async def test_register_service_accepts_check_thresholds_in_snake_case(api: ApiHarness) -> None:
+    check = {"ttl": "1s", "success_before_passing": 1, "failures_before_warning": 2, "failures_before_critical": 3}
+    assert (await api.put("/v1/agent/service/register", {"name": "web", "check": check})).status == 200
+    [(_, spec, _)] = api.services.calls
+    assert spec.check == CheckSpec(**check | {"ttl": Duration.parse("1s")})
+
+
 @pytest.mark.parametrize(("query", "replace"), [("", True), ("=true", True), ("=1", False), ("=false", False)])
 async def test_register_service_parses_replace_existing_checks(api: ApiHarness, query: str, replace: bool) -> None:
     await api.put(f"/v1/agent/service/register?replace-existing-checks{query}", {"Name": "w"})
@@ -158,8 +165,8 @@ async def test_register_service_parses_replace_existing_checks(api: ApiHarness, 
         ("check/register", {"TTL": "1s"}, 400, "Missing check name"),
         ("check/register", {"Name": "c", "Status": "blue"}, 400, "Bad check status"),
         ("check/register", {"Name": "c", "CheckID": "x"}, 400, 'Request decode failed: json: unknown field "CheckID"'),
-        ("check/register", {"Name": "c", "alias_service": "x"}, 400,
-         'Request decode failed: json: unknown field "alias_service"'),
+        ("check/register", {"Name": "c", "alias_name": "x"}, 400,
+         'Request decode failed: json: unknown field "alias_name"'),
         ("check/update/c", {"Status": "bogus"}, 400, "Invalid check status: 'bogus'"),
         ("check/update/c", b"", 400, "Request decode failed: EOF"),
         ("service/deregister/", b"", 404, 'Unknown service ID "". Ensure that the service ID is passed, not the service name.'),
