@@ -8,6 +8,8 @@ first start is deleted.
 """
 
 import logging
+import re
+import uuid
 from pathlib import Path
 from typing import Final
 
@@ -17,13 +19,18 @@ from discovery.base.identifiers import Address, ServerId
 from discovery.raft.configuration import check_configuration
 from discovery.raft.errors import ConfigurationRefused
 from discovery.raft.messages import Configuration, Server
+from discovery.storage.errors import StorageError
 from discovery.storage.files import INFO_FILE, atomic_write, fsync_dir
 from discovery.storage.force_configuration import force_configuration, latest_configuration
 from discovery.storage.log import LogStore
 from discovery.storage.recovery import RecoveredState
+from discovery.syntax.field_names import fold_key
+from discovery.syntax.user_files import decode_json
 from discovery.telemetry import fields
 
 PEERS_FILE: Final = "peers.json"
+_HOST_AND_PORT: Final = re.compile(r"(\[\S+\]|[^\s:/]+):\d+(/\S+)?")
+"""Address of a server. That of a range's replica continues with a path."""
 
 _INFO: Final = """\
 After permanent quorum loss, a peers.json file in this directory tells the remaining servers to continue as a
@@ -49,14 +56,16 @@ Data that only the lost servers had stored is lost. Never start a server again t
 """
 
 
-class InvalidPeersFile(Exception):
+class InvalidPeersFile(StorageError):
     """The file cannot be used. Nothing was changed, and the file is still there."""
 
 
 class _Peer(msgspec.Struct, frozen=True):
-    id: ServerId
-    address: Address
-    non_voter: bool = False
+    """Entry with folded field names. Go reads them in any letter case, and ignores other fields."""
+
+    id: str
+    address: str
+    nonvoter: bool | None = None
 
 
 def recover_from_peers_file(
@@ -81,7 +90,7 @@ def recover_from_peers_file(
             f"{path}: this server was never part of a cluster or has lost its log, so there is nothing to recover: delete the "
             "file, and leave this server out of the peers.json of the others"
         )
-    configuration = read_peers_file(path, previous)
+    configuration = read_peers_file(path, previous, server_id)
     if configuration.get(server_id) is None:
         log.warning("this server is not in peers.json and will not be part of the cluster", extra=fields(id=server_id))
     force_configuration(log_store, recovered, configuration)
@@ -103,27 +112,36 @@ def _is_first_start(directory: Path) -> bool:
     return True
 
 
-def read_peers_file(path: Path, previous: Configuration) -> Configuration:
+def read_peers_file(path: Path, previous: Configuration, own_id: ServerId) -> Configuration:
     """Read a `peers.json`, which lists either objects with ids or plain addresses. Raises `InvalidPeersFile` and `OSError`.
 
     The id for a plain address is taken from the `previous` configuration.
     """
     try:
-        peers = msgspec.json.decode(path.read_bytes(), type=list[_Peer | str])
-    except (ValueError, RecursionError) as error:
-        raise InvalidPeersFile(f"{path}: {error}") from None
-    servers = tuple(sorted((_parse_server(path, peer, previous) for peer in peers), key=lambda server: server.id))
-    try:
-        check_configuration(Configuration(servers))
-    except ConfigurationRefused as refusal:
-        raise InvalidPeersFile(f"{path}: {refusal}") from None
-    return Configuration(servers)
+        peers = msgspec.convert(decode_json(path.name, path.read_bytes()), list[dict[str, object] | str])
+        servers = sorted((_parse_server(peer, previous, own_id) for peer in peers), key=lambda server: server.id)
+        check_configuration(configuration := Configuration(tuple(servers)))
+    except (ValueError, ConfigurationRefused) as error:
+        raise InvalidPeersFile(f"cannot recover with {path}: {error}. Nothing was changed. Correct the file") from None
+    own = previous.get(own_id)
+    if own and not configuration.get(own_id) and any(s.address == own.address and not previous.get(s.id) for s in servers):
+        raise InvalidPeersFile(f"{path} has an unknown id for this server's address {own.address}. Change it to {own_id}")
+    return configuration
 
 
-def _parse_server(path: Path, peer: _Peer | str, previous: Configuration) -> Server:
-    if isinstance(peer, _Peer):
-        return Server(peer.id, peer.address, voter=not peer.non_voter)
-    for server in previous.servers:
-        if server.address == peer:
-            return Server(server.id, server.address)
-    raise InvalidPeersFile(f"{path}: unknown address {peer}: write an object with id and address instead")
+def _parse_server(entry: dict[str, object] | str, previous: Configuration, own_id: ServerId) -> Server:
+    """Return the server that an entry of the file describes. Raises `ValueError`."""
+    ids = {server.address: server.id for server in previous.servers}
+    if isinstance(entry, str):
+        if (address := Address(entry.strip())) not in ids:
+            raise ValueError(f"unknown address {address}: write an object with id and address instead")
+        return Server(ids[address], address)
+    peer = msgspec.convert({fold_key(name.replace("-", "").strip()): value for name, value in entry.items()}, _Peer)
+    if (address := Address(peer.address.strip())) not in ids and not _HOST_AND_PORT.fullmatch(address):
+        raise ValueError(f'the address "{address}" is not a host and port, such as 10.1.0.1:8300')
+    if (server_id := peer.id.strip()) not in (own_id, *ids.values()):
+        try:
+            server_id = str(uuid.UUID(server_id))
+        except ValueError:
+            raise ValueError(f'the id "{server_id}" is not a UUID; copy it from the file node-id of that server') from None
+    return Server(ServerId(server_id), address, voter=not peer.nonvoter)

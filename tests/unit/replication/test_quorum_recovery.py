@@ -23,6 +23,7 @@ from discovery.replication.quorum_recovery import (
     read_survivor,
 )
 from discovery.replication.snapshots import SnapshotPolicy
+from discovery.storage.errors import StorageError
 from discovery.storage.files import INFO_FILE
 from tests.framework.server_rig import NETWORK, Cluster, Node, start_cluster
 from tests.framework.waiting import wait_until
@@ -358,8 +359,9 @@ async def test_invalid_peers_file_prevents_start(tmp_path: Path) -> None:
         (only, *_) = await start_and_stop(cluster, 3)
         before = read_survivor(only.directory)
         path = write_peers(only, "[{")
-        with pytest.raises(InvalidPeersFile, match=r"peers\.json"):
+        with pytest.raises(InvalidPeersFile, match=r"peers\.json") as raised:
             await only.start()
+        assert isinstance(raised.value, StorageError), "the agent prints other errors with a traceback"
         assert path.exists()
         path.rename(path.with_suffix(".bad"))
         assert read_survivor(only.directory) == before
@@ -386,38 +388,66 @@ async def test_peers_file_on_uninitialized_server_is_refused(tmp_path: Path) -> 
         (node.directory / PEERS_FILE).unlink()
 
 
+NEW_ID = "adf4238a-882b-9ddc-4a9d-5b6758e4159e"
 KNOWN = Configuration((Server(ServerId("a"), Address("x:1")), Server(ServerId("b"), Address("x:2"))))
 
 
 @pytest.mark.parametrize(
     ("content", "problem"),
     [
-        ("", "Input data was truncated"),
+        ("", "Expecting value"),
         ("{}", "Expected `array`"),
         ("[]", "at least one voter"),
         ('[{"id": "a", "address": "x:1", "non_voter": true}]', "at least one voter"),
         ('[{"id": "a"}]', "missing required field `address`"),
         ('[{"id": "a", "address": 7}]', "Expected `str`"),
-        ('[{"id": "", "address": "x:1"}]', "ids must be given"),
+        ('[{"id": "", "address": "x:1"}]', "is not a UUID"),
         ('[{"id": "a", "address": "x:1"}, {"id": "a", "address": "x:2"}]', "unique"),
         ('[{"id": "a", "address": "x:1"}, {"id": "b", "address": "x:1"}]', "unique"),
         ('["x:3"]', "unknown address x:3"),
-        ('["\udcff"]', "Invalid UTF-8"),
-        ('[{"x": ' + "[" * 1_000_000, "Stack overflow"),
+        ('["\udcff"]', "save the file as UTF-8"),
+        pytest.param('[{"x": ' + "[" * 1_000_000, "nested too deeply", id="deep"),
+        ('[{"id": "a", "address": "x:1"},]', "trailing comma"),
+        ('[{"id": "a", "address": "10.0.0.1"}]', "not a host and port"),
+        ('[{"id": "a", "address": "http://10.0.0.1:8300"}]', "not a host and port"),
+        ('[{"id": "server-1", "address": "x:1"}]', "is not a UUID"),
+        (f'[{{"id": "{NEW_ID}", "address": "x:1"}}]', "unknown id for this server's address x:1. Change it to a"),
     ],
 )
 def test_invalid_peers_file_is_refused(tmp_path: Path, content: str, problem: str) -> None:
     path = tmp_path / PEERS_FILE
     path.write_text(content, errors="surrogateescape")
     with pytest.raises(InvalidPeersFile, match=problem):
-        read_peers_file(path, KNOWN)
+        read_peers_file(path, KNOWN, ServerId("a"))
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize(
+    "entry",
+    [
+        {"ID": NEW_ID, "Node": "n", "Address": "[::1]:8300", "Leader": False, "Non_Voter": True},
+        {"id": f"{NEW_ID}\n", "address": " [::1]:8300 ", "non-voter": True},
+        {"id": NEW_ID.upper(), "address": "[::1]:8300", "NonVoter": True},
+    ],
+)
+def test_peers_file_is_read_in_any_spelling(tmp_path: Path, entry: dict[str, object], encoding: str) -> None:
+    path = tmp_path / PEERS_FILE
+    path.write_text(json.dumps([{"id": "a\n", "address": "x:1", "non_voter": None}, entry]), encoding)
+    expected = (KNOWN.servers[0], Server(ServerId(NEW_ID), Address("[::1]:8300"), voter=False))
+    assert read_peers_file(path, KNOWN, ServerId("a")) == Configuration(expected)
+
+
+def test_peers_file_may_give_the_own_address_to_another_survivor(tmp_path: Path) -> None:
+    path = tmp_path / PEERS_FILE
+    path.write_text('[{"id": "b", "address": "x:1"}]')
+    assert read_peers_file(path, KNOWN, ServerId("a")).servers == (Server(ServerId("b"), Address("x:1")),)
 
 
 def test_both_formats_of_peers_file(tmp_path: Path) -> None:
     path = tmp_path / PEERS_FILE
     path.write_text('[{"id": "b", "address": "y:2", "non_voter": true}, {"id": "a", "address": "y:1"}]')
-    assert read_peers_file(path, KNOWN) == Configuration(
+    assert read_peers_file(path, KNOWN, ServerId("a")) == Configuration(
         (Server(ServerId("a"), Address("y:1")), Server(ServerId("b"), Address("y:2"), voter=False))
     )
     path.write_text('["x:2", "x:1"]')
-    assert read_peers_file(path, KNOWN) == KNOWN
+    assert read_peers_file(path, KNOWN, ServerId("a")) == KNOWN
