@@ -102,6 +102,32 @@ def test_all_keys_of_a_production_file_apply_in_both_forms(tmp_path: Path) -> No
     assert load_file(tmp_path, yaml.dump(values)).options == flat.options
 
 
+@pytest.mark.parametrize(
+    "text",
+    [
+        *(f"quota-backend-bytes: {number}" for number in ("8.589934592e+09", "8589934592e0", "8589934592.0", "8_589_934_592")),
+        *(f"quota-backend-bytes: {number}" for number in ("0x200000000", "0100000000000", "0o100000000000", "+8589934592")),
+        "quota-backend-bytes: 8589934592\t# 8 GiB",
+        "Quota-Backend-Bytes: 8589934592",
+        "quota-backend-bytes: 8589934592\nQuota-Backend-Bytes: 1",
+        "quota-backend-bytes: 1\nquota-backend-bytes: 8589934592",
+        "common: &common {quota-backend-bytes: 1}\n<<: *common\nquota-backend-bytes: 8589934592",
+        "quota-backend-bytes: 1\n<<: [{quota-backend-bytes: 8589934592}, {quota-backend-bytes: 2}]",
+        "quota-backend-bytes: 8589934592\n---\n",
+        "quota-backend-bytes: 8589934592\n---\nquota-backend-bytes: 1",
+        "\ufeff# size\rquota-backend-bytes: 8589934592\r",
+    ],
+)
+def test_file_has_the_value_that_etcd_reads(tmp_path: Path, text: str) -> None:
+    assert load_file(tmp_path, text).options.etcd.quota_backend_bytes == 8 << 30
+
+
+@pytest.mark.parametrize("word", ["no", "n", "010", "1e3", "2001-01-01"])
+def test_name_in_the_file_is_not_converted(tmp_path: Path, word: str) -> None:
+    options = load_file(tmp_path, f"name: {word}\nenable-grpc-gateway: N").options
+    assert (options.node_name, options.etcd.enable_grpc_gateway) == (word, False)
+
+
 def test_file_sets_the_options_of_tokens_and_passwords(tmp_path: Path) -> None:
     simple = load_file(tmp_path, "auth-token: simple\nauth-token-ttl: 60\nbcrypt-cost: 5")
     assert (simple.options.etcd.auth_token_ttl, simple.options.etcd.bcrypt_cost) == (60, 5)
@@ -129,6 +155,9 @@ def test_other_sources_override_the_file_and_unknown_keys_warn(tmp_path: Path) -
     [
         ("ETCD_NAME=a", "expected YAML"),
         ("a: [", "failed to parse"),
+        ("a:\n\tb: 1", "found a tab .* at line 2, column 1$"),
+        ("&a {<<: *a}", "failed to parse"),
+        ("max-txn-ops: 1.5", "expected a whole number"),
         ("max-txn-ops: many", r"max-txn-ops: expected a whole number.*etcd.conf:1:14"),
         pytest.param("election-timeout: " + "9" * 400, "election-timeout: .* has more than 64 bits", id="huge number"),
         ("heartbeat-interval: 500", "at least 5 times"),

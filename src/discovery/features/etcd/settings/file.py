@@ -1,5 +1,10 @@
-"""Reader of etcd's YAML configuration file."""
+"""Reader of etcd's YAML configuration file.
 
+etcd converts the first document to JSON with go-yaml 2, and decodes that with Go's `encoding/json`. So keys match in any letter
+case, and the last value of a key counts, even if it comes from `<<`. Source: etcd 3.5.30, as observed.
+"""
+
+import re
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
@@ -7,8 +12,9 @@ from typing import Final
 import yaml
 
 from discovery.config.sources.read import read_text
-from discovery.config.sources.tree import ConfigError, format_location
+from discovery.config.sources.tree import ConfigError
 
+from .table import EXPERIMENTAL_PREFIX, SETTINGS, Kind
 from .values import EtcdValue
 
 _SECTIONS: Final = {"client-transport-security": "", "peer-transport-security": "peer-"}
@@ -23,38 +29,66 @@ _FLAG_NAMES: Final = {
 """Keys whose flag has another name."""
 
 
+class _Loader(yaml.CSafeLoader):
+    """Loader that also knows the spellings of numbers and booleans that only go-yaml has."""
+
+    bool_values = yaml.CSafeLoader.bool_values | {"y": True, "n": False}
+
+
+_Loader.add_implicit_resolver("tag:yaml.org,2002:bool", re.compile(r"[yYnN]$"), None)
+_Loader.add_implicit_resolver("tag:yaml.org,2002:int", re.compile(r"[-+]?0[oO][0-7_]+$"), None)
+_Loader.add_implicit_resolver("tag:yaml.org,2002:float", re.compile(r"[-+]?\.?\d[\d_]*(\.\d*)?[eE][-+]?\d+$"), None)
+
+
 def read_file(path: Path) -> list[EtcdValue]:
     """Return the values in the file. Raises `ConfigError`."""
-    source = read_text(path)
     try:
-        document = yaml.compose(source, yaml.SafeLoader)
-        return [
-            EtcdValue(_FLAG_NAMES.get(name, name), _format_node(node), format_location(str(path), source, node.start_mark.index))
-            for name, node in (_list_entries(document, "") if document else ())
-        ]
-    except (yaml.YAMLError, RecursionError) as error:
-        raise ConfigError(f"failed to parse {path}: {error}") from None
+        document = next(yaml.compose_all(read_text(path), _Loader), None)
+        return list(_list_values(path, document, "")) if document and document.value else []
+    except (yaml.YAMLError, ValueError, RecursionError) as error:
+        raise ConfigError(f"failed to parse {path}: {describe_error(error)}") from None
 
 
-def _list_entries(mapping: yaml.Node, prefix: str) -> Iterator[tuple[str, yaml.Node]]:
+def describe_error(error: Exception) -> str:
+    """Return an error in one line. PyYAML does not know the name of the file, and does not mention tabs."""
+    text = " ".join(str(error).replace('in "<unicode string>",', "at").split())
+    return text.replace("character that cannot start any token", "a tab or another character that cannot start a key or value")
+
+
+def _list_values(path: Path, mapping: yaml.Node, prefix: str) -> Iterator[EtcdValue]:
+    for key, node in {key.lower(): node for key, node in sorted(dict(_list_entries(mapping)).items())}.items():
+        if key in _SECTIONS and _format_node(node):
+            yield from _list_values(path, node, _SECTIONS[key])
+        else:
+            name = _FLAG_NAMES.get(name := prefix + key.removeprefix(prefix), name)
+            setting = SETTINGS.get(name.removeprefix(EXPERIMENTAL_PREFIX))
+            text = _format_node(node, is_text=setting is None or setting.kind is Kind.TEXT)
+            yield EtcdValue(name, text, f"{path}:{node.start_mark.line + 1}:{node.start_mark.column + 1}")
+
+
+def _list_entries(mapping: yaml.Node) -> Iterator[tuple[str, yaml.Node]]:
     if not isinstance(mapping, yaml.MappingNode):
         raise yaml.YAMLError('expected YAML with lines such as "name: etcd-1"')
     for key, node in mapping.value:
-        name = _format_node(key)
-        if name == "<<":
-            yield from _list_entries(node, prefix)
-        elif name in _SECTIONS and _format_node(node):
-            yield from _list_entries(node, _SECTIONS[name])
-        else:
-            yield prefix + name.removeprefix(prefix), node
+        if key.value != "<<":
+            yield _format_node(key), node
+            continue
+        for merged in reversed(node.value) if isinstance(node, yaml.SequenceNode) else [node]:
+            yield from _list_entries(merged)
 
 
-def _format_node(node: yaml.Node) -> str:
-    """Return a value as the text that a flag would have."""
+def _format_node(node: yaml.Node, *, is_text: bool = True) -> str:
+    """Return a value as the text that a flag would have. With `is_text`, a name such as `010` or `no` stays as it is written."""
     if isinstance(node, yaml.SequenceNode):
         return ",".join(map(_format_node, node.value))
     if isinstance(node, yaml.MappingNode):
         return ",".join(f"{_format_node(key)}={_format_node(value)}" for key, value in node.value)
-    if node.tag.endswith(":bool"):
-        return "true" if node.value.lower() in ("true", "yes", "on") else "false"
-    return "" if node.tag.endswith(":null") else str(node.value)
+    match _Loader("").construct_object(node) if not is_text or node.tag.endswith(":null") else node.value:
+        case None:
+            return ""
+        case bool(value):
+            return str(value).lower()
+        case float(value) if value.is_integer():
+            return str(int(value))
+        case value:
+            return str(value)
