@@ -11,6 +11,7 @@ from typing import NamedTuple, cast
 lazy import difflib
 
 from discovery.api_client.errors import EndpointError
+from discovery.syntax.user_files import InvalidFile
 
 from . import surplus_arguments
 from .empty_results import EmptyResults
@@ -102,7 +103,7 @@ class Action(NamedTuple):
         except CommandError as error:
             print(error, file=sys.stderr)
             return error.code
-        except EndpointError as error:
+        except (EndpointError, InvalidFile) as error:
             print(error, file=sys.stderr)
             return 1
         finally:

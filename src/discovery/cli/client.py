@@ -40,9 +40,10 @@ class CommandAdvisor(Advisor):
         source = client.endpoint.token_source
         if error.status != 403 or source is None:
             return ""
-        is_unknown = error.kind is ErrorKind.TOKEN_UNKNOWN
+        is_self_missing = path == "/v1/acl/token/self" and error.kind is ErrorKind.ACL_OBJECT_MISSING
+        is_unknown = is_self_missing or error.kind is ErrorKind.TOKEN_UNKNOWN
         is_denied = error.kind in (ErrorKind.PERMISSION_DENIED, ErrorKind.TOKEN_UNCHECKED)
-        if source and (is_unknown or (path == "/v1/acl/token/self" and error.kind is ErrorKind.ACL_OBJECT_MISSING)):
+        if source and is_unknown:
             return f"The token from {source} is unknown, deleted or expired. Set it to the SecretID of a token of this cluster."
         if not source and (is_unknown or (is_denied and path not in _WITHOUT_TOKEN)):
             if _needs_bootstrap(client):

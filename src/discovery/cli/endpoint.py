@@ -11,6 +11,7 @@ from typing import Final
 from discovery.api_client.endpoint import Endpoint, TlsFiles
 from discovery.api_client.errors import EndpointError
 from discovery.syntax.go_text import parse_bool
+from discovery.syntax.user_files import InvalidFile, decode_text
 
 from .errors import CommandError, format_file_error
 from .flags import HTTP_OPTIONS, Arguments, Flag, FlagType
@@ -121,7 +122,12 @@ class _Settings:
             if text := self._given.text(source[1:]) if source.startswith("-") else self._environment.get(source, ""):
                 if not source.lower().endswith("file"):
                     return text, source
-                token = _read_token_file(text)
+                try:
+                    token = decode_text(text, Path(text).read_bytes()).strip()
+                except OSError as error:
+                    raise EndpointError(f"Error loading token file {text} : {format_file_error('open', error)}") from None
+                except InvalidFile as error:
+                    raise EndpointError(f"Error loading token file {text} : {error}") from None
                 return token, f"{source}={text}" if token else ""
         return "", ""
 
@@ -134,10 +140,3 @@ class _Settings:
             server_name=self.text("tls-server-name", "CONSUL_TLS_SERVER_NAME"),
             verify=self.boolean("CONSUL_HTTP_SSL_VERIFY", default=True),
         )
-
-
-def _read_token_file(path: str) -> str:
-    try:
-        return Path(path).read_text().strip()
-    except OSError as error:
-        raise EndpointError(f"Error loading token file {path} : {format_file_error('open', error)}") from None

@@ -1,10 +1,12 @@
 """Helpers for command arguments: checking their number, compiling patterns, and reading values from `@FILE` or stdin."""
 
-import json
+import os
 import re
 import sys
 from pathlib import Path
 from typing import Any, Final
+
+from discovery.syntax.user_files import decode_json, decode_text
 
 from .errors import CommandError, format_file_error
 
@@ -36,12 +38,25 @@ def read_file(path: str, error_text: str) -> bytes:
         raise CommandError(f"{error_text}: {format_file_error('open', error)}") from None
 
 
-def parse_json(data: bytes | str) -> Any:
-    """Return the value of JSON that the user has supplied. Raises `ValueError`."""
-    try:
-        return json.loads(data)
-    except RecursionError:
-        raise ValueError("the lists and objects are nested too deeply") from None
+def read_text(path: str, error_text: str) -> str:
+    """Return the text of a file. Raises `InvalidFile`, and the errors of `read_file`."""
+    return decode_text(path, read_file(path, error_text))
+
+
+def read_text_value(argument: str) -> str:
+    """Return the result of `read_value` as text. Raises `InvalidFile` and `CommandError`."""
+    return decode_text(_name_source(argument), read_value(argument))
+
+
+def read_json_value(argument: str) -> Any:
+    """Return the value of the JSON that `read_value` returns. Raises `InvalidFile` and `CommandError`."""
+    if not argument.startswith(("@", "-")) and os.path.isfile(argument):
+        raise CommandError(f"Error! Expected JSON, got the name of a file. To read the file, write @{argument}")
+    return decode_json(_name_source(argument), read_value(argument))
+
+
+def _name_source(argument: str) -> str:
+    return argument[1:] if argument.startswith("@") else {"-": "stdin"}.get(argument, "argument")
 
 
 def compile_pattern(name: str, text: str) -> re.Pattern[str]:

@@ -36,8 +36,7 @@ def read_misnamed_files(paths: tuple[Path, ...], chosen_format: str = "") -> Ite
             if _DISABLED.search(path.name) or not path.is_file() or path.stat().st_size > _MAX_BYTES:
                 continue
             # A mistake in another part of the file must not hide its protection.
-            text = read_text(path).removeprefix("\ufeff")
-            settings = decode(parse(SourceText(str(path), HCL, text)), skips_mistakes=True).settings
+            settings = decode(parse(SourceText(str(path), HCL, read_text(path))), skips_mistakes=True).settings
         except ConfigError, OSError:
             # It is not a configuration file, or not one for this user.
             continue

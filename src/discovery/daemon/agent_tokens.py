@@ -24,6 +24,7 @@ from discovery.acl.resolver import Identities
 from discovery.acl.settings import TokenSlots
 from discovery.base.errors import NotFound, NotStored
 from discovery.storage.pending_files import PendingFiles
+from discovery.syntax.user_files import InvalidFile, decode_json
 from discovery.telemetry import fields
 
 _log = logging.getLogger(__name__)
@@ -138,8 +139,8 @@ def _read(file: Path) -> tuple[dict[str, str], dict[str, str]]:
     if not file.exists():
         return {}, {}
     try:
-        stored = msgspec.json.decode(file.read_bytes(), type=dict[str, str])
-    except msgspec.DecodeError:
+        stored = msgspec.convert(decode_json(file.name, file.read_bytes()), dict[str, str])
+    except InvalidFile, msgspec.ValidationError:
         raise ValueError(f"{file} is corrupt. Delete it, start the agent, and set its tokens again") from None
     tokens = {_SLOTS[name]: secret for name, secret in stored.items() if name in _SLOTS}
     return tokens, {name: stored[key] for name in tokens if (key := name + _REPLACED_SUFFIX) in stored}

@@ -28,10 +28,9 @@ from .go_text import clean_text
 
 _ESCAPES: Final = {"a": "\a", "b": "\b", "f": "\f", "n": "\n", "r": "\r", "t": "\t", "v": "\v", "\\": "\\", '"': '"'}
 _CODE_POINTS: Final = {"u": 4, "U": 8, "x": 2}
-_OCTAL_DIGITS: Final = 3
+_BYTE_ESCAPES: Final = re.compile(r"(?:\\x[0-9a-fA-F]{2}|\\[0-3][0-7]{2})+")
 MAX_DIGITS: Final = 64
 """Maximum length of a whole number. Python refuses to print much larger ones, or to convert them to a float."""
-_BOM: Final = "\ufeff"
 _VALUE_PREFIXES: Final = ("EQUAL", "LEFTBRACKET")
 _CLOSING_BRACKETS: Final = {"{": "}", "[": "]"}
 _UNQUOTED_WORD: Final = re.compile(r"[^\s,{}\[\]#=\"]+")
@@ -71,8 +70,6 @@ class SyntaxFault(Exception):
 
 def parse(text: str) -> Table:
     """Parse HCL 1. Raises `SyntaxFault`."""
-    if text.startswith(_BOM):
-        raise SyntaxFault(0, "the file begins with a byte order mark; save it as UTF-8 without one")
     return _create_parser().parse(text)
 
 
@@ -183,18 +180,19 @@ def _read_escape(text: str, position: int) -> tuple[str, int]:
     letter = text[position + 1 : position + 2]
     if letter in _ESCAPES and letter:
         return _ESCAPES[letter], position + 2
+    if run := _BYTE_ESCAPES.match(text, position):
+        # As in Go, these escapes stand for bytes, so that a character can take several of them.
+        try:
+            return run[0].encode().decode("unicode_escape").encode("latin-1").decode(), run.end()
+        except UnicodeDecodeError:
+            raise SyntaxFault(position, "these escapes are bytes that are not UTF-8; write a character as '\\u00fc'") from None
     start = position + 2
     length = _CODE_POINTS.get(letter, 0)
-    base = 16
-    if letter and letter in "01234567":
-        start = position + 1
-        length = _OCTAL_DIGITS
-        base = 8
     digits = text[start : start + length]
     if not length or len(digits) < length:
         raise SyntaxFault(position, f"unknown escape '\\{letter}'; write a backslash as '\\\\'")
     try:
-        return clean_text(chr(int(digits, base))), start + length
+        return clean_text(chr(int(digits, 16))), start + length
     except ValueError, OverflowError:
         raise SyntaxFault(position, f"'\\{letter}' needs a character code of {length} digits, not {digits!r}") from None
 
@@ -216,7 +214,7 @@ def _read_heredoc(text: str, start: int, opening: str) -> tuple[str, int]:
     indented = opening.startswith("<<-")
     word = opening.strip().removeprefix("<<-" if indented else "<<")
     begin = start + len(opening)
-    closing = re.compile(rf"^([ \t]*){re.escape(word)}\r?$", re.MULTILINE).search(text, begin)
+    closing = re.compile(rf"^([ \t]*){re.escape(word)}[ \t]*\r?$", re.MULTILINE).search(text, begin)
     if closing is None:
         raise SyntaxFault(start, f"this heredoc has no closing line {word}")
     body = text[begin : closing.start()]

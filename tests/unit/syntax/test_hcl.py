@@ -94,6 +94,7 @@ def test_integers_and_floats_remain_distinct() -> None:
         (r"\a\b\f\n\r\t\v", "\a\b\f\n\r\t\v"),
         (r"\\ \"", '\\ "'),
         (r"\x41\101A\U00000041", "AAAA"),
+        (r"z\xc3\xbcrich \303\274 \xe2\202\xac \u00fc", "zürich ü € ü"),
         (r"\ud800", "�"),
         ("${x}", "${x}"),
         ('${lookup("a", {b = "c"})} $ ${"d"}', '${lookup("a", {b = "c"})} $ ${"d"}'),
@@ -193,7 +194,7 @@ def test_hcl_nodes_have_correct_offsets() -> None:
         ("a = 'x'", 'unexpected character "\'" (f:1:5)'),
         ("a = $x", "unexpected character '$' (f:1:5)"),
         ("\x00", "unexpected character '\\x00' (f:1:1)"),
-        ("\ufeffa = 1", "the file begins with a byte order mark; save it as UTF-8 without one (f:1:1)"),
+        (r'a = "z\xfc"', r"these escapes are bytes that are not UTF-8; write a character as '\u00fc' (f:1:7)"),
     ],
 )
 def test_hcl_syntax_errors_are_reported(text: str, expected_error: str) -> None:

@@ -27,7 +27,7 @@ from discovery.cli.errors import CommandError, UsageError
 from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.cli.output import FORMAT, print_result
 from discovery.cli.revocations import describe_copies, describe_remains, has_management_policy
-from discovery.cli.values import read_file, read_value
+from discovery.cli.values import read_text, read_text_value
 from discovery.config.sources.read import SourceText, parse
 from discovery.config.sources.tree import ConfigError, to_python
 from discovery.model.acl import AclToken
@@ -98,9 +98,11 @@ def _read_template_file(path: str) -> list[dict[str, Any]]:
     """Return the templated policies in a file with blocks such as `templated_policy "builtin/service" { name = "web" }`."""
     syntax = "json" if path.endswith(".json") else "hcl"
     try:
-        root = parse(SourceText(path, syntax, read_file(path, "Error reading file").decode())).root
-    except (ConfigError, UnicodeDecodeError) as error:
+        root = parse(SourceText(path, syntax, read_text(path, "Error reading file"))).root
+    except ConfigError as error:
         raise CommandError(f"Error: {error}") from None
+    if not root.entries:
+        raise CommandError(f"Error: {path} is empty, expected a templated_policy block")
     found = []
     for block in root.entries:
         templates = to_python(block.node)
@@ -112,13 +114,9 @@ def _read_template_file(path: str) -> list[dict[str, Any]]:
     return found
 
 
-def read_content(args: Arguments, flag: str, _: Client) -> object:
-    return read_value(args.text(flag)).decode(errors="replace") if args.text(flag) else None
-
-
 def _read_rules(args: Arguments, flag: str, client: Client) -> object:
     """Return the rules of a policy. Print warnings about rules that probably do not have the intended effect."""
-    rules = read_content(args, flag, client) if args.text(flag) else read_flag(args, flag, client)
+    rules = read_text_value(args.text(flag)) if args.text(flag) else read_flag(args, flag, client)
     if rules is not None:
         try:
             warnings = find_warnings(str(rules))

@@ -17,7 +17,7 @@ from discovery.cli.errors import CommandError, format_file_error
 from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.cli.output import FORMAT, print_result
 from discovery.cli.revocations import describe_copies, describe_remains, has_management_policy
-from discovery.cli.values import read_value, require_arguments
+from discovery.cli.values import read_text_value, require_arguments
 from discovery.model.acl import AclRole, AclToken
 from discovery.storage.files import atomic_write
 
@@ -57,7 +57,7 @@ def _bootstrap(args: Arguments) -> None:
     if args.positional:
         require_arguments(1, args.positional, "Missing FILE argument")
         source = args.positional[0]
-        secret = read_value(source if source == "-" else f"@{source}").decode(errors="replace").strip()
+        secret = read_text_value(source if source == "-" else f"@{source}").strip()
         if not secret:
             raise CommandError(f"{_BOOTSTRAP_ERROR}: {source} is empty, expected the secret of the token")
         body = {"BootstrapSecret": secret}
@@ -224,16 +224,16 @@ def _set_agent_token(args: Arguments) -> None:
 
 def _translate_rules(args: Arguments) -> None:
     require_arguments(1, args.positional, "Error! Missing TRANSLATE argument")
-    rules = read_value(args.positional[0])
+    rules = read_text_value(args.positional[0])
     client = create_client(args)
     if args.flag("token-accessor") or args.flag("token-secret"):
-        token = rules.decode(errors="replace").strip()
+        token = rules.strip()
         accessor = "self" if args.flag("token-secret") else token
         reader = client.with_token(token) if args.flag("token-secret") else client
         with error_context("Error reading token"):
-            rules = str(reader.get(f"/v1/acl/token/{accessor}").json().get("Rules") or "").encode()
+            rules = str(reader.get(f"/v1/acl/token/{accessor}").json().get("Rules") or "")
     with error_context("Error translating rules"):
-        translated = client.post("/v1/acl/rules/translate", rules).body.decode(errors="replace")
+        translated = client.post("/v1/acl/rules/translate", rules.encode()).body.decode(errors="replace")
     print_result(args, translated, {"Rules": translated})
 
 

@@ -25,15 +25,16 @@ from discovery.cli.escaping import escape_controls
 from discovery.cli.flags import Arguments, Flag, FlagType, program_name
 from discovery.cli.output import FORMAT, JSON_FORMAT, format_lines, is_json, print_json, print_result, write_bytes
 from discovery.cli.terminal import Progress
-from discovery.cli.values import parse_json, read_value, require_arguments
+from discovery.cli.values import read_json_value, read_text_value, read_value, require_arguments
 from discovery.syntax import base64_text
-from discovery.syntax.go_text import format_fields
+from discovery.syntax.go_text import clean_text, format_fields
 lazy from discovery.cli.complete_reads import read_all_pairs
 
 _QUERY_FAILED: Final = "Error querying Consul agent"
 _MISSING_KEY: Final = "Error! Missing KEY argument"
 _FIELDS: Final = ("CreateIndex", "Flags", "Key", "LockIndex", "ModifyIndex")
 _LABEL_GAP: Final = 6
+_KNOWN_FIELDS: Final = {"value", "session", "namespace", "partition", *map(str.lower, _FIELDS)}
 
 
 # --- Get ------------------------------------------------------------------------------------------------------------
@@ -171,11 +172,11 @@ def _parse_key_and_data(args: Arguments) -> tuple[str, bytes]:
         key = key.removeprefix("/")
     else:
         _validate_key(key)
-    data = read_value(args.positional[1]) if len(args.positional) == 2 else b""
+    data = args.positional[1] if len(args.positional) == 2 else ""
     if not args.flag("base64"):
-        return key, data
+        return key, read_value(data)
     try:
-        return key, base64_text.decode(data.decode("latin-1").strip())
+        return key, base64_text.decode(read_text_value(data).strip())
     except base64_text.InvalidBase64 as error:
         raise CommandError(f"Error! Cannot base 64 decode data: {error}") from None
 
@@ -259,9 +260,8 @@ def _export(args: Arguments) -> None:
 def _import(args: Arguments) -> None:
     require_arguments(1, args.positional, "Error! Missing DATA argument")
     _validate_key(args.text("prefix"))
-    data = read_value(args.positional[0])
     with Progress("Checking keys"):
-        changes = [_add_prefix(args.text("prefix"), change) for change in _parse_entries(data)]
+        changes = [_add_prefix(args.text("prefix"), change) for change in _parse_entries(args.positional[0])]
     if unusual := [change.key for change in changes if not fits_in_path(change.key)]:
         print(
             f'Warning: names such as "{escape_controls(unusual[0])}" are imported unchanged ({len(unusual)} in all). '
@@ -281,10 +281,10 @@ def _add_prefix(prefix: str, change: KeyChange) -> KeyChange:
     return change._replace(key=f"{prefix.rstrip('/')}/{change.key}") if prefix else change
 
 
-def _parse_entries(data: bytes) -> Sequence[KeyChange]:
+def _parse_entries(argument: str) -> Sequence[KeyChange]:
     """Return key, flags and value of all entries. Check all of them, so that an invalid import writes nothing."""
     try:
-        document = parse_json(data)
+        document = read_json_value(argument)
         if not isinstance(document, list):
             raise ValueError("expected an array")
         return [_parse_entry(number, item) for number, item in enumerate(document)]
@@ -293,18 +293,23 @@ def _parse_entries(data: bytes) -> Sequence[KeyChange]:
 
 
 def _parse_entry(number: int, item: object) -> KeyChange:
-    """Return key, flags and value. Raise `ValueError`."""
+    """Return key, flags and value. As in Go, names match in any letter case, and null is the zero value. Raise `ValueError`."""
     if not isinstance(item, dict):
         raise ValueError(f"entry {number} is not an object")
-    key = item.get("key")
-    flags = item.get("flags", 0)
-    value = item.get("value", "")
+    fields = {name.lower(): value for name, value in item.items()}
+    for name in (name for name in item if name.lower() not in _KNOWN_FIELDS):
+        # Consul ignores unknown fields. That loses data if one of them was meant to be the value or the flags.
+        if "value" not in fields or ("flags" not in fields and "flag" in name.lower()):
+            raise ValueError(f'entry {number} has the unknown field "{name}"; expected key, flags and value')
+    key, flags, value = map(fields.get, ("key", "flags", "value"))
     if not isinstance(key, str) or not key:
         raise ValueError(f"entry {number} has no key")
-    if type(flags) is not int or not 0 <= flags < 2**64 or not isinstance(value, str | None):
-        raise ValueError(f"entry {number} ({key}): flags must be an unsigned 64-bit number and value base64 text")
+    if fields.get("namespace") not in (None, "", "default"):
+        raise ValueError(f'entry {number} ({key}): namespaces are not supported; remove the field "namespace"')
+    if not (flags is None or (type(flags) is int and 0 <= flags < 2**64)) or not isinstance(value, str | None):
+        raise ValueError(f"entry {number} ({key}): flags must be digits without quotes, below 2^64, and value base64 text")
     try:
-        return KeyChange(key, flags, base64_text.decode(value or ""))
+        return KeyChange(clean_text(key), flags or 0, base64_text.decode(value or ""))
     except base64_text.InvalidBase64 as error:
         raise ValueError(f"entry {number} ({key}): the value is not base64: {error}") from None
 

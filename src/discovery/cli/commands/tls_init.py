@@ -29,7 +29,7 @@ from discovery.cli.init.cluster_files import (
 )
 from discovery.cli.init.recommended_config import Cluster, format_tls
 from discovery.cli.output import FORMAT, print_result
-from discovery.cli.values import read_file
+from discovery.cli.values import read_text
 from discovery.config.addresses import ROUTE_TEMPLATE
 
 # Less strict than in `init`, because the directories of earlier runs have these names.
@@ -59,7 +59,7 @@ def _init(args: Arguments) -> None:
     cluster = Cluster(tuple(servers), args.text("dc"), args.text("domain"))
     ca, files = open_ca(cluster.domain, may_create=True)
     if Path(GOSSIP_KEY_FILE).exists():
-        gossip_key = read_file(GOSSIP_KEY_FILE, "Error reading the gossip key").decode(errors="replace").strip()
+        gossip_key = read_text(GOSSIP_KEY_FILE, "Error reading the gossip key").strip()
     else:
         gossip_key = create_gossip_key()
         files[Path(GOSSIP_KEY_FILE)] = f"{gossip_key}\n".encode()

@@ -82,7 +82,7 @@ from discovery.cli.init.recommended_config import (
 from discovery.cli.init.retirement import Datacenter, Retirement
 from discovery.cli.init.token_replacement import replace_tokens
 from discovery.cli.output import FORMAT, print_result
-from discovery.cli.values import read_file
+from discovery.cli.values import read_file, read_text
 from discovery.tasks import runtime
 
 _OPERATOR: Final = "operator"
@@ -295,7 +295,7 @@ def _read_copies(record: _Record, datacenters: Mapping[str, str]) -> dict[str, l
         }
         for name, path in files.items():
             if path.is_file():
-                copies[name].insert(0, read_file(str(path), "Error reading the token").decode(errors="replace").strip())
+                copies[name].insert(0, read_text(str(path), "Error reading the token").strip())
     return copies
 
 
@@ -864,7 +864,7 @@ def _reproduce_settings(cluster: Cluster, clients: Mapping[str, str], former: _R
 
 def _read_record() -> _Record:
     try:
-        record = msgspec.json.decode(read_file(RECORD_FILE, "Error reading the secrets"), type=_Record)
+        record = msgspec.json.decode(read_text(RECORD_FILE, "Error reading the secrets"), type=_Record)
     except msgspec.DecodeError as error:
         raise CommandError(f"{RECORD_FILE} is corrupt: {error}. Restore it from your copy.") from None
     if missing := [name for name in _TOKENS if not record.tokens.get(name)]:

@@ -22,7 +22,7 @@ from discovery.cli.certificates import replace_file
 from discovery.cli.errors import CommandError
 from discovery.cli.init.cluster_files import Files, write_new_files
 from discovery.cli.init.recommended_config import SITE_FILE
-from discovery.cli.values import read_file
+from discovery.cli.values import read_file, read_text
 
 CHECKSUM_FILE: Final = "checksums.json"
 _MAX_SHOWN_LINES: Final = 20
@@ -63,7 +63,7 @@ def _read() -> _Checksums:
     if not Path(CHECKSUM_FILE).exists():
         return _Checksums()
     try:
-        return msgspec.json.decode(read_file(CHECKSUM_FILE, "Error reading the checksums"), type=_Checksums)
+        return msgspec.json.decode(read_text(CHECKSUM_FILE, "Error reading the checksums"), type=_Checksums)
     except msgspec.DecodeError as error:
         raise CommandError(f"{CHECKSUM_FILE} is corrupt: {error}. Restore it from your copy, or delete it.") from None
 

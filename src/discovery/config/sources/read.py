@@ -3,6 +3,7 @@
 Source: Consul documentation (agent command line: configuration files).
 """
 
+import os
 import stat
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
@@ -12,6 +13,7 @@ import msgspec
 
 from discovery.config.secrets import hide_in_syntax_error
 from discovery.syntax import hcl
+from discovery.syntax.user_files import InvalidFile, decode_text
 
 from . import json_text
 from .repeated_keys import drop_replaced_values
@@ -38,7 +40,7 @@ def read_files(paths: tuple[Path, ...], chosen_format: str, skipped: list[str]) 
     `.hcl` or `.json`. Any other file is an error if `paths` names it, and is otherwise skipped with a warning in `skipped`.
     """
     for path in _list_files(paths):
-        if file_format := _find_format(path, chosen_format):
+        if file_format := _find_format(path, paths, chosen_format):
             yield SourceText(str(path), file_format, read_text(path))
         elif path in paths:
             raise ConfigError(f"file {path} has unknown extension; must be .hcl or .json, or config format must be set")
@@ -48,19 +50,19 @@ def read_files(paths: tuple[Path, ...], chosen_format: str, skipped: list[str]) 
 
 def list_skipped_files(paths: tuple[Path, ...], chosen_format: str) -> list[Path]:
     """Return the files that `read_files` skips. Raise `ConfigError`."""
-    return [path for path in _list_files(paths) if path not in paths and not _find_format(path, chosen_format)]
+    return [path for path in _list_files(paths) if path not in paths and not _find_format(path, paths, chosen_format)]
 
 
-def _find_format(path: Path, chosen_format: str) -> str:
-    """Return the format of a file, or an empty string if it is unknown."""
-    extension = path.suffix.removeprefix(".")
+def _find_format(path: Path, paths: tuple[Path, ...], chosen_format: str) -> str:
+    """Return the format of a file, or an empty string if it is unknown. In a directory, Consul skips `a.HCL`, so we do too."""
+    extension = (path.suffix.lower() if path in paths else path.suffix).removeprefix(".")
     return chosen_format or (extension if extension in FORMATS else "")
 
 
 def read_config_versions(paths: tuple[Path, ...], chosen_format: str) -> FileVersions:
     """Return the versions of the files that `read_files` reads, or those of `paths` if the files cannot be listed."""
     try:
-        return read_file_versions(str(path) for path in _list_files(paths) if _find_format(path, chosen_format))
+        return read_file_versions(str(path) for path in _list_files(paths) if _find_format(path, paths, chosen_format))
     except ConfigError:
         return read_file_versions(map(str, paths))
 
@@ -80,18 +82,8 @@ def read_file_versions(paths: Iterable[str]) -> FileVersions:
 def read_fragments(texts: tuple[str, ...]) -> Iterator[SourceText]:
     """Yield the configuration given on the command line. Raise `ConfigError`."""
     for number, text in enumerate(texts):
-        if not text.isascii() and not _is_utf8(text):
-            raise ConfigError(f"failed to parse flags-{number}.hcl: it is not valid UTF-8")
-        yield SourceText(f"flags-{number}.hcl", HCL, text)
-
-
-def _is_utf8(argument: str) -> bool:
-    """Return whether an argument of this process was valid UTF-8. Python converts other bytes to lone surrogates."""
-    try:
-        argument.encode()
-    except UnicodeEncodeError:
-        return False
-    return True
+        name = f"flags-{number}.hcl"
+        yield SourceText(name, HCL, _decode(name, text.encode(errors="surrogateescape")))
 
 
 def parse_hcl(name: str, text: str) -> hcl.Table:
@@ -122,36 +114,28 @@ def parse(source: SourceText) -> Document:
 
 def _list_files(paths: tuple[Path, ...]) -> Iterator[Path]:
     for path in paths:
-        if not _is_directory(path):
-            yield path
-            continue
         try:
-            names = sorted(path.iterdir(), key=lambda entry: entry.name.encode(errors="surrogateescape"))
+            is_directory = stat.S_ISDIR(path.stat().st_mode)
+            entries = sorted(path.iterdir(), key=lambda entry: os.fsencode(entry.name)) if is_directory else [path]
+            yield from (entry for entry in entries if not stat.S_ISDIR(entry.stat().st_mode))
         except OSError as error:
-            raise _create_open_error(path, error) from None
-        yield from (entry for entry in names if not _is_directory(entry))
-
-
-def _is_directory(path: Path) -> bool:
-    try:
-        return stat.S_ISDIR(path.stat().st_mode)
-    except OSError as error:
-        raise _create_open_error(path, error) from None
+            raise _create_open_error(error.filename, error) from None
 
 
 def read_text(path: Path) -> str:
     """Return the content of a file. Raise `ConfigError`."""
     try:
-        data = path.read_bytes()
+        return _decode(str(path), path.read_bytes())
     except OSError as error:
         raise _create_open_error(path, error) from None
+
+
+def _decode(name: str, data: bytes) -> str:
     try:
-        return data.decode().replace("\r\n", "\n")
-    except UnicodeDecodeError as error:
-        before = data[: error.start].decode()
-        location = format_location(str(path), before, len(before))
-        raise ConfigError(f"failed to parse {path}: byte 0x{data[error.start]:02x} is not valid UTF-8 ({location})") from None
+        return decode_text(name, data)
+    except InvalidFile as error:
+        raise ConfigError(f"failed to parse {name}: {error}") from None
 
 
-def _create_open_error(path: Path, error: OSError) -> ConfigError:
+def _create_open_error(path: Path | str, error: OSError) -> ConfigError:
     return ConfigError(f"config: Open failed on {path}. open {path}: {(error.strerror or str(error)).lower()}")

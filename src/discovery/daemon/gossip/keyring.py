@@ -9,13 +9,14 @@ marks this state. It has a digest of the key, so that it no longer applies once 
 """
 
 import base64
-import binascii
 import hashlib
 import json
 import logging
 import re
 from collections.abc import Mapping, Sequence
 from pathlib import Path
+
+import msgspec
 
 from discovery.base.errors import NotStored
 from discovery.gossip.keys import KeyResult
@@ -25,6 +26,7 @@ from discovery.model.rpc.requests import KeyringRequest, KeyringResponse
 from discovery.storage.files import atomic_write, make_directory, read_surviving_text
 from discovery.storage.pending_files import PendingFiles
 from discovery.syntax import base64_text
+from discovery.syntax.user_files import decode_json
 from discovery.telemetry import fields
 
 _log = logging.getLogger(__name__)
@@ -123,8 +125,11 @@ def load(file: Path | None, encrypt: str, *, pool: str = "LAN") -> list[bytes] |
 
 def _load(file: Path | None, encrypt: str, pool: str) -> list[bytes] | None:
     if file is not None and file.exists():
-        _repair(file, encrypt)
-        keys = read(file)
+        try:
+            keys = read(file)
+        except KeyringError:
+            _repair(file, encrypt)
+            keys = read(file)
         if not encrypt or base64.b64decode(encrypt) in keys:
             return keys
         if not is_unconfirmed(file):
@@ -209,8 +214,8 @@ def _repair(file: Path, encrypt: str) -> None:
 def read(file: Path) -> list[bytes]:
     """Return the keys in `file`. Raises `KeyringError`."""
     try:
-        keys = [base64.b64decode(text, validate=True) for text in json.loads(file.read_bytes())]
-    except (OSError, ValueError, TypeError, binascii.Error) as error:
+        keys = [base64_text.decode(text) for text in msgspec.convert(decode_json(file.name, file.read_bytes()), list[str])]
+    except (OSError, ValueError) as error:
         raise KeyringError(f"keyring file {file} can't be read: {error}; {_ADVICE}") from None
     if not keys or any(len(key) not in (16, 24, 32) for key in keys):
         raise KeyringError(f"keyring file {file} has no keys, or keys of other than 16, 24 or 32 bytes; {_ADVICE}")

@@ -8,6 +8,7 @@ from pathlib import Path
 
 from discovery.base.errors import RequestFailed
 from discovery.daemon.features import AgentContext
+from discovery.syntax.user_files import InvalidFile, decode_text
 from discovery.tasks import CONFIG_THREADS
 
 from .api import connect
@@ -36,8 +37,8 @@ async def _read_token(agent: AgentContext, path: str) -> str:
     if not path:
         return agent.tokens.node_token
     try:
-        token = (await CONFIG_THREADS.run(Path(path).read_text, errors="replace")).strip()
-    except OSError as error:
+        token = decode_text(path, await CONFIG_THREADS.run(Path(path).read_bytes)).strip()
+    except (OSError, InvalidFile) as error:
         raise RequestFailed(f"cannot read kubernetes_sync.token_file: {error}") from None
     if not token:
         raise RequestFailed(f"{path} is empty, expected a token")

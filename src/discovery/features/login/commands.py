@@ -9,12 +9,12 @@ from discovery.api_client.client import Client
 from discovery.cli.acl_output import ROW_WIDTH, AclObject, format_metadata, format_named_list, format_rows
 from discovery.cli.action import Action
 from discovery.cli.client import create_client, error_context
-from discovery.cli.commands.acl_objects import DESCRIPTION, Resource, read_content, read_flag
+from discovery.cli.commands.acl_objects import DESCRIPTION, Resource, read_flag
 from discovery.cli.endpoint import SERVER_FLAGS
 from discovery.cli.errors import CommandError, format_file_error
 from discovery.cli.flags import Arguments, Flag, FlagType, unavailable_flags
 from discovery.cli.output import FORMAT, print_result
-from discovery.cli.values import parse_json, read_file
+from discovery.cli.values import read_json_value, read_text, read_value
 from discovery.storage.files import atomic_write
 
 from .browser_login import log_in
@@ -43,7 +43,7 @@ def _log_in_with_file(args: Arguments) -> Any:
     path = args.text("bearer-token-file")
     if not path:
         raise CommandError("Missing required '-bearer-token-file' flag")
-    bearer = read_file(path, "Error").decode(errors="replace").strip()
+    bearer = read_text(path, "Error").strip()
     if not bearer:
         raise CommandError(f"No bearer token found in {path}")
     body = {"AuthMethod": args.text("method"), "BearerToken": bearer, "Meta": args.pairs("meta")}
@@ -127,22 +127,18 @@ def _read_lifetime(args: Arguments, flag: str, client: Client) -> object:
     return read_flag(args, flag, client)
 
 
-def _read_config(args: Arguments, flag: str, client: Client) -> object:
+def _read_config(args: Arguments, flag: str, _: Client) -> object:
     """Return the settings of an auth method, from JSON or from the flags for Kubernetes."""
     kubernetes = {
         "Host": args.text("kubernetes-host") or None,
-        "CACert": read_content(args, "kubernetes-ca-cert", client),
+        "CACert": read_value(args.text("kubernetes-ca-cert")).decode(errors="replace") or None,
         "ServiceAccountJWT": args.text("kubernetes-service-account-jwt") or None,
     }
     given = {name: value for name, value in kubernetes.items() if value is not None}
-    text = read_content(args, flag, client)
-    try:
-        document = {} if text is None else parse_json(str(text))
-    except ValueError as error:
-        raise CommandError(f"Error parsing JSON for '-{flag}': {error}") from None
+    document = read_json_value(args.text(flag)) if args.text(flag) else {}
     if not isinstance(document, dict):
         raise CommandError(f"Error parsing JSON for '-{flag}': expected an object in braces")
-    return {**document, **given} if text is not None or given else None
+    return {**document, **given} if args.text(flag) or given else None
 
 
 AUTH_METHOD: Final = Resource(

@@ -8,7 +8,7 @@ from discovery.cli.action import Action
 from discovery.cli.endpoint import SERVER_FLAGS
 from discovery.cli.errors import CommandError, UsageError
 from discovery.cli.flags import Arguments, Flag
-from discovery.cli.values import read_value
+from discovery.cli.values import read_text_value
 
 
 def _query(args: Arguments) -> None:
@@ -16,10 +16,9 @@ def _query(args: Arguments) -> None:
         raise UsageError('Expected one statement in quotes after the options, such as "SELECT * FROM nodes".')
     if find_spec("duckdb") is None or find_spec("sqlglot") is None:
         raise CommandError(f"SQL needs packages that are not installed. Install them with: {format_install_command('sql')}")
-    try:
-        statement = read_value(args.positional[0]).decode()
-    except UnicodeDecodeError:
-        raise CommandError("Error in the query: it is not valid UTF-8.") from None
+    text = read_text_value(argument := args.positional[0])
+    # A carriage return that was typed into a string is data.
+    statement = text if argument == "-" or argument.startswith("@") else argument
     # This module and the help must work without the libraries.
     from .terminal import print_query
 

@@ -17,6 +17,7 @@ from discovery.model.rpc import methods
 from discovery.server.access.resolver import is_expired
 from discovery.server.access.tokens import create_token
 from discovery.state.acl import ANONYMOUS_SECRET, AccessControl
+from discovery.syntax.user_files import decode_text
 from discovery.tasks import DATA_THREADS, Pauses, runtime
 from discovery.telemetry import fields
 
@@ -62,7 +63,7 @@ async def _read_reset_index(service: AclService, file: Path) -> int:
     """Return the number in the reset file, or 0 if there is no such file or it contains something else."""
     try:
         async with asyncio.timeout(_DISK_SECONDS):
-            return int(await DATA_THREADS.run(file.read_text, encoding="utf-8"))
+            return int(decode_text(file.name, await DATA_THREADS.run(file.read_bytes)))
     except TimeoutError:
         raise RequestFailed(f"the leader could not read {file.name} within {_DISK_SECONDS:g} s; check its disk") from None
     except FileNotFoundError:

@@ -154,5 +154,5 @@ def test_deeply_nested_files_are_refused(tmp_path: Path) -> None:
 
 
 def test_fragment_with_invalid_utf8_is_refused() -> None:
-    with pytest.raises(ConfigError, match=r"^failed to parse flags-0\.hcl: it is not valid UTF-8$"):
+    with pytest.raises(ConfigError, match=r"^failed to parse flags-0\.hcl: byte 0x.. is not valid UTF-8"):
         load_fragments('node_name = "\udce9"')

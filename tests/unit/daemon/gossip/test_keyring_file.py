@@ -34,6 +34,13 @@ def test_keyring_file_overrides_configured_key(tmp_path: Path) -> None:
     assert keyring.load(file, encoded(FIRST)) == [SECOND, FIRST]
 
 
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be"])
+def test_keyring_file_is_read_as_people_save_it(tmp_path: Path, encoding: str) -> None:
+    file = tmp_path / "local.keyring"
+    file.write_text(json.dumps([encoded(FIRST) + "\n"]) + "\r\n", encoding)
+    assert keyring.load(file, encoded(SECOND)) == [FIRST]
+
+
 def test_ignored_configured_key_is_reported(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     file = tmp_path / "local.keyring"
     keyring.save(file, [SECOND])

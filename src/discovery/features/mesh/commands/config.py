@@ -9,9 +9,10 @@ from discovery.cli.endpoint import SERVER_FLAGS
 from discovery.cli.errors import CommandError
 from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.cli.output import FORMAT, JSON_FORMAT, format_lines, print_json, print_result
-from discovery.cli.values import read_file
+from discovery.cli.values import read_text, read_text_value
 from discovery.config.sources.read import HCL, SourceText, parse
 from discovery.config.sources.tree import ConfigError, to_python
+from discovery.syntax.field_names import get_key
 
 _CAS: Final = Flag("cas", FlagType.BOOL, "Change the entry only if its ModifyIndex equals -modify-index.")
 _MODIFY_INDEX: Final = Flag(
@@ -25,10 +26,10 @@ def _write(args: Arguments) -> None:
     if len(args.positional) != 1:
         raise CommandError("Must provide exactly one positional argument to specify the config entry to write")
     entry = _read_entry(args.positional[0])
-    kind = entry.get("Kind", entry.get("kind"))
+    kind = get_key(entry, "kind")
     if not isinstance(kind, str):
         raise CommandError("Failed to decode config entry input: Payload does not contain a kind/Kind key at the top level")
-    name = entry.get("Name", entry.get("name", ""))
+    name = get_key(entry, "name") or ""
     params = {"cas": str(args.number("modify-index"))} if args.flag("cas") else {}
     with error_context(f"Error writing config entry {kind}/{name}"):
         updated = create_client(args).put("/v1/config", entry, params).json()
@@ -38,11 +39,10 @@ def _write(args: Arguments) -> None:
 
 
 def _read_entry(source: str) -> dict[str, Any]:
-    data = sys.stdin.buffer.read() if source == "-" else read_file(source, "Failed to load data: Failed to read file")
-    name = "stdin" if source == "-" else source
+    text = read_text_value("-") if source == "-" else read_text(source, "Failed to load data: Failed to read file")
     try:
-        document = parse(SourceText(name, HCL, data.decode()))
-    except (ConfigError, UnicodeDecodeError) as error:
+        document = parse(SourceText("stdin" if source == "-" else source, HCL, text))
+    except ConfigError as error:
         raise CommandError(f"Failed to decode config entry input: {error}") from None
     for warning in document.warnings:
         print(f"Warning: {warning}", file=sys.stderr)

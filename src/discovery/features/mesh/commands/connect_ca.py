@@ -9,7 +9,8 @@ from discovery.cli.endpoint import SERVER_FLAGS
 from discovery.cli.errors import CommandError
 from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.cli.output import FORMAT, print_result
-from discovery.cli.values import parse_json, read_file
+from discovery.cli.values import read_file
+from discovery.syntax.user_files import decode_json
 
 _PATH: Final = "/v1/connect/ca/configuration"
 
@@ -23,10 +24,7 @@ def _get_config(args: Arguments) -> None:
 def _set_config(args: Arguments) -> None:
     if not args.text("config-file"):
         raise CommandError("The -config-file flag is required")
-    try:
-        configuration = parse_json(read_file(args.text("config-file"), "Error reading config file"))
-    except ValueError as error:
-        raise CommandError(f"Error parsing config file: {error}") from None
+    configuration = decode_json(args.text("config-file"), read_file(args.text("config-file"), "Error reading config file"))
     if not isinstance(configuration, dict):
         raise CommandError("Error parsing config file: expected a JSON object with Provider and Config")
     if args.flag("force-without-cross-signing"):

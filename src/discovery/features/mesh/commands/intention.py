@@ -12,9 +12,10 @@ from discovery.cli.endpoint import SERVER_FLAGS
 from discovery.cli.errors import CommandError
 from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.cli.output import FORMAT, escape_unprintable, format_lines, format_table, is_json, print_json, print_result
-from discovery.cli.values import parse_json, read_file
+from discovery.cli.values import read_file
 from discovery.syntax.field_names import match_names
 from discovery.syntax.go_text import format_fields
+from discovery.syntax.user_files import decode_json
 
 _PATH: Final = "/v1/connect/intentions"
 _NAMESPACE: Final = "default/"
@@ -120,10 +121,7 @@ def _parse_arguments(args: Arguments) -> dict[str, Any]:
 
 
 def _read_intention(name: str) -> dict[str, Any]:
-    try:
-        intention = parse_json(read_file(name, "Error"))
-    except ValueError as error:
-        raise CommandError(f"Error: {name}: {error}") from None
+    intention = decode_json(name, read_file(name, "Error"))
     required = ("SourceName", "DestinationName", "Action")
     intention = match_names(intention, required) if isinstance(intention, dict) else {}
     if not all(isinstance(intention.get(field), str) for field in required):

@@ -11,7 +11,9 @@ import yaml
 from discovery.api_client.tls_context import create_client_context
 from discovery.cli.errors import CommandError
 from discovery.cli.flags import Arguments
+from discovery.cli.values import read_text
 from discovery.config.options import Etcd
+from discovery.features.etcd.settings.file import describe_error
 from discovery.features.etcd.urls import parse_url
 
 from .client import Access
@@ -39,10 +41,13 @@ class _Pod(msgspec.Struct):
 
 def read_manifest(path: str) -> tuple[Sequence[str], dict[str, str]]:
     """Return the command line and the variables of etcd in the manifest of a pod. Raises `CommandError`."""
+    documents = yaml.load_all(read_text(path, "cannot read the pod"), yaml.CSafeLoader)
     try:
-        containers = msgspec.convert(yaml.safe_load(Path(path).read_bytes()), _Pod).spec.containers
-    except (OSError, yaml.YAMLError, msgspec.ValidationError) as error:
-        raise CommandError(f"cannot read the pod in {path} ({error}). Pass etcd's flags after -- instead") from None
+        containers = msgspec.convert(next(documents, None), _Pod).spec.containers
+    except (yaml.YAMLError, msgspec.ValidationError) as error:
+        raise CommandError(
+            f"cannot read the pod in {path} ({describe_error(error)}). Pass etcd's flags after -- instead"
+        ) from None
     for container in containers:
         if container.command and Path(container.command[0]).name == "etcd":
             return [*container.command, *container.args], {each.name: each.value for each in container.env}

@@ -1,2 +1,0 @@
-﻿data_dir = "/var/lib/discovery"
-bind_addr = "127.0.20.1"
