@@ -35,7 +35,10 @@ ALLOWED = {
         "discovery/replication/quorum_recovery.py",
         "discovery/storage/files.py",
     ),
-    "A file that is edited and keeps its other bytes": ("discovery/cli/init/command.py",),
+    "Files of `init`, which shows any edit as a difference": (
+        "discovery/cli/init/cluster_files.py",
+        "discovery/cli/init/command.py",
+    ),
     "PEM, whose comments may have any encoding": (
         "discovery/features/login/commands.py",
         "discovery/features/mesh/commands/connect_envoy.py",

@@ -29,7 +29,7 @@ from discovery.cli.certificates import (
 )
 from discovery.cli.errors import CommandError, UsageError
 from discovery.cli.init.recommended_config import SITE_FILE, Cluster
-from discovery.cli.values import read_file, read_text
+from discovery.cli.values import read_file
 from discovery.tasks import runtime
 
 RECORD_FILE: Final = "cluster.json"
@@ -98,7 +98,7 @@ def read_setting(path: Path, key: str) -> str:
 
     Return an empty text if the file or the key is missing.
     """
-    text = read_text(str(path), "Error reading the settings") if path.is_file() else ""
+    text = read_file(str(path), "Error reading the settings").decode(errors="replace") if path.is_file() else ""
     found = re.search(rf'(?m)^\s*{key}\s*=\s*"(.*?)"', text)
     return found[1] if found else ""
 

@@ -295,7 +295,7 @@ def _read_copies(record: _Record, datacenters: Mapping[str, str]) -> dict[str, l
         }
         for name, path in files.items():
             if path.is_file():
-                copies[name].insert(0, read_text(str(path), "Error reading the token").strip())
+                copies[name].insert(0, read_file(str(path), "Error reading the token").decode(errors="replace").strip())
     return copies
 
 
