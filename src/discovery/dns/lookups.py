@@ -50,7 +50,7 @@ from discovery.base.errors import DiscoveryError, NotFound, is_no_path_error
 from discovery.base.identifiers import fold
 from discovery.model.capabilities import is_unavailable
 from discovery.model.mesh.virtual_ips import INTERNAL_VIRTUAL_IP
-from discovery.model.records import CONSUL_SERVICE, CheckServiceNode, PreparedQuery
+from discovery.model.records import CONSUL_SERVICE, CheckServiceNode
 from discovery.model.rpc import methods
 from discovery.model.rpc.delegate import Watch
 from discovery.model.rpc.methods import Method
@@ -67,6 +67,7 @@ from discovery.model.rpc.requests import (
     ServiceSpecificRequest,
 )
 from discovery.model.selection.instances import Policy, Selection, select_instances
+from discovery.model.selection.prepared_queries import may_end_with
 from discovery.syntax.duration import InvalidDuration
 from discovery.tasks import in_batches, map_in_batches, runtime
 from discovery.telemetry import Metrics
@@ -308,7 +309,7 @@ class Resolver:
         node = reply.node_services.node if reply.node_services is not None else None
         if node is None:
             suffix = fold(f".{lookup.node}")
-            request = DCSpecificRequest(node_suffix=suffix, peer_name=lookup.peer, **options)
+            request = DCSpecificRequest(node_suffix=suffix, only_one=True, peer_name=lookup.peer, **options)
             below, other_watch, _ = await self._read(methods.CATALOG_LIST_NODES, request)
             exists = any(fold(each.node).endswith(suffix) for each in below.nodes or ())
             return LookupResult(NO_DATA if exists else NOT_FOUND, _join_watches(watch, other_watch), valid_seconds)
@@ -426,15 +427,15 @@ class Resolver:
         name, _, last = lookup.query.rpartition(".")
         if last.startswith("_") and not name:
             return True
-        request = DCSpecificRequest(**self._query_options(lookup.datacenter))
+        suffixes = (f".{lookup.query}", f".{name}") if last.startswith("_") else (f".{lookup.query}",)
+        request = DCSpecificRequest(query_suffixes=suffixes, only_one=True, **self._query_options(lookup.datacenter))
         try:
             reply, _, _ = await self._read(methods.PREPARED_QUERY_LIST, request)
         except DiscoveryError as error:
             if is_lasting_refusal(error):
                 return False
             raise
-        suffixes = (f".{lookup.query}", f".{name}") if last.startswith("_") else (f".{lookup.query}",)
-        return any(fold(each.name).endswith(suffixes) or _matches_several_labels(each) for each in reply.queries)
+        return any(may_end_with(each, suffixes) for each in reply.queries)
 
     def _prepared_query_ttl(self, reply: PreparedQueryExecuteResponse) -> int:
         if reply.dns.ttl:
@@ -521,7 +522,8 @@ class Resolver:
 
     async def _names_of_address(self, address: bytes, view: DatacenterView) -> tuple[list[Name], int]:
         """Return the DNS name of the node with this IP address, or else the names of the services with it, and their TTL."""
-        reply, _, _ = await self._read(methods.CATALOG_LIST_NODES, DCSpecificRequest(**self._query_options("")))
+        by_address = DCSpecificRequest(node_address=format_address(address), only_one=True, **self._query_options(""))
+        reply, _, _ = await self._read(methods.CATALOG_LIST_NODES, by_address)
         for node in reply.nodes or ():
             if pack_address(node.address) == address:
                 name = view.node_name(node.node)
@@ -702,11 +704,3 @@ async def _has_name_below(instances: Sequence[CheckServiceNode], lookup: Service
             if any(fold(name).endswith(suffix) for name in names):
                 return True
     return False
-
-
-def _matches_several_labels(query: PreparedQuery) -> bool:
-    """Return whether `query` is a template that matches names with dots.
-
-    Any queried name may then have a matching name below it.
-    """
-    return bool(query.template.type) and ("." in query.name or "\\." in query.template.regexp or "[.]" in query.template.regexp)

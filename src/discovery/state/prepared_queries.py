@@ -1,6 +1,8 @@
 """Prepared queries: stored service lookups with a name. A template serves all names with a common prefix."""
 
 from collections.abc import Mapping
+from functools import partial
+from itertools import chain, islice
 from typing import Final
 
 from msgspec.structs import replace
@@ -11,10 +13,12 @@ from discovery.model.authors import name_query
 from discovery.model.query_results import QueryResult, Topic
 from discovery.model.records import PreparedQuery, Session
 from discovery.model.rpc.requests import PreparedQueryRequest
+from discovery.model.selection.prepared_queries import matches_several_labels
 from discovery.state.lookup import error_context
 
+from .containers.suffix_index import SuffixIndex
 from .containers.tables import Changes, Index, NamedObject, Steps, Table, Topics
-from .lookup import is_uuid, require_uuid
+from .lookup import PrefixLengths, is_uuid, require_uuid
 from .query_templates import is_template, render, validate_template
 
 QUERIES: Final = ("prepared-queries",)
@@ -32,6 +36,12 @@ def _template_prefix_of(_id: str, query: PreparedQuery) -> list[str]:
     return [fold(query.name)] if is_template(query) else []
 
 
+def _count_prefix(lengths: PrefixLengths, _id: str, old: PreparedQuery | None, new: PreparedQuery | None) -> None:
+    for query, count in ((old, lengths.remove), (new, lengths.add)):
+        if query is not None and is_template(query):
+            count(fold(query.name))
+
+
 def _list_objects(query_id: str, query: PreparedQuery) -> list[tuple[NamedObject, object]]:
     """Name a query for the change feed. A new name is a deletion and a creation, because a token may read only one name."""
     kind, name = name_query(query_id, query.name, is_template=is_template(query))
@@ -45,7 +55,15 @@ class PreparedQueries:
         self._by_name = Index(_name_of)
         self._templates_by_prefix = Index(_template_prefix_of)
         self._by_session: Index[str, str, PreparedQuery] = Index(lambda _id, query: [query.session] if query.session else [])
-        self.table: Table[str, PreparedQuery] = Table(changes, self._by_name, self._templates_by_prefix, self._by_session)
+        self._by_suffix: SuffixIndex[PreparedQuery] = SuffixIndex(lambda query: query.name)
+        self._dotted_templates: Index[bool, str, PreparedQuery] = Index(
+            lambda _id, query: [True] if matches_several_labels(query) else []
+        )
+        self.table: Table[str, PreparedQuery] = Table(
+            changes, self._by_name, self._templates_by_prefix, self._by_session, self._by_suffix, self._dotted_templates
+        )
+        self._prefix_lengths = PrefixLengths()
+        self.table.observers.append(partial(_count_prefix, self._prefix_lengths))
         self.table.list_objects = _list_objects
         self._changes = changes
         self._topics = topics
@@ -118,6 +136,11 @@ class PreparedQueries:
         found = [self.table.rows[query_id] for query_id in sorted(self.table.rows)]
         return self._topics.read(found, QUERIES)
 
+    def list_ending_with(self, suffixes: tuple[str, ...], *, only_one: bool) -> QueryResult[list[PreparedQuery]]:
+        """Return the queries for which `may_end_with` is true, or only one of them."""
+        ids = chain(self._dotted_templates[True], *map(self._by_suffix.find, suffixes))
+        return self._topics.read([self.table.rows[each] for each in sorted(set(islice(ids, 1 if only_one else None)))], QUERIES)
+
     def resolve(self, id_or_name: str, segment: str = "") -> QueryResult[PreparedQuery | None]:
         """Find a query by id or by name, or else the template with the longest prefix of the name.
 
@@ -140,5 +163,6 @@ class PreparedQueries:
         exact_matches = self._by_name[name]
         if exact_matches:
             return self.table.rows[min(exact_matches)]
-        prefix = max((prefix for prefix in self._templates_by_prefix if name.startswith(prefix)), key=len, default=None)
+        prefixes = (prefix for prefix in self._prefix_lengths.possible_prefixes(name) if self._templates_by_prefix[prefix])
+        prefix = max(prefixes, key=len, default=None)
         return None if prefix is None else self.table.rows[min(self._templates_by_prefix[prefix])]

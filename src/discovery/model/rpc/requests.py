@@ -214,10 +214,19 @@ class SourcedQuery(QueryOptions, frozen=True, kw_only=True):
 
 
 class DCSpecificRequest(SourcedQuery, frozen=True, kw_only=True):
-    """Query about a whole datacenter."""
+    """Query about a whole datacenter.
+
+    With its own fields, DNS asks for a part of a list. Consul and older servers ignore them, so the caller must check the rows.
+    """
 
     node_suffix: str = ""
-    """Suffix in lower case. `Catalog.ListNodes` returns only the nodes whose names end with it. Consul ignores this field."""
+    """`Catalog.ListNodes` returns only the nodes whose names end with this text. It is in lower case, and begins with a dot."""
+    node_address: str = ""
+    """`Catalog.ListNodes` returns only the nodes with this address, in any spelling."""
+    query_suffixes: tuple[str, ...] = ()
+    """`PreparedQuery.List` returns only the queries that may have a name with such a suffix (`may_end_with`)."""
+    only_one: bool = False
+    """Whether to return only one of the rows that these fields select and the token may read."""
 
 
 class ServiceSpecificRequest(SourcedQuery, frozen=True, kw_only=True):

@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 
 from discovery.base.identifiers import fold
-from discovery.model.records import CheckServiceNode, NodeService, QueryService
+from discovery.model.records import CheckServiceNode, NodeService, PreparedQuery, QueryService
 from discovery.model.selection.instances import Policy, Selection, decide_panic, has_meta, select_instances
 
 
@@ -28,3 +28,13 @@ def filter_matching(nodes: Sequence[CheckServiceNode], wanted: QueryService) -> 
         return required <= tags and excluded.isdisjoint(tags) and has_meta(service.meta, wanted.service_meta)
 
     return [node for node in nodes if matches(node.service) and has_meta(node.node.meta, wanted.node_meta)]
+
+
+def may_end_with(query: PreparedQuery, suffixes: tuple[str, ...]) -> bool:
+    """Return whether `query` may answer to a name with one of `suffixes`, which are in lower case and begin with a dot."""
+    return fold(query.name).endswith(suffixes) or matches_several_labels(query)
+
+
+def matches_several_labels(query: PreparedQuery) -> bool:
+    """Return whether `query` is a template that matches names with dots. Any name may then have a matching name below it."""
+    return bool(query.template.type) and ("." in query.name or "\\." in query.template.regexp or "[.]" in query.template.regexp)

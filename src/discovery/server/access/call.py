@@ -142,9 +142,10 @@ class Rule(msgspec.Struct, Generic[Request_contra, Reply_co], frozen=True, kw_on
 
 
 class CatalogRule(Rule[Request_contra, Reply_co], frozen=True, kw_only=True):
-    """Rule whose `check` and `may_hide` need no keys or sessions, and so do not wait for an entry that changes only keys."""
+    """Rule whose functions need no keys or sessions, and so do not wait for an entry that changes only keys."""
 
     check: Callable[[CatalogState, Call[Request_contra]], None] = _allow
+    prepare: Callable[[CatalogState, Call[Request_contra]], Request_contra] | None = None
     may_hide: Callable[[CatalogState, Call[Request_contra]], bool | None] | None = None
 
 

@@ -83,7 +83,8 @@ class Guard:
             and (refusals := await self._reader.read_in_steps(rule.find_refusals, call)) is not None
         ):
             return WatchedReply(refusals)
-        prepared = await self._reader.read(rule.prepare, call) if rule.prepare is not None else request
+        reader: Reader[Any] = self._reader.catalog if type(rule) is CatalogRule else self._reader
+        prepared = await reader.read(rule.prepare, call) if rule.prepare is not None else request
         # This index is taken before the read, so that the result has all changes up to it.
         lowest_index = self._find_lowest_index(rule, call)
         if getattr(request, "min_query_index", 0):
@@ -114,7 +115,6 @@ class Guard:
             filtered, shared = await _filter_once(rule.filter, call, watched.reply, watched.shared)
         if filtered is not watched.reply:
             await release_in_steps(watched.reply, keep=filtered)
-        reader: Reader[Any] = self._reader.catalog if type(rule) is CatalogRule else self._reader
         if rule.may_hide is not None and (may_hide := await reader.read(rule.may_hide, call)) is not None:
             filtered = call.report_filtering(filtered, may_hide)
         if lowest_index and lowest_index > filtered.index:

@@ -42,6 +42,7 @@ from discovery.replication.timestamps import current_time
 from discovery.server.access import catalog_reads, catalog_writes, entries
 from discovery.server.access.call import OPERATOR_READ, WRITE, CatalogRule, Rule, keep, when_selecting
 from discovery.server.access.emptied_lookups import record_if_emptied
+from discovery.server.access.single_rows import choose_after, read_all_unless_visible
 from discovery.server.context import GroupContext, ServerContext
 from discovery.server.endpoints.catalog_authors import correct_author, credit_sender
 from discovery.server.execution.selection import Selection, filter_instances, filter_rows
@@ -52,7 +53,7 @@ from discovery.state.catalog.reads import CatalogReads, read_usage
 from discovery.state.catalog.services import connect_name, with_defaults
 from discovery.state.catalog.writes import CHECKS, NODES, SERVICES
 from discovery.state.catalog_state import CatalogState
-from discovery.state.containers.chunks import Chunks
+from discovery.state.containers.chunks import Chunks, join_result
 from discovery.state.containers.tables import Steps
 from discovery.state.growth import Watermark, find_registration_watermark
 from discovery.state.lookup import validate_node_id
@@ -89,10 +90,12 @@ def install(server: ServerContext) -> None:
     server.add_catalog_read(
         methods.CATALOG_LIST_NODES,
         lambda reply: reply.nodes,
-        LongCatalogRead(lambda s, q: s.reads_of(q.peer_name).nodes(q.node_meta_filters, q.node_suffix)),
+        lambda s, q: join_result(_nodes(s, q)),
+        long=LongCatalogRead(_nodes, is_long=lambda s, q: not (q.only_one and (q.node_suffix or q.node_address))),
         rule=CatalogRule(
-            filter=keep(lambda reply: reply.nodes, catalog_reads.sees_node, NODE),
-            may_hide=when_selecting(lambda request: request.node_meta_filters or request.node_suffix, NODE),
+            prepare=read_all_unless_visible(NODE),
+            filter=choose_after(keep(lambda reply: reply.nodes, catalog_reads.sees_node, NODE), lambda reply: reply.nodes),
+            may_hide=when_selecting(lambda q: q.node_meta_filters or q.node_suffix or q.node_address, NODE),
         ),
         selection=Selection(filter_rows(lambda reply: reply.nodes, Node), _NODE_OF_ROW),
     )
@@ -466,6 +469,10 @@ def _compare(store: StateStore, registrations: Sequence[RegisterRequest]) -> Ste
 
 
 # --- Reads ---
+
+
+def _nodes(store: CatalogState, q: r.DCSpecificRequest) -> QueryResult[Chunks[Node]]:
+    return store.reads_of(q.peer_name).nodes(q.node_meta_filters, q.node_suffix, q.node_address, only_one=q.only_one)
 
 
 def _service_nodes(store: CatalogState, q: r.ServiceSpecificRequest) -> QueryResult[list[ServiceNode]]:

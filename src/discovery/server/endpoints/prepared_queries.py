@@ -25,11 +25,11 @@ from discovery.model.selection.distance import sort_by_distance
 from discovery.model.selection.instances import Selection, find_threshold, split_by_health
 from discovery.model.selection.prepared_queries import build_policy, filter_matching, select_for_query
 from discovery.replication.store_reader import StoreReader
-from discovery.server.access.call import Call, Rule, select
+from discovery.server.access.call import Call, Rule, select, when_selecting
 from discovery.server.access.guard import Guard
+from discovery.server.access.single_rows import choose_after, read_all_unless_visible
 from discovery.server.context import ServerContext
 from discovery.server.execution.datacenters import ForwardToDatacenter
-from discovery.state.containers.chunks import join_result
 from discovery.state.lookup import require_uuid
 from discovery.state.query_templates import is_template, require_render_limits, validate_template_syntax
 from discovery.state.store import StateStore
@@ -150,7 +150,9 @@ class PreparedQueryExecutor:
         origin = self._find_origin(store, source.node or near, request)
         if not origin or not nodes:
             return nodes
-        nodes = sort_by_distance(nodes, lambda item: item.node.node, origin, join_result(store.coordinates.list_all()).value)
+        names = {origin, *(item.node.node for item in nodes)}
+        coordinates = (each for name in names for each in store.coordinates.list_for_node(name).value)
+        nodes = sort_by_distance(nodes, lambda item: item.node.node, origin, coordinates)
         for position, item in enumerate(nodes[:_MAX_SEARCHED]):
             if item.node.node == origin:
                 return [item, *nodes[:position], *nodes[position + 1 :]]
@@ -162,8 +164,8 @@ class PreparedQueryExecutor:
         If no node has that address, the agent that received the request is the origin.
         """
         if name == _NEAR_ADDRESS:
-            matching = (node.node for node in join_result(store.catalog_reads.nodes()).value if node.address == request.source.ip)
-            return next(matching, request.agent.node)
+            table = store.catalog.nodes
+            return next((table.rows[key].node for key in table.list_at(request.source.ip)), request.agent.node)
         return request.agent.node if name == _NEAR_AGENT else name
 
     # --- Failover ---
@@ -258,8 +260,14 @@ def install(server: ServerContext, guard: Guard | None) -> None:
     server.add_read(
         methods.PREPARED_QUERY_LIST,
         lambda reply: reply.queries,
-        lambda s, q: s.queries.list_all(),
-        rule=Rule(filter=_filter_list),
+        lambda s, q: (
+            s.queries.list_ending_with(q.query_suffixes, only_one=q.only_one) if q.query_suffixes else s.queries.list_all()
+        ),
+        rule=Rule(
+            prepare=read_all_unless_visible(QUERY),
+            filter=choose_after(_filter_list, lambda reply: reply.queries),
+            may_hide=when_selecting(lambda request: request.query_suffixes, QUERY),
+        ),
     )
     server.add_endpoint(methods.PREPARED_QUERY_GET, partial(_get, server), rule=Rule(filter=_filter_query), allow_stale=True)
     server.add_endpoint(

@@ -10,6 +10,7 @@ The health of each service is cached until the service changes, because DNS and 
 import re
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from itertools import islice
 from operator import itemgetter
 from typing import Final
 
@@ -77,13 +78,16 @@ class CatalogReads:
 
     # --- Nodes --------------------------------------------------------------------------------------------------------
 
-    def nodes(self, meta_filters: MetaFilters = None, suffix: str = "") -> QueryResult[Chunks[Node]]:
-        """Return the nodes whose metadata contains `meta_filters`, and whose names end with `suffix`, which is in lower case."""
-
-        def matches(node: Node) -> bool:
-            return (not suffix or fold(node.node).endswith(suffix)) and has_meta(node.meta, meta_filters)
-
-        return self._topics.read(sort_in_chunks(self._nodes.rows, matches), NODES)
+    def nodes(
+        self, meta_filters: MetaFilters = None, suffix: str = "", address: str = "", *, only_one: bool = False
+    ) -> QueryResult[Chunks[Node]]:
+        """Return the nodes whose metadata contains `meta_filters`. `DCSpecificRequest` describes the other arguments."""
+        rows = self._nodes.rows
+        if not (suffix or address):
+            return self._topics.read(sort_in_chunks(rows, lambda node: has_meta(node.meta, meta_filters)), NODES)
+        candidates = self._nodes.list_at(address) if address else self._nodes.by_suffix.find(suffix)
+        keys = (key for key in candidates if key.endswith(suffix) and has_meta(rows[key].meta, meta_filters))
+        return self._topics.read(select_in_chunks(rows, islice(keys, 1 if only_one else None)), NODES)
 
     def _scan[T](self, list_items: Callable[[NodeRows], list[T]], *topics: Topic) -> QueryResult[Chunks[T]]:
         """Call `list_items` for each node in the catalog, and return each node's items as one chunk of a long list."""
@@ -177,6 +181,9 @@ class CatalogReads:
         then ignored, because a proxy need not have the tags of its service.
         """
         keys, topics = self._select_instances(name, connect=connect, ingress=ingress)
+        if address and not (name or connect or ingress):
+            on_nodes = (key for node in self._nodes.list_at(address) for key in self._services.by_node[node])
+            keys = {*self._services.by_address[address], *on_nodes}
         wanted = set(map(fold, () if connect else tags))
         rows = (
             build_service_node(self._nodes.rows[key[0]], self._show(service))

@@ -5,10 +5,11 @@ from collections.abc import Collection, Sequence
 
 from msgspec.structs import replace
 
-from discovery.base.identifiers import fold
+from discovery.base.identifiers import fold, normalize_host
 from discovery.model.mesh.service_kinds import GATEWAYS
 from discovery.model.records import PASSING, HealthCheck, Node, NodeService
 from discovery.state.containers.ordered_map import OrderedMap
+from discovery.state.containers.suffix_index import SuffixIndex
 from discovery.state.containers.tables import Changes, Index, SortedIndex, Table
 from discovery.state.session import is_session_check
 from discovery.validation.sizes import measure_bytes
@@ -25,7 +26,9 @@ class NodeTable(Table[str, Node]):
     def __init__(self, changes: Changes) -> None:
         self._names_by_id: OrderedMap[tuple[str] | dict[str, None]] = OrderedMap()
         """A cluster peer can give one id to any number of nodes, so several names are a dict that is changed in place."""
-        super().__init__(changes)
+        self.by_suffix: SuffixIndex[Node] = SuffixIndex(lambda node: node.node)
+        self._by_address: SortedIndex[str, str, Node] = SortedIndex(lambda _key, node: (_normalize_address(node.address),))
+        super().__init__(changes, self.by_suffix, self._by_address)
 
     def _set_row(self, key: str, old: Node | None, new: Node | None) -> None:
         super()._set_row(key, old, new)
@@ -52,6 +55,10 @@ class NodeTable(Table[str, Node]):
         else:
             self._names_by_id.remove(node_id)
 
+    def list_at(self, address: str) -> Sequence[str]:
+        """Return the sorted keys of the nodes with this address, in any spelling."""
+        return self._by_address[_normalize_address(address)]
+
     def find_by_id(self, node_id: str) -> Node | None:
         names = self._names_by_id.rows.get(fold(node_id)) if node_id else None
         return self.rows[min(names)] if names else None
@@ -62,6 +69,11 @@ class NodeTable(Table[str, Node]):
         first = next(ids, None)
         second = next(ids, None)
         return self.find_by_id(first) if first is not None and second is None else None
+
+
+def _normalize_address(text: str) -> str:
+    # DNS takes an address with brackets or a zone for a host name.
+    return normalize_host(text) if ":" in text and set(text).isdisjoint("[]%") else text
 
 
 class ServiceTable(Table[Key, NodeService]):
@@ -76,11 +88,17 @@ class ServiceTable(Table[Key, NodeService]):
         self.by_gateway_kind: Index[str, Key, NodeService] = Index(
             lambda _key, service: (service.kind,) if service.kind in GATEWAYS else ()
         )
+        self.by_address: SortedIndex[str, Key, NodeService] = SortedIndex(
+            lambda _key, service: (service.address,) if service.address else (), is_large=True
+        )
+        """Instances that have an address of their own."""
         self.tag_counts: dict[str, dict[str | None, int]] = {}
         """Number of instances by service name (case-sensitive) and tag. The count under the tag None is the service's total."""
         self.tag_bytes: Counter[str] = Counter()
         """Size of the tags of all instances, by service name in lower case."""
-        super().__init__(changes, self.by_node, self.by_name, self.by_connect_name, self.by_upstream, self.by_gateway_kind)
+        super().__init__(
+            changes, self.by_node, self.by_name, self.by_connect_name, self.by_upstream, self.by_gateway_kind, self.by_address
+        )
 
     def _set_row(self, key: Key, old: NodeService | None, new: NodeService | None) -> None:
         super()._set_row(key, old, new)
