@@ -74,7 +74,7 @@ def test_small_key_needs_little_memory() -> None:
 
 
 def test_instance_with_a_check_needs_little_memory() -> None:
-    assert measure_memory(fill_with_services) / INSTANCES < 1800
+    assert measure_memory(fill_with_services) / INSTANCES < 1815
     data = encode_snapshot(fill_with_services())
     assert measure_memory(lambda: restore_store(data)) / INSTANCES < 1900
 

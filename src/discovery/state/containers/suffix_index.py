@@ -1,10 +1,10 @@
 """Index of the names that DNS has below other names."""
 
+from bisect import bisect_left, insort
 from collections.abc import Callable, Iterator
 
 from discovery.base.identifiers import fold
 
-from .ordered_map import OrderedMap
 from .tables import Index
 
 
@@ -13,18 +13,23 @@ class SuffixIndex[R](Index[str, str, R]):
 
     def __init__(self, name_of: Callable[[R], str]) -> None:
         super().__init__(lambda _key, row: (fold(name)[::-1],) if "." in (name := name_of(row)) else ())
-        self._reversed_names: OrderedMap[bool] = OrderedMap()
+        self._reversed_names: list[str] = []
 
     def find(self, suffix: str) -> Iterator[str]:
         """Yield the keys of the rows whose names end with `suffix`, which is in lower case and has a dot."""
-        for name in self._reversed_names.keys_under(suffix[::-1]):
-            yield from self[name]
+        names = self._reversed_names
+        prefix = suffix[::-1]
+        for position in range(bisect_left(names, prefix), len(names)):
+            if not names[position].startswith(prefix):
+                return
+            yield from self[names[position]]
 
     def _add(self, value: str, key: str) -> None:
+        if not self[value]:
+            insort(self._reversed_names, value)
         super()._add(value, key)
-        self._reversed_names.put(value, True)
 
     def _remove(self, value: str, key: str) -> None:
         super()._remove(value, key)
         if not self[value]:
-            self._reversed_names.remove(value)
+            del self._reversed_names[bisect_left(self._reversed_names, value)]
