@@ -1,17 +1,22 @@
-"""Config entries. They are stored as received; proxies and gateways interpret them."""
+"""Config entries. They are stored as received; proxies and gateways interpret them.
+
+A result that is computed from entries must wake only the queries that it concerns, or a deployment would cost entries times
+proxies. So compute it through an `EntryReader`, which collects the topics of exactly what was read.
+"""
 
 from collections.abc import Callable, Iterable
+from functools import partial
 from typing import Any, Final
 
 from discovery.base.errors import InvalidRequest
 from discovery.base.identifiers import fold
 from discovery.base.redaction import HIDDEN, remove_private_keys
 from discovery.model.mesh.config_entries import MALFORMED_ERRORS, ConfigEntry, FindEntry
-from discovery.model.mesh.service_kinds import INGRESS_GATEWAY
+from discovery.model.mesh.service_kinds import INGRESS_GATEWAY, TERMINATING_GATEWAY
 from discovery.model.query_results import QueryResult, Topic
 from discovery.model.rpc.requests import ConfigEntryRequest
 
-from .containers.tables import Changes, NamedObject, Table, Topics
+from .containers.tables import Changes, Index, NamedObject, Table, Topics
 
 CONFIG_ENTRIES: Final = ("config-entries",)
 
@@ -26,6 +31,31 @@ def kind_topic(kind: str) -> Topic:
 
 def entry_topic(kind: str, name: str) -> Topic:
     return ("config-entry", kind, name)
+
+
+def reference_topic(kind: str, name: str) -> Topic:
+    """Return the topic of all entries of a kind that refer to `name`, such as the routes that name a gateway."""
+    return ("config-reference", kind, name)
+
+
+def find_successor(topic: Topic) -> Topic | None:
+    """Return the topic that stands for an entry or a reference once its tombstone is reaped.
+
+    Without it, a proxy that was cut off when an intention was deleted would find no higher index, and keep the intention.
+    """
+    return ("config-reaped", topic[1]) if topic[0] in ("config-entry", "config-reference") else None
+
+
+def _list_references(
+    references: dict[str, Callable[[ConfigEntry], Iterable[str]]], key: tuple[str, str], entry: ConfigEntry
+) -> list[tuple[str, str]]:
+    kind = key[0]
+    try:
+        names = references[kind](entry) if kind in references else ()
+        return sorted({(kind, fold(name)) for name in names if isinstance(name, str)})
+    except MALFORMED_ERRORS:
+        # A snapshot may have a malformed entry.
+        return []
 
 
 def without_indexes(entry: ConfigEntry) -> dict[str, Any]:
@@ -59,7 +89,14 @@ class ConfigEntries:
     """Table of config entries. The key is the entry's kind and its name in lower case."""
 
     def __init__(self, changes: Changes, topics: Topics) -> None:
-        self.table: Table[tuple[str, str], ConfigEntry] = Table(changes)
+        self.references: dict[str, Callable[[ConfigEntry], Iterable[str]]] = dict.fromkeys(
+            (INGRESS_GATEWAY, TERMINATING_GATEWAY), list_linked_services
+        )
+        """Functions that list the names to which an entry refers, by its kind. Add them before the first entry is stored."""
+        self._references_of = partial(_list_references, self.references)
+        self.by_reference: Index[tuple[str, str], tuple[str, str], ConfigEntry] = Index(self._references_of)
+        """Keys of the entries of a kind that refer to a name, which is in lower case."""
+        self.table: Table[tuple[str, str], ConfigEntry] = Table(changes, self.by_reference)
         self.table.list_objects = name_entry
         self._changes = changes
         self._topics = topics
@@ -88,12 +125,21 @@ class ConfigEntries:
         created = existing["CreateIndex"] if existing is not None else index
         self.table.put(key, {**content, "CreateIndex": created, "ModifyIndex": index})
         self._topics.touch(CONFIG_ENTRIES, kind_topic(key[0]), entry_topic(*key))
+        self._touch_references(key, existing, content)
 
     def _delete(self, key: tuple[str, str]) -> None:
-        if key in self.table.rows:
+        if (existing := self.table.rows.get(key)) is not None:
             self.table.remove(key)
             self._topics.touch(CONFIG_ENTRIES, kind_topic(key[0]))
             self._topics.delete(entry_topic(*key))
+            self._touch_references(key, existing)
+
+    def _touch_references(self, key: tuple[str, str], *versions: ConfigEntry | None) -> None:
+        for reference in dict.fromkeys(each for entry in versions if entry for each in self._references_of(key, entry)):
+            (self._topics.touch if self.by_reference[reference] else self._topics.delete)(reference_topic(*reference))
+
+    def create_reader(self) -> EntryReader:
+        return EntryReader(self, self._topics)
 
     def find(self, kind: str, name: str) -> ConfigEntry | None:
         """Return a config entry as it is stored. Unlike `get`, this does not hide the private key of a certificate."""
@@ -113,10 +159,6 @@ class ConfigEntries:
         entry = self.find(kind, name)
         return self._topics.read(entry and hide_private_key(entry), entry_topic(kind, fold(name)))
 
-    def watch_kinds(self, *kinds: str) -> QueryResult[None]:
-        """Return a result without a value, which changes with each entry of these kinds."""
-        return self._topics.read(None, *map(kind_topic, kinds))
-
     def list_kind(self, kind: str) -> QueryResult[list[ConfigEntry]]:
         """Return all entries of a kind. An empty `kind` selects all entries."""
         found = [
@@ -131,8 +173,7 @@ class ConfigEntries:
 
         Pass `*` as `service` to find the gateways that have a wildcard.
         """
-        entries = sorted((name, entry) for (other, name), entry in self.table.rows.items() if other == kind)
-        return [name for name, entry in entries if any(fold(given) == service for given in list_linked_services(entry))]
+        return sorted(name for _, name in self.by_reference[kind, service])
 
     def load(self, rows: Iterable[ConfigEntry]) -> None:
         """Load entries. Raises `ValueError` if a field that all entries have is missing or has another type."""
@@ -141,6 +182,44 @@ class ConfigEntries:
                 if type(entry.get(name)) is not expected:
                     raise ValueError(f"an entry has {name} {entry.get(name)!r:.40}, expected {expected.__name__}")
             self.table.load({(entry["Kind"], fold(entry["Name"])): entry})
+
+
+class EntryReader:
+    """Access to the stored entries for one read. `topics` has the topics of all that it has found, or found to be missing."""
+
+    def __init__(self, entries: ConfigEntries, indexes: Topics) -> None:
+        self._entries = entries
+        self._rows = entries.table.rows
+        self._indexes = indexes
+        self.topics: dict[Topic, None] = {}
+
+    def find(self, kind: str, name: str) -> ConfigEntry | None:
+        key = (kind, fold(name))
+        entry = self._rows.get(key)
+        self.watch(entry_topic(*key), exists=entry is not None)
+        return entry
+
+    def list_referring(self, kind: str, name: str) -> list[ConfigEntry]:
+        """Return the entries of a kind that refer to `name` (see `ConfigEntries.references`), sorted by their names."""
+        reference = (kind, fold(name))
+        keys = self._entries.by_reference[reference]
+        self.watch(reference_topic(*reference), exists=bool(keys))
+        # After a snapshot of an earlier release, only the entries' own topics have their indexes.
+        self.topics.update((entry_topic(*key), None) for key in keys)
+        return [self._rows[key] for key in sorted(keys)]
+
+    def list_kind(self, kind: str) -> list[ConfigEntry]:
+        self.topics[kind_topic(kind)] = None
+        return [self._rows[key] for key in sorted(key for key in self._rows if key[0] == kind)]
+
+    def watch(self, topic: Topic, *, exists: bool) -> None:
+        self.topics[topic] = None
+        if not exists and (successor := find_successor(topic)):
+            self.topics[successor] = None
+
+    def finish[T](self, value: T) -> QueryResult[T]:
+        """Return `value` as a result that changes with all that was read."""
+        return self._indexes.read(value, *self.topics)
 
 
 def hide_private_key(entry: ConfigEntry) -> ConfigEntry:

@@ -21,7 +21,7 @@ from .catalog.peer_catalogs import PeerTopics, load_peer_topics, peer_topic
 from .catalog.reads import CatalogReads
 from .catalog.tables import with_status_time
 from .catalog.writes import Catalog
-from .config_entries import ConfigEntries
+from .config_entries import ConfigEntries, find_successor
 from .containers.ordered_map import OrderedMap
 from .containers.sampling import ROW_OVERHEAD_BYTES, estimate_rows
 from .containers.tables import Changes, Steps, Table, Topics, release_dict, with_shared_index
@@ -170,7 +170,7 @@ class Database:
     def reap(self, index: int) -> Steps[None]:
         """Remove the tombstones of all deletions up to and including `index`."""
         yield from self.kv.reap(index)
-        yield from self.topics.reap(index)
+        yield from self.topics.reap(index, find_successor)
 
     def has_tombstones(self, index: int) -> bool:
         """Return whether `reap(index)` would remove anything."""

@@ -19,9 +19,9 @@ from tests.framework.schema import SCHEMA
 
 from .fixed_log import FEATURE_LOGS, LOG, apply_blocks, take_last_snapshot, take_snapshots
 
-BLOCKS = "0050efe2336155e37d8eb3266f7e7096f7dc92b46477ae4912c2fd90ff1e845c"
-SNAPSHOT = "562cf59e2c76a4b721bb1f2015e2ec4029bb560029bbd6026374e06e3eb262e8"
-SNAPSHOT_AFTER_RESTORE = "8d5736d366aaeba548903c3b1b67292ab083f20b8e78ef5a3e72a6b3a9813abb"
+BLOCKS = "315f215f9b18c0881241027781d0d21acb608cb04a804d0b4b4b6dcc9cdfd300"
+SNAPSHOT = "9d1ded8f60f67e07fea8a6eeab5d7080ed664602a959a9e78bb5560df47462e8"
+SNAPSHOT_AFTER_RESTORE = "6485862de9105f13bce71fd17a869429781c40f919216b164935b216c1a28613"
 
 
 def digest(parts: Iterable[bytes]) -> str:

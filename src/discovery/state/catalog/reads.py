@@ -245,13 +245,17 @@ class CatalogReads:
         """Return the instances of all gateways of `kind` that are linked to a service, and the topics to watch."""
         rows = self._services.rows
         by_name = self._services.by_name
-        gateways = set(self._config_entries.gateways_of(kind, name))
-        topics = [kind_topic(kind)]
-        if wildcard_gateways := self._config_entries.gateways_of(kind, WILDCARD):
-            topics += (service_topic(name), connect_topic(name), entry_topic(SERVICE_DEFAULTS, name))
+        entries = self._config_entries.create_reader()
+        gateways = {fold(each["Name"]) for each in entries.list_referring(kind, name)}
+        wildcard_gateways = [fold(each["Name"]) for each in entries.list_referring(kind, WILDCARD)]
+        topics: list[Topic] = []
+        if wildcard_gateways:
+            # `matches_wildcard` depends on this entry.
+            entries.find(SERVICE_DEFAULTS, name)
+            topics += (service_topic(name), connect_topic(name))
             gateways.update(wildcard_gateways if self.matches_wildcard(kind, name) else ())
         keys = [key for gateway in sorted(gateways) for key in by_name[gateway] if rows[key].kind == kind]
-        return keys, (*topics, *map(service_topic, sorted(gateways)))
+        return keys, (*entries.topics, *topics, *map(service_topic, sorted(gateways)))
 
     def gateway_entry(self, name: str) -> QueryResult[ConfigEntry | None]:
         """Return the config entry of an ingress or terminating gateway, with the topics to watch for changes to its services."""

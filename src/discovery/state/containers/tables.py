@@ -456,10 +456,12 @@ class Topics:
         """Return whether `reap(index)` would remove anything."""
         return any(deleted <= index for deleted in self.tombstones.values())
 
-    def reap(self, index: int) -> Steps[None]:
-        """Remove the tombstones up to and including `index`."""
+    def reap(self, index: int, find_successor: Callable[[Topic], Topic | None]) -> Steps[None]:
+        """Remove the tombstones up to and including `index`. Touch the successor of each topic that has one."""
         for topic in [topic for topic, deleted in self.tombstones.items() if deleted <= index]:
             self._changes.journal.append((self._tombstone_undo, topic, self.tombstones.pop(topic)))
+            if successor := find_successor(topic):
+                self.touch(successor)
             yield
 
 

@@ -9,10 +9,9 @@ from discovery.base.structs import replace
 from discovery.features.mesh.ca.identity import trust_domain
 from discovery.features.mesh.chains.records import ChainOverrides
 from discovery.features.mesh.state import State as MeshState
-from discovery.features.mesh.state.chains import Chains
+from discovery.features.mesh.state.chains import compile_checked
 from discovery.model.mesh.config_entries import CHAIN_KINDS, WILDCARD
 from discovery.model.mesh.peers import (
-    EXPORTED_SERVICES,
     INTERNAL_MESH_PEERS,
     IndexedMeshPeers,
     MeshPeer,
@@ -22,6 +21,7 @@ from discovery.model.mesh.peers import (
 from discovery.model.query_results import QueryResult
 from discovery.server.access.call import READ, WRITE, Call, Rule, requires
 from discovery.server.context import ServerContext
+from discovery.state.config_entries import EntryReader
 from discovery.state.store import StateStore
 
 
@@ -48,16 +48,16 @@ def read_callers(store: StateStore, service: str, datacenter: str) -> QueryResul
     found = _read_foreign(store, with_exports=False)
     if not found.value:
         return found
-    chains = store.feature(MeshState).chains
+    entries = store.config_entries.create_reader()
     peers = []
-    referrers = _list_referrers(chains, service)
+    referrers = _list_referrers(entries, service)
     for peer in found.value:
-        exported = set(map(fold, list_exported_names(store.config_entries.find, peer.name)))
+        exported = set(map(fold, list_exported_names(entries.find, peer.name)))
         may_call = not exported.isdisjoint((WILDCARD, fold(service))) or any(
-            _leads_to(chains, name, service, datacenter) for name in sorted(exported & referrers)
+            _leads_to(entries, name, service, datacenter) for name in sorted(exported & referrers)
         )
         peers.append(replace(peer, services=[service] if may_call else []))
-    return join_results(peers, found, store.config_entries.watch_kinds(EXPORTED_SERVICES, *sorted(CHAIN_KINDS)))
+    return join_results(peers, found, entries.finish(None))
 
 
 def join_results[T](value: T, *parts: QueryResult[Any]) -> QueryResult[T]:
@@ -75,21 +75,22 @@ def _read_foreign(store: StateStore, *, with_exports: bool) -> QueryResult[list[
     return join_results([peer for peer in peers.value if fold(peer.trust_domain) != fold(own)], peers, ca)
 
 
-def _list_referrers(chains: Chains, service: str) -> set[str]:
+def _list_referrers(entries: EntryReader, service: str) -> set[str]:
     """Return the folded names of the services whose entries name `service`, directly or through other services."""
     found: set[str] = set()
     pending = [service]
     while pending:
-        added = set(map(fold, chains.list_referrers(pending.pop()))) - found
+        name = pending.pop()
+        added = {fold(each["Name"]) for kind in CHAIN_KINDS for each in entries.list_referring(kind, name)} - found
         found |= added
         pending += added
     return found
 
 
-def _leads_to(chains: Chains, start: str, service: str, datacenter: str) -> bool:
+def _leads_to(entries: EntryReader, start: str, service: str, datacenter: str) -> bool:
     """Return whether the chain of `start` has `service` as a target in this datacenter."""
     try:
-        targets = chains.compile(start, datacenter, ChainOverrides(), "").value.targets.values()
+        targets = compile_checked(entries.find, start, datacenter, ChainOverrides(), "").targets.values()
     except InvalidRequest:
         return False
     return any(fold(each.service) == fold(service) and each.datacenter == datacenter for each in targets)

@@ -45,9 +45,9 @@ class State(FeatureState):
         self.virtual_ips = VirtualIps(core)
         self._topics = core.topics
         self._entries = core.config_entries
-        self.chains = Chains(core.topics, core.config_entries)
+        self.chains = Chains(core.config_entries)
         self.writes = ServiceIntentions(core.topics, core.config_entries, self.intentions)
-        self.api_gateways = ApiGateways(core.topics, core.config_entries)
+        self.api_gateways = ApiGateways(core.config_entries)
         self._source: Table[str, str] = Table(core.changes)
 
     def handlers(self) -> list[Handler]:

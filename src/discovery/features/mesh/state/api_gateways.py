@@ -21,8 +21,7 @@ from discovery.features.mesh.entry_sizes import GATEWAY, ROUTE_KINDS, measure_ga
 from discovery.features.mesh.gateway_rules import find_unsupported, get_host, has_valid_host, list_hosts
 from discovery.model.mesh.config_entries import HTTP_PROTOCOLS, ConfigEntry, find_protocol
 from discovery.model.query_results import QueryResult
-from discovery.state.config_entries import CONFIG_ENTRIES, ConfigEntries
-from discovery.state.containers.tables import Topics
+from discovery.state.config_entries import ConfigEntries, EntryReader
 from discovery.validation.unsupported_fields import find_gaps
 
 BOUND_GATEWAY: Final = "bound-api-gateway"
@@ -49,20 +48,22 @@ def list_route_services(route: ConfigEntry) -> list[ConfigEntry]:
 
 
 class ApiGateways:
-    """Reads of gateways and routes with their status. It depends on many kinds of entries, so readers watch all kinds."""
+    """Reads of gateways and routes with their status."""
 
-    def __init__(self, topics: Topics, entries: ConfigEntries) -> None:
-        self._topics = topics
-        self._table = entries.table
+    def __init__(self, entries: ConfigEntries) -> None:
+        self._entries = entries
         # A reference cycle would keep replaced tables in memory.
         entries.views |= {kind: partial(ApiGateways.get, weakref.proxy(self), kind) for kind in COMPUTED_KINDS}
+        entries.references |= dict.fromkeys(ROUTE_KINDS, lambda route: [each["Name"] for each in route.get("Parents") or ()])
 
     def get(self, kind: str, name: str) -> QueryResult[ConfigEntry | None]:
-        entry = self._find(GATEWAY if kind == BOUND_GATEWAY else kind, name)
-        return self._topics.read(entry and self._show(kind, [entry])[0], CONFIG_ENTRIES)
+        reader = self._entries.create_reader()
+        entry = reader.find(GATEWAY if kind == BOUND_GATEWAY else kind, name)
+        return reader.finish(entry and _Binder(reader).show(kind, [entry])[0])
 
     def list_kind(self, kind: str) -> QueryResult[list[ConfigEntry]]:
-        return self._topics.read(self._show(kind, self._list(GATEWAY if kind == BOUND_GATEWAY else kind)), CONFIG_ENTRIES)
+        reader = self._entries.create_reader()
+        return reader.finish(_Binder(reader).show(kind, reader.list_kind(GATEWAY if kind == BOUND_GATEWAY else kind)))
 
     def read_for_proxy(self, name: str) -> QueryResult[list[ConfigEntry]]:
         """Return the entry of a gateway, if it exists. The result contains private keys.
@@ -70,18 +71,26 @@ class ApiGateways:
         Each listener has further fields: `Routes` with the entries of its routes, whose `Hostnames` are those that it accepts,
         `Certificates` with their entries, and `Problem`, which is empty or says why the listener must pass no traffic.
         """
-        gateway = self._find(GATEWAY, name)
-        if gateway is None:
-            return self._topics.read([], CONFIG_ENTRIES)
+        reader = self._entries.create_reader()
+        gateway = reader.find(GATEWAY, name)
+        return reader.finish([] if gateway is None else [_Binder(reader).show_to_proxy(gateway)])
+
+
+class _Binder:
+    """Computation of one read."""
+
+    def __init__(self, reader: EntryReader) -> None:
+        self._reader = reader
+        self._find = reader.find
+
+    def show_to_proxy(self, gateway: ConfigEntry) -> ConfigEntry:
         if excess := self._find_excess(gateway):
             raise InvalidRequest(excess)
         # The owner of any service of a route can unbind it. The requests that it rejects must not reach another route then.
         refusing: list[ConfigEntry] = [
             {**route, "Rules": rules}
-            for route in self._list(_HTTP_ROUTE)
-            if _list_parents(route, gateway)
-            and (rules := list(filter(find_unsupported, route.get("Rules") or ())))
-            and self._find_refusal(route)[0]
+            for route in self._reader.list_referring(_HTTP_ROUTE, gateway["Name"])
+            if (rules := list(filter(find_unsupported, route.get("Rules") or ()))) and self._find_refusal(route)[0]
         ]
         listeners = [
             {
@@ -95,28 +104,22 @@ class ApiGateways:
             }
             for each in self._bind(gateway)
         ]
-        return self._topics.read([{**gateway, "Listeners": listeners}], CONFIG_ENTRIES)
+        return {**gateway, "Listeners": listeners}
 
-    def _find(self, kind: str, name: str) -> ConfigEntry | None:
-        return self._table.rows.get((kind, fold(name)))
-
-    def _list(self, *kinds: str) -> list[ConfigEntry]:
-        rows = self._table.rows
-        return [rows[key] for key in sorted(key for key in rows if key[0] in kinds)]
+    def _list_routes(self, gateway: ConfigEntry) -> list[ConfigEntry]:
+        return [route for kind in sorted(ROUTE_KINDS) for route in self._reader.list_referring(kind, gateway["Name"])]
 
     # --- Binding ------------------------------------------------------------------------------------------------------
 
     def _find_excess(self, gateway: ConfigEntry) -> str:
-        excess = find_excess(measure_gateway(gateway, self._list(*ROUTE_KINDS)))
+        excess = find_excess(measure_gateway(gateway, self._list_routes(gateway)))
         return excess and f'{GATEWAY} "{gateway["Name"]}" {excess}; delete or shrink it or its routes'
 
     def _bind(self, gateway: ConfigEntry) -> list[_Binding]:
         """Return the binding of each listener of a gateway, or none if the gateway exceeds a size limit."""
         if self._find_excess(gateway):
             return []
-        routes = [
-            route for route in self._list(*ROUTE_KINDS) if _list_parents(route, gateway) and not self._find_refusal(route)[0]
-        ]
+        routes = [route for route in self._list_routes(gateway) if not self._find_refusal(route)[0]]
         return [
             self._bind_listener(gateway, each, _select_fitting(routes, gateway, each)) for each in gateway.get("Listeners") or ()
         ]
@@ -161,7 +164,7 @@ class ApiGateways:
             return [_build_condition("Accepted", "LimitExceeded", excess, "")]
         return list(_describe_gateway(gateway, self._bind(gateway)))
 
-    def _show(self, kind: str, entries: list[ConfigEntry]) -> list[ConfigEntry]:
+    def show(self, kind: str, entries: list[ConfigEntry]) -> list[ConfigEntry]:
         if kind == BOUND_GATEWAY:
             return [_to_bound_gateway(entry, self._bind(entry)) for entry in entries]
         if kind == GATEWAY:

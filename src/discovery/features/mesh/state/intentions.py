@@ -20,7 +20,7 @@ from discovery.base.identifiers import fold
 from discovery.features.mesh.schema import Intention, IntentionRequest
 from discovery.model.mesh.config_entries import SERVICE_INTENTIONS, WILDCARD, ConfigEntry
 from discovery.model.query_results import QueryResult, Topic
-from discovery.state.config_entries import ConfigEntries, entry_topic, kind_topic, name_entry
+from discovery.state.config_entries import ConfigEntries, EntryReader, entry_topic, kind_topic, name_entry, reference_topic
 from discovery.state.containers.tables import Changes, Index, NamedObject, Table, Topics
 from discovery.state.lookup import error_context, require_uuid
 from discovery.validation.sizes import measure_bytes
@@ -45,6 +45,15 @@ ServicePair = tuple[ServiceName, ServiceName, str, str]
 
 def intention_topic(intention_id: str) -> Topic:
     return ("intention", intention_id)
+
+
+def _source_topic(name: str) -> Topic:
+    """Return the topic of the intentions with an ID that have this source."""
+    return reference_topic(INTENTION, name)
+
+
+def _list_local_sources(entry: ConfigEntry) -> list[str]:
+    return [source.get("Name", "") for source in entry.get("Sources") or () if not source.get("Peer")]
 
 
 def pair_key(intention: Intention) -> ServicePair:
@@ -130,7 +139,11 @@ class Intentions:
             lambda _id, intention: [fold(intention.destination_name)] if fits_in_entry(intention) else []
         )
         self._outside_entries: Index[bool, str, Intention] = Index(lambda _id, one: [] if fits_in_entry(one) else [True])
-        self.table: Table[str, Intention] = Table(changes, self._by_pair, self._by_destination, self._outside_entries)
+        self._by_source: Index[str, str, Intention] = Index(lambda _id, intention: [fold(intention.source_name)])
+        self.table: Table[str, Intention] = Table(
+            changes, self._by_pair, self._by_destination, self._outside_entries, self._by_source
+        )
+        entries.references[SERVICE_INTENTIONS] = _list_local_sources
         self.table.list_objects = lambda _id, row: [(_name_intention(row), row)]
         entries.table.list_objects = _list_objects
         self._sources = _EntrySources()
@@ -175,17 +188,23 @@ class Intentions:
             create_index=existing.create_index if existing is not None else index,
             modify_index=index,
         )
+        replaced = self.table.rows.get(intention.id)
         self.table.put(intention.id, stored)
         self._topics.touch(INTENTIONS, intention_topic(intention.id))
-        self.touch_entry(intention.destination_name)
-        if existing is not None:
-            self.touch_entry(existing.destination_name)
+        self._touch_services(intention)
+        if replaced is not None:
+            self._touch_services(replaced)
 
     def remove(self, intention: Intention) -> None:
         self.table.remove(intention.id)
         self._topics.touch(INTENTIONS)
         self._topics.delete(intention_topic(intention.id))
+        self._touch_services(intention)
+
+    def _touch_services(self, intention: Intention) -> None:
         self.touch_entry(intention.destination_name)
+        source = fold(intention.source_name)
+        (self._topics.touch if self._by_source[source] else self._topics.delete)(_source_topic(source))
 
     def touch_entry(self, destination: str) -> None:
         """Record that the current command changes the `service-intentions` entry of `destination`."""
@@ -249,7 +268,10 @@ class Intentions:
         patterns = [set(product((namespace, WILDCARD), (name, WILDCARD))) for namespace, name in map(_fold_service, services)]
         uses = Counter(chain.from_iterable(patterns))
         rows: dict[ServiceName | None, list[Intention]] = {pattern: [] for pattern in uses}
-        for row in self._with_entry_fields(row for row in self._all() if _find_pattern(row, by) in rows):
+        reader = self._entries.create_reader()
+        list_named = self._list_from if by == "source" else self._list_to
+        named = (row for name in sorted({name for _, name in uses}) for row in list_named(reader, name))
+        for row in self._with_entry_fields(row for row in named if _find_pattern(row, by) in rows):
             rows[_find_pattern(row, by)].append(row)
         repeated = sum((count - 1) * measure_bytes(rows[pattern]) for pattern, count in uses.items() if count > 1)
         if repeated > _MAX_REPEATED_BYTES:
@@ -258,7 +280,25 @@ class Intentions:
                 "ask for fewer names at a time"
             )
         matches = [_sort_by_precedence(row for pattern in sorted(own) for row in rows[pattern]) for own in patterns]
-        return self._topics.read(matches, INTENTIONS)
+        return reader.finish(matches)
+
+    def _list_to(self, reader: EntryReader, name: str) -> list[Intention]:
+        """Return the intentions whose folded destination is `name`, in any namespace."""
+        found = self.list_to(name)
+        reader.watch(entry_topic(SERVICE_INTENTIONS, name), exists=bool(found))
+        others = (self.table.rows[key] for key in self._outside_entries[True])
+        return found + [one for one in others if fold(one.destination_name) == name]
+
+    def _list_from(self, reader: EntryReader, name: str) -> list[Intention]:
+        """Return the intentions whose folded source is `name`, in any namespace."""
+        found = [self.table.rows[key] for key in self._by_source[name]]
+        reader.watch(_source_topic(name), exists=bool(found))
+        for entry in reader.list_referring(SERVICE_INTENTIONS, name):
+            found += (one for one in self.without_id(entry["Name"]) if fold(one.source_name) == name)
+        # Each shows the indexes and the JWT requirement of its destination's entry.
+        for one in filter(fits_in_entry, found):
+            reader.watch(entry_topic(SERVICE_INTENTIONS, fold(one.destination_name)), exists=True)
+        return found
 
     def list_from(self, source: str) -> list[Intention]:
         """Return the intentions that name a local service as their source, in no particular order."""
