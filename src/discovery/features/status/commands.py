@@ -91,10 +91,10 @@ def _read_dns_report(client: Client, name: str) -> _Json:
         return {"Status": _UNKNOWN, "Summary": f"Cannot tell whether {name} is in DNS. {reason}"}
     if unhealthy := reply.get("Unhealthy"):
         is_down = unhealthy == reply["Returned"]
-        subject = "All of them are" if is_down else f"{unhealthy} of them {'is' if unhealthy == 1 else 'are'}"
+        subject = "All of them are" if is_down else _count(unhealthy, "of them is", "of them are")
         summary = f"{_describe_presence(name, reply)} {subject} unhealthy, and only in DNS because of the panic_threshold."
-        status = (_UNKNOWN if reply["IsPartial"] else DOWN) if is_down else DEGRADED
-        return {"Status": status, "Summary": summary, **reply}
+        down = _UNKNOWN if reply["IsPartial"] else DOWN
+        return {"Status": down if is_down else DEGRADED, "Summary": summary, **reply}
     if reply["Returned"]:
         return {"Status": _WELL, "Summary": _describe_presence(name, reply), **reply}
     first = reply["Obstacles"][0]
