@@ -3,7 +3,7 @@
 Errors are worded like those of Go's client, because scripts match them.
 
 If an endpoint has several servers, a request goes to the first one that accepts a connection. With TLS, that includes the
-handshake, which a silent server fails. A request that has been sent is never repeated.
+handshake, which a silent server fails. A request that has been sent is repeated only after a redirect.
 """
 
 import base64
@@ -14,12 +14,13 @@ import os
 import re
 import socket
 import ssl
+import string
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from http.client import BadStatusLine, HTTPConnection, HTTPException, HTTPResponse, IncompleteRead
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any, Final, NamedTuple, Protocol, TypedDict, cast
-from urllib.parse import quote, urlencode
+from urllib.parse import quote, urlencode, urljoin
 
 from discovery.base.error_texts import find_kind
 from discovery.base.identifiers import join_host_port
@@ -27,7 +28,8 @@ from discovery.base.redaction import hide_credentials
 from discovery.model.read_purposes import INSPECT, PURPOSE_HEADER
 
 from .endpoint import Endpoint, TlsFiles
-from .errors import EndpointError
+from .errors import EndpointError, ProtocolError
+from .forward_proxy import connect_to_proxy, create_proxy_headers, select_proxy
 from .tls_context import create_client_context
 
 if TYPE_CHECKING:
@@ -43,6 +45,8 @@ _CHANGES_AGENT: Final = re.compile(r"/v1/agent/(?!force-leave/)")
 """Paths whose writes change the agent that receives them. Such a request must not go to another server instead."""
 _API_TARGET: Final = re.compile(r"/v1/[!-~]*")
 _FORWARDED: Final = re.compile(r"\A(rpc error making call: )+")
+_API_URL: Final = re.compile(r"(https?)://([!-~]+?)(/v1/[!-~]*)")
+_MAX_REDIRECTS: Final = 10
 _CHUNK_BYTES: Final = 64 * 1024
 _PATH_SAFE: Final = "/$&+,:;=@"
 
@@ -65,10 +69,6 @@ class StatusError(RequestError):
         # Each agent that forwards a request adds a prefix. For a rejection, the path of the request does not matter at all.
         text = _FORWARDED.sub("" if status == 403 else r"\1", self.text)
         super().__init__(f"Unexpected response code: {status} ({text})", advice)
-
-
-class ProtocolError(OSError):
-    """Failure of TLS or HTTP on an open connection. Its text is ready to be shown to the user."""
 
 
 class Response:
@@ -244,32 +244,40 @@ class Client(NamedTuple):
 
     @contextlib.contextmanager
     def _send(self, method: str, target: str, body: object) -> Iterator[ResponseReader]:
-        """Send a request, and yield the response. Raise `OSError`.
-
-        A read follows one redirect within the API. So for the key `a//b`, the response has the key `a/b`.
-        """
-        with self._send_once(method, target, body) as response:
-            location = response.headers.get("location", "")
-            if method != "GET" or response.status != 301 or not _API_TARGET.fullmatch(location):
-                yield response
-                return
-        with self._send_once(method, location, body) as response:
-            yield response
+        """Send a request, and yield the response after all redirects. Raise `OSError` and `RequestError`."""
+        encoded = _encode_body(body)
+        client = self
+        for _ in range(_MAX_REDIRECTS):
+            with contextlib.ExitStack() as cleanup:
+                with contextlib.nullcontext() if client is self else client._translate_errors(method, target):
+                    endpoint, response = cleanup.enter_context(client._send_once(method, target, encoded))
+                redirect = _follow_redirect(endpoint, method, target, response)
+                if redirect is None:
+                    yield response
+                    return
+            endpoint, target = redirect
+            client = self._replace(endpoint=endpoint)
+            if not isinstance(encoded, bytes):
+                encoded.seek(0)
+        raise ProtocolError(f"stopped after {_MAX_REDIRECTS} redirects")
 
     @contextlib.contextmanager
-    def _send_once(self, method: str, target: str, body: object) -> Iterator[ResponseReader]:
-        encoded = _encode_body(body)
-        length = len(encoded) if isinstance(encoded, bytes) else os.fstat(encoded.fileno()).st_size
+    def _send_once(self, method: str, target: str, body: bytes | IO[bytes]) -> Iterator[tuple[Endpoint, ResponseReader]]:
+        length = len(body) if isinstance(body, bytes) else os.fstat(body.fileno()).st_size
         endpoint, connection = self._open(method, target)
         headers = {"Host": _format_host(endpoint), **self._headers()}
         if length or method in ("PUT", "POST"):
             headers["Content-Length"] = str(length)
-        chunks = [encoded] if isinstance(encoded, bytes) else self._read_chunks(encoded)
+        target = quote("".join(endpoint.authority.partition("/")[1:]), safe=f"{_PATH_SAFE}%", errors="surrogateescape") + target
+        if not endpoint.tls and (proxy := select_proxy(endpoint)):
+            headers |= create_proxy_headers(proxy)
+            target = f"http://{headers['Host']}{target}"
+        chunks = [body] if isinstance(body, bytes) else self._read_chunks(body)
         with connection:
             # By default, only connecting has a timeout, because the agent decides how long a blocking query takes.
             connection.settimeout(self.timeout_seconds)
             with send_request(connection, method, target, headers, chunks if length else ()) as response:
-                yield response
+                yield endpoint, response
 
     def _open(self, method: str, target: str) -> tuple[Endpoint, socket.socket]:
         """Connect to the first server that responds. If none does, raise the `OSError` of the first server."""
@@ -344,6 +352,27 @@ class Client(NamedTuple):
 
 def _changes_agent(method: str, target: str) -> bool:
     return method != "GET" and _CHANGES_AGENT.match(target) is not None
+
+
+def _follow_redirect(endpoint: Endpoint, method: str, target: str, response: ResponseReader) -> tuple[Endpoint, str] | None:
+    """Return the endpoint and the target to which a request must go instead, or None if `response` is final.
+
+    Raise `StatusError` for a redirect that would turn a write into a read, or send the token to another host or without TLS.
+    """
+    location = response.headers.get("location", "")
+    if response.status not in (301, 302, 303, 307, 308) or not location:
+        return None
+    if response.status == 301 and _API_TARGET.fullmatch(location):
+        # The agent itself redirects the key `a//b` to `a/b`, and does not know the path of a reverse proxy.
+        return (endpoint, location) if method == "GET" else None
+    with contextlib.suppress(ValueError, EndpointError):
+        url = _API_URL.fullmatch(urljoin(endpoint.url + target, location))
+        if url and (method == "GET" or response.status >= 307) and url[1] in (endpoint.scheme, "https"):
+            moved = endpoint._replace(tls=endpoint.tls or endpoint.resolve_tls() if url[1] == "https" else None).move_to(url[2])
+            if moved.host.lower() == endpoint.host.lower():
+                return moved, url[3]
+    shown = quote(hide_credentials(location), safe=string.punctuation)
+    raise StatusError(response.status, f"redirect to {shown}".encode(), "If the agent is there, use that address instead.")
 
 
 def _flatten_params(params: Params) -> Iterator[tuple[str, str]]:
@@ -467,7 +496,10 @@ def _connect(endpoint: Endpoint, timeout_seconds: float) -> socket.socket:
             raise
         return connection
     context = endpoint.tls and _create_tls_context(endpoint.tls)
-    connection = socket.create_connection((endpoint.host, endpoint.port), timeout_seconds)
+    if proxy := select_proxy(endpoint):
+        connection = connect_to_proxy(proxy, endpoint, timeout_seconds)
+    else:
+        connection = socket.create_connection((endpoint.host, endpoint.port), timeout_seconds)
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     if not endpoint.tls or not context:
         return connection

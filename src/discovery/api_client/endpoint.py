@@ -1,11 +1,15 @@
 """Address and credentials of an agent."""
 
+import re
 import socket
 from collections.abc import Callable
-from typing import NamedTuple
-from urllib.parse import urlsplit
+from typing import Final, NamedTuple
+
+from discovery.base.identifiers import parse_ip, split_host_port
 
 from .errors import EndpointError
+
+_HOST: Final = re.compile(r"[^\s@?#\[\]]+")
 
 
 class TlsFiles(NamedTuple):
@@ -26,7 +30,7 @@ class Endpoint(NamedTuple):
     port: int = 0
     socket_path: str = ""
     authority: str = ""
-    """Host and port as the user wrote them."""
+    """Host and port as the user wrote them, and the path below which a reverse proxy serves the API."""
     tls: TlsFiles | None = None
     token: str = ""
     user: str | None = None
@@ -40,25 +44,30 @@ class Endpoint(NamedTuple):
     """
     servers: list[str] | None = None
     """`host:port` of this endpoint and of the servers to try if it fails. The client moves the one that responds to the front."""
+    resolve_tls: Callable[[], TlsFiles] = TlsFiles
+    """Function that returns the settings for a redirect from HTTP to HTTPS."""
+
+    @property
+    def scheme(self) -> str:
+        return "https" if self.tls else "http"
 
     @property
     def url(self) -> str:
-        return f"{'https' if self.tls else 'http'}://{self.authority}"
+        return f"{self.scheme}://{self.authority}"
 
     def move_to(self, authority: str) -> Endpoint:
         """Return the endpoint of another agent, with the same credentials. Raises `EndpointError`."""
-        host, port = _split_host_port(authority, 443 if self.tls else 80)
+        address = authority.partition("/")[0]
+        # As in Go, the last group of an IPv6 address without brackets is the port. That is what `$HOST_IP:8500` gives.
+        has_bare_ipv6 = address.count(":") > 1 and "[" not in address
+        try:
+            host, port = split_host_port(address, None if has_bare_ipv6 else 443 if self.tls else 80)
+            host.encode("idna")
+            if ":" in host:
+                parse_ip(host)
+        except ValueError:
+            host = ""
+        if not (_HOST.fullmatch(host) and host.isprintable()):
+            advice = ", as in [fd00::1]:8500" if has_bare_ipv6 else ""
+            raise EndpointError(f"invalid address {authority!r}: host and port are expected{advice}")
         return self._replace(host=host, port=port, authority=authority, servers=None)
-
-
-def _split_host_port(authority: str, default: int) -> tuple[str, int]:
-    try:
-        parts = urlsplit(f"//{authority}")
-        host = parts.hostname or ""
-        port = parts.port
-        host.encode("idna")
-    except ValueError as error:
-        raise EndpointError(f"invalid address {authority!r}: {error}") from None
-    if not host or parts.path or not host.isprintable() or " " in host:
-        raise EndpointError(f"invalid address {authority!r}: host and port are expected")
-    return host, default if port is None else port

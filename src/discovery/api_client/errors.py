@@ -6,3 +6,7 @@ class EndpointError(Exception):
 
     def __init__(self, problem: str) -> None:
         super().__init__(f"Error connecting to Consul agent: {problem}")
+
+
+class ProtocolError(OSError):
+    """Failure of a proxy, or of TLS or HTTP on an open connection. Its text is ready to be shown to the user."""

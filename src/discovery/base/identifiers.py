@@ -1,10 +1,11 @@
 """Identifiers: types for those that are easy to confuse, and the comparison of names."""
 
 from collections.abc import ItemsView, Iterable, Iterator, MutableMapping, Sequence, ValuesView
-from ipaddress import IPv6Address
+from ipaddress import IPv4Address, IPv6Address, ip_address
 from typing import Final, NewType, overload
 
 from .errors import DiscoveryError
+from .limits import MAX_PORT
 
 ServerId = NewType("ServerId", str)
 """Node id of a server, under which Raft knows it."""
@@ -79,6 +80,32 @@ def join_host_port(host: str, port: int) -> Address:
     return Address(f"[{host}]:{port}" if ":" in host else f"{host}:{port}")
 
 
+def split_host_port(address: str, default_port: int | None = None) -> tuple[str, int]:
+    """Split `host:port` or `[host]:port`. With `default_port`, the port is optional. Raises `ValueError`.
+
+    An IPv6 address needs brackets only before an optional port. `urlsplit` would reject `[10.0.0.1]:80`, which Go accepts.
+    """
+    host, colon, port = address.rpartition(":")
+    if default_port is not None:
+        if not colon or "]" in port or (":" in host and not host.endswith("]")):
+            return address.strip("[]"), default_port
+        port = port or str(default_port)
+    if not (colon and port.isdecimal() and int(port) <= MAX_PORT):
+        raise ValueError(f"{address!r} is not a valid address, expected host:port with a port up to {MAX_PORT}")
+    return host.strip("[]"), int(port)
+
+
+def get_host(address: str) -> str:
+    """Return the host of a server's address, whatever follows it. It is empty for an empty address."""
+    return address.rpartition(":")[0].strip("[]")
+
+
+def parse_ip(text: str | bytes) -> IPv4Address | IPv6Address:
+    """Return an IP address without its zone. `::ffff:a.b.c.d` is an IPv4 address. Raises `ValueError`."""
+    address = ip_address(text)
+    return address if isinstance(address, IPv4Address) else address.ipv4_mapped or IPv6Address(address.packed)
+
+
 def join_child_address(server: Address, process: int, receiver: str = "") -> Address:
     """Return the address of a server's child process: `host:port/2` for process 2.
 
@@ -120,10 +147,9 @@ def remove_mapped_prefix(host: str) -> str:
 def normalize_host(host: str) -> str:
     """Return an IPv6 address in the spelling that gossip reports, and any other host unchanged."""
     try:
-        address = IPv6Address(host.strip("[]").partition("%")[0])
+        return str(parse_ip(host.strip("[]"))) if ":" in host else host
     except ValueError:
         return host
-    return str(address.ipv4_mapped or address)
 
 
 def compute_event_index(event_id: str) -> int:

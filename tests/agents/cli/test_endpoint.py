@@ -60,7 +60,8 @@ def test_address_accepts_host_and_url(form: str, fake_agent: FakeAgent) -> None:
     [
         ("tcp://127.0.0.1:8500", "Unknown protocol scheme: tcp"),
         ("http://", "invalid address '': host and port are expected"),
-        ("127.0.0.1:99999", "invalid address '127.0.0.1:99999': Port out of range 0-65535"),
+        ("127.0.0.1:99999", "invalid address '127.0.0.1:99999': host and port are expected"),
+        ("http://fd00::1", "invalid address 'fd00::1': host and port are expected, as in [fd00::1]:8500"),
         ("a b:80", "invalid address 'a b:80': host and port are expected"),
     ],
 )

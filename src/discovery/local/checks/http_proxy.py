@@ -1,11 +1,10 @@
-"""Choice of the proxy for an HTTP check."""
+"""Choice of the proxy for an HTTP request."""
 
 import ipaddress
 import os
 
+from discovery.base.identifiers import parse_ip, split_host_port
 from discovery.validation.check_targets import HttpError, Url, parse_url
-
-from .open_connection import DialError, split_address
 
 _Address = ipaddress.IPv4Address | ipaddress.IPv6Address
 
@@ -20,7 +19,10 @@ def find_proxy(url: Url) -> Url | None:
     if not proxy:
         return None
     host = url.host.lower().removesuffix(".")
-    address = _parse_address(host)
+    try:
+        address = parse_ip(host)
+    except ValueError:
+        address = None
     if f".{host}".endswith(".localhost") or (address is not None and (address.is_loopback or address.is_unspecified)):
         return None
     if any(_is_excluded(entry.strip(), host, address, url.port) for entry in _read_variable("NO_PROXY").lower().split(",")):
@@ -35,22 +37,14 @@ def _read_variable(name: str) -> str:
     return os.environ.get(name) or os.environ.get(name.lower(), "")
 
 
-def _parse_address(host: str) -> _Address | None:
-    try:
-        address = ipaddress.ip_address(host)
-    except ValueError:
-        return None
-    return (address.ipv4_mapped or address) if isinstance(address, ipaddress.IPv6Address) else address
-
-
 def _is_excluded(entry: str, host: str, address: _Address | None, port: int) -> bool:
     """Return whether an entry of `NO_PROXY` matches: `*`, a network, an address, `domain`, or `.domain` for subdomains only."""
     if entry == "*":
         return True
     try:
-        entry, entry_port = split_address(entry)
-    except DialError:
-        entry_port = port
+        entry, entry_port = split_host_port(entry, port)
+    except ValueError:
+        return False
     if not entry or entry_port != port:
         return False
     if address is not None:
