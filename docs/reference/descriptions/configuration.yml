@@ -218,7 +218,7 @@ ACLs and audit log:
 
 TLS:
   ca_file: PEM file containing the trusted CA certificates.
-  ca_path: Directory of PEM files containing trusted CA certificates. Used only if `ca_file` is not set.
+  ca_path: Directory of PEM files containing trusted CA certificates, including its subdirectories. Used only if `ca_file` is not set.
   cert_file: PEM file containing the agent's [TLS certificate](../operations/tls.md).
   key_file: PEM file containing the private key for `cert_file`.
   verify_incoming: Requires client certificates (mTLS) on the server port and for HTTPS.

@@ -33,7 +33,7 @@ class TlsFailure(NamedTuple):
 
 FAILED_HANDSHAKE: Final = re.compile(r"TLS handshake with \S+ failed: .*?\(setting: .*?\)")
 
-_UNKNOWN_CA: Final = TlsFailure("the peer's certificate is from an unknown authority", "ca_file or ca_path")
+UNKNOWN_CA: Final = TlsFailure("the peer's certificate is from an unknown authority", "ca_file or ca_path")
 _PLAIN: Final = TlsFailure("the peer does not use TLS", "verify_outgoing of the peer")
 _VERSION: Final = TlsFailure("the peer supports no common TLS version", "tls_min_version")
 
@@ -279,7 +279,7 @@ def _describe_refused_certificate(error: ssl.SSLCertVerificationError, verified_
     if code == _X509_NOT_YET_VALID:
         return TlsFailure("the peer's certificate is not valid yet, check the clocks of both machines", verified_by)
     if code in _X509_UNKNOWN_CA:
-        return _UNKNOWN_CA
+        return UNKNOWN_CA
     if code in _X509_WRONG_NAME:
         return TlsFailure(f"the peer's certificate does not contain the name {expected_name}", "verify_server_hostname")
     return TlsFailure(f"the peer's certificate is invalid: {error.verify_message}", verified_by)

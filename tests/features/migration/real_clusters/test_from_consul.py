@@ -3,13 +3,15 @@
 import contextlib
 import re
 import signal
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from functools import partial
 from pathlib import Path
 
 import pytest
+from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from tests.framework.agents import SHORT_TIMEOUTS, Agent, fresh_address
+from tests.framework.certificates import Ca
 from tests.framework.consul import IS_OLD, ConsulAgent
 from tests.framework.installed_programs import needs
 from tests.framework.waiting import until
@@ -26,9 +28,12 @@ def stack() -> Iterator[contextlib.ExitStack]:
 
 
 class ConsulCluster:
-    """Three servers and two clients. Each client has a service, and a lock that depends on its check."""
+    """Three servers and two clients. Each client has a service, and a lock that depends on its check.
 
-    def __init__(self, directory: Path, stack: contextlib.ExitStack, *flags: str) -> None:
+    `own` has one more flag for each of the agents that it names.
+    """
+
+    def __init__(self, directory: Path, stack: contextlib.ExitStack, *flags: str, own: Mapping[str, str] = frozendict()) -> None:
         addresses = [fresh_address() for _ in range(3)]
         self.flags = [*flags, *(f"-retry-join={address}" for address in addresses)]
         server_flags = ["-server", "-bootstrap-expect=3", *self.flags]
@@ -40,6 +45,8 @@ class ConsulCluster:
         self.clients = [ConsulAgent(directory, "real", *self.flags), Agent(directory, "ours", *self.flags, "-retry-interval=1s")]
         self.stop_command = f"-stop-command=kill $(cat {directory}/{{name}}.pid)"
         self.sessions: dict[str, str] = {}
+        for agent in (*self.servers.values(), *self.clients):
+            agent.flags = (*agent.flags, *([own[agent.name]] if agent.name in own else []))
         for server in self.servers.values():
             stack.callback(server.start().kill)
         # Clients would cache that their token does not exist yet.
@@ -178,3 +185,72 @@ def test_migration_on_same_addresses_with_acls_loses_nothing(tmp_path: Path, sta
     peers = {f"{run.address}:8300" for run in runs}
     until(lambda: set(leader.http("GET", "/v1/status/peers")) == peers, "the configured ports in the Raft configuration")
     assert TOKEN not in "".join(run.log() for run in runs)
+
+
+SERVER = "server.dc1.consul"
+VERIFY = "-hcl=verify_incoming_rpc = true verify_outgoing = true verify_server_hostname = true"
+
+
+def format_tls(ca_file: str, pair: tuple[str, str]) -> str:
+    return f'-hcl=ca_file = "{ca_file}" cert_file = "{pair[0]}" key_file = "{pair[1]}"'
+
+
+def create_replacements(directory: Path, consul: ConsulCluster, own: Mapping[str, str], *flags: str) -> list[MigrationRun]:
+    directory.mkdir()
+    common = ["-server", "-yes", consul.stop_command, *consul.flags, *flags]
+    return [
+        MigrationRun(directory, name, *common, own[name], f"-http-addr={old.address}:8500", address=old.address)
+        for name, old in consul.servers.items()
+    ]
+
+
+def read_refusal(directory: Path, consul: ConsulCluster, tls: str) -> str:
+    run = create_replacements(directory, consul, dict.fromkeys(consul.servers, tls), "-dry-run")[0]
+    run.start()
+    run.finish(1)
+    return run.log()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("name", [SERVER, "*.dc1.consul"])
+def test_migration_with_only_an_intermediate_ca_loses_nothing(tmp_path: Path, stack: contextlib.ExitStack, name: str) -> None:
+    root = Ca(tmp_path)
+    issuer, sibling = Ca(tmp_path, "issuer", root), Ca(tmp_path, "sibling", root)
+    own = {node: format_tls(issuer.file, issuer.issue(node, name)) for node in ("old1", "old2", "old3")}
+    own |= {node: format_tls(issuer.file, issuer.issue(node, "client.dc1.consul")) for node in ("real", "ours")}
+    consul = ConsulCluster(tmp_path, stack, VERIFY, own=own)
+
+    # Go accepts this usage, and OpenSSL does not.
+    any_usage = issuer.issue("any", SERVER, usage=ExtendedKeyUsageOID.ANY_EXTENDED_KEY_USAGE)
+    assert "certificate purpose" in read_refusal(tmp_path / "usage", consul, format_tls(issuer.file, any_usage))
+    other = sibling.issue("other", SERVER)
+    assert "does not trust the CA of old2" in read_refusal(tmp_path / "ours-only", consul, format_tls(sibling.file, other))
+    assert "old2 rejects the new server's" in read_refusal(tmp_path / "both", consul, format_tls(root.file, other))
+
+    runs = create_replacements(tmp_path / "new", consul, own)
+    with consul.under_load():
+        start_runs(stack, runs)
+        for run in runs:
+            run.finish()
+
+
+@pytest.mark.long
+def test_migration_fails_if_a_client_agent_is_rejected(tmp_path: Path, stack: contextlib.ExitStack) -> None:
+    ca, second = Ca(tmp_path), Ca(tmp_path, "second")
+    both = tmp_path / "both.pem"
+    both.write_text(Path(ca.file).read_text() + Path(second.file).read_text())
+    pairs = {node: ca.issue(node, SERVER) for node in ("old1", "old2", "old3")}
+    pairs |= {"real": second.issue("real"), "ours": ca.issue("ours")}
+    own = {node: format_tls(str(both), pair) for node, pair in pairs.items()}
+    own["old3"] = format_tls(str(both), ca.issue("wildcard", "*.dc1.consul"))
+    consul = ConsulCluster(tmp_path, stack, VERIFY, own=own)
+    assert "old3 have only the name *.dc1.consul" in read_refusal(tmp_path / "mixed", consul, own["old1"])
+
+    new = {node: format_tls(ca.file, pair) for node, pair in pairs.items()}
+    runs = create_replacements(tmp_path / "new", consul, new, "-accept-broken-agents")
+    start_runs(stack, runs)
+    for run in runs:
+        run.finish(1)
+        assert re.search(r"\(1 cannot\):\s+- real: TLS handshake .* unknown authority", run.log()), run.log()
+        assert "complete" not in run.log()
+    assert not [key for key in consul.clients[1].http("GET", "/v1/kv/?keys") if "migration" in key]

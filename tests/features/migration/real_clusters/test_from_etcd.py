@@ -251,7 +251,8 @@ def renew_lease(client: Client, _number: int) -> bool:
 
 
 def test_members_with_tls_and_users_lose_nothing(tmp_path: Path, stack: contextlib.ExitStack) -> None:
-    cluster = Cluster(tmp_path, stack, Ca(tmp_path))
+    # The members trust only this intermediate CA.
+    cluster = Cluster(tmp_path, stack, Ca(tmp_path, "issuer", Ca(tmp_path)))
     cluster.start_members(2)
     learner, members = cluster.add_learner(), cluster.members
     enable_authentication(cluster)

@@ -16,6 +16,7 @@ from discovery.model.server_members import ALIVE, CAPABILITIES_TAG, parse_consul
 from discovery.validation.services import WAN_FEDERATION_KEY
 from discovery.validation.unsupported_fields import Finding, find_gaps, find_service_gaps
 
+from .certificates import find_certificate_problems
 from .plan import Plan
 
 # Releases of Consul whose requests our servers are known to serve.
@@ -35,9 +36,8 @@ _NEEDS_OUR_AGENT: Final = (
 def require_working_agents(plan: Plan, conversion: Conversion) -> None:
     """Reject the migration if an agent or a proxy would stop working. Raises `CommandError` and `RequestError`."""
     members = [*plan.server.list_members(), *plan.server.list_members(wan=True)]
-    if problems := find_problems(
-        members, plan.server.config, conversion, plan.options.ports, keeps_addresses=bool(plan.replaced)
-    ):
+    problems = find_problems(members, plan.server.config, conversion, plan.options.ports, keeps_addresses=bool(plan.replaced))
+    if problems := [*problems, *find_certificate_problems(plan)]:
         advice = "Correct this, or pass -accept-broken-agents."
         raise CommandError("\n  - ".join(("these would not continue to work with the new servers:", *problems)) + f"\n{advice}")
 

@@ -7,6 +7,7 @@ from typing import Final
 from discovery.api_client.client import RequestError
 from discovery.api_client.members import read_members
 from discovery.base.identifiers import join_host_port
+from discovery.cli.errors import CommandError
 from discovery.features.migration.takeover.decision import Decision, DecisionChannel
 from discovery.features.migration.takeover.report import print_detail, print_step
 from discovery.model.agent import MemberInfo
@@ -14,6 +15,7 @@ from discovery.model.server_members import ALIVE
 
 from .agents import require_working_agents
 from .client import format_gossip_address
+from .client_agents import ClientWatch
 from .new_server import ConsulReplacement
 from .plan import Plan
 from .takeover import Takeover
@@ -26,7 +28,7 @@ class ConsulSource:
     """Implementation of `steps.Source`."""
 
     program = "Consul"
-    repair_advice = 'restart the new servers with "agent", and use "join" with a client agent'
+    repair_advice = 'correct the cause, restart the new servers with "agent", and use "join" with a client agent'
 
     def __init__(self, plan: Plan, server: ConsulReplacement, takeover: Takeover, *, accepts_broken_agents: bool) -> None:
         self.size = plan.size
@@ -83,12 +85,17 @@ class ConsulSource:
     def switch(self, channel: DecisionChannel, *, is_coordinator: bool) -> None:
         if self._plan.replaced:
             self._switch_ports(channel, is_coordinator=is_coordinator)
-            return
-        if is_coordinator:
-            self._join_members()
-            self._remove_consul_servers()
-            channel.publish(Decision.SWITCH)
-        channel.confirm()
+        else:
+            if is_coordinator:
+                self._join_members()
+                self._remove_consul_servers()
+                channel.publish(Decision.SWITCH)
+            channel.confirm()
+        watch = ClientWatch(self._server, self._plan.options.ports.server, self.size)
+        if problems := watch.coordinate(self._clients) if is_coordinator else watch.follow():
+            if is_coordinator:
+                channel.clear()
+            raise CommandError(f"{problems}\n{self._server.name} continues to run as process {self._server.pid}.")
 
     def _switch_ports(self, channel: DecisionChannel, *, is_coordinator: bool) -> None:
         if is_coordinator:

@@ -9,6 +9,7 @@ from discovery.cli.errors import CommandError
 from discovery.cli.flags import Arguments
 from discovery.config.load import LoadedConfig, Sources, load
 from discovery.config.options import Options
+from discovery.daemon.certificates import REJECTION_ACTION
 from discovery.daemon.preflight import check_configuration, find_unusable_paths
 from discovery.daemon.route_address import load_with_address
 from discovery.features.etcd import commands as etcd_commands
@@ -36,9 +37,11 @@ def check_http_access(options: Options) -> Iterator[str]:
 def load_checked(features: Sequence[Feature], sources: Sources) -> tuple[Sources, LoadedConfig]:
     """Return the configuration with its final address, and print its warnings. Raises `ConfigError` and `CommandError`."""
     sources, loaded = load_with_address(features, sources, load(features, sources))
-    check_configuration(features, loaded)
+    contexts = check_configuration(features, loaded)
     if unusable := list(find_unusable_paths(loaded)):
         raise CommandError("\n  - ".join(("create these paths as root, and give them to the user of this command:", *unusable)))
+    if contexts.rejection:
+        raise CommandError(f"the other agents could not use the new server. {contexts.rejection} {REJECTION_ACTION}")
     for warning in loaded.warnings:
         print_detail(f"Warning: {warning}")
     return sources, loaded

@@ -14,11 +14,11 @@ from discovery.cli.errors import CommandError
 from .new_server import NewServer
 from .polling import is_closed
 
-_PREFIX: Final = "/v1/kv/_discovery-migration/"
-_DECISION: Final = f"{_PREFIX}decision"
-_CONFIRMATIONS: Final = f"{_PREFIX}confirmed/"
-_QUESTION: Final = f"{_PREFIX}question"
-_REPORTS: Final = f"{_PREFIX}reports/"
+PREFIX: Final = "/v1/kv/_discovery-migration/"
+_DECISION: Final = f"{PREFIX}decision"
+_CONFIRMATIONS: Final = f"{PREFIX}confirmed/"
+_QUESTION: Final = f"{PREFIX}question"
+_REPORTS: Final = f"{PREFIX}reports/"
 
 
 class Decision(StrEnum):
@@ -108,9 +108,9 @@ class DecisionChannel:
     def _is_confirmed(self) -> bool:
         if any(map(is_closed, self._peers)):
             return True
-        keys = self._server.client.get(_PREFIX, {"keys": True, "stale": True}, accept=(200, 404))
+        keys = self._server.client.get(PREFIX, {"keys": True, "stale": True}, accept=(200, 404))
         return keys.status == 404 or sum(f"/v1/kv/{key}".startswith(_CONFIRMATIONS) for key in keys.json()) >= len(self._peers)
 
     def clear(self) -> None:
         """Delete the keys. Call this after `confirm`."""
-        self._server.wait_until(lambda: self._server.client.delete(_PREFIX, params={"recurse": True}), "a leader")
+        self._server.wait_until(lambda: self._server.client.delete(PREFIX, params={"recurse": True}), "a leader")
