@@ -57,11 +57,12 @@ class Endpoint(NamedTuple):
 
     def move_to(self, authority: str) -> Endpoint:
         """Return the endpoint of another agent, with the same credentials. Raises `EndpointError`."""
-        address = authority.partition("/")[0]
+        address = authority.partition("/")[0].removesuffix(":")
         # As in Go, the last group of an IPv6 address without brackets is the port. That is what `$HOST_IP:8500` gives.
         has_bare_ipv6 = address.count(":") > 1 and "[" not in address
+        default_port = 443 if self.tls else 80
         try:
-            host, port = split_host_port(address, None if has_bare_ipv6 else 443 if self.tls else 80)
+            host, port = split_host_port(address, None if has_bare_ipv6 else default_port)
             host.encode("idna")
             if ":" in host:
                 parse_ip(host)

@@ -86,10 +86,8 @@ def split_host_port(address: str, default_port: int | None = None) -> tuple[str,
     An IPv6 address needs brackets only before an optional port. `urlsplit` would reject `[10.0.0.1]:80`, which Go accepts.
     """
     host, colon, port = address.rpartition(":")
-    if default_port is not None:
-        if not colon or "]" in port or (":" in host and not host.endswith("]")):
-            return address.strip("[]"), default_port
-        port = port or str(default_port)
+    if default_port is not None and (not colon or "]" in port or (":" in host and not host.endswith("]"))):
+        return address.strip("[]"), default_port
     if not (colon and port.isdecimal() and int(port) <= MAX_PORT):
         raise ValueError(f"{address!r} is not a valid address, expected host:port with a port up to {MAX_PORT}")
     return host.strip("[]"), int(port)

@@ -145,12 +145,3 @@ def strip_brackets(text: str) -> str:
 def is_unspecified(address: str) -> bool:
     """Return whether `address` stands for all interfaces (`0.0.0.0` or `::`)."""
     return is_ip(address) and ipaddress.ip_address(strip_brackets(address)).is_unspecified
-
-
-def split_recursor(text: str) -> tuple[str, str]:
-    """Split the address of a DNS recursor into its host and the rest. For a valid address, the rest is `:port` or empty."""
-    if text.startswith("["):
-        host, _, rest = text[1:].partition("]")
-        return host, rest
-    host, colon, port = text.partition(":")
-    return (host, colon + port) if text.count(":") == 1 else (text, "")

@@ -9,10 +9,10 @@ from typing import Final
 
 import msgspec
 
-from discovery.base.identifiers import join_host_port
+from discovery.base.identifiers import join_host_port, split_host_port
 from discovery.model.settings.value_types import ValueType
 
-from .addresses import UNIX_PREFIX, is_ip, split_recursor
+from .addresses import UNIX_PREFIX, is_ip
 from .decode import Settings
 from .options import Options
 from .schema import known_keys
@@ -71,7 +71,7 @@ def resolve_recursors(options: Options, warnings: list[str]) -> Options:
     """Replace host names in `recursors` by an address, preferably of IPv4. Omit unknown names, and add to `warnings`."""
     recursors = []
     for recursor in options.recursors:
-        host, port = split_recursor(recursor)
+        host, port = split_host_port(recursor, 53)
         if is_ip(host):
             recursors.append(recursor)
             continue
@@ -80,5 +80,5 @@ def resolve_recursors(options: Options, warnings: list[str]) -> Options:
         except (OSError, ValueError) as error:
             warnings.append(f"recursors: {host} is not used, because it can't be resolved: {error}. Reload to try again")
         else:
-            recursors.append(join_host_port(address, int(port[1:] or 53)))
+            recursors.append(join_host_port(address, port))
     return msgspec.structs.replace(options, recursors=tuple(recursors))

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Final
 lazy from logging.handlers import SysLogHandler
 
-from discovery.base.identifiers import join_host_port
+from discovery.base.identifiers import join_host_port, split_host_port
 from discovery.model.records import Weights
 from discovery.model.settings.sections import Limits
 from discovery.model.settings.value_types import ValueType
@@ -20,7 +20,7 @@ from discovery.syntax.byte_sizes import parse_size
 from discovery.validation.dns_names import MAX_LABEL_BYTES, parse_name
 from discovery.validation.services import validate_metadata, validate_weights
 
-from .addresses import UNIX_PREFIX, is_ip, is_unspecified, split_recursor
+from .addresses import UNIX_PREFIX, is_ip, is_unspecified
 from .audit import read_audit_sinks
 from .decode import Settings
 from .error_collector import ErrorCollector
@@ -375,12 +375,13 @@ def _find_recursor_problem(text: str) -> str:
     """Return why `text` is not the address of a recursor, or an empty string."""
     if text.startswith(UNIX_PREFIX):
         return f"DNS Recursors cannot be unix sockets: {text}"
-    host, port = split_recursor(text)
+    try:
+        host, port = split_host_port(text, 53)
+    except ValueError:
+        return f"Invalid recursor address: {text} has no valid port"
     if not (is_ip(host) or _HOST_NAME.fullmatch(host)):
         return f"Invalid recursor address: {text} is not an IP address or a host name, with an optional :port"
-    if port and not (port[0] == ":" and port[1:].isdecimal() and 0 < int(port[1:]) < 65536):
-        return f"Invalid recursor address: {text} has no valid port"
-    return ""
+    return "" if port else f"Invalid recursor address: {text} has no valid port"
 
 
 def _validate_ports(options: Options, errors: ErrorCollector) -> None:

@@ -23,6 +23,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from discovery.base.identifiers import split_host_port
 from discovery.config.address_templates.interfaces import InterfaceAddress, IpAddress, list_interfaces
 from discovery.config.addresses import is_ip, is_unspecified
 from discovery.config.cloud_join import is_cloud_join
@@ -30,7 +31,6 @@ from discovery.config.load import LoadedConfig, Sources, load
 from discovery.config.options import Options, Ports
 from discovery.config.sources.tree import ConfigError
 from discovery.gossip.snapshot import Snapshot
-from discovery.membership.pool import split_address
 from discovery.model.feature import Feature
 from discovery.storage.files import atomic_write, read_surviving_text
 from discovery.tasks.resolver import get_family
@@ -147,7 +147,7 @@ def list_servers(options: Options) -> list[str]:
     for address in (*options.retry_join, *options.start_join):
         with suppress(ValueError):
             if not is_cloud_join(address):
-                hosts.append(split_address(address, 0)[0])
+                hosts.append(split_host_port(address, 0)[0])
     return hosts
 
 

@@ -3,6 +3,7 @@
 import ipaddress
 from functools import lru_cache
 
+from discovery.base.identifiers import split_host_port
 from discovery.model.records import Locality
 from discovery.model.settings.sections import DnsConfig
 from discovery.syntax.duration import Duration
@@ -93,16 +94,10 @@ def parse_ttl(text: str) -> int:
 
 def parse_recursor(text: str) -> tuple[str, int]:
     """Parse `ip`, `ip:port` or `[ip6]:port` into host and port. Raises `ValueError`, also for an unspecified address."""
-    host = text
-    port = str(_DNS_PORT)
-    if text.startswith("["):
-        host, _, rest = text[1:].partition("]")
-        port = rest.removeprefix(":") or port
-    elif text.count(":") == 1:
-        host, _, port = text.partition(":")
+    host, port = split_host_port(text, _DNS_PORT)
     address = ipaddress.ip_address(host)
     if address.is_unspecified:
         raise ValueError(f"recursor {text} is an unspecified address, expected the address of a DNS server")
-    if not port.isdecimal() or not 0 < int(port) < 65536:
+    if not port:
         raise ValueError(f"recursor {text} has an invalid port, expected a number from 1 to 65535")
-    return str(address), int(port)
+    return str(address), port

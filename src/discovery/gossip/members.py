@@ -13,10 +13,12 @@ import random
 from collections.abc import Callable, Iterator
 from enum import Enum, auto
 from functools import lru_cache
-from ipaddress import IPv6Address, ip_address
+from ipaddress import ip_address
 from typing import Final
 
 import msgspec
+
+from discovery.base.identifiers import parse_ip
 
 from .codec import MalformedMessage
 from .messages import Alive, Dead, NodeRecord, NodeState, Suspect
@@ -56,10 +58,7 @@ def format_ip(addr: bytes) -> str:
     """Return an IP address of 4 or 16 bytes as text. An IPv4-mapped IPv6 address becomes IPv4. Raises `MalformedMessage`."""
     if len(addr) not in IP_SIZES:
         raise MalformedMessage(f"IP address has {len(addr)} bytes, expected 4 or 16")
-    address = ip_address(addr)
-    if isinstance(address, IPv6Address) and address.ipv4_mapped is not None:
-        return str(address.ipv4_mapped)
-    return str(address)
+    return str(parse_ip(addr))
 
 
 @lru_cache(maxsize=4096)

@@ -5,7 +5,10 @@ last line about a subject is the valid one. Names may contain spaces, so the add
 """
 
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from typing import Final
+
+from discovery.base.identifiers import get_host, split_host_port
 
 from .events import Event, MemberFailed, MemberJoined, MemberLeft, MemberMoved, MemberReaped
 from .members import Address
@@ -50,9 +53,9 @@ class Snapshot:
 
     def _read_alive(self, rest: str) -> None:
         name, _, location = rest.rpartition(" ")
-        host, _, port = location.rpartition(":")
-        if name and host and port.isdigit():
-            self.nodes[name] = (host.strip("[]"), int(port))
+        if name and get_host(location):
+            with suppress(ValueError):
+                self.nodes[name] = split_host_port(location)
 
     def record(self, event: Event) -> list[str]:
         """Apply an event and return the new lines for the file."""

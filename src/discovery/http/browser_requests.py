@@ -17,8 +17,10 @@ from typing import Final
 
 from multidict import CIMultiDictProxy
 
+from discovery.base.identifiers import split_host_port
+
 _ORIGIN: Final = re.compile(r"(https?)://([^/?#@\s]+)")
-_DEFAULT_PORTS: Final = {"http": "80", "https": "443"}
+_DEFAULT_PORTS: Final = {"http": 80, "https": 443}
 _OWN_SITE: Final = frozenset({"same-origin", "none"})
 """Values of `Sec-Fetch-Site` for requests of pages of the same origin, and for those that the user started."""
 _ANY: Final = "*"
@@ -82,7 +84,7 @@ class BrowserRequests:
         if name in ("localhost", self._node_name) or name.endswith(self._domains):
             return True
         try:
-            ipaddress.ip_address(name.strip("[]"))
+            ipaddress.ip_address(name)
         except ValueError:
             return False
         return True
@@ -94,14 +96,11 @@ def _is_origin_of(origin: str, host: str) -> bool:
     if parts is None:
         return False
     scheme, authority = parts.groups()
-    page_name, page_port = _split_port(authority)
-    name, port = _split_port(host)
-    default = _DEFAULT_PORTS[scheme]
-    return (page_name, page_port or default) == (name, port or default)
+    return _split_port(authority, _DEFAULT_PORTS[scheme]) == _split_port(host, _DEFAULT_PORTS[scheme])
 
 
-def _split_port(authority: str) -> tuple[str, str]:
-    name, colon, port = authority.rpartition(":")
-    if colon and port.isdigit():
-        return name, port
-    return authority, ""
+def _split_port(authority: str, default_port: int = 0) -> tuple[str, int]:
+    try:
+        return split_host_port(authority, default_port)
+    except ValueError:
+        return authority, default_port

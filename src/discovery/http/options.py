@@ -3,6 +3,7 @@
 import ipaddress
 from functools import lru_cache
 
+from discovery.base.identifiers import parse_ip
 from discovery.model.blocking_waits import DEFAULT_WAIT_SECONDS, draw_wait
 from discovery.model.records import Locality
 from discovery.model.settings.sections import HttpConfig, Limits
@@ -66,9 +67,7 @@ class HttpOptions(HttpConfig, frozen=True, kw_only=True):
 
 @lru_cache(maxsize=4096)
 def _is_in_networks(client_address: str, networks: tuple[str, ...]) -> bool:
-    address = ipaddress.ip_address(client_address.partition("%")[0])
-    if isinstance(address, ipaddress.IPv6Address) and address.ipv4_mapped:
-        address = address.ipv4_mapped
+    address = parse_ip(client_address)
     return any(address in _parse_network(network) for network in networks)
 
 

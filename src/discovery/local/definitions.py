@@ -3,14 +3,13 @@
 Source: Consul HTTP API documentation (`agent/service/register`, `agent/check/register`).
 """
 
-import ipaddress
 from collections.abc import Iterator
 from typing import Final
 
 import msgspec
 
 from discovery.base.errors import InvalidRequest
-from discovery.base.identifiers import fold
+from discovery.base.identifiers import fold, parse_ip
 from discovery.model.definitions import CheckSpec, ServiceSpec
 from discovery.model.mesh.virtual_ips import without_virtual_ips
 from discovery.model.records import (
@@ -130,10 +129,9 @@ def _tagged_addresses(spec: ServiceSpec) -> dict[str, ServiceAddress] | None:
 def _find_ip_version(text: str) -> int:
     """Return 4, 6, or 0 if `text` is not an IP address. An IPv4 address in the notation of IPv6 counts as IPv4, as in DNS."""
     try:
-        address = ipaddress.ip_address(text)
+        return parse_ip(text).version
     except ValueError:
         return 0
-    return 6 if isinstance(address, ipaddress.IPv6Address) and address.ipv4_mapped is None else 4
 
 
 def find_problems(definition: NodeService | CheckSpec) -> Iterator[str]:

@@ -19,6 +19,7 @@ from typing import Final
 import msgspec
 
 from discovery.base.errors import RequestFailed
+from discovery.base.identifiers import split_host_port
 from discovery.base.limits import ClientQuota
 from discovery.gossip.events import (
     Event,
@@ -357,7 +358,7 @@ class GossipPool:
             return [], f"Failed to resolve {address}: {error}"
 
     async def _resolve(self, address: str) -> list[Address]:
-        host, port = split_address(address, self._require_core().local_member().port)
+        host, port = split_host_port(address, self._require_core().local_member().port)
         try:
             return [(str(ip_address(host)), port)]
         except ValueError:
@@ -720,17 +721,6 @@ def _format_lookup_error(address: str, error: OSError) -> str:
     host = address.partition(":")[0]
     unknown = isinstance(error, socket.gaierror) and error.errno == socket.EAI_NONAME
     return f"lookup {host}: {'no such host' if unknown else (error.strerror or str(error)).lower()}"
-
-
-def split_address(address: str, default_port: int) -> tuple[str, int]:
-    """Split an address into host and port. Raises `ValueError`."""
-    if address.startswith("["):
-        host, _, rest = address[1:].partition("]")
-        return host, int(rest.removeprefix(":") or default_port)
-    if address.count(":") != 1:
-        return address, default_port
-    host, _, port = address.partition(":")
-    return host, int(port)
 
 
 def _to_record(coordinate: GossipCoordinate) -> Coordinate:

@@ -10,7 +10,7 @@ replies at its current address, a new one has to wait, unless the Raft configura
 from collections.abc import Callable, Iterable
 from typing import Final
 
-from discovery.base.identifiers import Address, ServerId
+from discovery.base.identifiers import Address, ServerId, get_host
 from discovery.model.server_members import ALIVE, LEAVING, Member, parse_server
 from discovery.raft.messages import Configuration
 
@@ -96,7 +96,7 @@ class ServerAddresses:
     def find_hosts(self, server_id: ServerId) -> set[str]:
         """Return the hosts at which gossip or the Raft configuration knows a server. Empty if it is unknown."""
         addresses = (self._gossiped.get(server_id), self._configured.get(server_id) or self._untrusted.get(server_id))
-        return {address.rpartition(":")[0].strip("[]") for address in addresses if address}
+        return {get_host(address) for address in addresses if address}
 
     def is_known_host(self, host: str) -> bool:
         """Return whether a server at this host is in the Raft configuration, or runs according to gossip."""

@@ -22,7 +22,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
-from discovery.base.identifiers import Address, ServerId
+from discovery.base.identifiers import Address, ServerId, get_host
 from discovery.model.rpc.methods import STATUS_PING
 from discovery.model.rpc.requests import PingRequest
 from discovery.model.server_members import id_of
@@ -78,7 +78,7 @@ class NetworkWatch:
     def _ping_voters(self, on_ack: Callable[[ServerId], None]) -> None:
         for voter in self._list_other_voters():
             # The host comes from Raft, because gossip may have forgotten the voter or list an impostor.
-            host = self.address_of(voter).rpartition(":")[0].strip("[]")
+            host = get_host(self.address_of(voter))
             member = next((each for each in self.gossip.members() if each.address == host and id_of(each) == voter), None)
             for _ in range(_GOSSIP_PINGS):
                 self.gossip.ping(host, member.port if member else None, partial(on_ack, voter))

@@ -11,7 +11,7 @@ from typing import Final
 
 from discovery.base.backoff import Backoff
 from discovery.base.bounded_map import BoundedMap
-from discovery.base.identifiers import Address, join_host_port, split_child_address
+from discovery.base.identifiers import Address, join_host_port, split_child_address, split_host_port
 from discovery.tasks import runtime
 
 from .connection import WRITE_TIMEOUT_SECONDS, Connection, log_tls_failure
@@ -165,7 +165,6 @@ class Dialer:
 
     async def find_open_addresses(self, address: str, *, timeout: float) -> list[Address]:
         """Return each `ip:port` of `host:port` that accepts a connection within `timeout` seconds."""
-        host, _, port = address.rpartition(":")
         accepting: list[Address] = []
 
         async def attempt(target: Address) -> None:
@@ -173,17 +172,21 @@ class Dialer:
                 (await self._connect(target)).close()
                 accepting.append(target)
 
-        with suppress(OSError, UnicodeError):
+        with suppress(OSError, ValueError):
+            host, port = split_host_port(address)
             async with asyncio.timeout(timeout):
-                found = await asyncio.get_running_loop().getaddrinfo(host.strip("[]"), port, type=socket.SOCK_STREAM)
-                await asyncio.gather(*(attempt(join_host_port(str(each[4][0]), int(port))) for each in found))
+                found = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
+                await asyncio.gather(*(attempt(join_host_port(str(each[4][0]), port)) for each in found))
         return accepting
 
     async def _connect(self, address: str) -> socket.socket:
         loop = asyncio.get_running_loop()
         server, process, _ = split_child_address(address)
-        host, _, port = server.rpartition(":")
-        family, kind, protocol, _, target = (await loop.getaddrinfo(host.strip("[]"), port, type=socket.SOCK_STREAM))[0]
+        try:
+            host, port = split_host_port(server)
+        except ValueError as error:
+            raise OSError(error) from None
+        family, kind, protocol, _, target = (await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM))[0]
         sock = socket.socket(family, kind, protocol)
         try:
             configure_socket(sock)

@@ -27,6 +27,7 @@ import msgspec
 lazy from cryptography import x509
 
 from discovery.base.bounded_map import BoundedMap
+from discovery.base.identifiers import get_host
 from discovery.syntax.pem import load_certificate
 from discovery.tasks import runtime
 from discovery.tls_contexts import create_context, list_ca_files, load_cas, load_key_pair, provide_file
@@ -264,7 +265,7 @@ class Tls:
     def expected_name(self, address: str, datacenter: str | None) -> str:
         """Return the name that the certificate of the server at `ip:port` is expected to have. It may be the IP address."""
         if self._options.verify_server_address and not self._options.verify_server_hostname:
-            return address.rpartition(":")[0].strip("[]")
+            return get_host(address)
         return self.server_name(datacenter)
 
     @property

@@ -8,7 +8,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from discovery.base.identifiers import Address, ServerId
+from discovery.base.identifiers import Address, ServerId, split_host_port
 from discovery.cli.action import Action
 from discovery.cli.errors import CommandError, UsageError
 from discovery.cli.flags import Arguments, Flag, FlagType
@@ -133,9 +133,8 @@ def _create_plan(args: Arguments) -> RecoveryPlan:
 
 
 def _is_reachable(address: str) -> bool:
-    host, _, port = address.rpartition(":")
     try:
-        with socket.create_connection((host.strip("[]"), int(port)), timeout=_CONNECT_TIMEOUT):
+        with socket.create_connection(split_host_port(address), timeout=_CONNECT_TIMEOUT):
             return True
     except OSError, ValueError:
         return False

@@ -13,6 +13,7 @@ from typing import Final
 from discovery.acl.identities import INITIAL_POLICIES
 from discovery.api_client.client import Client, RequestError, StatusError
 from discovery.base.error_kinds import ErrorKind
+from discovery.base.identifiers import get_host
 from discovery.cli.flags import program_name
 from discovery.cli.init.cluster_files import RECORD_FILE, is_ip
 from discovery.cli.init.cluster_tokens import HostToken
@@ -120,7 +121,7 @@ class Comparison:
         names = {host: list_server_names(host) for host in hosts}
         found = set[str]()
         for server in reply["Servers"]:
-            address = server["Address"].rpartition(":")[0].strip("[]")
+            address = get_host(server["Address"])
             matching = {host for host in hosts if names[host] & {address, server["Node"]}}
             found |= matching
             if not matching:

@@ -9,11 +9,11 @@ That time is the servers': the agent's own clock may be wrong, or may jump. So t
 import asyncio
 from collections.abc import Callable, Collection, Container, Iterable
 from functools import lru_cache, partial
-from ipaddress import ip_address
 from typing import Final
 
 from msgspec.structs import replace
 
+from discovery.base.identifiers import parse_ip
 from discovery.model.lookups import Use
 from discovery.tasks import runtime
 
@@ -123,9 +123,8 @@ class Counter:
 def _name_client(own_addresses: Container[str], address: str) -> str:
     """Return an IP address in its usual spelling, or an empty text for a client on this machine."""
     try:
-        parsed = ip_address(address.partition("%")[0])
+        parsed = parse_ip(address)
     except ValueError:
         # A client on a Unix socket.
         return ""
-    parsed = getattr(parsed, "ipv4_mapped", None) or parsed
     return "" if parsed.is_loopback or str(parsed) in own_addresses else str(parsed)

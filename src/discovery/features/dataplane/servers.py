@@ -5,7 +5,7 @@ from contextlib import suppress
 from typing import Final
 
 from discovery.base.errors import NoLeader
-from discovery.membership.pool import split_address
+from discovery.base.identifiers import split_host_port
 from discovery.model.server_members import ALIVE
 from discovery.server.context import ServerContext
 from discovery.state.store import StateStore
@@ -86,7 +86,7 @@ class ServerWatch:
         rows: dict[bool, list[m.Server]] = {False: [], True: []}
         for each in sorted(configuration.servers, key=lambda each: each.id):
             if (member := alive.get(each.id)) or not sees_majority:
-                host, build = (member.host, member.build) if member else (split_address(each.address, 0)[0], "")
+                host, build = (member.host, member.build) if member else (split_host_port(each.address, 0)[0], "")
                 node = store.catalog.nodes.find_by_id(each.id)
                 wan_address = (node.tagged_addresses or {}).get("wan") if node else None
                 for is_wan, address in ((False, host), (True, wan_address or host)):

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from discovery.base.error_kinds import OUTAGE_KINDS, ErrorKind
 from discovery.base.error_texts import find_kind
 from discovery.base.errors import DiscoveryError
+from discovery.base.identifiers import parse_ip
 from discovery.config.address_templates.interfaces import list_interfaces
 from discovery.daemon.features import AgentContext
 from discovery.local.checks.open_connection import address_rule
@@ -169,12 +170,12 @@ class LocalAddresses:
     """
 
     def __init__(self, advertised: Iterable[str], allowed_networks: Iterable[str]) -> None:
-        self._advertised = set(map(_parse_address, advertised))
+        self._advertised = set(map(parse_ip, advertised))
         self._allowed = [ipaddress.ip_network(text, strict=False) for text in allowed_networks]
 
     def find_refusal(self, ip: str) -> str | None:
         """Return why an external check may not connect to the IP address `ip`, or None if it may."""
-        address = _parse_address(ip)
+        address = parse_ip(ip)
         if any(address in network for network in self._allowed):
             return None
         if (
@@ -184,11 +185,6 @@ class LocalAddresses:
         ):
             return f"{address} is local to the agent that runs this check, and is not in its external_checks_allow_local"
         return None
-
-
-def _parse_address(ip: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address:
-    address = ipaddress.ip_address(ip.partition("%")[0])
-    return (address.ipv4_mapped or address) if isinstance(address, ipaddress.IPv6Address) else address
 
 
 @asynccontextmanager

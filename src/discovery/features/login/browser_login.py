@@ -1,5 +1,6 @@
 """`login -type=oidc`: a login in the browser, whose result arrives at a listener of the command."""
 
+import contextlib
 import os
 import queue
 import secrets
@@ -13,6 +14,7 @@ from typing import Any, Final
 from urllib.parse import parse_qsl, urlsplit
 
 from discovery.api_client.client import Client
+from discovery.base.identifiers import join_host_port, split_host_port
 from discovery.cli.errors import CommandError
 
 _PATH: Final = "/oidc/callback"
@@ -56,16 +58,18 @@ class _Handler(BaseHTTPRequestHandler):
 
 def log_in(client: Client, method: str, meta: object, address: str) -> Any:
     """Return the new token. `address` is that of the listener. Raises `CommandError` and `RequestError`."""
-    host, _, port = address.rpartition(":")
-    if not (host and port.isdecimal() and int(port) < 1 << 16):
+    host = ""
+    with contextlib.suppress(ValueError):
+        host, port = split_host_port(address)
+    if not host:
         raise CommandError(f"Invalid -oidc-callback-listen-addr {address!r}, expected HOST:PORT")
     try:
-        listener = _Listener(host.strip("[]"), int(port))
+        listener = _Listener(host, port)
     except OSError as error:
         raise CommandError(f"Error listening on {address}: {error.strerror}. Change -oidc-callback-listen-addr.") from None
     common = {"AuthMethod": method, "ClientNonce": secrets.token_hex(32)}
     with listener:
-        redirect_uri = f"http://{host}:{listener.server_address[1]}{_PATH}"
+        redirect_uri = f"http://{join_host_port(host, listener.server_address[1])}{_PATH}"
         url = client.post("/v1/acl/oidc/auth-url", {**common, "RedirectURI": redirect_uri, "Meta": meta}).json()["AuthURL"]
         listener.state = dict(parse_qsl(urlsplit(url).query))["state"]
         response = _wait_for_redirect(listener, url)

@@ -6,6 +6,7 @@ import ssl
 from collections.abc import Sequence
 from typing import Final
 
+from discovery.base.identifiers import split_host_port
 from discovery.tls_contexts import create_context, load_cas
 from discovery.transport.dialer import configure_socket
 from discovery.transport.grpc.client import ClientCall
@@ -61,8 +62,7 @@ def _create_context(server_name: str, roots: Sequence[str]) -> ssl.SSLContext:
 async def _connect(address: str, server_name: str, context: ssl.SSLContext) -> ClientCall:
     """Connect to the first IP address of the host that accepts a connection. Raises `OSError`."""
     loop = asyncio.get_running_loop()
-    host, _, port = address.rpartition(":")
-    targets = list(await loop.getaddrinfo(host.strip("[]"), port, type=socket.SOCK_STREAM))
+    targets = list(await loop.getaddrinfo(*split_host_port(address), type=socket.SOCK_STREAM))
     while True:
         family, kind, protocol, _, target = targets.pop(0)
         sock = socket.socket(family, kind, protocol)

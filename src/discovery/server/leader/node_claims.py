@@ -27,7 +27,7 @@ It would not be enough to protect only the nodes of live members, because a fals
 
 from collections.abc import Callable, Iterable
 
-from discovery.base.identifiers import Address, ServerId, fold, normalize_host
+from discovery.base.identifiers import Address, ServerId, fold, normalize_host, split_host_port
 from discovery.model.agentless import has_agent
 from discovery.model.records import SERF_CHECK_ID, Node, is_registered_by_agent
 from discovery.model.server_members import ALIVE, Member, id_of, parse_server
@@ -62,8 +62,8 @@ class NodeClaims:
             return False
         if (address := self._find_replying(ServerId(node.id))) is not None:
             server = parse_server(member)
-            (host, _, port) = address.rpartition(":")
-            if server is None or (server.id, server.host, server.port) != (node.id, normalize_host(host), int(port)):
+            host, port = split_host_port(address)
+            if server is None or (server.id, server.host, server.port) != (node.id, normalize_host(host), port):
                 return False
         is_registered = is_registered_by_agent(node.meta)
         if address is None and is_registered and not _matches_registration(member, node):

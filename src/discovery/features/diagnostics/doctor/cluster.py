@@ -6,6 +6,7 @@ from typing import Any, Final
 from discovery.api_client.client import RequestError, StatusError
 from discovery.base.error_kinds import ErrorKind
 from discovery.base.error_texts import reports_closed_port, reports_unreachable_server
+from discovery.base.identifiers import split_host_port
 from discovery.cli.commands.operator import describe_problems
 from discovery.cli.commands.operator_replication import REPLICATION_PATH, advise_consent, has_problem
 from discovery.cli.commands.operator_state import advise_repair
@@ -13,7 +14,6 @@ from discovery.config.options import Ports
 from discovery.daemon.monitors.client_problems import NEW_CLUSTER
 from discovery.features.diagnostics.blocking_calls import map_in_parallel
 from discovery.features.diagnostics.connections import try_connections
-from discovery.membership.pool import split_address
 from discovery.model.records import COMMITS_STALLED
 from discovery.model.rpc.state_comparison import AGREES, DIFFERS, UNKNOWN
 from discovery.model.server_members import PROBLEMS_TAG, SYNC_REJECTED, is_read_replica
@@ -207,7 +207,7 @@ def _explain_missing_leader(target: Target) -> Finding:
         if reports_unreachable_server(reason):
             action = "Start the server that cannot be reached. If it is running, open that TCP port in its firewall."
         return Finding(Level.ERROR, f"{text} The servers have not formed a cluster.", action)
-    errors = try_connections(split_address(peer, Ports().server) for peer in peers)
+    errors = try_connections(split_host_port(peer, Ports().server) for peer in peers)
     if missing := [peer for peer, error in zip(peers, errors, strict=True) if error]:
         return Finding(
             Level.ERROR,

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from discovery.api_client.members import Member
-from discovery.base.identifiers import join_host_port
+from discovery.base.identifiers import join_host_port, split_host_port
 from discovery.config.cloud_join import is_cloud_join
 from discovery.config.options import Options
 from discovery.daemon.gossip import keyring
@@ -19,7 +19,6 @@ from discovery.gossip.codec import encode, unpack
 from discovery.gossip.messages import Ack, Kind, Ping
 from discovery.gossip.packets import PacketCodec
 from discovery.gossip.security import Keyring, Protection
-from discovery.membership.pool import split_address
 
 from .findings import SUBJECTS, Finding, Findings, Level, format_names
 from .target import Target
@@ -92,7 +91,7 @@ def _check_lan_keys(target: Target, options: Options) -> Findings:
     for host in (*options.retry_join, *options.start_join):
         try:
             if not is_cloud_join(host):
-                addresses.add(split_address(host, options.ports.serf_lan))
+                addresses.add(split_host_port(host, options.ports.serf_lan))
         except ValueError:
             yield Finding(Level.ERROR, f"The join address {host} is invalid.", "Write it as host or host:port.")
     peers = sorted(addresses - {(options.advertise_addr, options.ports.serf_lan)})

@@ -8,12 +8,11 @@ from typing import Final, NamedTuple
 
 from discovery.api_client.members import Member, parse_member
 from discovery.base.error_texts import reports_closed_port
-from discovery.base.identifiers import join_host_port
+from discovery.base.identifiers import join_host_port, split_host_port
 from discovery.config.addresses import UNIX_PREFIX
 from discovery.config.cloud_join import is_cloud_join
 from discovery.config.options import Options
 from discovery.features.diagnostics.connections import try_connections
-from discovery.membership.pool import split_address
 
 from .findings import SUBJECTS, Finding, Findings, Level, format_names
 from .target import Target
@@ -124,7 +123,7 @@ def _check_join_addresses(options: Options) -> Findings:
         # The check of gossip reports invalid addresses.
         with suppress(ValueError):
             if not is_cloud_join(address):
-                host, gossip_port = split_address(address, options.ports.serf_lan)
+                host, gossip_port = split_host_port(address, options.ports.serf_lan)
                 servers.append(Member(name="", addr=host, port=gossip_port, tags={"port": str(port)}))
     for server, error, gossip_error in _try_servers(servers):
         if error and not gossip_error:

@@ -11,12 +11,12 @@ from typing import Final
 from discovery.acl.identity import PermissionDenied
 from discovery.base.backoff import Backoff
 from discovery.base.errors import DiscoveryError, InvalidRequest, RequestFailed
-from discovery.base.identifiers import Address, join_host_port
+from discovery.base.identifiers import Address, join_host_port, split_host_port
 from discovery.config.cloud_join import is_cloud_join
 from discovery.features.etcd.schema import ETCD_GOSSIP_KEY, GossipKey
 from discovery.features.etcd.settings.peers import find_peer_port
 from discovery.gossip.security import KeyRefused
-from discovery.membership.pool import GossipPool, split_address
+from discovery.membership.pool import GossipPool
 from discovery.server.context import ServerContext
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 
@@ -71,7 +71,7 @@ class GossipKeys:
     def _list_join_addresses(self) -> set[Address]:
         """Return where the members in `retry_join` may have their server port: as etcd's settings imply, or like this server."""
         options = self._server.agent_options
-        joins = (split_address(entry, options.ports.serf_lan) for entry in options.retry_join if not is_cloud_join(entry))
+        joins = (split_host_port(entry, options.ports.serf_lan) for entry in options.retry_join if not is_cloud_join(entry))
         return {
             Address(join_host_port(host, port))
             for host, gossip_port in joins

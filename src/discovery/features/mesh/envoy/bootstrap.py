@@ -5,8 +5,8 @@ import re
 from collections.abc import Iterator, Mapping
 from string import Template
 from typing import Final, NamedTuple
-from urllib.parse import urlsplit
 
+from discovery.base.identifiers import split_host_port
 from discovery.syntax.duration import Duration
 
 from .clusters import build_static_cluster
@@ -64,14 +64,8 @@ def parse_address(text: str, default_host: str = LOOPBACK) -> Json:
 
 def split_address(text: str, default_host: str) -> tuple[str, int]:
     """Return the host and port of `[scheme://][host]:port`. Raises `ValueError`."""
-    try:
-        parts = urlsplit(text if "://" in text else f"//{text}")
-        port = parts.port
-    except ValueError:
-        port = None
-    if port is None:
-        raise ValueError(f"{text!r} is not a valid address, expected host:port")
-    return LOOPBACK if parts.hostname == "localhost" else parts.hostname or default_host, port
+    host, port = split_host_port(text.split("://")[-1].partition("/")[0])
+    return LOOPBACK if host.lower() == "localhost" else host or default_host, port
 
 
 def build_bootstrap(inputs: Bootstrap) -> Json:

@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 
-from discovery.base.identifiers import join_host_port
+from discovery.base.identifiers import get_host, join_host_port
 from discovery.syntax.field_names import get_key
 
 LOOPBACK: Final = "127.0.0.1"
@@ -54,8 +54,7 @@ class Settings(NamedTuple):
 
 def parse_address(text: str, default_host: str) -> Address:
     """Parse `host:port`, `:port` or `port`."""
-    host, _, port = text.rpartition(":")
-    return Address(host.strip("[]") or default_host, _parse_port(port))
+    return Address(get_host(text) or default_host, _parse_port(text.split(":")[-1]))
 
 
 def _parse_port(value: object) -> int:

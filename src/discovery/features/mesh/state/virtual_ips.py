@@ -7,14 +7,13 @@ server thus has the leader's table, or none. Older releases apply the same comma
 
 from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
-from ipaddress import IPv6Address, ip_address
 from itertools import islice
 from typing import Final
 
 from msgspec.structs import replace
 
 from discovery.base.errors import InvalidRequest
-from discovery.base.identifiers import fold
+from discovery.base.identifiers import fold, parse_ip
 from discovery.features.mesh.schema import VIRTUAL_NETWORK, VirtualIpChange, VirtualIpCursor
 from discovery.model.mesh.config_entries import SERVICE_INTENTIONS, WILDCARD
 from discovery.model.mesh.service_kinds import CONNECT_PROXY, TERMINATING_GATEWAY
@@ -44,11 +43,9 @@ def parse_manual_ip(text: str) -> str:
     Two spellings of one address must be recognized as equal, because Envoy rejects a listener in which two services share it.
     """
     try:
-        address = ip_address(text if "%" not in text else "")
+        address = parse_ip(text if "%" not in text else "")
     except ValueError:
         raise InvalidRequest(f"failed to parse the provided IP address {text!r:.80}") from None
-    if isinstance(address, IPv6Address):
-        address = address.ipv4_mapped or address
     if address in VIRTUAL_NETWORK:
         raise InvalidRequest(f"the servers assign the addresses of {VIRTUAL_NETWORK}, expected another one than {address}")
     return str(address)

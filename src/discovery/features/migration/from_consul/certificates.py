@@ -3,7 +3,6 @@
 import socket
 import ssl
 from collections.abc import Iterator
-from contextlib import suppress
 from typing import Final
 
 from msgspec.structs import replace
@@ -11,9 +10,9 @@ from msgspec.structs import replace
 from discovery.base.identifiers import split_host_port
 from discovery.daemon.certificates import rpc_options
 from discovery.transport.connection_types import RPC, TLS
-from discovery.wire.msgpack_rpc import encode_request
 from discovery.transport.tls import Tls, read_dns_names
 from discovery.transport.tls_handshake import UNKNOWN_CA, describe_tls_error
+from discovery.wire.msgpack_rpc import encode_request
 
 from .plan import Plan
 

@@ -5,7 +5,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from discovery.api_client.client import Client, RequestError
-from discovery.base.identifiers import join_host_port
+from discovery.base.identifiers import get_host, join_host_port
 from discovery.cli.errors import CommandError
 from discovery.config.options import Options
 from discovery.features.migration import CONSUL_FORMAT
@@ -75,7 +75,7 @@ class ConsulAgent:
         """Return a client of `server`, which is this agent or has the same HTTP port. Raises `CommandError`."""
         if self.config["NodeID"] == server.id:
             return self
-        host = find_host(server)
+        host = get_host(server.address)
         endpoint = self.client.endpoint
         try:
             at_host = endpoint._replace(host=host, authority=join_host_port(host, endpoint.port), servers=None)
@@ -89,10 +89,6 @@ class ConsulAgent:
             f"cannot reach the HTTP API of the Consul server {server.node} ({reason}). Pass its address with -http-addr. "
             "If it listens only on its loopback address, forward a port with ssh -L"
         )
-
-
-def find_host(server: RaftServer) -> str:
-    return server.address.rpartition(":")[0].strip("[]")
 
 
 def format_gossip_address(member: MemberInfo) -> str:

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from discovery.api_client.replies import decode_reply
-from discovery.base.identifiers import join_host_port
+from discovery.base.identifiers import get_host, join_host_port
 from discovery.config.load import INHERITED_DEFAULTS
 from discovery.config.warnings import LAN_KEYRING
 from discovery.daemon.agent_tokens import FILE_NAME as TOKENS_FILE
@@ -20,7 +20,7 @@ from discovery.local.states import CheckStates
 from discovery.model.records import HealthCheck
 from discovery.storage.files import restrict_to_owner
 
-from .client import find_host, format_gossip_address
+from .client import format_gossip_address
 from .plan import Plan
 
 _AGENT_FILES: Final = ("services", "checks", LAN_KEYRING, "serf/remote.keyring", TOKENS_FILE)
@@ -69,7 +69,7 @@ class ConsulReplacement(NewServer):
         self._spawn()
         self._copy_agent_files()
         self.wait_until(lambda: self._read_log().count(LOADED_LINE) == len(self._processes), "the new server to start")
-        self._run([join_host_port(find_host(server), temporary_port + 1) for server in plan.servers], temporary_port)
+        self._run([join_host_port(get_host(server.address), temporary_port + 1) for server in plan.servers], temporary_port)
 
     def is_serving(self) -> bool:
         """Return whether the server has a leader and has applied its log, which contains the operator's token."""

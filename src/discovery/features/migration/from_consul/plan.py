@@ -1,10 +1,11 @@
 """Checks before a migration: whether a server with the given configuration can replace those of Consul."""
 
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from discovery.base.identifiers import join_host_port
+from discovery.base.identifiers import join_host_port, split_host_port
 from discovery.cli.errors import CommandError
 from discovery.config.cloud_join import is_cloud_join
 from discovery.config.options import Options
@@ -131,8 +132,7 @@ def _check_consul(plan: Plan) -> Iterator[str]:
 
 def _resolve(address: str, default_port: int) -> set[str]:
     """Return all pairs of IP address and port for `host`, `host:port` or `[v6]:port`."""
-    has_port = address.count(":") == 1 or "]:" in address
-    host, port = address.rsplit(":", 1) if has_port else (address, str(default_port))
-    if not (addresses := resolve(host.strip("[]"), int(port) if port.isdecimal() else 0)):
-        raise CommandError(f"cannot resolve {address}: correct retry_join")
-    return addresses
+    with suppress(ValueError):
+        if addresses := resolve(*split_host_port(address, default_port)):
+            return addresses
+    raise CommandError(f"cannot resolve {address}: correct retry_join")

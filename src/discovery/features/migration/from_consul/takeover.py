@@ -12,6 +12,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from discovery.api_client.client import Client
+from discovery.base.identifiers import get_host
 from discovery.cli.errors import CommandError
 from discovery.features.migration.snapshot.conversion import Conversion
 from discovery.features.migration.snapshot.difference import encode_difference
@@ -21,7 +22,7 @@ from discovery.features.migration.takeover.temporary_file import store_temporari
 from discovery.model.records import RaftServer
 from discovery.wire import archive
 
-from .client import RaftStatus, find_host
+from .client import RaftStatus
 from .new_server import ConsulReplacement
 from .plan import Plan
 
@@ -155,4 +156,4 @@ def refuse_ranges(client: Client) -> None:
 
 
 def _describe(server: RaftServer) -> OldServer:
-    return OldServer(server.node, find_host(server), server.address)
+    return OldServer(server.node, get_host(server.address), server.address)

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Final
 
 from discovery.api_client.client import RequestError
-from discovery.base.identifiers import join_host_port
+from discovery.base.identifiers import join_host_port, split_host_port
 from discovery.cli.errors import CommandError
 
 TIMEOUT_SECONDS: Final = 120.0
@@ -32,9 +32,8 @@ def wait_until(is_done: Callable[[], object], what: str, *, needs_operator: bool
 
 def probe(address: str) -> OSError | None:
     """Return why a TCP connection to `host:port` fails, or None if it succeeds."""
-    host, _, port = address.rpartition(":")
     try:
-        socket.create_connection((host.strip("[]"), int(port)), _CONNECT_SECONDS).close()
+        socket.create_connection(split_host_port(address), _CONNECT_SECONDS).close()
     except OSError as error:
         return error
     return None

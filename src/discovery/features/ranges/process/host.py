@@ -13,7 +13,7 @@ from typing import Final
 import msgspec
 
 from discovery.base.errors import RequestFailed
-from discovery.base.identifiers import Address, ServerId, join_child_address
+from discovery.base.identifiers import Address, ServerId, get_host, join_child_address
 from discovery.client.token_cache import ClientIdentityResolver
 from discovery.daemon.children import private_http
 from discovery.daemon.children.channel import Channel
@@ -197,7 +197,7 @@ class ReplicaHost:
         self.table = assignment.table
         self.servers = assignment.servers
         self._assigned = assignment.replicas
-        self._server_hosts = {address.rpartition(":")[0].strip("[]") for address in self.servers.values()}
+        self._server_hosts = {get_host(address) for address in self.servers.values()}
         for each in self._replicas.values():
             each.update()
         self._changed.set()
