@@ -30,7 +30,7 @@ from discovery.model.read_purposes import INSPECT, PURPOSE_HEADER
 from .endpoint import Endpoint, TlsFiles
 from .errors import EndpointError, ProtocolError
 from .forward_proxy import connect_to_proxy, create_proxy_headers, select_proxy
-from .tls_context import create_client_context
+lazy from .tls_context import create_client_context
 
 if TYPE_CHECKING:
     from _typeshed import WriteableBuffer
@@ -248,9 +248,9 @@ class Client(NamedTuple):
         encoded = _encode_body(body)
         client = self
         for _ in range(_MAX_REDIRECTS):
-            with contextlib.ExitStack() as cleanup:
-                with contextlib.nullcontext() if client is self else client._translate_errors(method, target):
-                    endpoint, response = cleanup.enter_context(client._send_once(method, target, encoded))
+            with contextlib.nullcontext() if client is self else client._translate_errors(method, target):
+                endpoint, connection = client._open(method, target)
+            with connection, self._send_once(endpoint, connection, method, target, encoded) as response:
                 redirect = _follow_redirect(endpoint, method, target, response)
                 if redirect is None:
                     yield response
@@ -261,10 +261,10 @@ class Client(NamedTuple):
                 encoded.seek(0)
         raise ProtocolError(f"stopped after {_MAX_REDIRECTS} redirects")
 
-    @contextlib.contextmanager
-    def _send_once(self, method: str, target: str, body: bytes | IO[bytes]) -> Iterator[tuple[Endpoint, ResponseReader]]:
+    def _send_once(
+        self, endpoint: Endpoint, connection: socket.socket, method: str, target: str, body: bytes | IO[bytes]
+    ) -> ResponseReader:
         length = len(body) if isinstance(body, bytes) else os.fstat(body.fileno()).st_size
-        endpoint, connection = self._open(method, target)
         headers = {"Host": _format_host(endpoint), **self._headers()}
         if length or method in ("PUT", "POST"):
             headers["Content-Length"] = str(length)
@@ -273,11 +273,9 @@ class Client(NamedTuple):
             headers |= create_proxy_headers(proxy)
             target = f"http://{headers['Host']}{target}"
         chunks = [body] if isinstance(body, bytes) else self._read_chunks(body)
-        with connection:
-            # By default, only connecting has a timeout, because the agent decides how long a blocking query takes.
-            connection.settimeout(self.timeout_seconds)
-            with send_request(connection, method, target, headers, chunks if length else ()) as response:
-                yield endpoint, response
+        # By default, only connecting has a timeout, because the agent decides how long a blocking query takes.
+        connection.settimeout(self.timeout_seconds)
+        return send_request(connection, method, target, headers, chunks if length else ())
 
     def _open(self, method: str, target: str) -> tuple[Endpoint, socket.socket]:
         """Connect to the first server that responds. If none does, raise the `OSError` of the first server."""

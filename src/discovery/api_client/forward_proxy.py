@@ -10,7 +10,7 @@ lazy from discovery.validation.check_targets import HttpError, Url, parse_url
 
 from .endpoint import Endpoint
 from .errors import EndpointError, ProtocolError
-from .tls_context import create_client_context
+lazy from .tls_context import create_client_context
 
 
 def select_proxy(endpoint: Endpoint) -> Url | None:

@@ -27,7 +27,7 @@ def load_certificate(data: bytes | str) -> x509.Certificate:
 
 
 def load_certificates(data: bytes | str) -> list[x509.Certificate]:
-    """Return all certificates. Raises `ValueError`, also if there is none."""
+    """Return all certificates. Raises `ValueError` if one is invalid or there is none."""
     return x509.load_pem_x509_certificates(extract_blocks(data))
 
 

@@ -114,18 +114,20 @@ def test_ca_key_is_needed_only_to_sign() -> None:
 
 
 @pytest.mark.parametrize("is_server", [False, True])
-@pytest.mark.parametrize("fault", ["none", "no root", "other root", "expired", "server usage", "client usage", "other name"])
+@pytest.mark.parametrize(
+    "fault", ["none", "no root", "sibling", "other root", "expired", "server usage", "client usage", "other name"]
+)
 def test_validate_warns_of_what_a_peer_rejects(fault: str, is_server: bool, root: Ca, tmp_path: Path) -> None:
     signer = Ca(tmp_path, "team", root)
     usages = {"server usage": ExtendedKeyUsageOID.SERVER_AUTH, "client usage": ExtendedKeyUsageOID.CLIENT_AUTH}
     name = "other" if fault == "other name" else SERVER_NAME
     certificate, key = signer.issue("agent", name, days=-1 if fault == "expired" else 1, usage=usages.get(fault))
-    trusted = {"no root": signer, "other root": Ca(tmp_path, "other")}.get(fault, root)
+    trusted = {"no root": signer, "sibling": Ca(tmp_path, "sibling", root), "other root": Ca(tmp_path, "other")}.get(fault, root)
     Path("agent.hcl").write_text(
         f'data_dir = "{tmp_path}" bind_addr = "127.0.0.1" server = {str(is_server).lower()} verify_raft_hostname = false\n'
         f'ca_file = "{trusted.file}" cert_file = "{certificate}" key_file = "{key}" {VERIFY}'
     )
-    is_accepted = fault == "none" or (not is_server and fault in ("client usage", "other name"))
+    is_accepted = fault in ("none", "no root") or (not is_server and fault in ("client usage", "other name"))
     assert (f"reject {certificate}: " not in succeed("validate", "agent.hcl").err) == is_accepted
 
 

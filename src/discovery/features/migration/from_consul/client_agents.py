@@ -16,8 +16,10 @@ import psutil
 
 from discovery.api_client.members import read_members
 from discovery.base.identifiers import remove_mapped_prefix
+from discovery.cli.errors import CommandError
 from discovery.features.migration.takeover.decision import PREFIX
 from discovery.features.migration.takeover.new_server import NewServer
+from discovery.features.migration.takeover.polling import TIMEOUT_SECONDS
 from discovery.features.migration.takeover.report import print_detail
 from discovery.model.agent import MemberInfo
 
@@ -26,8 +28,8 @@ _RESULT: Final = f"{PREFIX}result"
 _RECEIPTS: Final = f"{PREFIX}received/"
 _INTERVAL_SECONDS: Final = 0.5
 """Time for which a connection must stay open. One that either side rejects closes at once."""
-_IDLE_SECONDS: Final = 90.0
-"""Time to wait for one more client agent. An idle one sends its coordinates and syncs its services more often."""
+_IDLE_SECONDS: Final = 150.0
+"""Time to wait for one more client agent. Even an idle one syncs its services within two minutes."""
 _SHOWN_AGENTS: Final = 10
 
 type Callers = dict[str, str]
@@ -80,19 +82,21 @@ class ClientWatch:
 
     def follow(self) -> str:
         """Return the result of `coordinate`."""
-        index = 0
+        client = self._server.client
+        first_seen_at: dict[int, float] = {}
 
-        def has_progress() -> bool:
-            nonlocal index
+        def read_result() -> bool:
             self._observe()
-            if (result := self._server.client.get(_RESULT, {"raw": True}, accept=(200, 404))).status == 200:
+            if (result := client.get(_RESULT, {"raw": True}, accept=(200, 404))).status == 200:
                 self._result = result.body.decode()
                 return True
-            previous, index = index, self._server.client.get(_OBSERVATIONS, {"keys": True}, accept=(200, 404)).index
-            return index != previous
+            index = client.get(_OBSERVATIONS, {"keys": True}, accept=(200, 404)).index
+            if time.monotonic() > first_seen_at.setdefault(index, time.monotonic()) + _IDLE_SECONDS + TIMEOUT_SECONDS:
+                raise CommandError("the coordinator has not reported whether the client agents use the new servers")
+            return True
 
         while self._result is None:
-            self._server.wait_until(has_progress, "the coordinator")
+            self._server.wait_until(read_result, "a leader")
         self._confirm()
         return self._result
 
