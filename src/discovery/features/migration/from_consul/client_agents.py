@@ -66,7 +66,8 @@ class ClientWatch:
 
         if clients:
             print_detail(f"Waiting for the client agents to use the new servers ({len(clients)} in all).")
-        hosts = {each.addr for each in (*clients, *read_members(client), *read_members(client, wan=True, empty_on=(500,)))}
+        members = read_members(client) + read_members(client, wan=True, empty_on=(500,))
+        hosts = {each.addr for each in members} | {each.addr for each in clients}
         while time.monotonic() < progress_at + _IDLE_SECONDS:
             if sum(each.addr not in callers for each in clients) <= len(callers.keys() - hosts):
                 break
