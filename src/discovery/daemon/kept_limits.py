@@ -5,6 +5,7 @@ data that the higher limit has allowed. So the agent stores such a limit in its 
 """
 
 import logging
+import re
 from pathlib import Path
 from typing import Final
 
@@ -23,23 +24,43 @@ def keep_limit(agent: AgentContext, key: str, value: int, default: int) -> int:
     if agent.options.dev_mode:
         return value
     path = Path(agent.options.data_dir, f"{key}.limit")
+    if agent.is_configured(key):
+        _store(path, key, value if value == _UNLIMITED or value > default else None)
+        return value
     try:
-        if agent.is_configured(key):
-            if value == _UNLIMITED or value > default:
-                atomic_write(path, f"{value}\n".encode())
-            else:
-                path.unlink(missing_ok=True)
-        elif path.exists():
-            kept = int(path.read_bytes())
-            if kept == _UNLIMITED or kept > value:
-                _log.warning(
-                    "setting is missing, and keeps its last value because its default would remove data; set it explicitly",
-                    extra=fields(setting=key, value=kept, default=value),
-                )
-                return kept
+        kept = _parse(path.read_bytes())
+    except FileNotFoundError:
+        return value
     except (OSError, ValueError) as error:
         _log.warning(
-            "cannot use the file with the last value of a limit, so the default applies without the setting; set it explicitly",
+            "setting is missing and its last value cannot be read, so no limit applies; set it explicitly",
             extra=fields(setting=key, file=path, error=error),
         )
-    return value
+        return _UNLIMITED
+    if kept != _UNLIMITED and kept <= value:
+        return value
+    _log.warning(
+        "setting is missing, and keeps its last value because its default would remove data; set it explicitly",
+        extra=fields(setting=key, value=kept, default=value),
+    )
+    return kept
+
+
+def _parse(content: bytes) -> int:
+    # Without the line's end, the file may have lost digits.
+    if not re.fullmatch(rb"[0-9]+\n", content):
+        raise ValueError("the file is corrupt")
+    return int(content)
+
+
+def _store(path: Path, key: str, limit: int | None) -> None:
+    try:
+        if limit is None:
+            path.unlink(missing_ok=True)
+        else:
+            atomic_write(path, f"{limit}\n".encode())
+    except OSError as error:
+        _log.warning(
+            "cannot store the value of a limit, so keep its setting in the configuration",
+            extra=fields(setting=key, file=path, error=error),
+        )

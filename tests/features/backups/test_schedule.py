@@ -95,5 +95,8 @@ def test_only_an_explicit_setting_lowers_the_number_of_backups(tmp_path: Path, r
     assert count_old_after_backups(f"retain = {retain}") == 40
     assert count_old_after_backups("") == 40
     assert "setting=backup.retain" in agent.log()
+    for corrupt in (b"\0\0\0", b"4"):
+        (agent.data_dir / "backup.retain.limit").write_bytes(corrupt)
+        assert count_old_after_backups("") == 40
     assert count_old_after_backups("retain = 30") < 30
     assert not list(agent.data_dir.glob("*.limit"))
