@@ -76,6 +76,11 @@ class ServerFeatures:
         while used := self._waiting.keys() & self.used:
             await self.load(self._waiting[min(used)])
 
+    async def load_for(self, capabilities: Collection[str]) -> None:
+        """Return when all features that a state with these `capabilities` uses are installed."""
+        while used := self._waiting.keys() & capabilities:
+            await self.load(self._waiting[min(used)])
+
     async def find_external_data(self, capabilities: Collection[str]) -> ExternalData | None:
         """Return the backup functions of the feature that stores data outside a state with these `capabilities`, or None.
 

@@ -1,6 +1,6 @@
 """Points at which features extend a server. A feature adds to them, so it cannot disable the hook of another one."""
 
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -18,6 +18,8 @@ class FeatureHooks:
     """Functions to await before the leader proposes writes of these entries, which can slow writers down."""
     after_mesh_write: list[Callable[[], Awaitable[None]]] = field(default_factory=list)
     """Functions to await before the reply to a write that may need a new virtual IP."""
+    before_restore: list[Callable[[Iterator[bytes]], Awaitable[None]]] = field(default_factory=list)
+    """Functions that raise `DiscoveryError` to reject a verified backup. They must read its bytes in a thread."""
     on_reload: list[Callable[[Options], None]] = field(default_factory=list)
     """Functions to call with the agent's new configuration."""
     on_member_changed: list[Callable[[Member], None]] = field(default_factory=list)

@@ -209,7 +209,9 @@ class Server:
         self._network = NetworkWatch(self.replica, gossip, self._leader_link, self._dialer, book.find)
         self.autopilot = self._create_autopilot()
         self.leader_tasks = self._create_leader_tasks()
-        self._restores = Restores(self.replica, self.leader_tasks, self._features.find_external_data, gossip.announce_restore)
+        self._restores = Restores(
+            self.replica, self.leader_tasks, self._features, lambda: self.context.hooks, gossip.announce_restore
+        )
         self._archive = self._create_archive()
         self.dispatcher = dispatcher = group.dispatcher
         self.read_now = dispatcher.read_now

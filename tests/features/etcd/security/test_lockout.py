@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.framework.agents import Agent, Cluster, running
+from tests.framework.agents import Agent, Cluster, run_agent, running
 from tests.framework.features.etcd.helpers import ETCD_PORT, etcd_flag
 from tests.framework.operations.datacenters import create_servers, started
 from tests.framework.waiting import TIMEOUT_SECONDS, until
@@ -46,6 +46,30 @@ def test_authentication_cannot_lock_out_a_client_agent(tmp_path: Path, has_acls:
             client.http("PUT", "/v1/agent/leave")
         until(lambda: not post(cluster.leader(), "auth/enable"), "authentication to be enabled")
         assert not has_acls or client.http("PUT", "/v1/kv/a", 1)
+
+
+@pytest.mark.long
+def test_restore_cannot_lock_out_a_client_agent(tmp_path: Path) -> None:
+    backups = f'-hcl=backup {{ directory = "{tmp_path}" interval = "1s" }}'
+    (tmp_path / "new").mkdir()
+    with run_agent(tmp_path, "old", "-server", "-bootstrap", ETCD, backups) as old:
+        add_root(old)
+        open_backup = old.exchange("GET", "/v1/snapshot")[2]
+        assert not post(old, "auth/enable")
+        earlier = set(tmp_path.glob("*.snap"))
+        until(lambda: len(set(tmp_path.glob("*.snap")) - earlier) >= 2, "a backup that began with authentication")
+    protected_backup = max(tmp_path.glob("*.snap")).read_bytes()
+    # The API is off in this cluster, so the restore is its first contact with the feature.
+    with running(Cluster(tmp_path / "new", 1, clients=1)) as cluster:
+        (client,), server = cluster.clients, cluster.leader()
+        client.put("a", b"1")
+        status, _, text = client.status_of("PUT", "/v1/snapshot", protected_backup)
+        assert status == 500
+        assert f"reject the client agent {client.name}; enable ACLs first" in text.decode()
+        assert client.get("a") == b"1"
+        assert client.status_of("PUT", "/v1/snapshot", open_backup)[0] == 200
+        client.http("PUT", "/v1/agent/leave")
+        until(lambda: server.status_of("PUT", "/v1/snapshot", protected_backup)[0] == 200, "the restore")
 
 
 @pytest.mark.long

@@ -41,6 +41,7 @@ def install(server: ServerContext) -> ServerBackend:
     server.add_endpoint(schema.ETCD_READ_KEY, reader.read_key, rule=like_snapshots, allow_stale=True)
     server.add_endpoint(schema.ETCD_LIST_LEASES, reader.list_leases, rule=like_snapshots)
     server.protections.add(protection)
+    server.hooks.before_restore.append(protection.check_restore)
     server.add_leader_task(backend.leader.expire_leases)
     if (etcd := server.agent_options.etcd).enable_lease_checkpoint:
         server.add_leader_task(lambda: backend.leader.checkpoint_leases(etcd.lease_checkpoint_interval))

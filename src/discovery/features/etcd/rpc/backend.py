@@ -105,7 +105,7 @@ class ServerBackend:
         self.membership = Membership(server, self)
         self._takeover = Takeover(server, self)
         self.gossip_keys = GossipKeys(server)
-        self.leader = EtcdLeader(replica, lambda: self.store, partial(_list_locked_out, server))
+        self.leader = EtcdLeader(replica, lambda: self.store, partial(list_locked_out, server))
 
     def start(self, tasks: BackgroundTasks) -> None:
         if self._takeover.is_pending:
@@ -354,7 +354,7 @@ class ServerBackend:
             await asyncio.sleep(_PUBLISH_INTERVAL)
 
 
-def _list_locked_out(server: ServerContext) -> list[str]:
+def list_locked_out(server: ServerContext) -> list[str]:
     """Return the callers that `protection.py` would reject if authentication were on. A failed client agent may return."""
     if server.options.access.enabled:
         return []

@@ -4,11 +4,12 @@ Every process on the machine of a server has its address. So servers also presen
 """
 
 import hmac
+from collections.abc import Iterator
 from contextlib import suppress
 from typing import Final
 
 from discovery.acl.identity import PermissionDenied
-from discovery.base.errors import NoLeader
+from discovery.base.errors import NoLeader, RequestFailed
 from discovery.base.identifiers import ServerId
 from discovery.features.etcd.schema import (
     ETCD_GOSSIP_KEY,
@@ -17,15 +18,18 @@ from discovery.features.etcd.schema import (
     EtcdMemberRequest,
     EtcdWriteRequest,
 )
-from discovery.features.etcd.state.errors import EtcdError
+from discovery.features.etcd.state.errors import EtcdError, describe_lockout
 from discovery.features.etcd.state.roster import derive_id
+from discovery.features.etcd.state.snapshot import enables_auth
 from discovery.model.rpc import methods
 from discovery.model.server_members import ServerMember
 from discovery.replication.address_proofs import is_signed
 from discovery.server.access.port import Restriction
 from discovery.server.context import ServerContext
+from discovery.state.snapshot import read_rows
+from discovery.tasks import RAFT_THREADS
 
-from .backend import ServerBackend
+from .backend import ServerBackend, list_locked_out
 from .membership import describe_dismissal
 
 _OPEN_METHODS: Final = (
@@ -54,6 +58,7 @@ class EtcdProtection:
     """Implementation of `server.context.Protection`."""
 
     def __init__(self, server: ServerContext, backend: ServerBackend) -> None:
+        self._server = server
         self._membership = backend.membership
         self._backend = backend
         self._options = server.options
@@ -118,6 +123,15 @@ class EtcdProtection:
         # Without the cluster id, the leader checks again, with its newer state.
         self.check_snapshot("")
         return ""
+
+    async def check_restore(self, state: Iterator[bytes]) -> None:
+        """Reject a backup that would turn authentication on, if `auth enable` would be rejected. Raises `RequestFailed`."""
+        if self._is_protected() or not (names := list_locked_out(self._server)):
+            return
+        batches = read_rows(self._replica.reader.schema, state)
+        if await RAFT_THREADS.run(enables_auth, (row for section, rows in batches if section == "etcd" for row in rows)):
+            reason = describe_lockout(names).text.removeprefix("etcdserver: ")
+            raise RequestFailed(f"nothing was restored, because the snapshot enables etcd's authentication: {reason}")
 
     def may_join(self, server: ServerMember) -> bool:
         """Return whether the leader may add a server, which then gets all data."""

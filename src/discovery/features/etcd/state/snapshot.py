@@ -74,6 +74,11 @@ def capture(store: EtcdStore) -> Captured:
     )
 
 
+def enables_auth(rows: Iterable[bytes]) -> bool:
+    """Return whether authentication is on according to the verified rows of the section `etcd`."""
+    return next((row.is_enabled for row in map(_row_decoder.decode, rows) if type(row) is _AuthRow), False)
+
+
 def encode_version(pair: Pair) -> bytes:
     return o.encode(describe_version(pair))
 
