@@ -5,8 +5,8 @@ upgraded. A hash of the snapshot file does not work, because their snapshots do 
 out what may differ:
 
 - The order of the entries in maps. Instances with equal metadata share one map, and the order of past writes decides which.
-- Disposable sections (data that a rollback may drop), and the fields `Interval` and `Timeout` of checks. An old data directory
-  may be missing such data for good, while those of the other servers have it.
+- Disposable sections (data that a rollback may drop), the fields `Interval` and `Timeout` of checks, and `FollowsMainGroup` of
+  ranged prefixes. An old data directory may be missing such data for good, while those of the other servers have it.
 - Topics and tombstones. They are not client data, and only give reads their index.
 """
 
@@ -42,6 +42,8 @@ def compute_digests(schema: Schema, snapshot: Snapshot, secret: bytes) -> Genera
         for rows in _divide_rows(snapshot.rows(name)):
             if name == "checks":
                 rows = [replace(check, interval="", timeout="") for check in rows]
+            elif name == "range_table":
+                rows = [replace(row, prefixes=tuple(replace(p, follows_main_group=False) for p in row.prefixes)) for row in rows]
             before = hashes.get(name) or sha256(secret)
             try:
                 hashes[name] = before.copy()

@@ -65,16 +65,16 @@ class Model:
 
     def add_server(self, zone: str) -> None:
         name = f"s{len(self.servers) + 1}"
-        self.servers[name] = ServerView(name, name, zone, processes=2, is_up=True)
+        self.servers[name] = ServerView(name, name, zone, processes=2, is_up=True, is_voter=True)
 
     def set_up(self, name: str, is_up: bool) -> None:
-        self.servers[name] = self.servers[name]._replace(is_up=is_up, is_removed=False)
+        self.servers[name] = self.servers[name]._replace(is_up=is_up, is_removed=False, is_voter=True)
 
     def remove(self, name: str) -> None:
         """Remove a failed server from the main group. `set_up` adds it again, with its replicas."""
-        self.servers[name] = self.servers[name]._replace(is_up=False, is_removed=True)
+        self.servers[name] = self.servers[name]._replace(is_up=False, is_removed=True, is_voter=False)
 
-    def create(self, prefix: str, replicas: int = 3, **settings: Any) -> None:
+    def create(self, prefix: str, replicas: int | None = 3, **settings: Any) -> None:
         request = CreateRequest(prefix=prefix, replicas=replicas, **settings)
         self.table = declarations.create_prefix(self.survey, request, voters=len(self.servers))
 

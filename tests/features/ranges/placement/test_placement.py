@@ -339,6 +339,33 @@ def test_default_replicas_tolerate_the_failures_of_the_main_group(voters: int, r
     assert table.prefixes[0].replicas == replicas
 
 
+def test_only_default_replicas_follow_the_main_group() -> None:
+    model = start("abc", "explicit/")
+    for prefix in ("default/", "updated/"):
+        model.create(prefix, None)
+    model.table = declarations.update_prefix(model.survey, UpdateRequest(prefix="default/", max_size=1 << 30))
+    model.table = declarations.update_prefix(model.survey, UpdateRequest(prefix="updated/", replicas=3))
+
+    def count_replicas() -> int:
+        model.settle()
+        counts = {row.prefix: len(row.replicas) for row in model.table.ranges}
+        assert (counts["explicit/"], counts["updated/"]) == (3, 3)
+        return counts["default/"]
+
+    assert count_replicas() == 3
+    for zone, expected in zip("abca", (3, 5, 5, 7), strict=True):
+        model.add_server(zone)
+        assert count_replicas() == expected
+    model.set_up("s7", False)
+    assert count_replicas() == 7
+    model.remove("s7")
+    assert count_replicas() == 5
+    for name, expected in (("s1", 5), ("s2", 3)):
+        model.table = declarations.set_draining(model.survey, name, is_draining=True)
+        assert count_replicas() == expected
+        assert name not in {each.server for each in model.list_replicas()}
+
+
 def test_new_range_is_refused_when_the_processes_are_full(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(actions, "MAX_REPLICAS_PER_PROCESS", 1)
     model = start("abc")

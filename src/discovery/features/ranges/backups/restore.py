@@ -21,6 +21,7 @@ from discovery.base.errors import DiscoveryError, InvalidRequest, NoLeader, Outc
 from discovery.features.ranges.controller.task import Controller
 from discovery.features.ranges.current_table import CurrentTable
 from discovery.features.ranges.logic.actions import MAX_REPLICAS_PER_PROCESS, add_range, list_candidates, put_range
+from discovery.features.ranges.logic.declarations import choose_replica_count
 from discovery.features.ranges.logic.group_leader import GroupLeader
 from discovery.features.ranges.logic.survey import Survey
 from discovery.features.ranges.schema import OWNED, Load, Own, Range, RangedPrefix, RangeTable
@@ -169,7 +170,8 @@ def _add_staged(ranges: Sequence[tuple[RangedPrefix, Span]], survey: Survey) -> 
     """
     table = replace(survey.table, ranges=())
     servers = len(list_candidates(dataclasses.replace(survey, table=table), ()))
-    for prefix, span in ranges:
+    for saved, span in ranges:
+        prefix = replace(saved, replicas=choose_replica_count(survey, saved))
         if (added := add_range(dataclasses.replace(survey, table=table), prefix)) is None:
             if servers < prefix.replicas:
                 problem = (

@@ -75,6 +75,7 @@ class Reports:
         names: dict[str, str] = {each.id: each.name for each in server.members.list_servers()}
         holders = {each.server: each.server_name for row in previous.table.ranges for each in row.replicas}
         running_names = {fold(names[server_id]) for server_id, reply in replies.items() if reply and server_id in names}
+        voters = server.replica.configuration.voters()
         self._servers = {}
         for server_id in sorted({*replies, *names, *holders}):
             known = previous.servers.get(server_id) or ServerView(server_id, holders.get(server_id) or server_id)
@@ -83,7 +84,7 @@ class Reports:
                 view = ServerView(server_id, name, reply.zone, reply.processes, is_up=True, is_leaving=reply.is_leaving)
             else:
                 view = known._replace(name=name, is_up=False, is_removed=server_id not in replies or fold(name) in running_names)
-            self._servers[server_id] = view
+            self._servers[server_id] = view._replace(is_voter=server_id in voters)
 
     def _update_boundaries(self) -> None:
         now = runtime.monotonic()

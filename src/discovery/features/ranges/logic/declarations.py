@@ -40,7 +40,7 @@ def create_prefix(survey: Survey, request: CreateRequest, *, voters: int) -> Ran
     prefix = RangedPrefix(
         prefix=name, depth=request.depth, replicas=replicas, max_size=request.max_size, split_size=request.split_size
     )
-    prefix = _complete_settings(prefix)
+    prefix = _complete_settings(replace(prefix, follows_main_group=request.replicas is None))
     _require_servers(survey, prefix.replicas)
     table = replace(table, prefixes=tuple(sorted((*table.prefixes, prefix), key=lambda each: each.prefix)))
     _require_capacity(survey, table)
@@ -52,11 +52,20 @@ def _match_failure_tolerance(voters: int) -> int:
     return next((count for count in REPLICA_COUNTS if count // 2 >= (voters - 1) // 2), REPLICA_COUNTS[-1])
 
 
+def choose_replica_count(survey: Survey, prefix: RangedPrefix) -> int:
+    """Return the number of replicas that a prefix should have now."""
+    if not prefix.follows_main_group or prefix.deleting:
+        return prefix.replicas
+    wanted = _match_failure_tolerance(sum(each.is_voter and not survey.is_vacated(each.id) for each in survey.servers.values()))
+    # A failure alone never lowers the count, because that would cost more tolerance than the failure did.
+    return wanted if wanted < prefix.replicas or _count_usable(survey) >= wanted else prefix.replicas
+
+
 def update_prefix(survey: Survey, request: UpdateRequest) -> RangeTable:
     old = _get_prefix(survey.table, request.prefix)
     settings = {"replicas": request.replicas, "max_size": request.max_size, "split_size": request.split_size}
     new = replace(old, **{name: value for name, value in settings.items() if value is not None})
-    new = _complete_settings(new)
+    new = _complete_settings(replace(new, follows_main_group=old.follows_main_group and request.replicas is None))
     if new.replicas > old.replicas:
         _require_servers(survey, new.replicas)
     return put_prefix(survey.table, new)
@@ -149,8 +158,12 @@ def _require_no_restore(table: RangeTable) -> None:
         raise InvalidRequest("A backup is being restored. Try again when the restore has finished.")
 
 
+def _count_usable(survey: Survey) -> int:
+    return sum(server.is_up and not survey.is_vacated(server.id) for server in survey.servers.values())
+
+
 def _require_servers(survey: Survey, count: int) -> None:
-    usable = sum(server.is_up and not survey.is_vacated(server.id) for server in survey.servers.values())
+    usable = _count_usable(survey)
     if usable < count:
         advice = "Start or add servers" + (", or choose fewer replicas" if usable >= REPLICA_COUNTS[0] else "")
         raise InvalidRequest(

@@ -18,7 +18,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from discovery.features.ranges.schema import Range, RangeReplica
+from discovery.features.ranges.schema import Range, RangedPrefix, RangeReplica
 
 from .actions import (
     Action,
@@ -27,10 +27,11 @@ from .actions import (
     count_zones,
     create_replica,
     list_candidates,
+    put_prefix,
     put_range,
     remove_range,
 )
-from .declarations import recover_ranges
+from .declarations import choose_replica_count, recover_ranges
 from .prefixes import choose_prefix_action
 from .survey import RangeView, ServerView, Survey, can_remove
 
@@ -44,9 +45,16 @@ def choose_action(survey: Survey) -> Action | None:
                 return action
     if not any(row.phase for row in survey.table.ranges):
         for prefix in survey.table.prefixes:
-            if action := choose_prefix_action(survey, prefix):
+            if action := _follow_main_group(survey, prefix) or choose_prefix_action(survey, prefix):
                 return action
     return _balance_replicas(survey, views) or _forget_servers(survey)
+
+
+def _follow_main_group(survey: Survey, prefix: RangedPrefix) -> Action | None:
+    if (count := choose_replica_count(survey, prefix)) == prefix.replicas:
+        return None
+    table = put_prefix(survey.table, replace(prefix, replicas=count))
+    return Action(table, "matching range replicas to the number of voters", {"prefix": prefix.prefix, "replicas": count})
 
 
 # --- Replica changes ---

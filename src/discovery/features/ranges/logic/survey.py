@@ -24,6 +24,8 @@ class ServerView(NamedTuple):
     is_up: bool = False
     is_leaving: bool = False
     is_removed: bool = False
+    is_voter: bool = False
+    """Whether the server votes in the main group."""
 
     @property
     def failure_domain(self) -> tuple[str, str]:

@@ -42,6 +42,8 @@ class RangedPrefix(Record, frozen=True, kw_only=True):
     """Keys at which an operator has split the prefix. Ranges are never merged across these keys."""
     is_full: bool = False
     """Whether the total size of the prefix's ranges has reached `max_size`."""
+    follows_main_group: bool = False
+    """Whether the controller adjusts `replicas`, because no operator has set it. Older servers drop it, which fixes the count."""
 
 
 class RangeReplica(Record, frozen=True, kw_only=True):
