@@ -1,5 +1,6 @@
 """What Kubernetes does in normal operation costs neither the quorum nor data. The agents use virtual time."""
 
+import json
 import math
 import random
 import signal
@@ -83,6 +84,27 @@ def test_servers_that_are_deleted_at_once_stop_in_turn(servers: StatefulSet, rep
     servers.check()
 
 
+def test_servers_of_a_range_stop_in_turn(servers: StatefulSet) -> None:
+    servers.install(5)
+    servers.client.http("POST", "/v1/operator/range/prefix/writes/", {"Replicas": 3})
+
+    def list_holders() -> list[int]:
+        listed = servers.client.http("GET", "/v1/operator/range/list")
+        is_ready = listed["Prefixes"][0]["State"] == "ready" and listed["Ranges"][0]["State"] == "healthy"
+        return [int(each["Server"][-1]) for each in listed["Ranges"][0]["Replicas"]] if is_ready else []
+
+    servers.run_until(list_holders, 30)
+    servers.settle()
+    # The main group can lose both.
+    restart = servers.now() + 15
+    for number in list_holders()[:2]:
+        servers.delete(number)
+        servers.starts_at[number] = restart
+    servers.run_until(lambda: servers.now() >= restart - 7, 10)
+    assert len(servers.pods) == 4
+    servers.check(longest_pause=8)
+
+
 def test_servers_that_are_killed_at_once_keep_their_data(servers: StatefulSet) -> None:
     servers.install(3)
     for number in range(3):
@@ -102,6 +124,27 @@ def test_scaling_keeps_the_quorum(servers: StatefulSet, sizes: tuple[int, ...]) 
         servers.settle()
         servers.wait_for_voters(replicas)
         servers.check()
+
+
+@pytest.mark.long
+def test_range_follows_the_scaling_of_the_servers(servers: StatefulSet) -> None:
+    servers.install(3)
+    servers.client.http("POST", "/v1/operator/range/prefix/writes/", {})
+
+    def count_replicas() -> list[int]:
+        status, _, text = servers.client.status_of("GET", "/v1/operator/range/list")
+        return (
+            [len(each["Replicas"]) for each in json.loads(text)["Ranges"] if each["State"] == "healthy"] if status == 200 else []
+        )
+
+    backups = []
+    for replicas in (3, 5, 3):
+        servers.scale(replicas)
+        servers.run_until(lambda: count_replicas() == [servers.replicas], 120)
+        servers.check(longest_pause=8)
+        backups.append(servers.client.exchange("GET", "/v1/snapshot")[2])
+    servers.client.exchange("PUT", "/v1/snapshot", backups[1], timeout=60)
+    servers.run_until(lambda: count_replicas() == [3], 60)
 
 
 @pytest.mark.long

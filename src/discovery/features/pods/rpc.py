@@ -1,8 +1,9 @@
 """Decisions of a server whether it is ready, and whether it may stop.
 
 Kubernetes ignores the disruption budget when it scales, updates or deletes pods. So a voter that is told to stop first marks
-itself as stopping, and then asks the others. It stops if those without that mark are a majority. Otherwise it removes its mark
-and tries again. Of two servers that try at once, at least one sees the mark of the other, whichever server leads.
+itself as stopping, and then asks the others. It stops if those without that mark are a majority, in the main group and in each
+range in which it votes. Otherwise it removes its mark and tries again. Of two servers that try at once, at least one sees the
+mark of the other, whichever server leads.
 """
 
 import asyncio
@@ -50,6 +51,7 @@ class ServerPod:
             voters=tuple(peer.id for peer in peers if peer.voter),
             standbys=tuple(standbys),
             current=tuple(peer.id for peer in peers if peer.id == self._id or self._is_current(store, peer.id)),
+            ranges=tuple(sorted(set(server.autopilot.other_groups.list_members()))),
         )
 
     def _is_current(self, store: StateStore, server_id: ServerId) -> bool:
@@ -108,15 +110,19 @@ class ServerPod:
     async def _explain_need(self) -> str:
         """Return why this server must continue, or an empty text. It may be marked as stopping in both cases."""
         voters = self._server.replica.configuration.voters()
-        if self._id not in voters or len(voters) == 1:
-            return ""
+        is_main_voter = self._id in voters and len(voters) > 1
         if (quorum := await self._read_quorum()) is None:
-            return _NO_LEADER
+            return _NO_LEADER if is_main_voter else ""
+        ranges = [each for each in quorum.ranges if self._id in each.voters and len(each.voters) > 1]
         # This also holds for a server that lags, because the leader may have no quorum without it.
         self._is_stopping = True
-        replies = await asyncio.gather(*(self._ask(ServerId(each)) for each in quorum.list_current_voters()))
-        staying = [reply.id for reply in replies if reply and not reply.is_stopping]
-        return "" if quorum.is_majority(staying) else "the other voters that work are not a majority"
+        working = quorum.list_current_voters() if is_main_voter else []
+        asked = sorted({*working, *(server for each in ranges for server in each.working)})
+        replies = await asyncio.gather(*(self._ask(ServerId(each)) for each in asked))
+        staying = {reply.id for reply in replies if reply and not reply.is_stopping}
+        if is_main_voter and not quorum.is_majority(staying.intersection(working)):
+            return "the other voters that work are not a majority"
+        return "" if all(each.has_quorum_among(staying) for each in ranges) else "a range has no quorum without this server"
 
 
 def install(server: ServerContext) -> ServerPod:

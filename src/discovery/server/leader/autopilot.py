@@ -17,6 +17,7 @@ import msgspec
 from discovery.base.errors import DiscoveryError
 from discovery.base.identifiers import RaftIndex, ServerId
 from discovery.model import commands as c
+from discovery.model.group_members import GroupMembers
 from discovery.model.records import AutopilotConfig
 from discovery.model.rpc import requests as r
 from discovery.model.server_members import ALIVE, STATUS_NAMES, ServerMember
@@ -107,6 +108,7 @@ class OtherGroups:
     """Returns why a Raft group would lose quorum without this server, and what to do. Empty if the server may be removed."""
     are_healthy: Callable[[], bool] = lambda: True
     list_failure_tolerances: Callable[[], Iterable[int]] = tuple
+    list_members: Callable[[], Iterable[GroupMembers]] = tuple
 
 
 def find_server_meta(store: StateStore, server_id: ServerId) -> dict[str, str]:

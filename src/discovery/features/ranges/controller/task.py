@@ -50,6 +50,7 @@ class Controller:
             explain_need=lambda server_id: status.explain_need(self.reports.get_survey(), server_id),
             are_healthy=lambda: all(view.is_healthy for view in self._list_used_ranges()),
             list_failure_tolerances=lambda: [view.failure_tolerance for view in self._list_used_ranges()],
+            list_members=lambda: map(status.describe_members, self._list_used_ranges()),
         )
 
     def status(self) -> RangeList:

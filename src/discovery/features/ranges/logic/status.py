@@ -3,6 +3,7 @@
 from discovery.features.ranges.schema import RangedPrefix, RangeReplica, control
 from discovery.features.ranges.schema.control import DrainReply, PrefixStatus, RangeList, RangeStatus, RecoveryPlan, ReplicaStatus
 from discovery.features.ranges.schema.spans import span_of
+from discovery.model.group_members import GroupMembers
 
 from .actions import list_candidates
 from .survey import RangeView, ServerView, Survey
@@ -33,6 +34,15 @@ def explain_need(survey: Survey, server_id: str) -> str:
             advice = f'"range drain {name}"' if view.leader else recover
             return f'range {view.row.id} ("{view.row.prefix}") has no quorum without server {name}: first run {advice}'
     return ""
+
+
+def describe_members(view: RangeView) -> GroupMembers:
+    voters = [each for each in view.row.replicas if view.is_voter(each)]
+    return GroupMembers(
+        voters=tuple(sorted(each.server for each in voters)),
+        working=tuple(sorted(each.server for each in voters if view.follows(each))),
+        joining=tuple(sorted(each.server for each in view.newcomers)),
+    )
 
 
 def _find_obstacle(survey: Survey, view: RangeView) -> str:
