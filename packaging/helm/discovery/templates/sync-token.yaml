@@ -1,7 +1,11 @@
-{{- if (.Values.sync).enabled }}
+{{- /* The secret remains when the sync is disabled. The Job then removes the instances. */}}
+{{- if or (.Values.sync).enabled (and .Release.IsUpgrade (lookup "v1" "Secret" .Release.Namespace (printf "%s-sync-token" .Release.Name))) }}
 {{- $server := .Values.servers.secret | default (printf "%s-server" .Release.Name) }}
 {{- $job := dict "top" . "role" "sync-token" "file" "sync-token.sh" }}
-{{- $_ := set $job "env" (dict "SERVERS" (printf "%s-server" .Release.Name) "RULES" (include "discovery.syncRules" .)) }}
+{{- $_ := set $job "env" (dict "SERVERS" (printf "%s-server" .Release.Name) "NODE" "" "RULES" "") }}
+{{- if (.Values.sync).enabled }}
+{{- $_ := mergeOverwrite $job.env (dict "NODE" .Values.sync.nodeName "RULES" (include "discovery.syncRules" .)) }}
+{{- end }}
 {{- $_ := set $job "secrets" (dict "server" $server "tls" (printf "%s-tls" $server) "sync" (printf "%s-sync-token" .Release.Name)) }}
 {{- $pod := include "discovery.jobPod" $job }}
 {{- /* A Job cannot be changed, so each revision has its own. A hook would make Helm wait for the servers. */}}

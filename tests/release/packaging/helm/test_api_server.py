@@ -148,3 +148,25 @@ def expand_arguments(container: Any, variables: dict[str, str]) -> list[str]:
     return [
         re.sub(r"\$\$|\$\((\w+)\)", lambda match: variables[match[1]] if match[1] else "$", word) for word in container["args"]
     ]
+
+
+@pytest.mark.long
+def test_upgrade_that_disables_the_sync_runs_its_job(tmp_path: Path) -> None:
+    api = ApiServer(tmp_path)
+    api.write_kubeconfig(kubeconfig := tmp_path / "kubeconfig")
+
+    def list_nodes_of_jobs(*values: str) -> list[str]:
+        run(HELM, f"--kubeconfig={kubeconfig}", "upgrade", "--install", "--no-hooks", "discovery", CHART, *values)
+        pods = [job["spec"]["template"]["spec"] for job in api.call("GET", "/apis/batch/v1/jobs")["items"]]
+        return [item.get("value", "") for pod in pods for item in pod["containers"][0]["env"] if item["name"] == "NODE"]
+
+    with run_agent(tmp_path, "etcd", "-dev", etcd_flag()) as etcd:
+        assert etcd.process is not None
+        server = Server(etcd.address, etcd.process)
+        server.wait_until_ready()
+        with api.running([server]):
+            assert list_nodes_of_jobs() == list_nodes_of_jobs() == []
+            assert list_nodes_of_jobs("--set=sync.enabled=true") == ["k8s-sync"]
+            # A hook creates it.
+            api.call("POST", "/api/v1/namespaces/default/secrets", {"metadata": {"name": "discovery-sync-token"}})
+            assert list_nodes_of_jobs("--set=sync.enabled=false") == [""]
