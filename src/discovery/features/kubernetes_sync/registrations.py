@@ -3,6 +3,7 @@
 Source of annotations, names and metadata: the catalog sync of consul-k8s. docs/kubernetes/service-sync.md describes our behavior.
 """
 
+import hashlib
 import re
 from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from fnmatch import fnmatchcase
@@ -37,6 +38,7 @@ NODE_ADDRESS_TYPES: Final = {
 _OWN_PREFIX: Final = "external-k8s-"
 _NAMESPACE: Final = f"{_OWN_PREFIX}ns"
 _SERVICE: Final = f"{_OWN_PREFIX}service"
+_DEFEAT_PREFIX: Final = f"{_OWN_PREFIX}rejected-"
 _ENDPOINT_KEYS: Final = tuple(_OWN_PREFIX + name for name in ("ref-kind", "ref-name", "node-name", "topology-zone"))
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,254}")
 _MAX_LABEL_LENGTH: Final = 63
@@ -271,6 +273,30 @@ class Claim(NamedTuple):
     name: str
     created_at: str
 
+    @property
+    def meta_key(self) -> str:
+        return _DEFEAT_PREFIX + hashlib.sha256(f"{self.key} {self.name} {self.created_at}".encode()).hexdigest()[:24]
+
+
+def _list_claims(wanted: Mapping[Key, Wanted]) -> Iterator[Claim]:
+    return (Claim(key, fold(each.name), each.rank[1]) for key, each in wanted.items() if each.name)
+
+
+def record_defeats(meta: Mapping[str, str], defeated: Iterable[Claim]) -> dict[str, str]:
+    """Return the metadata of the node, with as many of the `defeated` claims as fit. Those that it has already come first.
+
+    The Services alone cannot tell a restarted agent which of them asked first, because an annotation has no trustworthy time.
+    """
+    others = {name: value for name, value in meta.items() if not name.startswith(_DEFEAT_PREFIX)}
+    claims = sorted(defeated, key=lambda claim: (claim.meta_key not in meta, claim))
+    return others | {claim.meta_key: str(claim.key) for claim in claims[: max(0, MAX_META_PAIRS - len(others))]}
+
+
+def find_defeats(meta: Mapping[str, str], wanted: Mapping[Key, Wanted]) -> set[Claim]:
+    """Return the current claims that `record_defeats` has recorded."""
+    services = set(meta.values())
+    return {claim for claim in _list_claims(wanted) if str(claim.key) in services and claim.meta_key in meta}
+
 
 class Admission(NamedTuple):
     holders: dict[str, str]
@@ -279,6 +305,8 @@ class Admission(NamedTuple):
     problems: dict[Key, str]
     lost: set[Claim]
     """Claims that were rejected because the name was in use."""
+    defeated: set[Claim]
+    """Those of `lost` whose name another namespace had."""
 
 
 def admit(
@@ -288,16 +316,17 @@ def admit(
     foreign: Container[str] | None,
     shared: Sequence[str],
     lost: Container[Claim] = (),
+    defeated: Container[Claim] = (),
 ) -> Admission:
     """Decide which Services may use their names. A name belongs to one namespace, or to other nodes, unless it is `shared`.
 
-    `registered` are the Services that have instances with their current name. `holders` and `lost` are from earlier decisions.
-    `foreign` has the folded names of the instances on other nodes, or is None if some are hidden.
+    `registered` are the Services that have instances with their current name. `holders`, `lost` and `defeated` are from
+    earlier decisions. `foreign` has the folded names of the instances on other nodes, or is None if some are hidden.
 
-    A name looks free while its owner is deployed again. So a lost claim stays lost, and because a restart forgets that,
-    a chosen name also yields to other nodes.
+    A name looks free while its owner is deployed again. So a lost claim stays lost, and because a restart remembers only
+    the defeats, a chosen name also yields to other nodes.
     """
-    admission = Admission({}, set(), {}, set())
+    admission = Admission({}, set(), {}, set(), set())
     advice = "Choose another name, or add it to shared_names"
 
     def refuse(claim: Claim, reason: str) -> None:
@@ -305,11 +334,12 @@ def admit(
         admission.problems[claim.key] = f"not registered: {reason}"
 
     claims: dict[str, list[Claim]] = {}
-    for key, each in wanted.items():
-        claim = Claim(key, fold(each.name), each.rank[1])
-        if not claim.name or (shared and matches(claim.name, shared)):
+    for claim in _list_claims(wanted):
+        if shared and matches(claim.name, shared):
             continue
-        if claim in lost and key not in registered:
+        if claim in defeated and claim.key not in registered:
+            admission.defeated.add(claim)
+        if claim in admission.defeated or (claim in lost and claim.key not in registered):
             admission.lost.add(claim)
         claims.setdefault(claim.name, []).append(claim)
     for name, rivals in claims.items():
@@ -323,6 +353,7 @@ def admit(
         for claim in rivals:
             if first and claim.key.namespace != first.namespace:
                 admission.lost.add(claim)
+                admission.defeated.add(claim)
                 refuse(claim, f"the name {name} belongs to the Service {first}. {advice}")
             elif foreign is not None and name in foreign:
                 if first in registered and not wanted[claim.key].is_chosen and claim not in admission.lost:

@@ -55,7 +55,7 @@ from discovery.telemetry import Metrics, fields
 from . import FAILING_SECONDS, INSTANCES, PROBLEMS, WRITES
 from .mirror import Mirror, Outage, wait_for
 from .objects import Key
-from .registrations import Admission, Claim, Wanted, admit, build_wanted, find_owner
+from .registrations import Admission, Claim, Wanted, admit, build_wanted, find_defeats, find_owner, record_defeats
 
 _log = logging.getLogger(__package__)
 
@@ -107,7 +107,7 @@ class Synchronizer:
             "cannot update the services of Kubernetes in the catalog, will retry", "updating the services of Kubernetes again"
         )
         self._wanted: dict[Key, Wanted] = {}
-        self._admission = Admission({}, set(), {}, set())
+        self._admission = Admission({}, set(), {}, set(), set())
         self._lost: set[Claim] = set()
         """Requests of Services for a catalog name that were rejected because the name was in use (see `registrations.admit`).
 
@@ -212,6 +212,11 @@ class Synchronizer:
         if was_read:
             await self._read_names()
         writes = await self._plan()
+        if self._admission.lost and not self._node:
+            # The names may be those of our previous node. The Helm chart removes it before it permits this write.
+            await self._write([])
+            await self._read_names()
+            writes = await self._plan()
         if any(write.owner in self._changed_by_others for write in writes):
             # This lasts as long as the API server is away.
             await self._refresh_mirror()
@@ -233,6 +238,9 @@ class Synchronizer:
             await self._write(batch)
         self._pending.clear()
         self._changed_by_others.clear()
+        node = self._require_own_node()
+        if (meta := record_defeats(node.meta or {}, self._admission.defeated)) != node.meta:
+            await self._write([], meta)
         self._report()
 
     async def _refresh_mirror(self) -> None:
@@ -275,7 +283,9 @@ class Synchronizer:
             await pauses.pause_if_due()
         registered = set(filter(self._is_registered, self._wanted))
         before = self._admission
-        self._admission = admit(self._wanted, registered, before.holders, self._foreign, self._settings.shared_names, self._lost)
+        defeated = find_defeats(self._node.meta or {}, self._wanted) if self._node else set()
+        shared = self._settings.shared_names
+        self._admission = admit(self._wanted, registered, before.holders, self._foreign, shared, self._lost, defeated)
         self._pending |= before.refused ^ self._admission.refused
         writes = []
         for key in sorted(self._pending):
@@ -290,12 +300,15 @@ class Synchronizer:
             await pauses.pause_if_due()
         return sorted(writes, key=lambda write: write.verb == "cas")
 
-    async def _write(self, writes: list[_Write]) -> None:
-        """Apply the writes in one transaction. If the servers reject some of them, record the errors and retry without those."""
+    async def _write(self, writes: list[_Write], meta: dict[str, str] | None = None) -> None:
+        """Apply the writes in one transaction. If the servers reject some of them, record the errors and retry without those.
+
+        `meta` replaces the metadata of the node.
+        """
         while True:
             node = self._require_own_node()
             # The first operation creates the node, or makes sure that it is still ours.
-            ops = [r.TxnOp(node=r.TxnNodeOp("cas", node))]
+            ops = [r.TxnOp(node=r.TxnNodeOp("cas", replace(node, meta=meta or node.meta)))]
             ops += [r.TxnOp(service=r.TxnServiceOp(write.verb, node.node, write.instance)) for write in writes]
             try:
                 reply = await self._delegate.call(methods.TXN_APPLY, r.TxnRequest(ops=ops, **self._options))
