@@ -3,13 +3,17 @@
 A token that was deleted after a leak is still in older backups. The rule: a restore into the cluster that has deleted a token
 leaves it deleted, and locks out neither the operator nor the agents, whose tokens may be newer than the backup.
 
+A primary datacenter that has lost its data is a new cluster, but its secondary datacenters still have copies of its global
+tokens, which the restore will replace. So the most current of these copies stand in for the lost cluster.
+
 The command changes the tokens in a copy of the archive. Deleting them after the restore would not work: they would be valid
 meanwhile, and forever if the command were interrupted.
 """
 
+import math
 import tempfile
 from collections.abc import Iterable, Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from typing import Any, BinaryIO, Final, NamedTuple
 
 from msgspec.structs import replace
@@ -18,7 +22,7 @@ from discovery.acl.identities import BUILTIN_POLICIES, GLOBAL_MANAGEMENT
 from discovery.acl.identity import ANONYMOUS_ACCESSOR
 from discovery.acl.permissions import NODE, Access
 from discovery.acl.rules import InvalidRules, parse
-from discovery.api_client.client import Client, StatusError
+from discovery.api_client.client import Client, RequestError, StatusError
 from discovery.api_client.replies import decode_reply
 from discovery.base.errors import RequestFailed
 from discovery.base.identifiers import fold
@@ -33,6 +37,7 @@ from .errors import CommandError
 from .output import escape_unprintable
 
 _MAX_LISTED: Final = 20
+_DATACENTER_SECONDS: Final = 15.0
 _AGENT_TEMPLATES: Final = ("builtin/node", "builtin/dns")
 
 
@@ -57,6 +62,16 @@ class _SavedAcls(NamedTuple):
     tokens: list[TokenRow]
     linkable: set[str]
     """IDs of the policies and roles, and names of the auth methods."""
+    state_index: int = 0
+
+
+class _Running(NamedTuple):
+    """Current tokens of the cluster from which a snapshot is, up to its `state_index`, and a client that can read them."""
+
+    client: Client
+    tokens: list[TokenRow]
+    state_index: float
+    are_copies: bool = False
 
 
 def compare_tokens(client: Client, schema: Schema, file: BinaryIO, conversion: Any) -> TokenChanges | None:
@@ -75,19 +90,10 @@ def compare_tokens(client: Client, schema: Schema, file: BinaryIO, conversion: A
     origin = next((row for row in saved.tokens if row.accessor == ANONYMOUS_ACCESSOR), None)
     if origin is None:
         return None
-    try:
-        response = client.get("/v1/acl/tokens")
-    except StatusError as error:
-        if error.status == 401:
-            return None
-        if error.status == 403:
-            raise
-        raise _offer_choice(f"The tokens of the cluster cannot be read: {error}\n") from None
-    current = [_to_row(token) for token in decode_reply(response, list[AclToken])]
-    # The first leader creates the anonymous token, so it identifies the cluster.
-    identity = (origin.accessor, origin.created, origin.create_index)
-    if not any((row.accessor, row.created, row.create_index) == identity for row in current):
+    running = _read_cluster(client, origin) or _read_copies(client, origin, saved.tokens)
+    if running is None:
         return None
+    current = running.tokens
 
     # Old releases of Consul list no secrets.
     in_use = {row.secret or row.accessor for row in current}
@@ -98,11 +104,15 @@ def compare_tokens(client: Client, schema: Schema, file: BinaryIO, conversion: A
         if in_use.isdisjoint((row.secret, row.accessor))
         and not 0 < row.expires <= now
         # After the restore of an older backup, the cluster may never have had a token.
-        and row.create_index <= response.index
+        and row.create_index <= running.state_index
+        and not (running.are_copies and row.local)
     ]
     known = {key for row in saved.tokens for key in (row.secret, row.accessor)}
     newer = [row for row in current if (row.secret or row.accessor) not in known]
-    needed = _select_needed(client, newer, deleted)
+    if running.are_copies and not saved.state_index < running.state_index < math.inf:
+        # The copies may be older than the snapshot, and include tokens that were deleted before it.
+        newer = []
+    needed = _select_needed(running.client, newer, deleted)
     if conversion and (deleted or needed):
         problem = "This snapshot is from another product, so these tokens cannot stay as they are now"
         raise _offer_choice(f"{problem}:\n{_list_tokens(deleted + needed)}")
@@ -117,6 +127,64 @@ def compare_tokens(client: Client, schema: Schema, file: BinaryIO, conversion: A
     kept = {row.accessor for row in needed} | {row.accessor for row in newer if can_stay(row) and not _is_management(row)}
     added = [row for row in newer if row.accessor in kept]
     return TokenChanges(saved.tokens, deleted, added, [row for row in newer if row.accessor not in kept])
+
+
+def _read_cluster(client: Client, origin: TokenRow) -> _Running | None:
+    """Return the tokens of the cluster, or None if it does not have the anonymous token `origin`."""
+    try:
+        response = client.get("/v1/acl/tokens")
+    except StatusError as error:
+        if error.status == 401:
+            return None
+        if error.status == 403:
+            raise
+        raise _offer_choice(f"The tokens of the cluster cannot be read: {error}\n") from None
+    current = [_to_row(token) for token in decode_reply(response, list[AclToken])]
+    # The first leader creates the anonymous token, so it identifies the cluster.
+    identity = (origin.accessor, origin.created, origin.create_index)
+    is_same = any((row.accessor, row.created, row.create_index) == identity for row in current)
+    return _Running(client, current, response.index) if is_same else None
+
+
+def _read_copies(client: Client, origin: TokenRow, saved: list[TokenRow]) -> _Running | None:
+    """Return the most current copies of the global tokens of the cluster that had `origin`, or None if there are none."""
+    secondaries = sorted(_list_secondaries(client, origin), key=lambda each: each[0], reverse=True)
+    # The caller's token may exist only in the new cluster. The secondary datacenters have had the others all along.
+    secrets = [row.secret for row in saved if _is_management(row) and not row.local]
+    for index, secondary in secondaries:
+        for reader in (secondary, *map(secondary.with_token, secrets)):
+            with suppress(StatusError):
+                copies = [_to_row(token) for token in decode_reply(reader.get("/v1/acl/tokens"), list[AclToken])]
+                if all(row.secret != "<hidden>" for row in copies):
+                    # The indexes of another datacenter mean nothing here.
+                    rows = [replace(row, create_index=1, modify_index=1) for row in copies if not row.local]
+                    # A new leader does not know how current its copies are.
+                    return _Running(reader, rows, index or math.inf, are_copies=True)
+    if secondaries:
+        problem = "Secondary datacenters have newer copies of the tokens, but accept no management token of the snapshot"
+        raise _offer_choice(f"{problem}, nor yours. Consider promoting one of them instead.\n")
+    return None
+
+
+def _list_secondaries(client: Client, origin: TokenRow) -> Iterator[tuple[int, Client]]:
+    """Yield the replicated index and a client for each datacenter with a copy of `origin`, if the client's is the primary one.
+
+    A datacenter that does not respond is left out, because it must not prevent a disaster recovery.
+    """
+    client = client._replace(timeout_seconds=_DATACENTER_SECONDS)
+    try:
+        is_secondary = client.get("/v1/acl/replication").json()["Enabled"]
+        names = [] if is_secondary else client.get("/v1/catalog/datacenters").json()
+    except StatusError:
+        return
+    for name in names:
+        other = client._replace(scope={**client.scope, "dc": name})
+        with suppress(RequestError):
+            status = other.get("/v1/acl/replication").json()
+            if status["ReplicationType"] == "tokens":
+                anonymous = decode_reply(other.with_token(origin.secret).get("/v1/acl/token/self"), AclToken)
+                if _to_row(anonymous).created == origin.created:
+                    yield status["ReplicatedTokenIndex"], other
 
 
 def _is_management(row: TokenRow) -> bool:
@@ -145,9 +213,8 @@ def _read_saved(schema: Schema, file: BinaryIO, conversion: Any) -> _SavedAcls:
 
     if conversion:
         collect(conversion.encode())
-    else:
-        verify(file, collect)
-    return saved
+    meta = conversion.meta if conversion else verify(file, collect)
+    return saved._replace(state_index=meta.index)
 
 
 def _to_row(token: AclToken) -> TokenRow:

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from tests.framework.agents import Agent, run_agent
+from tests.framework.operations import datacenters
 from tests.framework.operations.acls import ACL, MANAGEMENT, SERVER_ACL, Operator, call, send, succeeds
 from tests.framework.waiting import until
 
@@ -119,3 +120,49 @@ def test_new_cluster_gets_all_tokens_even_after_an_older_backup(server: Agent, t
             assert list_valid(target, first, second) == [True, False]
             Operator(target, MANAGEMENT).run("snapshot", "restore", newer)
             assert list_valid(target, first, second) == [True, True]
+
+
+@pytest.mark.parametrize("is_restarted", [False, pytest.param(True, marks=pytest.mark.long)])
+def test_restore_of_an_emptied_primary_keeps_the_deletions_that_a_secondary_knows(tmp_path: Path, is_restarted: bool) -> None:
+    with datacenters.run_datacenters(*datacenters.create_servers(tmp_path, datacenters.ACL)) as (primary, secondary):
+        kept, local, leaked = create(primary), create(primary, Local=True), create(primary, **ALL)
+        backup = save(primary, tmp_path / "backup")
+        delete(primary, leaked)
+        newer = create(primary, **NODE)
+        until(lambda: list_valid(secondary, leaked) == [False] and newer["AccessorID"] in list_copies(secondary), "the copies")
+        if is_restarted:
+            secondary.kill()
+        datacenters.rebuild(primary, secondary)
+        datacenters.wait_for_errors(secondary.start() if is_restarted else secondary, datacenters.REPLACED)
+        until(lambda: succeeds(primary, "GET", "acl/replication?dc=dc2", MANAGEMENT), "the federation")
+
+        # The secondary datacenter has never had this token.
+        operator = Operator(primary, create(primary, **ALL)["SecretID"])
+        assert leaked["AccessorID"] in operator.run("snapshot", "restore", backup).err
+        datacenters.wait_for_errors(secondary, None)
+        assert list_valid(primary, kept, local, newer, leaked) == [True, True, not is_restarted, False]
+        assert list_valid(secondary, kept, leaked) == [True, False]
+
+
+def list_copies(secondary: Agent) -> list[str]:
+    return [token["AccessorID"] for token in send(secondary, "GET", "acl/tokens")]
+
+
+@pytest.mark.parametrize("is_running", [True, pytest.param(False, marks=pytest.mark.long)])
+def test_outdated_copies_neither_drop_nor_revive_a_token(tmp_path: Path, is_running: bool) -> None:
+    with datacenters.run_datacenters(*datacenters.create_servers(tmp_path, datacenters.ACL)) as (primary, secondary):
+        leaked = create(primary, **NODE)
+        until(lambda: leaked["AccessorID"] in list_copies(secondary), "the copies")
+        send(secondary, "PUT", "agent/token/replication", {"Token": "wrong"})
+        create(primary)
+        until(lambda: send(secondary, "GET", "acl/replication").get("LastErrorMessage"), "the replication to fail")
+        late = create(primary)
+        delete(primary, leaked)
+        backup = save(primary, tmp_path / "backup")
+        datacenters.rebuild(primary, secondary)
+        until(lambda: succeeds(primary, "GET", "acl/replication?dc=dc2", MANAGEMENT), "the federation")
+        assert late["AccessorID"] not in list_copies(secondary)
+        if not is_running:
+            secondary.kill()
+        Operator(primary, MANAGEMENT).run("snapshot", "restore", backup)
+        assert list_valid(primary, late, leaked) == [True, False]
