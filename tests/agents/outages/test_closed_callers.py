@@ -82,6 +82,22 @@ def test_half_close_ends_waits_and_incomplete_requests_at_once(cluster: Cluster,
     assert back_end.now() - started < 5
 
 
+def test_half_closed_caller_gets_a_query_with_an_outdated_index(cluster: Cluster) -> None:
+    for agent in cluster.agents:
+        for target in (b"kv/key?index=1", b"health/service/consul?index=1", b"catalog/nodes?index=1&stale"):
+            assert b" 200 OK" in read_all(send(agent, READ.replace(b"kv/key?raw", target))), (agent.name, target)
+
+
+def test_half_close_ends_a_waiting_query_without_delay(cluster: Cluster, back_end: BackEnd) -> None:
+    index = cluster.leader().exchange("GET", "/v1/kv/key")[1]["X-Consul-Index"].encode()
+    connection = send(cluster.clients[0], READ.replace(b"raw", b"index=" + index), half_closes=False)
+    back_end.sleep(2)
+    connection.shutdown(socket.SHUT_WR)
+    back_end.sleep(0.5)
+    cluster.leader().put("key", b"new")
+    assert read_all(connection) == b""
+
+
 def test_half_closed_caller_waits_for_a_limited_time(cluster: Cluster, back_end: BackEnd) -> None:
     cluster.leader().signal(signal.SIGSTOP)
     started = back_end.now()

@@ -90,6 +90,8 @@ _BODY_FACTOR: Final = 3
 """Memory for each byte of a request's body, which is also decoded, and encoded again for a server or the log."""
 _UNCOUNTED_BYTES: Final = 2048
 """Size up to which the reservation of an idle connection covers a request on the fast path."""
+_NEW_QUERY_SECONDS: Final = 1.0
+"""Age up to which a blocking query continues although its client has closed its sending side."""
 _KEPT_BYTES: Final = 30_000
 _MAX_ANNOUNCED_BYTES: Final = 1 << 20
 """Size up to which a body counts before it arrives. A longer one may be rejected, or streamed like a snapshot."""
@@ -326,7 +328,20 @@ class Connection(BaseConnection):
         # A snapshot is the only streamed response that ends by itself.
         if request.method in SAFE_METHODS and exchange.uses_aiohttp and not request.target.startswith("/v1/snapshot"):
             return False
-        return exchange.state is not ResponseState.PENDING or not is_blocking_query(request.method, request.target)
+        return not self._has_blocking_query()
+
+    def _has_blocking_query(self) -> bool:
+        exchange = self.exchange
+        if exchange is None or exchange.state is not ResponseState.PENDING:
+            return False
+        return is_blocking_query(exchange.request.method, exchange.request.target)
+
+    def _close_if_answered(self) -> None:
+        # A new query with an outdated index does not block, but only the server that it is sent to can tell.
+        if self._has_blocking_query() and (seconds := self.idle_since + _NEW_QUERY_SECONDS - self._loop.time()) > 0:
+            self._set_deadline(seconds)
+        else:
+            super()._close_if_answered()
 
     def _on_deadline(self) -> None:
         if self._is_half_closed:
