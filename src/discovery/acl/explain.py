@@ -17,7 +17,6 @@ from .authorizer import (
     Authorizer,
     count_fixed_characters,
     fold_letters,
-    implied_intentions,
     matches_pattern,
     stronger,
 )
@@ -101,7 +100,7 @@ def _select(rules: Sequence[tuple[Rule, Source]], resource: str) -> list[_Source
     services = [(rule, source) for rule, source in rules if rule.resource == SERVICE]
     stated = {rule.header for rule, _ in services if rule.intentions is not None}
     return [
-        _Sourced(rule, source, implied_intentions(rule.access) if rule.intentions is None else rule.intentions)
+        _Sourced(rule, source, rule.intention_access)
         for rule, source in services
         if rule.intentions is not None or rule.header not in stated
     ]

@@ -1,10 +1,9 @@
 """Warnings about rules that are valid, but probably not what their author intended."""
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator, Sequence
 
-from .authorizer import implied_intentions
-from .permissions import SERVICE, UNNAMED, Access
-from .rules import Match, Rule, parse
+from .permissions import UNNAMED
+from .rules import Match, Rule, find_overridden_patterns, parse
 
 
 def find_warnings(text: str) -> list[str]:
@@ -16,29 +15,20 @@ def find_warnings(text: str) -> list[str]:
     return [*parsed.warnings, *_find_redundant(parsed.rules)]
 
 
-def _find_redundant(rules: Iterable[Rule]) -> Iterator[str]:
-    """Yield a warning for each rule that has no effect.
+def _find_redundant(rules: Sequence[Rule]) -> Iterator[str]:
+    """Yield a warning for each rule that a prefix rule overrides, or for which the closest prefix rule grants the same access.
 
-    A rule has no effect if the closest prefix rule that covers it grants the same access. A pattern rule has no effect if the
-    resource has a rule for the empty prefix.
+    The second kind of rule still matters if a token has another policy with a rule that is more specific than that prefix.
     """
-    named = [rule for rule in rules if rule.resource not in UNNAMED]
+    for rule, prefix in find_overridden_patterns(rules):
+        yield f"line {rule.line}: {rule.header} has no effect: {prefix.header} in line {prefix.line} overrides it"
+    named = [rule for rule in rules if rule.resource not in UNNAMED and rule.match is not Match.PATTERN]
     prefixes = {(rule.resource, rule.name): rule for rule in named if rule.match is Match.PREFIX}
     lengths = sorted({len(name) for _, name in prefixes}, reverse=True)
     for rule in named:
-        if rule.match is Match.PATTERN:
-            if (whole := prefixes.get((rule.resource, ""))) is not None:
-                yield f"line {rule.line}: {rule.header} has no effect: {whole.header} in line {whole.line} overrides all patterns"
-            continue
         longest = len(rule.name) - (rule.match is Match.PREFIX)
         shorter = (prefixes.get((rule.resource, rule.name[:length])) for length in lengths if length <= longest)
         covering = next((prefix for prefix in shorter if prefix is not None), None)
-        if covering is not None and _granted(rule) == _granted(covering):
-            yield f"line {rule.line}: {rule.header} has no effect: {covering.header} in line {covering.line} grants the same"
-
-
-def _granted(rule: Rule) -> tuple[Access, Access | None]:
-    """Return the rule's access, and the access that it grants to intentions. The second is None except in service rules."""
-    if rule.resource != SERVICE:
-        return rule.access, None
-    return rule.access, implied_intentions(rule.access) if rule.intentions is None else rule.intentions
+        if covering is not None and (rule.access, rule.intention_access) == (covering.access, covering.intention_access):
+            reason = f"{covering.header} in line {covering.line} grants the same"
+            yield f"line {rule.line}: {rule.header} has no effect in this policy: {reason}"

@@ -2,12 +2,14 @@
 
 Consul ignores unknown resources and fields. Here they cause a warning that names the position and the most similar valid name.
 A new policy is rejected only if the ignored text, spelled correctly, would remove a permission, because its tokens would then
-have more permissions than the author intended. Source: Consul's documentation of ACL rules.
+have more permissions than the author intended. The same goes for a pattern rule that a prefix rule overrides.
+
+Source: Consul's documentation of ACL rules.
 """
 
 import re
 from bisect import bisect_right
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from enum import Enum
 from typing import Final, NoReturn
 lazy import difflib
@@ -101,6 +103,13 @@ class Rule(msgspec.Struct, frozen=True):
         return f'{self.header} {{ {_POLICY} = "{access}"{intentions} }}'
 
     @property
+    def intention_access(self) -> Access:
+        """Access to intentions, stated or implied. Only service rules grant any."""
+        if self.resource != SERVICE:
+            return Access.DENY
+        return min(self.access, Access.READ) if self.intentions is None else self.intentions
+
+    @property
     def header(self) -> str:
         """Resource and name as they are written in a policy, for example `key_prefix "app/"`."""
         if self.resource in UNNAMED:
@@ -138,6 +147,20 @@ def granting_rule(permission: Permission) -> Rule:
     return Rule(resource, name, access, match)
 
 
+def find_overridden_patterns(rules: Sequence[Rule]) -> Iterator[tuple[Rule, Rule]]:
+    """Yield each pattern rule whose names all have a prefix rule, together with the longest such rule."""
+    # Of several rules for one prefix, the one that applies comes last.
+    ranked = sorted(rules, key=lambda rule: (rule.access is Access.DENY, rule.access))
+    prefixes = {(rule.resource, rule.name): rule for rule in ranked if rule.match is Match.PREFIX}
+    lengths = sorted({len(name) for _, name in prefixes}, reverse=True)
+    for rule in rules:
+        if rule.match is Match.PATTERN:
+            start = rule.name.partition("*")[0]
+            covering = (prefixes.get((rule.resource, start[:length])) for length in lengths if length <= len(start))
+            if prefix := next(filter(None, covering), None):
+                yield rule, prefix
+
+
 def check_length(text: str) -> None:
     """Raise `InvalidRules` if the text of a new policy is too long."""
     if len(text) > MAX_LENGTH:
@@ -150,8 +173,8 @@ def check_length(text: str) -> None:
 def parse(text: str, *, strict: bool = True) -> ParsedRules:
     """Return the rules of a policy. Raises `InvalidRules`.
 
-    Unless `strict` is set, the text may be longer than `MAX_LENGTH`, and unknown resources and fields are ignored even if they
-    would remove a permission.
+    Unless `strict` is set, the text may be longer than `MAX_LENGTH`, and unknown resources and fields and overridden
+    patterns are ignored even if they would remove a permission.
     """
     if strict:
         check_length(text)
@@ -182,7 +205,19 @@ class _Parser:
             self._refuse(fault.offset, str(fault))
         for entry, message in self._unknown_blocks:
             self._ignore(entry.offset, message, restricts=self._strict and self._would_restrict(entry))
+        if self._strict:
+            self._refuse_overridden_patterns()
         return ParsedRules((*self._unnamed.values(), *self._named), tuple(self._warnings), tuple(self._ignored))
+
+    def _refuse_overridden_patterns(self) -> None:
+        """Reject a pattern rule that is meant as an exception to a prefix rule. The prefix rule would win."""
+        for pattern, prefix in find_overridden_patterns(self._named):
+            if pattern.access < prefix.access or pattern.intention_access < prefix.intention_access:
+                self._refuse(
+                    self._first_lines[pattern.header],
+                    f"{pattern.header} would restrict nothing, because {prefix.header} in line {prefix.line} overrides it;"
+                    f" replace that rule by {pattern.resource}{Match.PATTERN.value} {quote(prefix.name + '*')}",
+                )
 
     def _would_restrict(self, entry: Entry) -> bool:
         """Return whether an ignored entry has a `deny`, or less access than the policy grants without it."""
@@ -349,7 +384,7 @@ def _is_lower(field: Entry, rule: Rule) -> bool:
     if meant == _INTENTIONS:
         if rule.resource != SERVICE:
             return False
-        granted = min(rule.access, Access.READ) if rule.intentions is None else rule.intentions
+        granted = rule.intention_access
     return any(level < granted and (meant or level is Access.DENY) for level in _list_levels(field.node))
 
 

@@ -21,7 +21,7 @@ READ, LIST, WRITE = Access.READ, Access.LIST, Access.WRITE
 
 
 def authorizer(text: str, *, allow_by_default: bool = False) -> Authorizer:
-    return Authorizer(parse(text).rules, allow_by_default=allow_by_default, key="")
+    return Authorizer(parse(text, strict=False).rules, allow_by_default=allow_by_default, key="")
 
 
 def test_decisions_equal_those_of_a_naive_evaluation() -> None:

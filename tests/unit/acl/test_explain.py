@@ -23,7 +23,7 @@ def test_explanation_equals_decision() -> None:
         middle = random.randrange(len(rules) + 1)
         sources = [Source(name, "\n".join(map(str, part))) for name, part in (("a", rules[:middle]), ("b", rules[middle:]))]
         default = random.random() < 0.3
-        stored = [rule for source in sources for rule in parse(source.rules).rules]
+        stored = [rule for source in sources for rule in parse(source.rules, strict=False).rules]
         authorizer = Authorizer(stored, allow_by_default=default, key="")
         for _ in range(4):
             resource = random.choice((*reference.RESOURCES, INTENTION))

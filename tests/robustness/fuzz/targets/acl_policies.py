@@ -40,7 +40,7 @@ def _check(data: bytes) -> None:
         return
     with suppress(InvalidRules):
         "".join(find_warnings(text)).encode()
-    assert _parse("\n".join(map(str, rules)), strict=True) == rules
+    assert _parse("\n".join(map(str, rules)), strict=new_rules is not None) == rules
     if any(rule.name.count("*") > _MAX_STARS for rule in rules):
         return
     authorizer = Authorizer(rules, allow_by_default=False, key="")
