@@ -3,7 +3,7 @@
 import asyncio
 import logging
 import random
-from collections.abc import AsyncIterable, Awaitable, Callable, Coroutine
+from collections.abc import AsyncIterable, Awaitable, Callable, Collection, Coroutine, Iterator
 from functools import cached_property, partial
 from ipaddress import ip_address
 from typing import Any, Final
@@ -210,7 +210,7 @@ class Server:
         self.autopilot = self._create_autopilot()
         self.leader_tasks = self._create_leader_tasks()
         self._restores = Restores(
-            self.replica, self.leader_tasks, self._features, lambda: self.context.hooks, gossip.announce_restore
+            self.replica, self.leader_tasks, self._features.find_external_data, self._check_backup, gossip.announce_restore
         )
         self._archive = self._create_archive()
         self.dispatcher = dispatcher = group.dispatcher
@@ -508,6 +508,11 @@ class Server:
             self.leader_tasks.add(context.acl_replicator.run)
         if context.primary is not None and not (context.access.enabled and context.access.replicate_tokens):
             self.leader_tasks.add(context.primary.delete_token_copies)
+
+    async def _check_backup(self, capabilities: Collection[str], read: Callable[[], Iterator[bytes]]) -> None:
+        await self._features.load_for(capabilities)
+        for check in self.context.hooks.before_restore:
+            await check(read())
 
     def _create_archive(self) -> SnapshotArchive:
         return SnapshotArchive(

@@ -18,9 +18,7 @@ from discovery.acl.rules import InvalidRules, parse
         ),
         (
             'node_prefix "a" { policy = "deny" }\nnode_prefix "" { policy = "deny" }',
-            [
-                'line 1: node_prefix "a" has no effect in this policy: node_prefix "" in line 2 grants the same'
-            ],
+            ['line 1: node_prefix "a" has no effect in this policy: node_prefix "" in line 2 grants the same'],
         ),
         ('key_prefix "" { policy = "read" } key_prefix "a" { policy = "deny" } key "ab" { policy = "read" }', []),
         ('service_prefix "" { policy = "read" } service "a" { policy = "read" intentions = "write" }', []),

@@ -7,7 +7,7 @@ import asyncio
 import logging
 import os
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator
 from contextlib import nullcontext
 from functools import partial
 from typing import BinaryIO, Final
@@ -15,8 +15,7 @@ from typing import BinaryIO, Final
 from discovery.base.errors import DiscoveryError, NoLeader, OutcomeUnknown, RequestFailed
 from discovery.model import commands as c
 from discovery.replication.replica import Replica
-from discovery.server.features import ServerFeatures
-from discovery.server.hooks import FeatureHooks
+from discovery.server.external_data import FindExternalData
 from discovery.state.snapshot import InvalidSnapshot, split_snapshots
 from discovery.state.store import verify_backup
 from discovery.tasks import RAFT_THREADS, load_module, runtime
@@ -33,22 +32,25 @@ _CHUNKS_IN_FLIGHT: Final = 8
 
 
 class Restores:
-    """Executes restores on the leader, one at a time. `announce` asks the agents to sync with the restored catalog."""
+    """Executes restores on the leader, one at a time. `announce` asks the agents to sync with the restored catalog.
+
+    `check` gets the capabilities of a verified backup and a reader of its bytes, and raises `DiscoveryError` to reject it.
+    """
 
     def __init__(
         self,
         replica: Replica,
         leader_tasks: MainLeaderTasks,
-        features: ServerFeatures,
-        get_hooks: Callable[[], FeatureHooks],
+        find_external_data: FindExternalData,
+        check: Callable[[Collection[str], Callable[[], Iterator[bytes]]], Awaitable[None]],
         announce: Callable[[], None],
     ) -> None:
         self._announce = announce
         self._replica = replica
         self._reader = replica.reader
         self._leader_tasks = leader_tasks
-        self._features = features
-        self._get_hooks = get_hooks
+        self._find_external_data = find_external_data
+        self._check = check
         self._lock = asyncio.Lock()
         leader_tasks.add(self._discard_unfinished)
 
@@ -73,14 +75,12 @@ class Restores:
         Each call of `read` returns a new iterator over the bytes of the archive's snapshots.
         """
         used_capabilities, *others = await RAFT_THREADS.run(verify_backup, self._reader.schema, read(), archive_bytes)
-        if others and not await self._features.find_external_data(used_capabilities):
+        if others and not await self._find_external_data(used_capabilities):
             raise InvalidSnapshot("there is data after the footer")
         old_and_new = await self._reader.read(lambda store: used_capabilities | store.used_capabilities)
-        external = await self._features.find_external_data(old_and_new)
+        external = await self._find_external_data(old_and_new)
         self._require_capabilities(used_capabilities)
-        await self._features.load_for(used_capabilities)
-        for check in self._get_hooks().before_restore:
-            await check(read())
+        await self._check(used_capabilities, read)
         # Another leader discards the external data of an unfinished restore.
         term = self._replica.term
         async with external.restore(split_snapshots(read())) if external else nullcontext():
