@@ -7,7 +7,7 @@ import asyncio
 import logging
 import os
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator
 from contextlib import nullcontext
 from functools import partial
 from typing import BinaryIO, Final
@@ -32,13 +32,17 @@ _CHUNKS_IN_FLIGHT: Final = 8
 
 
 class Restores:
-    """Executes restores on the leader, one at a time. `announce` asks the agents to sync with the restored catalog."""
+    """Executes restores on the leader, one at a time. `announce` asks the agents to sync with the restored catalog.
+
+    `check` gets the capabilities of a verified backup and a reader of its bytes, and raises `DiscoveryError` to reject it.
+    """
 
     def __init__(
         self,
         replica: Replica,
         leader_tasks: MainLeaderTasks,
         find_external_data: FindExternalData,
+        check: Callable[[Collection[str], Callable[[], Iterator[bytes]]], Awaitable[None]],
         announce: Callable[[], None],
     ) -> None:
         self._announce = announce
@@ -46,6 +50,7 @@ class Restores:
         self._reader = replica.reader
         self._leader_tasks = leader_tasks
         self._find_external_data = find_external_data
+        self._check = check
         self._lock = asyncio.Lock()
         leader_tasks.add(self._discard_unfinished)
 
@@ -75,6 +80,7 @@ class Restores:
         old_and_new = await self._reader.read(lambda store: used_capabilities | store.used_capabilities)
         external = await self._find_external_data(old_and_new)
         self._require_capabilities(used_capabilities)
+        await self._check(used_capabilities, read)
         # Another leader discards the external data of an unfinished restore.
         term = self._replica.term
         async with external.restore(split_snapshots(read())) if external else nullcontext():
