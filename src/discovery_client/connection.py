@@ -208,7 +208,10 @@ class Connection:
         if self._token_file:
             # While it is being replaced, the file can be empty or missing. Its last token then stays in use.
             try:
-                token = self._token_from_file = Path(self._token_file).read_text().strip() or self._token_from_file
+                token = self._token_from_file = Path(self._token_file).read_text("utf-8-sig").strip() or self._token_from_file
+            except UnicodeDecodeError as error:
+                # Its cause would contain the token.
+                raise AgentError(f"cannot decode byte {error.start} of {self._token_file}: save the file as UTF-8") from None
             except OSError as error:
                 if not (self._token_from_file and isinstance(error, FileNotFoundError)):
                     raise AgentError(f"cannot read the token file: {error}") from error

@@ -36,6 +36,7 @@ class Catalog:
         self.store, self.rng = StateStore(SCHEMA), random.Random(seed)
         self.failure_rate = 0.0
         self.memory_percent = 0
+        self.may_write = True
         self.transactions = 0
         self.tasks: list[asyncio.Future[Any]] = []
 
@@ -46,6 +47,8 @@ class Catalog:
             reply = r.IndexedNodeServiceList(node_services=self.store.catalog_reads.node_service_list(request.node).value)
         elif method is methods.INTERNAL_SERVICE_SUMMARIES:
             reply = r.IndexedServiceSummaries(services=join_chunks(self.store.catalog_reads.service_summaries().value))
+        elif not self.may_write:
+            raise RequestFailed("Permission denied")
         elif self.memory_percent >= (mark := find_watermark(self.store, c.Txn(request))):
             raise LowMemory(self.memory_percent, mark)
         else:
@@ -269,6 +272,50 @@ async def test_namespace_keeps_its_name_while_it_has_no_ready_pod() -> None:
     cluster.apply(endpoints("web", []))
     await asyncio.sleep(SETTLED_SECONDS)
     assert catalog.read() == set()
+
+
+@pytest.mark.parametrize("is_owner_deleted", [False, True])
+@pytest.mark.parametrize("rival", [service("web", {"service-name": "web-a"}, namespace="a"), service("web", namespace="a")])
+@in_virtual_time
+async def test_namespace_keeps_its_name_without_pods_across_a_restart(rival: Any, is_owner_deleted: bool) -> None:
+    cluster, catalog = Kubernetes(), Catalog()
+    cluster.apply(service("web", {"service-name": "other"}, namespace="a"))
+    cluster.apply(owner := service("web", {"service-name": "web-a"}), endpoints("web", ["10.1.0.1"]))
+    agent = catalog.start(FakeApi(cluster))
+    await asyncio.sleep(2)
+    cluster.apply(rival, endpoints("web", ["10.9.0.1"], namespace="a"), endpoints("web", []))
+    if is_owner_deleted:
+        await asyncio.sleep(2)
+        cluster.delete(owner)
+    await asyncio.sleep(2)
+    catalog.stop(agent)
+    catalog.start(FakeApi(cluster))
+    await asyncio.sleep(SETTLED_SECONDS)
+    assert catalog.read() == set()
+    cluster.apply(owner, endpoints("web", ["10.1.0.2"]))
+    await asyncio.sleep(2)
+    assert catalog.read() == {"web-a 10.1.0.2"}
+
+    cluster.delete(owner)
+    cluster.delete(rival)
+    await asyncio.sleep(2)
+    cluster.apply(rival)
+    await asyncio.sleep(2)
+    assert catalog.read() == {"web-a 10.9.0.1"}
+    assert "rejected" not in str(catalog.store.catalog_reads.node_service_list("k8s-sync").value.node)
+
+
+@in_virtual_time
+async def test_renamed_node_gets_the_names_once_it_may_be_written() -> None:
+    _, api, catalog = await start_with_one_pod()
+    catalog.stop(catalog.tasks[0])
+    catalog.may_write = False
+    catalog.start(api, node_name="renamed")
+    await asyncio.sleep(10)
+    catalog.deregister()
+    catalog.may_write = True
+    await asyncio.sleep(SETTLED_SECONDS)
+    assert catalog.read("renamed") == {"web-shop 10.1.0.1"}
 
 
 @pytest.mark.parametrize("service_id", ["", "web.shop.10.1.0.1-8080"], ids=["node", "instance"])
