@@ -9,19 +9,14 @@ from tests.framework.paths import SOURCE
 RULES = {
     "tls_contexts.load_cas and load_key_pair": (
         r"\.load_(verify_locations|cert_chain)\(|SSLContext\(",
-        {
-            "tls_contexts.py",
-            "features/cloud_join/kubernetes.py",
-            "features/mesh/leader/vault.py",
-            "features/migration/from_etcd/settings.py",
-        },
+        {"tls_contexts.py"},
     ),
     "base.identifiers.split_host_port and get_host": (
         r'\.(rpartition|rsplit)\(":"',
         # These two need the text of the port: to report it in Go's words, and to add a leading zero.
-        {"base/identifiers.py", "cli/commands/services.py", "server/leader/reconcile_members.py", "cli/init/command.py"},
+        {"base/identifiers.py", "cli/commands/services.py", "server/leader/reconcile_members.py"},
     ),
-    "base.identifiers.parse_ip": (r"ipv4_mapped", {"base/identifiers.py", "cli/init/command.py"}),
+    "base.identifiers.parse_ip": (r"ipv4_mapped", {"base/identifiers.py"}),
 }
 """Pattern and the files that may contain it, by the functions to call instead."""
 

@@ -39,10 +39,7 @@ ALLOWED = {
         "discovery/cli/init/cluster_files.py",
         "discovery/cli/init/command.py",
     ),
-    "PEM, whose comments may have any encoding": (
-        "discovery/features/login/commands.py",
-        "discovery/features/mesh/commands/connect_envoy.py",
-    ),
+    "PEM, whose comments may have any encoding": ("discovery/features/login/commands.py",),
 }
 
 

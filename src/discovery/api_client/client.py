@@ -18,7 +18,6 @@ import string
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from http.client import BadStatusLine, HTTPConnection, HTTPException, HTTPResponse, IncompleteRead
-from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any, Final, NamedTuple, Protocol, TypedDict, cast
 from urllib.parse import quote, urlencode, urljoin
 
@@ -511,13 +510,6 @@ def _create_tls_context(files: TlsFiles) -> ssl.SSLContext:
         )
     except OSError as error:
         raise EndpointError(f"TLS files cannot be used: {error}") from None
-
-
-def list_certificates(directory: str) -> list[str]:
-    """Return all files of a CA directory. If OpenSSL were given the directory, it would read only files with hashes as names."""
-    if not directory:
-        return []
-    return [str(path) for path in sorted(Path(directory).iterdir()) if path.is_file()]
 
 
 def _format_host(endpoint: Endpoint) -> str:

@@ -77,7 +77,7 @@ def resolve_endpoint(args: Arguments) -> Endpoint:
     if scheme == "unix":
         return Endpoint(socket_path=rest, authority=rest.replace("/", "%2F"), token=token, user=user, token_source=source)
     tls = settings.tls() if scheme == "https" else None
-    endpoint = Endpoint(tls=tls, token=token, user=user, token_source=source).move_to(rest.rstrip("/"))
+    endpoint = Endpoint(tls=tls, token=token, user=user, token_source=source, resolve_tls=settings.tls).move_to(rest.rstrip("/"))
     urls = os.environ.get(SERVERS_VARIABLE, "").split()
     # Any other address is a choice of one agent, or belongs to another cluster.
     if args.text("http-addr") or urls[:1] != [address]:

@@ -12,7 +12,6 @@ the running cluster, so that new files get the secrets that are valid now.
 Each run is for one datacenter. The first run creates the primary one, and a run with a new `-dc` adds a secondary one.
 """
 
-import ipaddress
 import os
 import re
 import sys
@@ -25,6 +24,7 @@ import msgspec
 from discovery.acl.identities import INITIAL_POLICIES
 from discovery.api_client.client import RequestError, StatusError
 from discovery.api_client.errors import EndpointError
+from discovery.base.identifiers import get_host, parse_ip
 from discovery.cli.action import Action
 from discovery.cli.certificates import (
     BROWSER_FILE,
@@ -544,8 +544,7 @@ def _name_nodes(clients: Mapping[str, str], servers: Sequence[str]) -> dict[str,
 def _parse_host(text: str) -> str:
     """Return the usual spelling of an IP address or DNS name, so that each host has one directory."""
     if is_ip(text):
-        address = ipaddress.ip_address(text)
-        address = getattr(address, "ipv4_mapped", None) or address
+        address = parse_ip(text)
         if address.is_unspecified or address.is_multicast or "%" in text:
             raise CommandError(f"{text!r} is not a host address that other machines can reach")
         return str(address)
@@ -810,7 +809,7 @@ def _read_former_servers(suffix: str) -> tuple[str, ...]:
     if not urls:
         # Before release 0.4.0, that file named only the first server.
         return _read_hosts(Path(SHARED_CLIENT + suffix, "client.hcl"), "retry_join")
-    return tuple(url.removeprefix("https://").rpartition(":")[0].strip("[]") for url in urls.split())
+    return tuple(get_host(url.removeprefix("https://")) for url in urls.split())
 
 
 def _read_hosts(path: Path, key: str) -> tuple[str, ...]:

@@ -17,7 +17,7 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from discovery.api_client.client import Client, StatusError, list_certificates
+from discovery.api_client.client import Client, StatusError
 from discovery.base.extras import format_install_command
 from discovery.base.identifiers import join_host_port
 from discovery.cli.action import Action
@@ -37,6 +37,8 @@ from discovery.model.mesh.central_merge import list_entry_names, merge_defaults
 from discovery.model.mesh.service_kinds import GATEWAYS
 from discovery.model.records import AccessLogs, NodeService, Proxy
 from discovery.syntax.field_names import get_key
+from discovery.syntax.pem import extract_blocks
+from discovery.tls_contexts import list_ca_files
 from discovery.validation.unsupported_fields import BOOTSTRAP_KEYS
 
 from .sidecars import find_sidecar_id
@@ -301,7 +303,7 @@ def _build_agent_tls(args: Arguments, client: Client, address: str) -> Json | No
     if (sources := find_grpc_ca_files(args, client, address)) is None:
         return None
     files = resolve_tls_files(args)
-    ca_certificates = _read_ca_certificates(*sources) or _read_ca_certificates(ssl.get_default_verify_paths().cafile or "", "")
+    ca_certificates = _read_ca_certificates(*(sources if any(sources) else (ssl.get_default_verify_paths().cafile or "", "")))
     if not ca_certificates:
         raise CommandError("The gRPC port uses TLS, but no CA is known. Pass -grpc-ca-file.")
     # Without the name, any owner of a certificate from the same CA could receive the token.
@@ -321,7 +323,8 @@ def _build_agent_tls(args: Arguments, client: Client, address: str) -> Json | No
 
 
 def _read_ca_certificates(file: str, directory: str) -> str:
-    return "\n".join(Path(path).read_text() for path in (file, *list_certificates(directory)) if path)
+    files = [*([Path(file)] if file else ()), *(list_ca_files(directory) if directory else ())]
+    return b"".join(extract_blocks(path.read_bytes(), "CERTIFICATE") for path in files).decode()
 
 
 # --- Process ----------------------------------------------------------------------------------------------------------

@@ -71,10 +71,8 @@ def create_access(args: Arguments, etcd: Etcd) -> Access:
     if not endpoints:
         raise CommandError("the member has no client URL with a port: pass one with -endpoints")
     try:
-        tls = create_client_context(ca_file=ca or None)
+        tls = create_client_context(ca_file=ca, cert_file=certificate, key_file=key)
         tls.set_alpn_protocols(["h2"])
-        if certificate:
-            tls.load_cert_chain(certificate, key or None)
     except OSError as error:
         files = ", ".join(filter(None, (ca, certificate, key)))
         raise CommandError(f"cannot load {files} ({error.strerror}): check -cacert, -cert and -key") from None
