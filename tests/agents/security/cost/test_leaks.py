@@ -33,12 +33,12 @@ BOUNDED: Final = {
     "RequestParser._parser": "It has the last request of an open connection.",
     **dict.fromkeys(("Syncer._refused", "Syncer._registered"), "The next full sync removes the names."),
     **dict.fromkeys(
-        ("ReadCache._entries", "_Entry.reply", "_Entry.certificate", "_Entry.refresh_task"),
-        "An entry of `ReadCache` or `LeafCertificates` has many copies of the name that its key counts once.",
+        ("Records._records", "_Entry.certificate", "_Entry.refresh_task"),
+        "A record for `?cached` or an entry of `LeafCertificates` has many copies of the name that its key counts once.",
     ),
     **dict.fromkeys(
         ("SharedQueries._calls", "_Call.task", "_Stream.query", "_Charged._work"),
-        "It belongs to the blocking query that refreshes an entry of `ReadCache`.",
+        "It belongs to the blocking query that refreshes a record.",
     ),
 }
 """Holders that may keep long names, with the reason. A limit on the number of entries is not enough."""
