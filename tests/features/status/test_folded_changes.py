@@ -114,3 +114,12 @@ def test_checks_that_come_or_go_with_instance_belong_to_its_line(store: StateSto
     store.apply([register("n1", "web", time=LATER, port="critical"), c.Deregister(DeregisterRequest(node="n1", service_id="db"))])
     lines = [(each.kind, each.action, each.status) for each in read(store, since=since)]
     assert lines == [("service", "deleted", ""), ("service", "created", "critical")]
+
+
+@pytest.mark.parametrize("changes", [1, 2, 3, 4])
+@pytest.mark.parametrize("is_added_later", [False, True])
+def test_first_result_of_a_check_does_not_count_as_flapping(store: StateStore, changes: int, is_added_later: bool) -> None:
+    store.apply([register("new", "web", time=LATER)] * is_added_later)
+    store.apply([register("new", "web", time=LATER, port=("critical", "passing")[number % 2]) for number in range(changes + 2)])
+    lines = read(store, kinds=["check"], service="web")
+    assert any(line.burst and line.burst.is_flapping for line in lines) == (changes >= 3)

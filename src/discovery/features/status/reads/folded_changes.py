@@ -217,8 +217,9 @@ def _fold_health(store: StateStore, request: RecentChangesRequest, may_read: May
         ]
         for run in _split_at_pauses(visible):
             is_cut = len(visible) == change_feed.MAX_CHANGES_PER_CHECK and run[-1] is visible[-1]
+            flaps = sum(not _awaits_result(each.old or each.new) for each in run)
             found += [
-                _HealthEvent(each.index, _to_event(each, check.owner, may_read), len(run) >= _MIN_FLAPS, is_cut) for each in run
+                _HealthEvent(each.index, _to_event(each, check.owner, may_read), flaps >= _MIN_FLAPS, is_cut) for each in run
             ]
     found.sort(key=attrgetter("state_index"), reverse=True)
     for index, event, is_flapping, is_cut in found:
@@ -238,6 +239,13 @@ def _fold_health(store: StateStore, request: RecentChangesRequest, may_read: May
     if len(checks) == change_feed.MAX_CHANGED_CHECKS:
         lines.mark_partial(checks[0].transitions[0].time)
     return [line.finish() for line in lines.all]
+
+
+def _awaits_result(check: object) -> bool:
+    """Return whether a check is new, and critical only because it has not run yet. Its creation and first result are no flaps."""
+    if not isinstance(check, HealthCheck):
+        return False
+    return check.create_index == check.modify_index and not check.output and find_state(check) == CRITICAL
 
 
 def _split_at_pauses(transitions: list[Transition]) -> list[list[Transition]]:
