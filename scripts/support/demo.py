@@ -1,7 +1,8 @@
 """Demonstration: three servers and a client on loopback, and an HTTP service that is resolved over DNS.
 
 The service is resolved before and after the leader is killed, and again by a restarted client without any server.
-All processes end with the demonstration.
+At a terminal, the servers then return, and the cluster runs with example data until Ctrl-C. All processes end with the
+demonstration.
 """
 
 import http.server
@@ -16,7 +17,7 @@ import time
 import urllib.error
 import urllib.request
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -67,9 +68,10 @@ def list_callers(service: str, expected: int) -> list[str]:
 
 class Hello(http.server.BaseHTTPRequestHandler):
     def do_GET(self) -> None:
-        self.send_response(200)
+        is_failing = self.path == "/failing"
+        self.send_response(503 if is_failing else 200)
         self.end_headers()
-        self.wfile.write(b"hello\n")
+        self.wfile.write(b"too many connections to the database\n" if is_failing else b"hello\n")
 
     def log_message(self, format: str, *arguments: object) -> None:
         pass
@@ -91,7 +93,7 @@ def agent(directory: Path, name: str, address: str, *flags: str) -> Iterator[sub
     command += [f"-data-dir={directory / name}", "-hcl=performance { raft_multiplier = 1 }", "-log-level=info", *flags]
     command.append("-hcl=callers { enabled = true }")
     with (directory / f"{name}.log").open("ab") as log:
-        process = subprocess.Popen(command, stdout=log, stderr=log)
+        process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
         try:
             yield process
         finally:
@@ -99,15 +101,36 @@ def agent(directory: Path, name: str, address: str, *flags: str) -> Iterator[sub
             process.wait()
 
 
+def register(address: str, name: str, number: int, path: str = "/") -> None:
+    """Register an instance whose check requests `path` from the web service."""
+    check = {"HTTP": f"http://{CLIENT}:{WEB_PORT}{path}", "Interval": "1s", "Status": "passing"}
+    service = {"ID": f"{name}-{number}", "Name": name, "Port": WEB_PORT, "Address": CLIENT, "Tags": ["demo"], "Check": check}
+    call("PUT", address, "/v1/agent/service/register", service)
+
+
+def add_examples() -> None:
+    """Add services with one failing instance and one in maintenance, and a key with two versions."""
+    for size in (10, 800):
+        until("a write", lambda size=size: call("PUT", CLIENT, "/v1/kv/demo/payments/pool", {"max_connections": size}))
+    for number, address in enumerate(SERVERS, 1):
+        until(f"the agent on {address}", lambda address=address: call("GET", address, "/v1/status/leader"))
+        register(address, "payments", number, "/failing" if number == len(SERVERS) else "/")
+        register(address, "search", number)
+    call("PUT", SERVERS[0], "/v1/agent/service/maintenance/search-1?enable=true&reason=Rebuilding+the+index")
+    until("the failing instance", lambda: call("GET", CLIENT, "/v1/health/checks/payments?filter=Status==critical"))
+    until("three healthy servers", lambda: call("GET", CLIENT, "/v1/operator/autopilot/health")["FailureTolerance"])
+
+
 def demo(directory: Path, stack: ExitStack) -> None:
+    def start_servers() -> dict[str, subprocess.Popen[bytes]]:
+        flags = ["-server", "-bootstrap-expect=3", '-hcl=history { retention = "1d" kv_prefixes = ["demo/"] }', *join]
+        return {each: stack.enter_context(agent(directory, f"server{n}", each, *flags)) for n, each in enumerate(SERVERS, 1)}
+
     started = time.monotonic()
     join = [f"-retry-join={address}" for address in SERVERS]
     say(f"starting three servers on {', '.join(SERVERS)} and a client on {CLIENT} (logs and data in {directory})")
-    servers = {
-        address: stack.enter_context(agent(directory, f"server{n}", address, "-server", "-bootstrap-expect=3", *join))
-        for n, address in enumerate(SERVERS, 1)
-    }
-    client_flags = [*join, '-hcl=dns_config { serve_stale_for = "72h" }']
+    servers = start_servers()
+    client_flags = [*join, "-ui", '-hcl=dns_config { serve_stale_for = "72h" }']
     client = stack.enter_context(agent(directory, "client1", CLIENT, *client_flags))
     leader = until("a leader", lambda: call("GET", SERVERS[0], "/v1/status/leader")).rsplit(":", 1)[0]
     say(f"the servers elected {leader} after {time.monotonic() - started:.1f} s")
@@ -144,6 +167,15 @@ def demo(directory: Path, stack: ExitStack) -> None:
     stack.enter_context(agent(directory, "client1", CLIENT, *client_flags))
     answer = until("web.service.consul", lambda: resolve(CLIENT, "web.service.consul", "A"))
     say(f"without any server, the client agent still resolves: web.service.consul A {', '.join(answer)}")
+
+    if sys.stdin.isatty() and sys.stdout.isatty():
+        say("restarting the servers, and adding services of which one has a failing instance")
+        start_servers()
+        add_examples()
+        say(f"the web UI is at http://{CLIENT}:{HTTP_PORT}/ui/")
+        say(f"in a second terminal, try: .venv/bin/discovery status -http-addr={CLIENT}:{HTTP_PORT}")
+        say("press Ctrl-C to stop the cluster")
+        signal.pause()
     say("done, stopping all agents")
 
 
@@ -151,7 +183,7 @@ def run(steps: Callable[[Path, ExitStack], None]) -> None:
     """Run a demonstration in a temporary directory, and keep the directory if the demonstration fails."""
     directory = Path(tempfile.mkdtemp(prefix="discovery-demo-"))
     try:
-        with ExitStack() as stack:
+        with suppress(KeyboardInterrupt), ExitStack() as stack:
             steps(directory, stack)
     except BaseException:
         say(f"the demo did not finish; its logs and data are in {directory}")
@@ -160,4 +192,7 @@ def run(steps: Callable[[Path, ExitStack], None]) -> None:
 
 
 if __name__ == "__main__":
+    # Without a handler, `kill` or a closed terminal would leave the agents running.
+    for stop_signal in (signal.SIGTERM, signal.SIGHUP):
+        signal.signal(stop_signal, signal.default_int_handler)
     run(demo)

@@ -1,7 +1,6 @@
 """The temporary directory of `scripts/demo`."""
 
 import runpy
-import sys
 from contextlib import ExitStack, nullcontext
 from pathlib import Path
 
@@ -10,13 +9,14 @@ import pytest
 from tests.framework.paths import ROOT
 
 
-@pytest.mark.parametrize("fails", [False, True])
-def test_demo_keeps_its_logs_only_after_a_failure(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fails: bool) -> None:
+@pytest.mark.parametrize("error", [None, KeyboardInterrupt, SystemExit])
+def test_demo_keeps_its_logs_only_after_a_failure(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, error) -> None:
     def steps(directory: Path, _stack: ExitStack) -> None:
         (directory / "agent.log").touch()
-        if fails:
-            sys.exit("timed out")
+        if error:
+            raise error
 
+    fails = error is SystemExit
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
     with pytest.raises(SystemExit) if fails else nullcontext():
         runpy.run_path(str(ROOT / "scripts/support/demo.py"))["run"](steps)
