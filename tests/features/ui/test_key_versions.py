@@ -1,6 +1,7 @@
 """Earlier values of a key, rollback, line ends, and "What changed"."""
 
 import base64
+import json
 import sqlite3
 from contextlib import closing
 
@@ -89,6 +90,40 @@ def test_deletion_after_a_lost_version_offers_no_value(tab: Tab, past: Past) -> 
     expect(tab.page.get_by_role("button", name="Restore the deleted value")).to_have_count(0)
 
 
+def test_any_two_versions_of_compact_json_differ_in_single_lines(tab: Tab, past: Past) -> None:
+    agent, key = past.agent, "infra/compact"
+    for size in (1, 2, 3):
+        value = json.dumps({f"pool{number}": size if number == 200 else 0 for number in range(400)}).encode()
+        agent.put(key, value)
+        wait_for_version(agent, key, value)
+    tab.open(agent, f"dc1/kv/{key}/edit")
+    tab.page.locator("button.version").first.click()
+    changed = tab.page.locator(".deleted, .added")
+    expect(changed).to_have_text(['"pool200": 2,', '"pool200": 3,'])
+    tab.page.get_by_label("Compare with").select_option(index=1)
+    expect(changed).to_have_text(['"pool200": 1,', '"pool200": 3,'])
+
+
+def test_deleted_directory_is_restored_without_overwriting_a_key(tab: Tab, past: Past) -> None:
+    tab.expected_failures = ["404"]
+    agent, values = past.agent, {"infra/tree/a": b"\x00\xff", "infra/tree/inner/b": b"2", "infra/tree/taken": b"3"}
+    for key, value in values.items():
+        agent.put(key, b"older")
+        agent.put(f"{key}?flags={2**64 - 1}", value)
+    agent.http("DELETE", "/v1/kv/infra/tree/?recurse")
+    for key in values:
+        wait_for_version(agent, key, None)
+    tab.open(agent, "dc1/overview/history?table=deleted")
+    # Other tests may have deleted keys just before, which then count as the same deletion.
+    tab.page.locator(".deleted-keys li").first.get_by_role("button", name="Restore").click()
+    expect(tab.dialog).to_contain_text("\n".join(values))
+    agent.put("infra/tree/taken", b"theirs")
+    tab.dialog.get_by_role("button", name="Restore").click()
+    expect(tab.dialog).to_contain_text("infra/tree/taken exists again, and was not changed.")
+    assert {key: agent.get(key) for key in values} == values | {"infra/tree/taken": b"theirs"}
+    assert agent.http("GET", "/v1/kv/infra/tree/a")[0]["Flags"] == 2**64 - 1
+
+
 def test_history_tab_and_versions_name_the_author(tab: Tab, past: Past) -> None:
     agent = past.agent
     agent.put("infra/authored", b"1")
@@ -101,7 +136,7 @@ def test_history_tab_and_versions_name_the_author(tab: Tab, past: Past) -> None:
         ("Keys", "infra/authored"),
         ("Maintenance", "ended"),
     ):
-        tab.page.get_by_label("Kinds of changes").get_by_role("link", name=label).click()
+        tab.page.get_by_label("Kinds of changes").get_by_role("link", name=label, exact=True).click()
         expect(tab.page.locator(".row.plain").filter(has_text=name).first).to_contain_text("through server-1")
     tab.check_accessibility()
     tab.open(agent, "dc1/kv/infra/authored/edit")

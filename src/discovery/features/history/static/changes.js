@@ -7,9 +7,11 @@ import { listNames } from "../../ui/static/core/format.js";
 import { html } from "../../ui/static/core/html.js";
 import { withParams } from "../../ui/static/core/router.js";
 import { describeAuthor } from "./authors.js";
+import DeletedKeys from "./deleted-keys.js";
 import { describeGap } from "./gaps.js";
 
 const MAX_GAPS = 1000;
+const MAINTENANCE_ACTIONS = { created: "began", modified: "changed", found: "in progress", deleted: "ended" };
 const TABLES = {
   objects: {
     label: "Configuration and ACLs",
@@ -21,8 +23,9 @@ const TABLES = {
     label: "Maintenance",
     filter: "&maintenance",
     name: (row) => (row.ServiceID ? `${row.ServiceID} on ${row.Node}` : `node ${row.Node}`),
-    actions: { created: "began", deleted: "ended" },
+    action: ({ Action, Output }) => (Action === "deleted" && Output ? "deregistered" : MAINTENANCE_ACTIONS[Action]),
   },
+  deleted: { label: "Deleted keys" },
 };
 
 const formatTime = (time) => new Date(time).toLocaleString("en-GB", { dateStyle: "medium", timeStyle: "medium" });
@@ -31,12 +34,12 @@ const formatTime = (time) => new Date(time).toLocaleString("en-GB", { dateStyle:
 async function readPage(target, table, signal) {
   const page = await read(target, signal);
   if (!page.Node) return page;
-  const { name, actions } = TABLES[table];
+  const { name, action } = TABLES[table];
   const changes = page.Rows.map((row) => ({
     key: row.Time,
     time: row.Time,
     name: name(row),
-    action: actions?.[row.Action] ?? row.Action,
+    action: action?.(row) ?? row.Action,
     author: describeAuthor(row.Author),
     accessor: row.Author?.AccessorID,
   }));
@@ -61,8 +64,10 @@ const renderRow = ({ time, name, action, author, accessor }) => html`
 export default function Changes({ params }) {
   const table = Object.keys(TABLES).find((each) => each === params.get("table")) ?? "objects";
   const cursor = params.get("cursor") ?? "";
-  const target = `history/${table}?optional&cursor=${encodeURIComponent(cursor)}${TABLES[table].filter}`;
-  const query = usePoll(target, (signal) => readPage(target, table, signal));
+  const isDeleted = table === "deleted";
+  const source = isDeleted ? "kv" : table;
+  const target = `history/${source}?optional&cursor=${encodeURIComponent(cursor)}${TABLES[source].filter}`;
+  const query = usePoll(target, (signal) => readPage(target, source, signal));
   const renderLink = ([id, { label }]) => html`
     <a href=${withParams({ table: id, cursor: "" })} aria-current=${id === table && "page"}>${label}</a>`;
   function renderPage(page) {
@@ -73,10 +78,12 @@ export default function Changes({ params }) {
       const setting = 'history { retention = "30d" }';
       return html`<${Off} text="To see who changes what, enable the history on a server:" setting=${setting} />`;
     }
+    const tabs = html`<nav class="tabs" aria-label="Kinds of changes">${Object.entries(TABLES).map(renderLink)}</nav>`;
+    if (isDeleted) return html`<div class="toolbar">${tabs}</div><${DeletedKeys} name="" isPage />`;
     // `view` includes the newest change to keep it at the top. Otherwise the list appends new rows while the user is active.
     return html`
       <div class="toolbar">
-        <nav class="tabs" aria-label="Kinds of changes">${Object.entries(TABLES).map(renderLink)}</nav>
+        ${tabs}
         ${cursor && html`<a class="link" href=${withParams({ cursor: "" })}>Newest changes</a>`}
         ${page.More && html`<a class="link" href=${withParams({ cursor: page.Cursor })}>Older changes</a>`}
       </div>

@@ -4,7 +4,7 @@ import { ErrorNotice } from "../../ui/static/components/page.js";
 import { Off } from "../../ui/static/components/parts.js";
 import { now } from "../../ui/static/core/api.js";
 import { count, listNames } from "../../ui/static/core/format.js";
-import { html, loadStyle, useMemo, useStore } from "../../ui/static/core/html.js";
+import { html, loadStyle, useMemo, useState, useStore } from "../../ui/static/core/html.js";
 import { route, setParams, withParams } from "../../ui/static/core/router.js";
 import { Lines } from "../../ui/static/keys/lines.js";
 import { parentFolder } from "../../ui/static/keys/requests.js";
@@ -52,10 +52,30 @@ function describeDifference(version, previous, changes) {
   return `${count(changes, "line differs", "lines differ")} from the version of ${formatTime(previous.Time)}.${flags}`;
 }
 
-/** Diff against the previous version. A deletion has no value, so its button restores the version before it. */
-function Details({ version, previous, isPresent, onRollBack }) {
-  const [before, after] = useMemo(() => [previous, version].map((each) => describeValue(each?.Value)), [previous, version]);
-  const { lines, changes } = useMemo(() => compareValues(before, after), [before, after]);
+/** Compare JSON in its indented form, because compact JSON is one long line. If only the layout differs, show that. */
+function compareVersions(before, after) {
+  const indent = ({ lines }) => ({ text: lines.map((line) => line.text).join("\n") });
+  const indented = [before, after].some(({ format }) => format === "JSON") && compareValues(indent(before), indent(after));
+  return indented.changes ? indented : compareValues(before, after);
+}
+
+function BaseInput({ versions, value, onChange }) {
+  const renderOption = ({ Sequence, Time, Index }) =>
+    html`<option value=${Sequence}>${formatTime(Time)}, index ${Index}</option>`;
+  return html`
+    <label class="quiet">Compare with
+      <select value=${value} onChange=${(event) => onChange(event.target.value)}>
+        <option value="">the previous version</option>${versions.map(renderOption)}
+      </select>
+    </label>`;
+}
+
+/** Diff against the previous version or one of `others`. A deletion has no value, so its button restores the one before it. */
+function Details({ version, previous, others, isPresent, onRollBack }) {
+  const [chosen, setChosen] = useState("");
+  const base = others.find((each) => String(each.Sequence) === chosen) ?? previous;
+  const [before, after] = useMemo(() => [base, version].map((each) => describeValue(each?.Value)), [base, version]);
+  const { lines, changes } = useMemo(() => compareVersions(before, after), [before, after]);
   const target = [version, previous].find(exists);
   const rollBack = {
     label: target === version ? "Roll back to this version" : "Restore the deleted value",
@@ -67,17 +87,19 @@ function Details({ version, previous, isPresent, onRollBack }) {
   return html`
     <div class="version-details">
       <div class="version-summary">
-        <p class="quiet">${describeDifference(version, previous, changes)} ${facts} ${author && `Changed ${author}.`}</p>
+        <p class="quiet">${describeDifference(version, base, changes)} ${facts} ${author && `Changed ${author}.`}</p>
+        ${exists(version) && others.length > 0 && html`<${BaseInput} versions=${others} value=${chosen} onChange=${setChosen} />`}
         ${target && !isPresent && html`<${Actions} actions=${[rollBack]} needs=${[rule("key", version.Key)]} />`}
       </div>
       ${lines.length > 0 && html`<${Lines} lines=${lines} />`}
     </div>`;
 }
 
-function Version({ version, older, isPresent, isOpen, onToggle, onRollBack }) {
+function Version({ version, older, rows, isPresent, isOpen, onToggle, onRollBack }) {
   // After a gap, the older version is not necessarily the value that was deleted.
   const previous = version.AfterGap && !exists(version) ? undefined : older;
   const excerpt = useMemo(() => findExcerpt(version, previous), [version.Sequence, previous?.Sequence]);
+  const others = rows.filter((row) => exists(row) && row !== version && row !== previous);
   return html`
     <li>
       <button class="version" aria-expanded=${isOpen} onClick=${onToggle}>
@@ -86,7 +108,7 @@ function Version({ version, older, isPresent, isOpen, onToggle, onRollBack }) {
         <code class="cut">${excerpt}</code>
         <span class="quiet">${isPresent && "current"}</span>
       </button>
-      ${isOpen && html`<${Details} ...${{ version, previous, isPresent, onRollBack }} />`}
+      ${isOpen && html`<${Details} ...${{ version, previous, others, isPresent, onRollBack }} />`}
     </li>`;
 }
 
@@ -108,7 +130,7 @@ function Versions({ page, entry, params, onRollBack }) {
     const hasOwnGap = version.AfterGap && !gaps.some((gap) => since < gap.EndTime && gap.EndTime <= version.Time);
     return html`
       ${gapsBefore.get(version)?.map(renderGap)}
-      <${Version} key=${version.Sequence} version=${version} older=${next} isPresent=${isPresent(version)}
+      <${Version} key=${version.Sequence} version=${version} older=${next} rows=${rows} isPresent=${isPresent(version)}
         isOpen=${isOpen} onToggle=${toggle} onRollBack=${onRollBack} />
       ${hasOwnGap && renderGap({ StartTime: since, EndTime: version.Time, Reason: "overwritten" })}`;
   }
