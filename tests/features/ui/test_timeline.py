@@ -1,13 +1,19 @@
 """Timelines of services and instances: their sentences, the selection of a moment, and the times that are not recorded."""
 
 import re
+import sqlite3
+from collections.abc import Iterator
+from contextlib import closing
 from datetime import UTC, datetime
 from pathlib import Path
 from urllib.parse import quote
 
+import pytest
+from msgspec.structs import replace
 from playwright.sync_api import Route, expect
 
-from discovery.features.history.records import SECOND
+from discovery.features.history import tables
+from discovery.features.history.records import CATALOG, CHECKS, SECOND, CatalogRow, CheckRow
 from tests.framework.agents import Agent, run_agent
 from tests.framework.features.ui.example import TIMEOUT_OUTPUT, instance, register
 from tests.framework.features.ui.example_mesh import PROXY_OUTPUT, sidecar
@@ -156,3 +162,58 @@ def test_wait_for_the_first_check_is_no_problem(tab: Tab, agent: Agent, tmp_path
         expect(tab.page.locator("dt:text('Instance weight') + dd")).to_have_text("1")
         # The page would report the loss of its agent.
         tab.open(agent, "settings")
+
+
+def parse(text: str) -> int:
+    return int(datetime.fromisoformat(text).timestamp()) * SECOND
+
+
+@pytest.fixture(scope="module")
+def last_year(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
+    """Return an agent whose service `clock` failed at midnight and at both clock changes of 2025 in Berlin."""
+    check = CheckRow(state_index=1, action="modified", node="n", service="clock", service_id="c", check_id="c")
+    checks = []
+    for start in map(parse, ("2025-03-30T00:50Z", "2025-06-01T21:50Z", "2025-10-26T00:50Z")):
+        for minutes, old_status, status, output in (
+            (0, "passing", "critical", "ONE"),
+            (5, "critical", "critical", "TWO"),
+            (20, "critical", "passing", "ok"),
+        ):
+            checks.append(replace(check, time=start + minutes * MINUTE, old_status=old_status, status=status, output=output))
+    row = CatalogRow(state_index=1, action="created", kind="service", node="n", service="clock", service_id="c")
+    changes = {"2025-01-01T00:00Z": "created", "2025-11-05T11:00Z": "deleted", "2025-11-05T11:00:13Z": "created"}
+    flag = '-hcl=history { retention = "36500d" }'
+    with run_agent(tmp_path_factory.mktemp("clock"), "s1", "-server", "-bootstrap", "-ui", flag) as server:
+        register(server, instance("clock"))
+        until(lambda: server.http("GET", "/v1/history/catalog?service=clock")["Rows"], "the start of the history")
+        with closing(sqlite3.connect(server.data_dir / "history.db", timeout=60)) as connection, connection:
+            tables.insert(connection, CHECKS, checks)
+            tables.insert(connection, CATALOG, [replace(row, time=parse(time), action=each) for time, each in changes.items()])
+        yield server
+
+
+@pytest.mark.parametrize(
+    ("end", "summary", "ticks", "later"),
+    [
+        ("2025-03-30T01:30Z", "Critical for 20 minutes from 30 Mar 01:50.", "01:55 03:00 03:05", "30 Mar 03:10:00 c"),
+        ("2025-06-01T22:30Z", "Critical for 20 minutes from 1 Jun 23:50.", "23:55 2 Jun 00:05", "2 Jun 00:10:00 c"),
+        ("2025-10-26T01:30Z", "20 minutes from 26 Oct 02:50 GMT+0200.", "02:55 02:00 02:05", "26 Oct 02:10:00 GMT+0100 c"),
+    ],
+)
+def test_timeline_crosses_midnight_and_clock_changes(tab: Tab, last_year: Agent, end, summary, ticks, later) -> None:
+    tab.page.context.new_cdp_session(tab.page).send("Emulation.setTimezoneOverride", {"timezoneId": "Europe/Berlin"})
+    tab.open(last_year, f"dc1/services/clock?period=hour&until={encode(parse(end))}&at={encode(parse(end) - 30 * MINUTE)}")
+    moment, labels = tab.page.locator(".timeline-moment"), tab.page.locator(".ticks text")
+    tab.expect_text(summary)
+    expect(labels).to_have_count(11)
+    assert ticks in " ".join(labels.all_text_contents())
+    expect(moment).to_contain_text(re.compile("critical.*output as of .*:55:00.*TWO"))
+    tab.activate("Next change")
+    expect(moment).to_contain_text(f"{later} was passing.")
+
+
+def test_time_between_two_registrations_is_a_problem(tab: Tab, last_year: Agent) -> None:
+    tab.open(last_year, "dc1/services/clock?period=hour&until=2025-11-05T11:30:00Z")
+    tab.expect_text("Not registered for 13 seconds from")
+    tab.open(last_year, "dc1/services/clock?period=hour&until=2025-01-01T00:30:00Z")
+    tab.expect_text("No problem was recorded.")

@@ -2,7 +2,7 @@
 const GAP_CAUSES = {
   not_started: "The history begins later.",
   agent_down: "The recording agent was stopped.",
-  no_servers: "The recording agent could not reach the servers.",
+  no_servers: "The servers had no leader, or the recording agent could not reach them.",
   snapshot: "The state was replaced by a snapshot.",
   too_many_changes: "There were too many changes.",
   overwritten: "The key had too many versions.",

@@ -10,6 +10,9 @@ const MIN_BAR_WIDTH = 3;
 const LABEL_WIDTH = 110;
 const TICK_DISTANCE = 64;
 const TICK_MINUTES = [5, 10, 15, 30, 60, 120, 180, 360, 720, 1440, 2880];
+/** Part of a step by which two ticks must at least be apart if the clock changes between them. */
+const MIN_STEP_SHARE = 0.6;
+const MINUTE = 60 * SECOND;
 /** Distance in pixels within which the pointer snaps to a problem, whose bar may be too narrow to hit. */
 const REACH = { mouse: 5, other: 14 };
 const KEY_STEPS = 120;
@@ -27,15 +30,17 @@ function useWidth(element) {
 
 /** Return axis ticks at round local times, spaced far enough apart to fit their labels. */
 function listTicks({ from, to }, width) {
-  const fits = (minutes) => ((minutes * 60 * SECOND) / (to - from)) * width >= TICK_DISTANCE;
+  const fits = (minutes) => ((minutes * MINUTE) / (to - from)) * width >= TICK_DISTANCE;
   const step = TICK_MINUTES.find(fits) ?? TICK_MINUTES.at(-1);
-  const day = new Date(from / 1000);
+  const stride = TICK_MINUTES[0] * MINUTE;
   const ticks = [];
-  for (let minutes = 0; ; minutes += step) {
-    const time = new Date(day.getFullYear(), day.getMonth(), day.getDate(), 0, minutes).getTime() * 1000;
-    if (time > to) return ticks;
-    if (time >= from) ticks.push({ time, label: minutes % 1440 ? formatClock(time) : formatDay(time) });
+  // Advance in real time, because a change of daylight saving time skips or repeats local times.
+  for (let time = Math.ceil(from / stride) * stride; time <= to; time += stride) {
+    const minutes = time / MINUTE - new Date(time / 1000).getTimezoneOffset();
+    if (minutes % step || time - ticks.at(-1)?.time < MIN_STEP_SHARE * step * MINUTE) continue;
+    ticks.push({ time, label: minutes % 1440 ? formatClock(time) : formatDay(time) });
   }
+  return ticks;
 }
 
 function drawTimeline(timeline, width, toX) {

@@ -53,10 +53,13 @@ function renderOwner({ Node, ServiceName, ServiceID, OfSidecar }) {
 /** Group of checks with the same state and output. With `isInstance`, they all belong to one instance and are labeled by ID. */
 function CheckGroup({ checks, isInstance }) {
   const [limit, setLimit] = useState(MAX_NAMES);
-  const [{ state, Output, Time, Action }] = checks;
+  const [{ state, Output, Time, Action, Status, OldStatus }] = checks;
   const renderId = (check) =>
     html`<span>${check.CheckID}${!check.ServiceID && " of the node"}${check.OfSidecar && " of the sidecar"}</span>`;
   const since = Action === "found" ? "at least since" : checks.length > 1 ? "the first since" : "since";
+  const time = formatTime(parseTime(Time), true);
+  // The history has only samples of the output, so name the time of this one.
+  const age = Status === OldStatus ? `output as of ${time}` : `${since} ${time}${Output && ", output as of then"}`;
   const byOwner = Map.groupBy(checks, (check) => `${ownerKey(check.Node, check.ServiceID)} ${check.OfSidecar}`);
   const named = isInstance ? checks : [...byOwner.values()].map(([first]) => first);
   const more = named.length - limit;
@@ -66,7 +69,7 @@ function CheckGroup({ checks, isInstance }) {
         <${Shape} state=${state} /><b class=${state === "passing" ? "quiet" : state}>${state}</b>
         ${named.slice(0, limit).map(isInstance ? renderId : renderOwner)}
         ${more > 0 && html`<button class="link" onClick=${() => setLimit(Infinity)}>and ${number(more)} more</button>`}
-        <span class="quiet">${since} ${formatTime(parseTime(Time), true)}</span>
+        <span class="quiet">${age}</span>
       </div>
       ${Output && html`<${Code} text=${Output} />`}
     </article>`;

@@ -10,10 +10,13 @@ export const formatDay = (time) => new Date(time / 1000).toLocaleDateString("en-
 
 export const formatClock = (time, hasSeconds = false) => new Date(time / 1000).toTimeString().slice(0, hasSeconds ? 8 : 5);
 
-/** Return "03:12" for today, and "1 Dec 03:12" for other days. */
+/** Return "03:12" for today, and "1 Dec 03:12" for other days. A time that occurs twice that day also gets its zone. */
 export function formatTime(time, hasSeconds = false) {
-  const isToday = new Date(time / 1000).toDateString() === new Date(now()).toDateString();
-  return `${isToday ? "" : `${formatDay(time)} `}${formatClock(time, hasSeconds)}`;
+  const date = new Date(time / 1000);
+  const isToday = date.toDateString() === new Date(now()).toDateString();
+  const isRepeated = [-1, 1].some((hours) => formatClock(time + hours * UNITS.hour * SECOND) === formatClock(time));
+  const zone = isRepeated && date.toTimeString().split(" ")[1];
+  return [!isToday && formatDay(time), formatClock(time, hasSeconds), zone].filter(Boolean).join(" ");
 }
 
 /** Format a duration in the largest unit that fits at least twice, such as "90 minutes". */
@@ -25,6 +28,7 @@ function formatLength(length) {
 
 const hasInstance = ({ state, total }) => state !== "gap" && total > 0;
 const lengthOf = ({ start, end }) => end - start;
+const findLongest = (spans) => spans.reduce((best, span) => (lengthOf(span) > lengthOf(best) ? span : best));
 const sum = (values) => values.reduce((total, value) => total + value, 0);
 const countTimes = (times) => ["once", "twice"][times - 1] ?? `${number(times)} times`;
 const nameState = (state) => capitalize(stateWords(state));
@@ -70,17 +74,29 @@ function describeState(state, timeline) {
   }
   if (episodes.length === 1) return `${name} for ${describeEpisode(last, timeline)}.`;
   if (lasts) return `${name} for ${describeEpisode(last, timeline)}, and ${countTimes(episodes.length - 1)} before.`;
-  const longest = episodes.reduce((best, episode) => (lengthOf(episode) > lengthOf(best) ? episode : best));
-  return `${name} ${countTimes(episodes.length)}, the longest for ${describeEpisode(longest, timeline)}.`;
+  return `${name} ${countTimes(episodes.length)}, the longest for ${describeEpisode(findLongest(episodes), timeline)}.`;
+}
+
+/** Return a sentence about the times without any instance between two registrations, or an empty string if there are none. */
+function describeAbsences(timeline) {
+  const { episodes, periods } = timeline;
+  const between = episodes.slice(episodes.findIndex(hasInstance), episodes.findLastIndex(hasInstance));
+  const absences = between.filter(({ state }) => state === "absent");
+  if (!absences.length) return "";
+  if (periods.some(({ state }) => state === "partly deregistered"))
+    return `Not registered at times between ${formatTime(absences[0].start)} and ${formatTime(absences.at(-1).end)}.`;
+  const times = absences.length > 1 ? ` ${countTimes(absences.length)}, the longest` : "";
+  return `Not registered${times} for ${describeEpisode(findLongest(absences), timeline)}.`;
 }
 
 function describeProblems(timeline) {
   const { episodes, isLive } = timeline;
+  const absences = describeAbsences(timeline);
   const worst = PROBLEMS.find((state) => episodes.some((episode) => episode.state === state));
-  if (!worst) return episodes.some(hasInstance) ? "No problem was recorded." : "No instance was recorded.";
+  if (!worst) return absences || (episodes.some(hasInstance) ? "No problem was recorded." : "No instance was recorded.");
   const present = episodes.at(-1);
   const isOther = isLive && isProblem(present) && present.state !== worst;
-  return `${isOther ? `${describeState(present.state, timeline)} ` : ""}${describeState(worst, timeline)}`;
+  return [isOther && describeState(present.state, timeline), describeState(worst, timeline), absences].filter(Boolean).join(" ");
 }
 
 function describeLimits({ episodes, gaps: [{ end: start }], from }) {
