@@ -12,6 +12,8 @@ from .condition import Condition, Source
 from .disk_space import DiskSpace
 from .log_writer import HANG_SECONDS, LogWriter
 
+OUTAGE_SECONDS: Final = 10.0
+"""Time without a leader above which the cluster has an outage, and not just an election."""
 _UNKNOWN_AGE_SECONDS: Final = 365 * 86_400.0
 """Age to report for a state whose true age is unknown, because it may have stopped updating before this server started."""
 _CATCH_UP_SECONDS: Final = 30.0
@@ -53,6 +55,7 @@ class Freshness:
         """Whether this state may be missing writes, because a leader continued to work while it could not follow the log."""
         self._gap_start = self._gap_end = -math.inf
         """Monotonic start and end of the latest period in which this server received no updates from a leader."""
+        self._outage_end = self._started_at
 
     @property
     def condition(self) -> Condition:
@@ -105,6 +108,12 @@ class Freshness:
             if now > self._gap_end + _CATCH_UP_SECONDS:
                 self._gap_start = now - age
             self._gap_end = now
+        if age > OUTAGE_SECONDS:
+            self._outage_end = now
+
+    def measure_led_seconds(self) -> float:
+        """Return for how long this server has known a leader, without a break of more than `OUTAGE_SECONDS`."""
+        return self._clock.monotonic() - self._outage_end if self.had_leader and self.last_contact() <= OUTAGE_SECONDS else 0.0
 
     def may_apply_old_entries(self, seconds: float) -> bool:
         """Return whether this server replays its log, or catches up after more than `seconds` without a leader."""
@@ -159,8 +168,10 @@ class Freshness:
         return is_catching_up or index <= self.recovered_index
 
     def record_leader_change(self) -> None:
-        self.had_leader = self.had_leader or self._raft.leader_id is not None
         self._changed_at = self._clock.monotonic()
+        if not self.had_leader:
+            self.had_leader = self._raft.leader_id is not None
+            self._outage_end = self._changed_at
 
     def record_rebuild_progress(self) -> None:
         self._rebuilt_index = self._raft.commit_index

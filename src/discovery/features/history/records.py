@@ -43,6 +43,8 @@ The item entered this state at some unknown earlier time.
 CREATED: Final = "created"
 MODIFIED: Final = "modified"
 DELETED: Final = "deleted"
+DEREGISTERED_OUTPUT: Final = "Deregistered during maintenance"
+"""Output of a maintenance check that was deleted together with its node or instance, so that its maintenance may continue."""
 
 
 class Reason(StrEnum):
@@ -91,7 +93,10 @@ class AuthoredRow(msgspec.Struct, frozen=True, kw_only=True, gc=False):
 
 
 class CheckRow(AuthoredRow, frozen=True, kw_only=True, gc=False):
-    """Status change of a check. `old_status` is empty for a new check, and `status` is empty for a deleted one."""
+    """Status change of a check, or new output of a failing one, whose `old_status` then equals `status`.
+
+    `old_status` is empty for a new check, and `status` is empty for a deleted one.
+    """
 
     node: str
     service: str
@@ -177,6 +182,8 @@ class CatalogChangesRequest(QueryOptions, frozen=True, kw_only=True):
 
     wants_state: bool = False
     """Whether the last page of changes should also include the full catalog."""
+    unconfirmed_seconds: float = 0.0
+    """Length of the recent period for which the recorder must know whether the cluster had a leader."""
 
 
 class ChangesReply(QueryMeta, frozen=True, kw_only=True):
@@ -195,10 +202,15 @@ class CatalogChanges(ChangesReply, frozen=True, kw_only=True):
 
     `state` contains all nodes, instances and checks as of `index`. It is set if the reply is a loss, and on the last page if the
     request set `wants_state`.
+
+    `outputs` has the failing checks that have changed without a transition, as of `index`. `led_seconds` is the time since the
+    latest outage (`recording/outages.py`), or None if the server does not report it.
     """
 
     changes: CatalogRows = always(CatalogRows)
     state: CatalogRows | None = None
+    outputs: list[CheckRow] = always(new_list)
+    led_seconds: float | None = None
 
 
 class ObjectChanges(ChangesReply, frozen=True, kw_only=True):
@@ -264,8 +276,12 @@ class KeyValues(ChangesReply, frozen=True, kw_only=True):
 
 
 class CopyRequest(msgspec.Struct, frozen=True, kw_only=True):
-    """Request for a page of a server's file. `after` has the id of each table's last copied row, or is empty for an offer."""
+    """Request for a page of a server's file. `after` has the id of each table's last copied row, or is empty for an offer.
 
+    With `is_witness_call`, the server does not read its file, and returns only `led_seconds` (`recording/outages.py`).
+    """
+
+    is_witness_call: bool = False
     prefixes: tuple[str, ...] = ()
     after: dict[str, int] = msgspec.field(default_factory=dict)
 
@@ -290,6 +306,7 @@ class CopyPage(msgspec.Struct, frozen=True, kw_only=True):
     start: int = 0
     prefix_count: int = 0
     is_stopped: bool = False
+    led_seconds: float = 0.0
     checks: list[CheckRow] = always(new_list)
     catalog: list[CatalogRow] = always(new_list)
     kv: list[KeyRow] = always(new_list)

@@ -31,7 +31,8 @@ It must be valid both in SQLite and in the `sql` feature.
 MAX_START_SECONDS: Final = 60
 """Maximum time for which a new check without a result is considered to be starting.
 
-After that, the check has probably run and failed. Such a failure adds no row, because a new check is already critical.
+After that, the check has probably run and failed. Its row comes late, because a new check is already critical, and agents
+defer a change of only the output.
 """
 AWAITS_RESULT: Final = f"action = 'created' AND coalesce(output, '') = '' AND {CHECK_STATE} = 'critical'"
 """SQL condition that matches the row of a new check that has no result yet.
@@ -116,7 +117,10 @@ class ChangeAuthor(Record, frozen=True):
 
 
 class CheckTransition(Record, frozen=True):
-    """Status change of a check. `old_status` is empty for a new check, and `status` is empty for a deleted one."""
+    """Status change of a check, or new output of a failing one, whose `old_status` then equals `status`.
+
+    `old_status` is empty for a new check, and `status` is empty for a deleted one.
+    """
 
     time: str
     sequence: int

@@ -77,9 +77,13 @@ def _format_change(row: Row) -> tuple[str, ...]:
     place = row["Node"], row["ServiceID"] or "-"
     if row["Type"] == "catalog":
         return *place, f"{row['Kind']} {row['ServiceName'] or row['Node']}", row["Action"], ""
-    is_transition = row["OldStatus"] and row["Status"]
-    change = f"{row['OldStatus']} -> {row['Status']}" if is_transition else f"{row['Action']} {row['Status']}"
-    return *place, f"check {row['CheckID']}", change, shorten(row["Output"].strip())
+    return *place, f"check {row['CheckID']}", _describe_status(row), shorten(row["Output"].strip())
+
+
+def _describe_status(row: Row) -> str:
+    if not (row["OldStatus"] and row["Status"]):
+        return f"{row['Action']} {row['Status']}"
+    return f"still {row['Status']}" if row["OldStatus"] == row["Status"] else f"{row['OldStatus']} -> {row['Status']}"
 
 
 HISTORY: Final = Group(

@@ -51,6 +51,8 @@ class HistoryEndpoint:
         return HistoryReply(unreachable=unreachable)
 
     async def read_copy(self, request: CopyRequest) -> CopyPage:
+        if request.is_witness_call:
+            return CopyPage(led_seconds=self._server.replica.freshness.measure_led_seconds())
         return await self.reader.read_copy(request) if self.reader else CopyPage()
 
     async def _read_own(self, request: HistoryRequest, identity: Identity, name: str) -> HistoryReply:

@@ -11,7 +11,7 @@ For example, a request for six hours uses one-minute intervals:
 2. The result is a single critical period from 10:00:05 to 10:00:52, with a count of 3.
 
 Long periods are merged only if they start at the same moment, as when two checks fail together. The state was then continuous, so
-the count is 1.
+the count is 1. Rows that record only a new output continue the period of the row before them.
 
 `find_periods` blocks, so it runs in a thread.
 """
@@ -56,6 +56,7 @@ _IS_START: Final = f"""{AWAITS_RESULT} AND ended - time <= {MAX_START_SECONDS * 
 """SQL condition that matches a check that was created together with its instance and was waiting for its first result."""
 _IN_PERIOD: Final = "ended >= :since AND time <= :until AND action != 'deleted'"
 # A unary plus stops SQLite from using an index for that term, so that it picks the (service_key, ended) index.
+# Only checks with output rows go through the window function, which is slow.
 # `names` includes earlier service names: when an instance moves to this service, its checks keep the old name until they are
 # registered again.
 _STATEMENT: Final = f"""
@@ -69,13 +70,21 @@ WITH registrations AS MATERIALIZED (
     SELECT service_key FROM catalog
     WHERE +action = 'deleted' AND service_id_key IN (SELECT service_id_key FROM registrations)
         AND +node_key IN (SELECT node_key FROM registrations)
-), problems AS (
-    SELECT node, service, service_id,
-        iif({_IS_START}, 'starting', {CHECK_STATE}) AS state, time, ended
+), failures AS MATERIALIZED (
+    SELECT id, item, node, service, service_id, iif({_IS_START}, 'starting', {CHECK_STATE}) AS state, time, ended,
+        old_status = status AS is_output
     FROM checks
     WHERE service_key IN names AND {_IN_PERIOD} AND {CHECK_STATE} IS NOT NULL
         AND +node_key IN (SELECT node_key FROM registrations)
         AND (+service_id_key = '' OR (+node_key, +service_id_key) IN (SELECT node_key, service_id_key FROM registrations))
+), with_outputs AS MATERIALIZED (
+    SELECT DISTINCT item FROM failures WHERE is_output
+), problems AS (
+    SELECT node, service, service_id, state, time, ended FROM failures WHERE item NOT IN with_outputs
+    UNION ALL
+    SELECT node, service, service_id, state, min(time), max(ended) FROM (
+        SELECT *, sum(NOT is_output) OVER (PARTITION BY item ORDER BY id) AS failure FROM failures WHERE item IN with_outputs
+    ) GROUP BY item, failure, node, service, service_id, state
     UNION ALL
     SELECT node, service, service_id, 'deregistered', previous_end, time FROM registrations WHERE previous_end < time
 ), periods AS (

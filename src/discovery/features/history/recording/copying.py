@@ -26,10 +26,9 @@ from msgspec.structs import replace
 from discovery.base.backoff import Backoff
 from discovery.base.errors import DiscoveryError
 from discovery.config.options import History
-from discovery.features.history import COPY
 from discovery.features.history import records as r
 from discovery.features.history.store import HistoryStore, HistoryUnavailable
-from discovery.model.server_members import ALIVE, ServerMember
+from discovery.model.server_members import ServerMember
 from discovery.server.context import ServerContext
 from discovery.tasks import runtime
 from discovery.telemetry import fields
@@ -37,6 +36,7 @@ from discovery.telemetry import fields
 from .erasure import overwrite_removed
 from .followers import read_clock
 from .limits import check_free_space
+from .outages import list_other_servers
 from .writer import Writer
 
 _log = logging.getLogger(__name__)
@@ -95,11 +95,6 @@ class Copier:
 
         Raises `DiscoveryError` if there is none, but a server that did not respond may have such a history.
         """
-        others = [
-            each
-            for each in self._server.members.list_servers()
-            if each.status == ALIVE and each.id != self._server.options.node_id and COPY.name in each.capabilities
-        ]
         request = r.CopyRequest(prefixes=self._options.kv_prefixes)
         errors: list[DiscoveryError] = []
         offers: list[tuple[tuple[int, ...], ServerMember]] = []
@@ -113,7 +108,7 @@ class Copier:
             if 0 < offer.start < self._started:
                 offers.append(((failed.count(other.name), offer.is_stopped, -offer.prefix_count, offer.start), other))
 
-        await asyncio.gather(*map(ask, others))
+        await asyncio.gather(*map(ask, list_other_servers(self._server)))
         if errors and not offers:
             raise errors[0]
         return min(offers, key=lambda offer: offer[0])[1] if offers else None

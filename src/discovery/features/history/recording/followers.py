@@ -28,12 +28,15 @@ An example with the catalog:
 Comparing the results of ordinary blocking queries would be simpler. But that would miss a check that fails and recovers between
 two replies, and the history would not even know that something was missing.
 
+A period in which the cluster had no leader is a gap too, although no change is lost. See `outages.py`.
+
 The loops raise `DiscoveryError` if the source fails.
 """
 
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from contextlib import suppress
 from functools import partial
 from itertools import product
 from typing import Final, Protocol
@@ -41,7 +44,7 @@ from typing import Final, Protocol
 from msgspec.structs import replace
 
 from discovery.acl.identity import is_lasting_refusal
-from discovery.base.errors import DiscoveryError
+from discovery.base.errors import DiscoveryError, NoLeader
 from discovery.config.options import History
 from discovery.features.history import records as r
 from discovery.features.history.tables import FOREVER
@@ -50,6 +53,7 @@ from discovery.syntax.duration import Nanoseconds
 from discovery.tasks import runtime
 from discovery.telemetry import fields
 
+from .outputs import OutputSamples
 from .writer import CATALOG_TABLES, KEY_TABLES, OBJECT_TABLES, Position, Progress, Writer
 
 _log = logging.getLogger(__name__)
@@ -59,6 +63,8 @@ _WAIT_SECONDS: Final = 10.0
 
 A gap starts at the time of the last stored position, so its start can be early by up to three times this value.
 """
+MAX_CONFIRMATION_SECONDS: Final = 10.0
+"""Time without a leader after which readers are told that recording has stopped."""
 _POLL_SECONDS: Final = 0.1
 _PAUSE_SECONDS: Final = 0.05
 """Pause between queries, so that changes are batched into one transaction."""
@@ -102,29 +108,32 @@ class Followers:
         prefixes = set(options.kv_prefixes)
         self._prefixes = sorted(each for each in prefixes if not each.startswith(tuple(prefixes - {each})))
         self._wait_ns = int(min(_WAIT_SECONDS, options.retention) * 1e9)
-        self._current_at = read_clock()
+        self.current_at = read_clock()
         """Last time at which the source was known to be up to date.
 
         A server can fall behind and then skip ahead to a snapshot.
         """
 
-    async def wait_until_current(self) -> None:
+    async def wait_until_current(self, max_seconds: float | None) -> None:
         """Wait until the source has caught up with all completed writes, for example after a server restart.
 
         Until then, an index below the recorded position may just mean that the server is still catching up. From then on, it
-        means that the server's state was replaced.
+        means that the server's state was replaced. Raises `NoLeader` after `max_seconds`.
         """
-        while True:
-            started = read_clock()
-            if await self._source.is_current():
-                self._current_at = started
-                return
-            await asyncio.sleep(_POLL_SECONDS)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(max_seconds):
+                while True:
+                    started = read_clock()
+                    if await self._source.is_current():
+                        self.current_at = started
+                        return
+                    await asyncio.sleep(_POLL_SECONDS)
+        raise NoLeader
 
     async def confirm_periodically(self) -> None:
         while True:
             await asyncio.sleep(self._wait_ns / 1e9)
-            await self.wait_until_current()
+            await self.wait_until_current(MAX_CONFIRMATION_SECONDS)
 
     async def check_keys(self) -> None:
         """Fail early if the keys cannot be read, before starting the much more expensive catalog read."""
@@ -138,17 +147,30 @@ class Followers:
         to different data after a restore.
         """
         is_resuming = True
+        samples = OutputSamples()
         while True:
+            current_at = self.current_at
+            # The position's time may advance only over a period in which the cluster had a leader, or which is a gap.
+            unconfirmed = position.time if position and position.time < current_at - r.SECOND else None
             request = r.CatalogChangesRequest(
                 min_query_index=position.index if position else 0,
-                max_query_time=Nanoseconds(_NO_WAIT if is_resuming else self._wait_ns),
+                max_query_time=Nanoseconds(_NO_WAIT if is_resuming or unconfirmed else self._wait_ns),
                 wants_state=is_resuming,
+                unconfirmed_seconds=(read_clock() - unconfirmed) / r.SECOND if unconfirmed else 0.0,
             )
-            current_at = self._current_at
             reply = await self._source.read_catalog(request)
             reason = self._interruption if is_resuming and reply.loss else reply.loss
             progress = _measure_progress(position, reply, current_at, reason, CATALOG_TABLES)
-            rows = len(reply.changes) + len(reply.state or ())
+            if position and not unconfirmed:
+                progress = _set_time(progress, min(position.time, progress.now))
+            elif reply.led_seconds is not None:
+                outage_end = progress.now - int(reply.led_seconds * r.SECOND)
+                if unconfirmed and outage_end > unconfirmed + r.SECOND and progress.gap is None:
+                    gap = r.Gap(start_time=unconfirmed, end_time=outage_end, reason=r.Reason.NO_SERVERS, tables=CATALOG_TABLES)
+                    await self._submit(partial(self._writer.add_outage, gap), 0)
+                progress = _set_time(progress, max(progress.position.time, outage_end))
+            reply = replace(reply, outputs=samples.select(reply, progress.now))
+            rows = len(reply.changes) + len(reply.state or ()) + len(reply.outputs)
             # Check output updates and KV writes advance the index without adding rows. Don't store the position for each of them.
             if rows or reply.state is not None or position is None or progress.position.time > position.time:
                 await self._submit(partial(self._writer.add_catalog, reply, progress, position), rows * _ROW_BYTES)
@@ -164,7 +186,7 @@ class Followers:
                 min_query_index=position.index if position else 0,
                 max_query_time=Nanoseconds(_NO_WAIT if is_resuming else self._wait_ns),
             )
-            current_at = self._current_at
+            current_at = self.current_at
             reply = await self._source.read_objects(request)
             is_denied = reply.loss == r.Reason.PERMISSION_DENIED
             reason = self._interruption if is_resuming and reply.loss and not is_denied else reply.loss
@@ -236,7 +258,7 @@ class Followers:
                 is_part=bool(part),
                 start_time=since,
             )
-            current_at = self._current_at
+            current_at = self.current_at
             reply = await self._source.read_keys(request)
             reason = interruption if is_resuming and reply.loss and request.min_query_index else reply.loss
             reason = (position and position.loss) or reason
@@ -305,6 +327,10 @@ def _measure_progress(
     # Subtract a second, because the server rounds the time of a change down to the second.
     complete_until = old.time if old and reply.has_more else current_at - r.SECOND
     return Progress(Position(reply.index, complete_until), now, gap)
+
+
+def _set_time(progress: Progress, time: int) -> Progress:
+    return replace(progress, position=replace(progress.position, time=time))
 
 
 def _count_bytes(rows: Iterable[r.KeyRow]) -> int:

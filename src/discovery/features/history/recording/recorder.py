@@ -31,7 +31,7 @@ from discovery.tasks import report_failure
 from discovery.telemetry import Metrics, fields
 
 from .erasure import overwrite_removed
-from .followers import Followers, Source, read_clock
+from .followers import MAX_CONFIRMATION_SECONDS, Followers, Source, read_clock
 from .limits import check_free_space
 from .writer import CATALOG_TABLES, KEY_TABLES, OBJECT_TABLES, Position, Writer, has_started
 
@@ -121,7 +121,7 @@ class Recorder:
         if has_no_keys := await self._store.run(lambda _connection: writer.has_no_keys()):
             self._store.may_show_keys.set()
         if catalog is not None or self._list_prefixes():
-            await followers.wait_until_current()
+            await self._wait_until_current(followers)
         await self._execute_erasures(writer, followers)
         await followers.check_keys()
         try:
@@ -130,7 +130,7 @@ class Recorder:
                 # If the file already has keys, as after a prefix change, it may contain the latest versions. Don't replay them.
                 group.create_task(followers.follow_keys(keys, parts, started if has_no_keys else FOREVER))
                 group.create_task(followers.follow_objects(objects))
-                group.create_task(self._write(writer))
+                group.create_task(self._write(writer, followers))
                 group.create_task(self._watch_erasures(writer.executed.digest))
                 await followers.confirm_periodically()
         except* _NewErasure:
@@ -153,7 +153,11 @@ class Recorder:
         self._store.may_show_keys.set()
         if writer.executed.erasures:
             # Catch up first. A server that lags behind the leader would mistake changes from before an erasure for newer ones.
-            await followers.wait_until_current()
+            await self._wait_until_current(followers)
+
+    async def _wait_until_current(self, followers: Followers) -> None:
+        """Wait for a leader. Fail after a while so that readers see an open gap, unless they already see one."""
+        await followers.wait_until_current(None if self._store.open_gap else MAX_CONFIRMATION_SECONDS)
 
     async def _watch_erasures(self, digest: str) -> None:
         """Raise `_NewErasure` once the digest of the leader's erasures differs from `digest`.
@@ -227,11 +231,12 @@ class Recorder:
         if self._waiting_bytes > _MAX_WAITING_BYTES:
             await self._jobs.join()
 
-    async def _write(self, writer: Writer) -> None:
+    async def _write(self, writer: Writer, followers: Followers) -> None:
         while True:
             jobs = [await self._jobs.get(), *(self._jobs.get_nowait() for _ in range(self._jobs.qsize()))]
             self._waiting_bytes = 0
             self._metrics.gauge(SIZE_BYTES).set(await self._store.run(partial(self._run_jobs, writer, jobs)))
+            self._recorded_until = followers.current_at
             self._report_success()
             self._report_gaps(writer)
             for _ in jobs:
@@ -242,7 +247,7 @@ class Recorder:
         self._check_disk()
         for job in jobs:
             job()
-        now = self._recorded_until = read_clock()
+        now = read_clock()
         if abs(now - self._expired_at) >= min(_EXPIRY_SECONDS, self._options.retention) * SECOND:
             self._expired_at = now
             writer.expire(now)

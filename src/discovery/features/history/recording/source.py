@@ -21,17 +21,19 @@ from discovery.acl.permissions import INTENTION, KEY, MESH, NODE, OPERATOR, SERV
 from discovery.base.structs import replace
 from discovery.features.history import records as r
 from discovery.features.history.reading.access import sees_authors
-from discovery.model.records import DirEntry, HealthCheck, Node, NodeService, is_maintenance
+from discovery.model.records import PASSING, DirEntry, HealthCheck, Node, NodeService, is_maintenance
 from discovery.model.rpc.requests import QueryOptions
 from discovery.server.access.call import READ, SERVERS_ONLY, Call, Rule
-from discovery.server.context import GroupContext
+from discovery.server.context import GroupContext, ServerContext
 from discovery.server.execution.store_reads import LongReadLimit
 from discovery.state.catalog import writes
-from discovery.state.change_feed import OBJECTS, ObjectChange, Transition
+from discovery.state.change_feed import CHECK, OBJECTS, ObjectChange, Transition
 from discovery.state.containers.tables import KeyChange, Steps
 from discovery.state.store import StateStore
 from discovery.state.watches import PREFIX
 from discovery.tasks import in_batches, runtime
+
+from .outages import Witnesses
 
 MAX_OUTPUT_CHARACTERS: Final = 4096
 _PAGE_ROWS: Final = 1000
@@ -45,8 +47,8 @@ changes, and would reply to an old index with a loss.
 _CATALOG_TOPICS: Final = (writes.NODES, writes.SERVICES, writes.CHECKS)
 
 
-def install_catalog_read(server: GroupContext) -> None:
-    server.add_endpoint(r.HISTORY_CATALOG_CHANGES, ChangeSource(server).read_catalog, rule=_require(server, _check_catalog))
+def install_catalog_read(server: ServerContext) -> None:
+    server.add_endpoint(r.HISTORY_CATALOG_CHANGES, CatalogSource(server).read_catalog, rule=_require(server, _check_catalog))
     rule = Rule(filter=_hide_objects, keeps_index=True)
     server.add_endpoint(r.HISTORY_OBJECT_CHANGES, ChangeSource(server).read_objects, rule=rule)
 
@@ -124,17 +126,9 @@ class ChangeSource:
     def __init__(self, server: GroupContext) -> None:
         self._server = server
         self._reader = server.reader
-        self._long_reads = LongReadLimit()
 
     async def is_current(self) -> bool:
         return await self._server.dispatcher.confirm_consistency()
-
-    async def read_catalog(self, request: r.CatalogChangesRequest) -> r.CatalogChanges:
-        after = request.min_query_index
-        if await self._reader.read(_is_catalog_unchanged, after):
-            await self._reader.wait_for_change(_CATALOG_TOPICS, self._limit_wait(request.max_query_time))
-        async with self._long_reads.acquire() if await self._reader.read(_find_catalog_loss, after) else nullcontext():
-            return await self._reader.read_in_steps(_read_catalog, request)
 
     async def read_objects(self, request: QueryOptions) -> r.ObjectChanges:
         after = request.min_query_index
@@ -167,7 +161,25 @@ class ChangeSource:
         return self._server.blocking_queries.limit_wait(wait_ns / 1e9)
 
 
-class ServerSource(ChangeSource):
+class CatalogSource(ChangeSource):
+    """Reader for the main Raft group, which also has the catalog."""
+
+    def __init__(self, server: ServerContext) -> None:
+        super().__init__(server)
+        self._long_reads = LongReadLimit()
+        self._witnesses = Witnesses(server)
+
+    async def read_catalog(self, request: r.CatalogChangesRequest) -> r.CatalogChanges:
+        outage_end = await self._witnesses.find_outage_end(request.unconfirmed_seconds)
+        after = request.min_query_index
+        if await self._reader.read(_is_catalog_unchanged, after):
+            await self._reader.wait_for_change(_CATALOG_TOPICS, self._limit_wait(request.max_query_time))
+        async with self._long_reads.acquire() if await self._reader.read(_find_catalog_loss, after) else nullcontext():
+            reply = await self._reader.read_in_steps(_read_catalog, request)
+        return replace(reply, led_seconds=runtime.monotonic() - outage_end)
+
+
+class ServerSource(CatalogSource):
     """Source for a recorder that runs on this server. It fetches keys in other Raft groups from those groups' leaders."""
 
     async def read_keys(self, request: r.KeyChangesRequest) -> r.KeyChanges:
@@ -197,9 +209,26 @@ def _read_catalog(store: StateStore, request: r.CatalogChangesRequest) -> Steps[
     last_index = waiting[_PAGE_ROWS].index if len(waiting) > _PAGE_ROWS else index
     page = list(takewhile(lambda transition: transition.index <= last_index, waiting))
     has_more = last_index < index
+    failing = _list_changed_failures(store, request.min_query_index, last_index)
     state = (yield from _describe_state(store)) if request.wants_state and not has_more else None
     changes = yield from _describe_transitions(page)
-    return r.CatalogChanges(index=last_index, has_more=has_more, changes=changes, state=state)
+    described = {id(transition.new) for transition in page}
+    outputs = []
+    for check in failing:
+        if id(check) not in described:
+            outputs.append(_describe_check(check, r.MODIFIED, check.modify_index))
+        yield
+    return r.CatalogChanges(index=last_index, has_more=has_more, changes=changes, state=state, outputs=outputs)
+
+
+def _list_changed_failures(store: StateStore, after: int, last: int) -> list[HealthCheck]:
+    """Return the failing checks whose latest change is after the index `after`, up to the index `last`.
+
+    Outputs are not transitions, because those of a chatty check would displace the transitions of other checks from the feed.
+    """
+    keys = {(each.item[1], each.item[2]): None for each in store.feed.list_catalog_after(after) if each.item[0] == CHECK}
+    checks = filter(None, map(store.catalog.checks.rows.get, keys))
+    return [check for check in checks if check.status != PASSING and check.modify_index <= last]
 
 
 def _read_objects(store: StateStore, after: int) -> Steps[r.ObjectChanges]:

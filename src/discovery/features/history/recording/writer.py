@@ -32,6 +32,7 @@ from discovery.telemetry import fields
 from .clock import RowClock
 from .erasure import remove_keys, renew_id
 from .limits import Limits
+from .maintenance import mark_interruptions
 
 _log = logging.getLogger(__name__)
 
@@ -218,18 +219,43 @@ class Writer:
     def add_catalog(self, reply: r.CatalogChanges, progress: Progress, previous: Position | None) -> None:
         """Store the reply's transitions and the new position. If the reply includes the full state, also store any differences.
 
-        `previous` is the position that was sent in the request.
+        `previous` is the position that was sent in the request. The reply's `outputs` are those that are due (`outputs.py`).
         """
         now = progress.now
         with self._transaction():
             changes: list[r.Row] = list(heapq.merge(reply.changes.catalog, reply.changes.checks, key=lambda row: row.state_index))
-            self._insert(self._clock.stamp(changes, now))
+            stamped = self._clock.stamp(changes, now)
+            self._insert(stamped)
+            mark_interruptions(self._connection, stamped)
             self._advance(CATALOG_TABLES, progress)
-        if reply.state is None:
+        if reply.state is not None:
+            self._compare_catalog(reply.state, reply.index, None if progress.gap else previous, now)
+        self._add_outputs(reply.outputs, now)
+
+    def add_outage(self, gap: r.Gap) -> None:
+        with self._transaction():
+            if self._store_gap(gap):
+                self.new_gaps.append(gap)
+
+    def _add_outputs(self, rows: Sequence[r.CheckRow], now: int) -> None:
+        """Store each row whose check is recorded with the same status, but with a different output."""
+        if not rows:
             return
-        checks = self._compare(r.CHECKS, reply.state.checks, reply.index)
-        catalog = self._compare(r.CATALOG, reply.state.catalog, reply.index)
-        if (checks or catalog) and previous is not None and progress.gap is None:
+        by_item = {row.item: row for row in rows}
+        condition = "item IN (SELECT value FROM json_each(?))"
+        changed = [
+            replace(row, action=r.MODIFIED, old_status=known.status)
+            for known in tables.select_present(self._connection, r.CHECKS, condition, json.dumps([*by_item]))
+            for row in [by_item[known.item]]
+            if _summarize(row) == _summarize(known) and row.output != known.output
+        ]
+        self._add_differences(changed, now)
+
+    def _compare_catalog(self, state: r.CatalogRows, index: int, previous: Position | None, now: int) -> None:
+        """Store the differences from `state`. `previous` is the position since which no change was reported as lost."""
+        checks = self._compare(r.CHECKS, state.checks, index)
+        catalog = self._compare(r.CATALOG, state.catalog, index)
+        if (checks or catalog) and previous is not None:
             # The server reported no loss, yet its state differs from the history. A restore must have reused the recorded index.
             with self._transaction():
                 self._add_gap(r.Gap(start_time=previous.time, end_time=now, reason=r.Reason.SNAPSHOT, tables=r.TABLES))

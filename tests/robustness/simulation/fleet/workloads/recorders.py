@@ -206,10 +206,12 @@ class Recorders(Part):
                 has_restarted = recorder.log().count("==> Consul agent running!") > 1
                 assert has_restarted or gap["Reason"] != "agent_down", f"{recorder} was never stopped, but has the gap {gap}"
                 assert is_old or self.fleet.has_had_outage, f"{recorder} has a gap without a fault: {gap}"
-                assert is_old or self._may_have_gaps, f"{recorder} has a gap although the servers had all changes: {gap}"
+                is_explained = is_old or self._may_have_gaps or _is_outage(gap)
+                assert is_explained, f"{recorder} has a gap although the servers had all changes: {gap}"
             for table in ("kv", "checks"):
                 rows, start = self._read(recorder, table)
-                missed = [(_parse_time(gap["StartTime"]), _parse_time(gap["EndTime"])) for gap in gaps if table in gap["Tables"]]
+                losses = [gap for gap in gaps if table in gap["Tables"] and (self._may_have_gaps or not _is_outage(gap))]
+                missed = [(_parse_time(gap["StartTime"]), _parse_time(gap["EndTime"])) for gap in losses]
                 for item in [each for each in self._items if each.table == table]:
                     own = [row for row in rows if row.get("Key", row.get("CheckID")) == item.name]
                     details = f"{recorder} has {own} and the gaps {gaps} for {item}"
@@ -219,6 +221,11 @@ class Recorders(Part):
                     elif item.is_erased is False:
                         _compare(item, own, [(0, start), *missed], details)
         self._healthy_at = self._read_clock()
+
+
+def _is_outage(gap: Row) -> bool:
+    """Return whether a gap may mark a period without a leader, which loses no change."""
+    return (gap["Reason"], gap["Tables"]) == ("no_servers", ["checks", "catalog"])
 
 
 def _identify(row: Row) -> str:
