@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from discovery import __version__
 from tests.framework.paths import ROOT
 
 from .pages import CREDENTIALS_PAGE, DOCS, RECOVERY_PAGE, read_commands
@@ -36,6 +37,10 @@ _PAGE_PATH = re.compile(r"(?<![\w./-])docs/([\w/-]+\.md)(?:#([\w-]+))?")
 _NAMED_SECTION = re.compile(r'\\?"([A-Z][^"\n\\]*)\\?" (?:in|of) docs/([\w/-]+\.md)')
 _LINK = re.compile(r"\]\(([\w./-]*)(?:#([\w-]+))?\)")
 _UNUSUAL_WORDS = re.compile(r"\b(?:the\s+present|at\s+present|also\s+if|for\s+ever)\b", re.IGNORECASE)
+_RELEASE = re.compile(r"(?<![\d.])(?<!measured version )0\.([1-9]\d*)\.0(?!\.?\d)")
+"""A figure must say on which release it was measured, so that phrase is allowed."""
+_COMMIT = re.compile(r"(?<![\w-])(?=\d*[a-f])(?=[a-f]*\d)[0-9a-f]{8,10}(?![\w-])")
+_PAGES_ABOUT_THE_PAST = {"CHANGELOG.md", "SECURITY.md", "upgrade.md", "formats.md"}
 _EXAMPLES = {"app.py", "commands/auth_method.py"}
 """Names of files that a reader might write."""
 
@@ -111,6 +116,22 @@ def test_texts_use_ordinary_words() -> None:
     """Write "the current", "currently", "even if" or "including when", and "forever"."""
     files = (*_PAGES, *_SOURCES)
     assert [f"{file.relative_to(ROOT)}: {words}" for file in files for words in _UNUSUAL_WORDS.findall(file.read_text())] == []
+
+
+def list_mentions_of_the_past(text: str) -> list[str]:
+    """Return the earlier releases and the commit hashes that `text` names."""
+    minor = int(__version__.split(".")[1])
+    return [*(found[0] for found in _RELEASE.finditer(text) if int(found[1]) < minor), *_COMMIT.findall(text)]
+
+
+def test_pages_name_no_earlier_release_or_commit() -> None:
+    pages = [page for page in _PAGES if page.name not in _PAGES_ABOUT_THE_PAST]
+    assert [f"{page.relative_to(ROOT)}: {name}" for page in pages for name in list_mentions_of_the_past(page.read_text())] == []
+
+
+def test_earlier_release_and_commit_are_found() -> None:
+    text = f"Since 0.3.0 (4580a23f), but not {__version__}, 10.0.1.0, 10000000 or ba8c1da9-0000."
+    assert list_mentions_of_the_past(text) == ["0.3.0", "4580a23f"]
 
 
 @pytest.mark.parametrize("name", ["raft/missing.py", "server/missing/", "scripts/missing", "server.leader.missing_module"])

@@ -43,6 +43,8 @@ def list_lengths() -> Iterator[tuple[str, int, int]]:
     for page, directory in directories.items():
         if directory not in ("reference", "contributing"):
             yield str(page.relative_to(ROOT)), count_words(page), 1_500
+    for page in (*ROOT.glob("tests/*.md"), *ROOT.glob("benchmarks/**/*.md")):
+        yield str(page.relative_to(ROOT)), count_words(page), 1_000
     for release in (ROOT / "CHANGELOG.md").read_text().split("\n## ")[1:]:
         yield f"changelog: {release.splitlines()[0]}", len(release.split()), 1_200
 
