@@ -1,6 +1,6 @@
 """Charts of the README and the documentation, drawn from the recorded results.
 
-After a change of `results.json` or `fleet-results.json`, run `python -m benchmarks.results.charts`.
+After a change of `results.json`, run `python -m benchmarks.results.charts`.
 """
 
 import json
@@ -12,7 +12,6 @@ from typing import NamedTuple
 from tests.framework.paths import ROOT
 
 RESULTS = Path(__file__).with_name("results.json")
-FLEET_RESULTS = Path(__file__).with_name("fleet-results.json")
 IMAGES = ROOT / "docs/images"
 
 _WIDTH, _TOP, _ROW_HEIGHT, _BARS_RIGHT, _CHARACTER_WIDTH = 760, 66, 38, 620, 7
@@ -38,30 +37,35 @@ class Figure(NamedTuple):
 
     @property
     def ratio(self) -> str:
-        ratio = self.discovery / self.consul
-        return f"{ratio:.1f}x" if ratio >= 1 else f"{ratio:.2f}x"
+        return format_ratio(self.discovery / self.consul)
 
     def format(self, value: float) -> str:
-        number = f"{value:,.0f}" if value >= 20 else f"{value:.3g}"
-        return f"{number}/s" if self.unit == "1/s" else f"{number} {self.unit.replace('us', 'µs')}"
+        return format_value(value, self.unit)
 
 
-def read_figures(path: Path, run: str | None = None) -> list[Figure]:
-    """Return the figures that have a value for Consul, of one run or of a file without runs."""
-    results = json.loads(path.read_text())
-    results = results["runs"][run] if run else results
+def format_ratio(ratio: float) -> str:
+    return f"{ratio:.1f}x" if ratio >= 1 else f"{ratio:.2f}x"
+
+
+def format_value(value: float, unit: str) -> str:
+    number = f"{value:,.0f}" if value >= 20 else f"{value:.3g}"
+    return number + {"1/s": "/s", "x": "x", "us": " µs", "% of a core": unit}.get(unit, f" {unit}")
+
+
+def read_figures(run: str) -> list[Figure]:
+    """Return the figures of a run that have a value for Consul."""
+    results = json.loads(RESULTS.read_text())["runs"][run]
     rows = (row for row in results["figures"] if "consul" in row)
     return [Figure(row["figure"], row["unit"], row["discovery"], row["consul"], results["consul"]) for row in rows]
 
 
 def draw_charts() -> dict[str, str]:
     """Return the SVG text of each chart, by its file name."""
-    hardened, varied = ([one for one in read_figures(RESULTS, run) if one.unit == "1/s"] for run in ("hardened", "varied"))
-    fleet = [one for one in read_figures(FLEET_RESULTS) if one.unit in ("ms", "us")]
-    delays = [one for run in ("failover", "watchers", "ui") for one in read_figures(RESULTS, run)]
+    hardened = [one for one in read_figures("hardened") if one.unit == "1/s"]
+    fleet = [one for one in read_figures("fleet") if one.unit in ("ms", "us")]
+    delays = [one for run in ("failover", "watchers", "ui") for one in read_figures(run)]
     return {
         "hardened.svg": _draw("Responses per second with TLS and ACLs (higher is better)", hardened[:6]),
-        "varied-load.svg": _draw("Responses per second without TLS and ACLs (higher is better)", varied),
         "fleet.svg": _draw("CPU time with client agents (lower is better)", fleet),
         "delays.svg": _draw("Latency (lower is better)", delays),
     }

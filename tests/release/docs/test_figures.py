@@ -10,9 +10,8 @@ from tests.framework.paths import ROOT
 
 from .pages import DOCS
 
-FIGURES = [figure for run in json.loads(RESULTS.read_text())["runs"] for figure in read_figures(RESULTS, run)]
+FIGURES = [figure for run in json.loads(RESULTS.read_text())["runs"] for figure in read_figures(run)]
 README = (ROOT / "README.md").read_text()
-FULL_RESULTS = (ROOT / "benchmarks/results/results.md").read_text()
 
 
 @pytest.mark.parametrize("name", draw_charts())
@@ -35,24 +34,9 @@ def test_readme_gives_a_figure_in_which_consul_is_ahead() -> None:
     assert any("| {} | {} |".format(*format_values(figure)) in README for figure in behind)
 
 
-def test_full_results_have_each_recorded_figure() -> None:
-    lines = FULL_RESULTS.splitlines()
-    for figure in FIGURES:
-        parts = (f"| {figure.label}", *(f"| {value} " for value in format_values(figure)))
-        assert any(all(part in line for part in parts) for line in lines), figure
-
-
-def find_figures(line: str) -> set[str]:
-    """Return the first number of each table cell that begins with one."""
-    return set(re.findall(r"\| (\d[\d,.]*)", line[1:]))
-
-
-def test_benchmarks_page_is_a_short_excerpt_of_the_full_results() -> None:
-    page = (DOCS / "reference/benchmarks.md").read_text()
-    assert len(re.findall(r"\S*\w\S*", page)) <= 1100
-    recorded = list(map(find_figures, FULL_RESULTS.splitlines()))
-    for line in page.splitlines():
-        assert any(find_figures(line) <= figures for figures in recorded), line
+def test_benchmarks_page_has_only_generated_tables() -> None:
+    page = re.sub(r"(?s)<!-- generated.*?<!-- end -->", "", (DOCS / "reference/benchmarks.md").read_text())
+    assert "|" not in page
 
 
 def test_readme_is_short_and_links_to_existing_files() -> None:
