@@ -48,7 +48,7 @@ _CATALOG_TOPICS: Final = (writes.NODES, writes.SERVICES, writes.CHECKS)
 
 
 def install_catalog_read(server: ServerContext) -> None:
-    server.add_endpoint(r.HISTORY_CATALOG_CHANGES, CatalogSource(server).read_catalog, rule=_require(server, _check_catalog))
+    server.add_endpoint(r.HISTORY_CATALOG_CHANGES, WitnessedSource(server).read_catalog, rule=_require(server, _check_catalog))
     rule = Rule(filter=_hide_objects, keeps_index=True)
     server.add_endpoint(r.HISTORY_OBJECT_CHANGES, ChangeSource(server).read_objects, rule=rule)
 
@@ -126,9 +126,17 @@ class ChangeSource:
     def __init__(self, server: GroupContext) -> None:
         self._server = server
         self._reader = server.reader
+        self._long_reads = LongReadLimit()
 
     async def is_current(self) -> bool:
         return await self._server.dispatcher.confirm_consistency()
+
+    async def read_catalog(self, request: r.CatalogChangesRequest) -> r.CatalogChanges:
+        after = request.min_query_index
+        if await self._reader.read(_is_catalog_unchanged, after):
+            await self._reader.wait_for_change(_CATALOG_TOPICS, self._limit_wait(request.max_query_time))
+        async with self._long_reads.acquire() if await self._reader.read(_find_catalog_loss, after) else nullcontext():
+            return await self._reader.read_in_steps(_read_catalog, request)
 
     async def read_objects(self, request: QueryOptions) -> r.ObjectChanges:
         after = request.min_query_index
@@ -161,25 +169,20 @@ class ChangeSource:
         return self._server.blocking_queries.limit_wait(wait_ns / 1e9)
 
 
-class CatalogSource(ChangeSource):
-    """Reader for the main Raft group, which also has the catalog."""
+class WitnessedSource(ChangeSource):
+    """Reader whose replies about the catalog also report the end of the latest outage."""
 
     def __init__(self, server: ServerContext) -> None:
         super().__init__(server)
-        self._long_reads = LongReadLimit()
         self._witnesses = Witnesses(server)
 
     async def read_catalog(self, request: r.CatalogChangesRequest) -> r.CatalogChanges:
         outage_end = await self._witnesses.find_outage_end(request.unconfirmed_seconds)
-        after = request.min_query_index
-        if await self._reader.read(_is_catalog_unchanged, after):
-            await self._reader.wait_for_change(_CATALOG_TOPICS, self._limit_wait(request.max_query_time))
-        async with self._long_reads.acquire() if await self._reader.read(_find_catalog_loss, after) else nullcontext():
-            reply = await self._reader.read_in_steps(_read_catalog, request)
+        reply = await super().read_catalog(request)
         return replace(reply, led_seconds=runtime.monotonic() - outage_end)
 
 
-class ServerSource(CatalogSource):
+class ServerSource(WitnessedSource):
     """Source for a recorder that runs on this server. It fetches keys in other Raft groups from those groups' leaders."""
 
     async def read_keys(self, request: r.KeyChangesRequest) -> r.KeyChanges:
