@@ -81,6 +81,8 @@ def _list_attributes(value: object) -> Iterator[tuple[str, object]]:
         yield from ((getattr(function, "__qualname__", "lru_cache"), part) for part in gc.get_referents(value))
     elif kind is ModuleType and str(vars(value).get("__name__")).startswith("discovery."):
         yield from ((name, part) for name, part in vars(value).items() if not isinstance(part, FunctionType))
+    elif kind.__name__ == "_SignalReference" and isinstance(topic := getattr(value, "name", None), tuple):
+        yield f"Watch of {topic[0]}", topic
     elif str(kind.__module__).startswith("discovery."):
         if kind.__module__.startswith(_CONTAINERS) or isinstance(value, _CONTAINER_TYPES):
             return
