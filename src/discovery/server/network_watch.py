@@ -30,7 +30,7 @@ from discovery.raft.quorum import majority
 from discovery.replication.replica import Replica
 from discovery.transport.dialer import Dialer
 from discovery.transport.rpc.client import NoReply, RpcError, RpcPool
-from discovery.transport.rpc.forwarder import LeaderForwarder
+from discovery.transport.rpc.leader_forwarder import LeaderForwarder
 
 from .options import Gossip
 

@@ -53,7 +53,8 @@ from discovery.transport.listener import Listener
 from discovery.transport.rpc.batches import BATCH, BatchServer
 from discovery.transport.rpc.client import RpcError, RpcPool
 from discovery.transport.rpc.datacenters import DatacenterForwarder
-from discovery.transport.rpc.forwarder import LeaderForwarder, as_discovery_errors
+from discovery.transport.rpc.forwarder import as_discovery_errors
+from discovery.transport.rpc.leader_forwarder import LeaderForwarder
 from discovery.transport.rpc.server import RpcServer, is_called_by_server
 from discovery.transport.rpc.snapshots import SnapshotServer
 from discovery.transport.rpc.subscriptions import HEARTBEAT, SUBSCRIBE

@@ -16,7 +16,7 @@ from discovery.model.rpc.methods import OPERATOR_TRANSFER_LEADER
 from discovery.model.rpc.requests import ConfigEntryRequest, TransferLeaderRequest
 from discovery.tasks import BackgroundTasks
 from discovery.transport.connection_types import GRPC
-from discovery.transport.rpc.forwarder import LeaderForwarder
+from discovery.transport.rpc.leader_forwarder import LeaderForwarder
 from tests.framework.operations.protobuf_fields import Message, encode_message
 from tests.framework.server_rig import start_cluster
 from tests.unit.server.access.tokens import ROOT, start_protected_cluster

@@ -1,7 +1,7 @@
 """Forwarding of requests to the servers of the local datacenter.
 
 A client agent has no copy of the cluster's state, so `Forwarder` sends its requests to a server. A follower uses
-`LeaderForwarder` to send requests to the leader. See `lookup_forwarder` for lookups and subscriptions, and `datacenters` for
+`leader_forwarder` to send requests to the leader. See `lookup_forwarder` for lookups and subscriptions, and `datacenters` for
 requests to other datacenters.
 
 The problem: servers fail and leaders change, and callers should notice this as seldom as possible. But no write may be executed
@@ -28,7 +28,7 @@ Source: Consul's documented client behaviour (server rotation, RPC hold time).
 
 import asyncio
 import random
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from collections.abc import Awaitable, Coroutine, Sequence
 from functools import partial
 from typing import Any, Final
 
@@ -61,7 +61,6 @@ from .batches import BatchClient, SendAlone
 from .client import NoReply, RpcError, RpcPool
 from .server_monitor import ServerMonitor
 from .server_selection import LeaderLookup, ServerList, watch_silent_servers
-from .silent_servers import SilentServers
 from .subscriptions import SubscriptionClient
 
 CALL_TIMEOUT_SECONDS: Final = 60.0
@@ -72,7 +71,7 @@ _BLOCKING_QUERY_MARGIN_SECONDS: Final = 10.0
 CALL_ERRORS: Final = (RpcError, NoReply)
 
 
-class _Sender:
+class Sender:
     """Base class that sends requests to the servers of `datacenter`. Writes and reads of keys go in batches."""
 
     def __init__(self, pool: RpcPool, *, datacenter: str) -> None:
@@ -104,7 +103,7 @@ class _Sender:
         return await self._pool.call(address, method, request, timeout=compute_timeout(request))
 
 
-class Forwarder(_Sender):
+class Forwarder(Sender):
     """Executor of a client agent's requests on the servers. `hold_time` is in seconds.
 
     The forwarder tries each server once without delay, and then all servers again with pauses until the hold time is over. If the
@@ -167,7 +166,7 @@ class Forwarder(_Sender):
                     return await self._batches.call_alone(address, method, request)
                 except CALL_ERRORS as own_error:
                     error = own_error.with_traceback(None)
-            failure = _convert_failure(error, method)
+            failure = convert_failure(error, method)
             remaining = deadline - runtime.monotonic()
             if isinstance(failure, Retry | OutcomeUnknown):
                 self._avoid(address)
@@ -222,7 +221,7 @@ class Forwarder(_Sender):
             async with interrupted_by(partial(self._monitor.on_replaced, address)):
                 return await self._send(address, method, request)
         except CALL_ERRORS as error:
-            raise _convert_failure(error, method) from None
+            raise convert_failure(error, method) from None
         raise Retry(RequestFailed(f"the server at {address} is silent or has no leader"), pause=False)
 
 
@@ -230,7 +229,7 @@ def _limit_wait(request: Any) -> Any:
     return msgspec.structs.replace(request, max_query_time=min(request.max_query_time or RECOVERY_WAIT_NS, RECOVERY_WAIT_NS))
 
 
-def _convert_failure(error: RpcError | NoReply, method: Method[Any, Any]) -> DiscoveryError | Retry:
+def convert_failure(error: RpcError | NoReply, method: Method[Any, Any]) -> DiscoveryError | Retry:
     """Return the error for the caller, or `Retry` if the request may be sent again."""
     if isinstance(error, RpcError):
         if error.kind is ErrorKind.NO_LEADER:
@@ -239,61 +238,6 @@ def _convert_failure(error: RpcError | NoReply, method: Method[Any, Any]) -> Dis
     if method.write and error.sent:
         return OutcomeUnknown(f"rpc error making call: {error}")
     return Retry(RequestFailed(f"rpc error getting client: {error}", kind=ErrorKind.SERVER_UNREACHABLE), pause=False)
-
-
-class LeaderForwarder(_Sender):
-    """Forwards the requests of a follower to the leader. `get_leader` returns the address of the leader that it knows."""
-
-    def __init__(self, pool: RpcPool, *, datacenter: str, get_leader: Callable[[], str] = lambda: "") -> None:
-        super().__init__(pool, datacenter=datacenter)
-        self._get_leader = get_leader
-        self.sent_call = 0
-        self.answered_call = 0
-        """Sequence numbers of the newest call to the leader, and of the newest one with a reply. Blocking queries have none."""
-
-        async def find_leader(_silent: str) -> str:
-            return get_leader()
-
-        silent_servers = SilentServers(pool, find_leader)
-        pool.on_write = lambda address: silent_servers.watch(address, is_leader=address == get_leader())
-
-    async def call[Request: msgspec.Struct, Reply](self, address: str, method: Method[Request, Reply], request: Request) -> Reply:
-        """Execute a method on the leader at `ip:port`. Raises `DiscoveryError`."""
-        number = 0 if is_blocking(request) else self._number_call(address)
-        try:
-            reply = await self._send(address, method, set_datacenter(request, self._datacenter))
-        except CALL_ERRORS as error:
-            self._record_outcome(number, error)
-            raise _convert_leader_failure(error, method) from None
-        self._record_outcome(number, reply)
-        return reply
-
-    async def call_many[Request: msgspec.Struct](
-        self, address: str, method: Method[Request, Any], requests: Sequence[Request]
-    ) -> list[Any]:
-        """Execute requests to the local datacenter like `BatchClient.call_many`. Return the reply or the exception of each."""
-        number = self._number_call(address)
-        outcomes = await self._batches.call_many(address, method, requests)
-        self._record_outcome(number, outcomes[-1] if outcomes else None)
-        return [_convert_leader_failure(each, method) if isinstance(each, CALL_ERRORS) else each for each in outcomes]
-
-    def _number_call(self, address: str) -> int:
-        if address != self._get_leader():
-            return 0
-        self.sent_call += 1
-        return self.sent_call
-
-    def _record_outcome(self, number: int, outcome: object) -> None:
-        if number > self.answered_call and not isinstance(outcome, NoReply):
-            self.answered_call = number
-
-
-def _convert_leader_failure(error: RpcError | NoReply, method: Method[Any, Any]) -> DiscoveryError:
-    """Return the error for the caller after a call to the leader has failed. It is `NoLeader` if a retry is safe."""
-    converted = _convert_failure(error, method)
-    if not isinstance(converted, Retry):
-        return converted
-    return NoLeader(f"the leader at {error.address} cannot be reached: {error}" if isinstance(error, NoReply) else "")
 
 
 class Retry(Exception):

@@ -15,7 +15,7 @@ from discovery.model.rpc import methods
 from discovery.model.rpc import requests as r
 from discovery.syntax.duration import Nanoseconds
 from discovery.transport.dialer import Dialer
-from discovery.transport.rpc.forwarder import LeaderForwarder
+from discovery.transport.rpc.leader_forwarder import LeaderForwarder
 from discovery.transport.rpc.server_selection import ServerList
 from discovery.transport.tls import Tls, TlsOptions
 from discovery.wire import yamux
