@@ -82,6 +82,7 @@ from .endpoints import (
     replication,
     session,
     status,
+    txn,
 )
 from .endpoints.acl_base import AclService
 from .endpoints.state_comparison import StateComparer
@@ -492,6 +493,7 @@ class Server:
         status.install(context, self.leader_tasks.liveness)
         catalog.install(context)
         kv.install(context)
+        txn.install(context)
         session.install(context, self.leader_tasks.sessions)
         prepared_queries.install(context, self._guard)
         operator.install(context, self._describe_progress)

@@ -51,7 +51,7 @@ AREAS = {
         ["tests/unit/http/endpoints/test_kv.py", "tests/unit/http/endpoints/test_session_txn.py"],
     ),
     "rpc": Area(
-        ["server/endpoints/kv.py", "server/endpoints/session.py", "server/execution/lock_delays.py"],
+        ["server/endpoints/kv.py", "server/endpoints/txn.py", "server/endpoints/session.py", "server/execution/lock_delays.py"],
         ["tests/unit/server/endpoints/test_keys_and_sessions.py", "tests/unit/server/endpoints/test_lock_delays.py"],
     ),
     "caches": Area(

@@ -23,7 +23,7 @@ from discovery.replication.raft_node import Storage
 from discovery.replication.replica import Hooks
 from discovery.server.access.call import OPEN
 from discovery.server.context import GroupContext
-from discovery.server.endpoints import events, kv
+from discovery.server.endpoints import events, kv, txn
 from discovery.server.group import Group
 from discovery.server.leader.cluster_id import ClusterIdCreator
 from discovery.server.leader.leader_tasks import LeaderTasks
@@ -228,6 +228,7 @@ class RunningReplica:
             lock_delays=parts.lock_delays,
         )
         kv.install(group, lambda command: group.leader_tasks.prepare(command))
+        txn.install(group, lambda command: group.leader_tasks.prepare(command))
         events.install_changes(group)
         for feature in store.schema.features:
             if feature.key_reads:
