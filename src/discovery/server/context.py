@@ -39,8 +39,8 @@ from .comparisons import Comparisons
 from .execution.blocking_queries import BlockingQueries
 from .execution.datacenters import Datacenters
 from .execution.dispatch import Dispatcher, Endpoint, LeaderLink
+from .execution.filter_and_sort import FilterAndSort
 from .execution.lock_delays import LockDelays
-from .execution.selection import Selection
 from .execution.sizes import RepeatedData
 from .execution.store_reads import LongCatalogRead, LongRead, StoreRead
 from .hooks import FeatureHooks
@@ -82,16 +82,16 @@ class GroupContext:
         *,
         rule: Rule[Request, Reply],
         long: LongRead[Request] | None = None,
-        selection: Selection[Request, Reply] | None = None,
+        filter_and_sort: FilterAndSort[Request, Reply] | None = None,
     ) -> None:
         """Add an RPC method that reads the store, with support for blocking queries and all consistency modes.
 
         The result of `query` becomes the reply's field that `get_field` selects. `long` is used instead of `query` for long
-        lists. `selection` applies the request's filter expression and its sorting by distance.
+        lists. `filter_and_sort` applies the request's filter expression and its sorting by distance.
         """
         field = name_field(get_field)
         read = StoreRead(field, long=query) if isinstance(query, LongRead) else StoreRead(field, query, long)
-        self.dispatcher.add(method, Endpoint(rule, read=replace(read, selection=selection), allow_stale=True))
+        self.dispatcher.add(method, Endpoint(rule, read=replace(read, filter_and_sort=filter_and_sort), allow_stale=True))
 
     def add_catalog_read[Request: msgspec.Struct, Reply](
         self,
@@ -101,10 +101,10 @@ class GroupContext:
         *,
         rule: CatalogRule[Request, Reply],
         long: LongCatalogRead[Request] | None = None,
-        selection: Selection[Request, Reply] | None = None,
+        filter_and_sort: FilterAndSort[Request, Reply] | None = None,
     ) -> None:
         """Add a method like `add_read` that gets only a `CatalogState`, and does not wait for an entry that changes only keys."""
-        self.add_read(method, get_field, query, rule=rule, long=long, selection=selection)
+        self.add_read(method, get_field, query, rule=rule, long=long, filter_and_sort=filter_and_sort)
         self.dispatcher.endpoints[method] = replace(self.dispatcher.endpoints[method], for_catalog=True)
 
     def add_write[Request: msgspec.Struct, R](

@@ -45,7 +45,7 @@ from discovery.server.access.emptied_lookups import record_if_emptied
 from discovery.server.access.single_rows import choose_after, read_all_unless_visible
 from discovery.server.context import GroupContext, ServerContext
 from discovery.server.endpoints.catalog_authors import correct_author, credit_sender
-from discovery.server.execution.selection import Selection, filter_instances, filter_rows
+from discovery.server.execution.filter_and_sort import FilterAndSort, filter_instances, filter_rows
 from discovery.server.execution.store_reads import LongCatalogRead, LongRead, as_list
 from discovery.server.leader.admission import judge_registration
 from discovery.state.catalog.central_settings import CentralSettings
@@ -64,7 +64,7 @@ from discovery.transport.filtering import filter_node_service_list, filter_node_
 CATALOG_TOPICS: Final = (NODES, SERVICES, CHECKS)
 _MAX_COMPARISONS: Final = 3
 _NODE_OF_ROW: Final = attrgetter("node")
-_CHECK_SELECTION: Final[Selection[r.QueryOptions, r.IndexedHealthChecks]] = Selection(
+_CHECK_FILTER: Final[FilterAndSort[r.QueryOptions, r.IndexedHealthChecks]] = FilterAndSort(
     filter_rows(lambda reply: reply.health_checks, HealthCheck), _NODE_OF_ROW
 )
 
@@ -97,7 +97,7 @@ def install(server: ServerContext) -> None:
             filter=choose_after(keep(lambda reply: reply.nodes, catalog_reads.sees_node, NODE), lambda reply: reply.nodes),
             may_hide=when_selecting(lambda q: q.node_meta_filters or q.node_suffix or q.node_address, NODE),
         ),
-        selection=Selection(filter_rows(lambda reply: reply.nodes, Node), _NODE_OF_ROW),
+        filter_and_sort=FilterAndSort(filter_rows(lambda reply: reply.nodes, Node), _NODE_OF_ROW),
     )
     server.add_catalog_read(
         methods.CATALOG_LIST_SERVICES,
@@ -106,7 +106,7 @@ def install(server: ServerContext) -> None:
         rule=CatalogRule(
             filter=catalog_reads.filter_service_names, may_hide=when_selecting(lambda request: request.node_meta_filters, SERVICE)
         ),
-        selection=Selection(filter_services, find_source=request_all_instances),
+        filter_and_sort=FilterAndSort(filter_services, find_source=request_all_instances),
     )
     server.add_catalog_read(
         methods.CATALOG_SERVICE_NODES,
@@ -116,21 +116,21 @@ def install(server: ServerContext) -> None:
         rule=CatalogRule(
             check=record_if_emptied, filter=catalog_reads.filter_service_nodes, may_hide=catalog_reads.may_hide_instances
         ),
-        selection=Selection(filter_rows(lambda reply: reply.service_nodes, ServiceNode), _NODE_OF_ROW),
+        filter_and_sort=FilterAndSort(filter_rows(lambda reply: reply.service_nodes, ServiceNode), _NODE_OF_ROW),
     )
     server.add_catalog_read(
         methods.CATALOG_NODE_SERVICES,
         lambda reply: reply.node_services,
         _node_services,
         rule=CatalogRule(filter=catalog_reads.filter_node_services, may_hide=catalog_reads.may_hide_on_node),
-        selection=Selection(lambda request, reply: filter_node_services(request.filter, reply)),
+        filter_and_sort=FilterAndSort(lambda request, reply: filter_node_services(request.filter, reply)),
     )
     server.add_catalog_read(
         methods.CATALOG_NODE_SERVICE_LIST,
         lambda reply: reply.node_services,
         _node_service_list,
         rule=CatalogRule(filter=catalog_reads.filter_node_service_list, may_hide=catalog_reads.may_hide_on_node),
-        selection=Selection(lambda request, reply: filter_node_service_list(request.filter, reply)),
+        filter_and_sort=FilterAndSort(lambda request, reply: filter_node_service_list(request.filter, reply)),
     )
     server.add_catalog_read(
         methods.HEALTH_CHECKS_IN_STATE,
@@ -140,7 +140,7 @@ def install(server: ServerContext) -> None:
             filter=catalog_reads.filter_checks,
             may_hide=when_selecting(lambda request: request.node_meta_filters or request.state != ANY, NODE, SERVICE),
         ),
-        selection=_CHECK_SELECTION,
+        filter_and_sort=_CHECK_FILTER,
     )
     server.add_catalog_read(
         methods.HEALTH_NODE_CHECKS,
@@ -150,7 +150,7 @@ def install(server: ServerContext) -> None:
             filter=catalog_reads.filter_checks,
             may_hide=catalog_reads.may_hide_on_node,
         ),
-        selection=_CHECK_SELECTION,
+        filter_and_sort=_CHECK_FILTER,
     )
     server.add_catalog_read(
         methods.HEALTH_SERVICE_CHECKS,
@@ -161,7 +161,7 @@ def install(server: ServerContext) -> None:
             filter=catalog_reads.filter_checks,
             may_hide=catalog_reads.may_hide_instances,
         ),
-        selection=_CHECK_SELECTION,
+        filter_and_sort=_CHECK_FILTER,
     )
     server.add_catalog_read(
         methods.HEALTH_SERVICE_NODES,
@@ -171,7 +171,7 @@ def install(server: ServerContext) -> None:
         rule=CatalogRule(
             check=catalog_reads.check_instances, filter=catalog_reads.filter_instances, may_hide=catalog_reads.may_hide_instances
         ),
-        selection=Selection(filter_instances, attrgetter("node.node")),
+        filter_and_sort=FilterAndSort(filter_instances, attrgetter("node.node")),
     )
     server.add_catalog_read(
         methods.INTERNAL_NODE_INFO,
@@ -184,7 +184,7 @@ def install(server: ServerContext) -> None:
         lambda reply: reply.dump,
         _catalog_read(lambda reads, q: reads.node_dump()),
         rule=CatalogRule(filter=catalog_reads.filter_node_dump),
-        selection=Selection(filter_rows(lambda reply: reply.dump, r.NodeInfo)),
+        filter_and_sort=FilterAndSort(filter_rows(lambda reply: reply.dump, r.NodeInfo)),
     )
     server.add_catalog_read(
         methods.INTERNAL_SERVICE_DUMP,
@@ -198,7 +198,7 @@ def install(server: ServerContext) -> None:
             filter=catalog_reads.filter_service_dump,
             may_hide=when_selecting(lambda request: request.use_service_kind, NODE, SERVICE),
         ),
-        selection=Selection(filter_rows(lambda reply: reply.nodes, CheckServiceNode)),
+        filter_and_sort=FilterAndSort(filter_rows(lambda reply: reply.nodes, CheckServiceNode)),
     )
     server.add_catalog_read(
         methods.INTERNAL_SERVICE_SUMMARIES,

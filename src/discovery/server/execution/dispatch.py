@@ -1,8 +1,8 @@
 """Dispatch of RPC methods on a server: decides where a request is executed, and how recent the data of a read must be.
 
 A request can arrive at any server. But only the leader can write, and the state of any server may be outdated without the server
-knowing it. So each request takes this path, after `sizes` has checked its fields, and `selection` has set aside its filter and
-its sorting by distance:
+knowing it. So each request takes this path, after `sizes` has checked its fields, and `filter_and_sort` has set aside its filter
+and its sorting by distance:
 
 1. A request for a different datacenter is forwarded there.
 2. A request for keys that another Raft group stores goes to `Dispatcher.key_router`.
@@ -71,9 +71,9 @@ from discovery.validation.sizes import is_small
 
 from .blocking_queries import BlockingQueries
 from .datacenters import ForwardToDatacenter
+from .filter_and_sort import needs_filter_or_sort, read_filtered_and_sorted
 from .follower_reads import FollowerReads
 from .narrowing import narrow
-from .selection import has_selection, read_selected
 from .shared_results import Reading, SharedQuery, SharedResults
 from .sizes import check_sizes
 from .store_reads import LongRead, LongReadLimit, StoreRead, join_rows
@@ -199,15 +199,15 @@ class Dispatcher:
         datacenter = getattr(request, "datacenter", "")
         if not (method.servers_only or is_small(request)) and datacenter in ("", self.datacenter):
             await check_sizes(self._replica.reader, request)
-        if has_selection(request, self.datacenter):
+        if needs_filter_or_sort(request, self.datacenter):
             await self._load_method(method)
             read = self.endpoints[method].read if method in self.endpoints else None
-            if read is not None and read.selection is not None:
-                return await read_selected(
+            if read is not None and read.filter_and_sort is not None:
+                return await read_filtered_and_sorted(
                     self.call_watched,
                     method,
                     request,
-                    selection=read.selection,
+                    filter_and_sort=read.filter_and_sort,
                     field=read.field,
                     datacenter=self.datacenter,
                     reader=self._replica.reader,
@@ -335,7 +335,7 @@ class Dispatcher:
             request.min_query_index
             or request.require_consistent
             or replica.applier.is_applying
-            or has_selection(request, self.datacenter)
+            or needs_filter_or_sort(request, self.datacenter)
         ):
             return None
         if read.long is not None and read.long.is_long(self._store, request):

@@ -17,7 +17,7 @@ from discovery.tasks import Pauses, client_address
 from discovery.tasks.response_memory import LimitReached, response_share
 from discovery.transport.rpc.backlog import caller_backlog
 
-from .selection import Selection
+from .filter_and_sort import FilterAndSort
 
 _MAX_READS: Final = 4
 """Maximum number of long lists that are read at once. They share one CPU, so more would only use more memory."""
@@ -59,14 +59,14 @@ def _no_short_read(_store: StateStore, _request: object) -> QueryResult[Any]:
 class StoreRead[Request: msgspec.Struct](msgspec.Struct, frozen=True):
     """RPC method that only reads the store. The result of `query` becomes the reply's field `field`.
 
-    `long` is used instead of `query` for long lists. Without `selection`, the method ignores filter expressions and does not sort
-    by distance.
+    `long` is used instead of `query` for long lists. Without `filter_and_sort`, the method ignores filter expressions and does
+    not sort by distance.
     """
 
     field: str
     query: Callable[[StateStore, Request], QueryResult[Any]] = _no_short_read
     long: LongRead[Request] | None = None
-    selection: Selection[Request, Any] | None = None
+    filter_and_sort: FilterAndSort[Request, Any] | None = None
 
 
 class LongReadLimit:

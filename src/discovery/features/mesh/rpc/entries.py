@@ -30,7 +30,7 @@ from discovery.model.rpc.methods import Method
 from discovery.model.rpc.requests import DCSpecificRequest
 from discovery.server.access.call import OPERATOR_WRITE, READ, Rule, keep, requires
 from discovery.server.context import ServerContext
-from discovery.server.execution.selection import Selection, filter_rows
+from discovery.server.execution.filter_and_sort import FilterAndSort, filter_rows
 from discovery.server.leader.primary import NotPrimary
 from discovery.state.lookup import require_uuid
 from discovery.state.store import StateStore
@@ -87,7 +87,7 @@ def install(server: ServerContext, writer: EntryWriter, primary: PrimaryDatacent
         lambda reply: reply.entries,
         lambda s, q: s.feature(MeshState).list_entries(q.kind) if q.kind else s.feature(MeshState).list_all_kinds(),
         rule=Rule(filter=access.filter_entries),
-        selection=Selection(_filter_entries),
+        filter_and_sort=FilterAndSort(_filter_entries),
     )
     server.add_read(
         schema.DISCOVERY_CHAIN_GET,
@@ -101,7 +101,7 @@ def install(server: ServerContext, writer: EntryWriter, primary: PrimaryDatacent
         lambda reply: reply.intentions,
         lambda s, q: s.feature(MeshState).intentions.list_all(),
         rule=Rule(filter=keep(lambda reply: reply.intentions, access.sees_intention, INTENTION)),
-        selection=Selection(filter_rows(lambda reply: reply.intentions, schema.Intention)),
+        filter_and_sort=FilterAndSort(filter_rows(lambda reply: reply.intentions, schema.Intention)),
     )
     server.add_endpoint(schema.INTENTION_GET, partial(_get, server), rule=Rule(filter=access.filter_intention), allow_stale=True)
     server.add_endpoint(

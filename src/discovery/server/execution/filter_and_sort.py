@@ -41,7 +41,7 @@ _HEALTH_FILTERS: Final = {
 """Expression for each value of `ServiceSpecificRequest.health_filter_type`."""
 
 
-class Selection[Request, Reply](msgspec.Struct, frozen=True):
+class FilterAndSort[Request, Reply](msgspec.Struct, frozen=True):
     """Describes how the reply of one RPC method is filtered by an expression and sorted by distance.
 
     `filter` takes the request and the unfiltered reply, and returns the filtered reply. `node_of` returns the node of a row, if
@@ -76,7 +76,7 @@ async def filter_instances(request: ServiceSpecificRequest, reply: IndexedCheckS
     return replace(reply, nodes=nodes)
 
 
-def has_selection(request: object, datacenter: str) -> bool:
+def needs_filter_or_sort(request: object, datacenter: str) -> bool:
     """Return whether a request has a filter expression, or asks a server of `datacenter` to sort the result by distance."""
     return isinstance(request, QueryOptions) and bool(_has_filter(request) or _find_origin(request, datacenter))
 
@@ -92,12 +92,12 @@ def _find_origin(request: QueryOptions, datacenter: str) -> str:
     return request.source.node if {request.datacenter, request.source.datacenter} <= {"", datacenter} else ""
 
 
-async def read_selected(
+async def read_filtered_and_sorted(
     call: Callable[[Method[Any, Any], Any], Awaitable[WatchedReply[Any]]],
     method: Method[Any, Any],
     request: Any,
     *,
-    selection: Selection[Any, Any],
+    filter_and_sort: FilterAndSort[Any, Any],
     field: str,
     datacenter: str,
     reader: StoreReader,
@@ -111,15 +111,15 @@ async def read_selected(
     plain = replace(request, source=QuerySource()) if origin else request
     if has_filter:
         plain = replace(plain, **{name: empty for name, empty in _NO_FILTER.items() if hasattr(plain, name)})
-        if selection.find_source is not None:
-            method, plain = selection.find_source(plain)
+        if filter_and_sort.find_source is not None:
+            method, plain = filter_and_sort.find_source(plain)
         if request.min_query_index:
             # An invalid expression must fail before the wait.
-            await selection.filter(request, method.reply_type())
+            await filter_and_sort.filter(request, method.reply_type())
     watched = await call(method, plain)
-    reply = await selection.filter(request, watched.reply) if has_filter else watched.reply
-    if selection.node_of is not None and origin:
-        rows = await _sort(getattr(reply, field), selection.node_of, origin, reader)
+    reply = await filter_and_sort.filter(request, watched.reply) if has_filter else watched.reply
+    if filter_and_sort.node_of is not None and origin:
+        rows = await _sort(getattr(reply, field), filter_and_sort.node_of, origin, reader)
         reply = reply if rows is getattr(reply, field) else replace(reply, **{field: rows})
     if reply is watched.reply:
         return watched
