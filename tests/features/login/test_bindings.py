@@ -17,7 +17,7 @@ from discovery.model.acl import (
     TemplatedPolicy,
     TemplateVariables,
 )  # fmt: skip
-from discovery.transport.filtering import load_parser
+from discovery.tasks.filtering import load_parser
 
 LOGIN = from_claims({"team": "Shop", "user": "ann"}, {"groups": ["dev", "ops"]})
 

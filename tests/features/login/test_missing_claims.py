@@ -10,7 +10,7 @@ from discovery.features.login.methods.bindings import bind
 from discovery.features.login.methods.claims import map_claims
 from discovery.features.login.methods.config import read_jwt_config
 from discovery.model.acl import AclLink, AuthMethod, BindingRule
-from discovery.transport.filtering import load_parser
+from discovery.tasks.filtering import load_parser
 
 MAPPINGS: Final = {"ClaimMappings": {"/org/team": "team"}, "ListClaimMappings": {"groups": "groups"}}
 CONFIG: Final = read_jwt_config(AuthMethod(name="ci", type="jwt", config={**MAPPINGS, "JWKSURL": "https://x"}))

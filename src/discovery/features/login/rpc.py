@@ -24,8 +24,8 @@ from discovery.state.acl import AUTH_METHODS, BINDING_RULES, AccessControl
 from discovery.state.lookup import require_uuid
 from discovery.syntax.duration import Duration
 from discovery.tasks import authors, load_module, runtime
+from discovery.tasks.filtering import load_parser
 from discovery.telemetry import fields
-from discovery.transport.filtering import load_parser
 
 from . import schema
 from .methods.attributes import OIDC, Attributes

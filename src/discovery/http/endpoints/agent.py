@@ -30,9 +30,9 @@ from discovery.syntax.field_names import always
 from discovery.syntax.filters.evaluation import compile_filter
 from discovery.syntax.go_text import parse_bool
 from discovery.tasks import ThreadPool, load_module, runtime
+from discovery.tasks.filtering import load_parser
 from discovery.telemetry import parse_level
 from discovery.telemetry.prometheus import PROMETHEUS_MODULE
-from discovery.transport.filtering import load_parser
 
 from .access import (
     AGENT_READ,

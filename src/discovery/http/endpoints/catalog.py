@@ -36,7 +36,7 @@ from discovery.model.rpc.requests import (
 )
 from discovery.syntax.field_names import always
 from discovery.tasks import runtime
-from discovery.transport.filtering import (
+from discovery.tasks.filtering import (
     apply_filter,
     filter_node_service_list,
     filter_node_services,

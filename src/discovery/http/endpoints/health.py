@@ -29,7 +29,7 @@ from discovery.model.rpc.requests import (
 from discovery.model.selection.instances import Policy, Selection, decide_panic, select_instances
 from discovery.syntax.filters.syntax import FilterError
 from discovery.tasks import Pauses, in_batches
-from discovery.transport.filtering import apply_filter
+from discovery.tasks.filtering import apply_filter
 
 from .access import server_decides
 from .catalog import MERGE, build_service_request

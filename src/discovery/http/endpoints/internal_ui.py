@@ -26,7 +26,7 @@ from discovery.model.rpc.requests import (
 )
 from discovery.model.service_summaries import SummaryBuilder
 from discovery.tasks import in_batches, join_in_steps
-from discovery.transport.filtering import apply_filter
+from discovery.tasks.filtering import apply_filter
 
 from .access import server_decides
 from .catalog import read_gateway_services

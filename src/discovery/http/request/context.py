@@ -37,8 +37,8 @@ from discovery.reads.records import Records
 from discovery.syntax.filters.syntax import FilterError
 from discovery.syntax.go_text import clean_text, go_quote
 from discovery.tasks import Pauses, find_long_lists, runtime
+from discovery.tasks.filtering import apply_filter
 from discovery.tasks.response_memory import LimitReached, response_share
-from discovery.transport.filtering import apply_filter
 
 from .http_request import HttpRequest
 from .json_body import DecodeError, Decoder, UnknownField, find_dropped_fields, parse_json, run_decoder

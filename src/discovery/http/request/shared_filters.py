@@ -8,7 +8,7 @@ from discovery.model.rpc.requests import NodeInfo
 from discovery.syntax.filters.evaluation import compile_filter
 from discovery.syntax.filters.syntax import FilterError
 from discovery.tasks import Pauses
-from discovery.transport.filtering import load_parser
+from discovery.tasks.filtering import load_parser
 
 _FILTERED_BY_CONSUL: Final = (CheckServiceNode, ServiceNode, HealthCheck, Node, NodeService, AgentService, NodeInfo, MemberInfo)
 

@@ -59,7 +59,7 @@ from discovery.state.growth import Watermark, find_registration_watermark
 from discovery.state.lookup import validate_node_id
 from discovery.state.store import StateStore
 from discovery.tasks import Pauses
-from discovery.transport.filtering import filter_node_service_list, filter_node_services, filter_services, request_all_instances
+from discovery.tasks.filtering import filter_node_service_list, filter_node_services, filter_services, request_all_instances
 
 CATALOG_TOPICS: Final = (NODES, SERVICES, CHECKS)
 _MAX_COMPARISONS: Final = 3

@@ -31,7 +31,7 @@ from discovery.model.selection.distance import measure_from
 from discovery.replication.store_reader import StoreReader
 from discovery.state.catalog_state import CatalogState
 from discovery.tasks import in_batches, release_in_steps, sort_in_steps
-from discovery.transport.filtering import apply_filter
+from discovery.tasks.filtering import apply_filter
 
 _NO_FILTER: Final = {"filter": "", "health_filter_type": 0}
 _HEALTH_FILTERS: Final = {

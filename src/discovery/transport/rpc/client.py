@@ -34,11 +34,11 @@ from discovery.model.rpc.methods import (
 )
 from discovery.model.rpc.requests import DCSpecificRequest, IndexedServices, PreparedQueryRequest, QueryMeta, QueryOptions
 from discovery.tasks import BackgroundTasks, cancel_task, load_module, start_task
+from discovery.tasks.filtering import filter_services, request_all_instances
 from discovery.tasks.response_memory import LARGE_BYTES, LimitReached, Share, response_share
 from discovery.telemetry import fields
 from discovery.transport.connection_types import RPC_MULTIPLEXED
 from discovery.transport.dialer import Dialer
-from discovery.transport.filtering import filter_services, request_all_instances
 from discovery.transport.network_errors import describe_network_error
 from discovery.transport.tls_handshake import describe_tls_error
 from discovery.wire import consul_forms, go_msgpack, msgpack_rpc, protobuf, yamux

@@ -18,7 +18,7 @@ from discovery.model.records import (
 )
 from discovery.syntax.filters.evaluation import compile_filter
 from discovery.syntax.filters.syntax import FilterError, parse_filter
-from discovery.transport.filtering import apply_filter
+from discovery.tasks.filtering import apply_filter
 from tests.framework.samples.filters import INSTANCE, WEB
 
 

@@ -20,7 +20,7 @@ lark.Lark = CountedLark
 from discovery.acl import syntax as policies
 from discovery.model.records import Node
 from discovery.syntax.filters.syntax import parse_filter
-from discovery.transport.filtering import apply_filter
+from discovery.tasks.filtering import apply_filter
 
 async def main():
     nodes = [Node(node="a"), Node(node="b")]

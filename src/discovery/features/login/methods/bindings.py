@@ -23,7 +23,7 @@ from discovery.server.access.tokens import check_name
 from discovery.syntax.filters.evaluation import Predicate, compile_filter
 from discovery.syntax.filters.expressions import Comparison
 from discovery.syntax.filters.syntax import FilterError
-from discovery.transport.filtering import load_parser
+from discovery.tasks.filtering import load_parser
 
 from .attributes import JWT, OIDC, Attributes, JwtFields, ServiceAccount, from_claims, from_service_account
 from .config import read_jwt_config, read_oidc_config

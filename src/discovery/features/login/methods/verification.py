@@ -14,7 +14,7 @@ from discovery.base.errors import DiscoveryError, InvalidRequest
 from discovery.model.acl import AuthMethod
 from discovery.syntax.go_text import clean_text
 from discovery.tasks import load_module, runtime
-from discovery.transport.filtering import load_parser
+from discovery.tasks.filtering import load_parser
 
 from .attributes import JWT, KUBERNETES, OIDC, Attributes, ServiceAccount, from_service_account
 from .claims import InvalidClaim, check_claims, map_claims

@@ -28,7 +28,7 @@ from discovery.http.routes import PLAIN_NAME, Route
 from discovery.model.rpc import methods
 from discovery.model.rpc.requests import ConfigEntryQuery, ConfigEntryRequest, IndexedConfigEntries
 from discovery.syntax.duration import decode_duration
-from discovery.transport.filtering import apply_filter
+from discovery.tasks.filtering import apply_filter
 from discovery.validation.unsupported_fields import find_gaps
 
 _EMPTY_BLOCKS: Final[dict[str, dict[str, Any]]] = {

@@ -37,7 +37,7 @@ from discovery.model.rpc.requests import DCSpecificRequest
 from discovery.syntax.field_names import always
 from discovery.syntax.go_text import go_quote
 from discovery.tasks import in_batches
-from discovery.transport.filtering import apply_filter
+from discovery.tasks.filtering import apply_filter
 
 from .config_entries import decode_entry
 

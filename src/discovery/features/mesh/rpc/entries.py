@@ -37,7 +37,7 @@ from discovery.state.store import StateStore
 from discovery.syntax.duration import Duration, decode_duration
 from discovery.syntax.filters.evaluation import compile_filter
 from discovery.tasks import in_batches, load_module, runtime
-from discovery.transport.filtering import load_parser
+from discovery.tasks.filtering import load_parser
 from discovery.validation.services import format_errors
 from discovery.wire.consul_forms import check_field
 

@@ -71,8 +71,8 @@ from discovery.model.selection.instances import Policy, decide_panic, select_ins
 from discovery.syntax.duration import Duration
 from discovery.syntax.filters.syntax import FilterError
 from discovery.tasks import in_batches
+from discovery.tasks.filtering import apply_filter
 from discovery.telemetry.rate_limited_log import RateLimitedLog
-from discovery.transport.filtering import apply_filter
 
 from .local_mode import reduce_registration
 from .queries import Query, QuerySet
