@@ -81,7 +81,7 @@ from .monitors.loop_lag import LoopLagMonitor
 from .monitors.memory_limit import MemoryLimitMonitor
 from .monitors.slow_requests import SlowRequestLog
 from .preflight import check_configuration, check_data_dir
-from .request_limits import limit_requests, look_up_token
+from .request_budget import limit_requests, look_up_token
 
 _log = logging.getLogger(__name__)
 

@@ -19,7 +19,7 @@ from .debug_config import build_debug_config
 from .features import AgentContext
 from .gossip.pools import member_to_api
 from .gossip.user_events import create_event, encode_event
-from .request_limits import describe_rejections
+from .request_budget import describe_rejections
 from .settings import node_identity
 
 
