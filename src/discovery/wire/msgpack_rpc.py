@@ -3,16 +3,11 @@
     request: {"Seq": n, "ServiceMethod": "Service.Method"} body
     reply:   {"Error": "", "Seq": n, "ServiceMethod": "Service.Method"} body
 
-All known clients and servers encode the headers in the same way, which has a fast path here. Other valid encodings are decoded
-too.
-
 Messages have no length prefix. The parser finds the end of an object by skipping it, and only complete objects are decoded. A
 length inside the data therefore cannot cause an allocation before as many bytes have arrived, and the size of a message is
 limited.
 """
 
-import struct
-from functools import lru_cache
 from typing import Final, NamedTuple
 
 import msgpack
@@ -77,31 +72,17 @@ class MalformedStream(ValueError):
     """Stream with invalid MessagePack, or with a message over the limit. The rest of it cannot be parsed."""
 
 
-_REQUEST_PREFIX: Final = b"\x82" + go_msgpack.encode("Seq")
-"""Start of a request header, up to the sequence number."""
-_REPLY_PREFIX: Final = b"\x83" + go_msgpack.encode("Error") + go_msgpack.encode("") + go_msgpack.encode("Seq")
-"""Start of the header of a reply without error, up to the sequence number."""
-_METHOD_KEY: Final = go_msgpack.encode("ServiceMethod")
-_UNSIGNED_FORMATS: Final = {
-    0xCC: struct.Struct(">xB"),
-    0xCD: struct.Struct(">xH"),
-    0xCE: struct.Struct(">xI"),
-    0xCF: struct.Struct(">xQ"),
-}
-
 _decode_request_header = go_msgpack.make_decoder(RequestHeader)
 _decode_reply_header = go_msgpack.make_decoder(ReplyHeader)
 
 
 def encode_request(seq: int, service_method: str, body: bytes, cluster_id: str = "") -> bytes:
-    if cluster_id:
-        return go_msgpack.encode(RequestHeader(seq, service_method, cluster_id=cluster_id)) + body
-    return b"".join((_REQUEST_PREFIX, _encode_unsigned(seq), _encode_method(service_method), body))
+    return go_msgpack.encode(RequestHeader(seq, service_method, cluster_id=cluster_id)) + body
 
 
 def encode_reply(seq: int, service_method: str, *body: bytes) -> bytes:
     """Encode the reply to a successful call. The body may consist of several chunks."""
-    return b"".join((_REPLY_PREFIX, _encode_unsigned(seq), _encode_method(service_method), *body))
+    return b"".join((go_msgpack.encode(ReplyHeader("", seq, service_method)), *body))
 
 
 def encode_error_reply(seq: int, service_method: str, text: str, status: int = 0, kind: str = "") -> bytes:
@@ -113,8 +94,7 @@ def read_request_header(data: bytes) -> RequestHeader:
     """Decode the header of a request. Raises `go_msgpack.DecodeError`."""
     if len(data) > _MAX_REQUEST_HEADER_BYTES:
         raise go_msgpack.DecodeError(f"request header has {len(data)} bytes, the limit is {_MAX_REQUEST_HEADER_BYTES}")
-    values = _read_common_header(data, _REQUEST_PREFIX)
-    header = _decode_request_header(data) if values is None else RequestHeader(*values)
+    header = _decode_request_header(data)
     if header.seq < 0:
         raise go_msgpack.DecodeError(f"the sequence number of a request is negative: {header.seq}")
     return header
@@ -122,54 +102,7 @@ def read_request_header(data: bytes) -> RequestHeader:
 
 def read_reply_header(data: bytes) -> ReplyHeader:
     """Decode the header of a reply. Raises `go_msgpack.DecodeError`."""
-    values = _read_common_header(data, _REPLY_PREFIX)
-    return _decode_reply_header(data) if values is None else ReplyHeader("", *values)
-
-
-def _encode_unsigned(number: int) -> bytes:
-    if number < 0x80:
-        return bytes((number,))
-    if number < 0x10000:
-        return b"\xcc" + bytes((number,)) if number < 0x100 else b"\xcd" + number.to_bytes(2, "big")
-    return b"\xce" + number.to_bytes(4, "big") if number < 1 << 32 else b"\xcf" + number.to_bytes(8, "big")
-
-
-@lru_cache(maxsize=512)
-def _encode_method(name: str) -> bytes:
-    return _METHOD_KEY + go_msgpack.encode(name)
-
-
-def _read_common_header(data: bytes, prefix: bytes) -> tuple[int, str] | None:
-    """Return the sequence number and the method of a header that starts with `prefix`.
-
-    Return None if the header is encoded in another way, or is invalid.
-    """
-    start = len(prefix)
-    if not data.startswith(prefix) or len(data) == start:
-        return None
-    first = data[start]
-    if first < 0x80:
-        seq = first
-        end = start + 1
-    else:
-        unsigned = _UNSIGNED_FORMATS.get(first)
-        if unsigned is None or len(data) < start + unsigned.size:
-            return None
-        seq = unsigned.unpack_from(data, start)[0]
-        end = start + unsigned.size
-    method = _read_method(data[end:])
-    return None if method is None else (seq, method)
-
-
-@lru_cache(maxsize=512)
-def _read_method(encoded: bytes) -> str | None:
-    if not encoded.startswith(_METHOD_KEY):
-        return None
-    try:
-        name = go_msgpack.unpack(encoded[len(_METHOD_KEY) :])
-        return name.decode() if isinstance(name, bytes) else None
-    except go_msgpack.DecodeError, UnicodeDecodeError:
-        return None
+    return _decode_reply_header(data)
 
 
 def find_object_end(data: bytes | bytearray) -> int | None:
