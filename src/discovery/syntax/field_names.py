@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterable, Mapping
 from functools import cache
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 
@@ -64,5 +64,5 @@ def new_dict() -> dict[str, Any]:
     return {}
 
 
-def null() -> None:
-    """Return None, the zero value of Go's slices, maps and pointers. It is encoded as `null`."""
+null: Final[Callable[[], None]] = type(None)
+"""Factory of None, the zero value of Go's slices, maps and pointers. Unlike a function, msgspec calls it without Python code."""

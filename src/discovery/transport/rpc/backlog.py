@@ -24,6 +24,9 @@ from contextvars import ContextVar
 from typing import Any, Final
 from weakref import WeakKeyDictionary
 
+from msgspec import Struct
+from msgspec.structs import astuple
+
 from discovery.base.errors import TooManyRequests
 from discovery.model.rpc.delegate import SharedResult
 from discovery.model.rpc.requests import QueryMeta
@@ -32,6 +35,7 @@ from discovery.tasks.request_budget import Owner, Reservation, get_request_budge
 from discovery.tasks.response_memory import LARGE_BYTES, response_share
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 from discovery.transport.connection import Connection
+from discovery.wire import go_msgpack
 
 from .long_messages import encode_in_parts
 
@@ -122,6 +126,18 @@ class Backlog:
         """Return what `set_shared` has recorded for `reply`, and forget it."""
         recorded, shared = self._shared.pop(asyncio.current_task(), (None, None))
         return shared if recorded is reply else None
+
+    def encode_now(self, reply: object) -> bytes | None:
+        """Return the encoded reply, or None if it is long or must wait. Use `encode` then."""
+        task = asyncio.current_task()
+        if task in self._forwarded_bytes or task in self._shared or _count_rows(reply) * _ROW_BYTES > _SHORT_REPLY_BYTES:
+            return None
+        if not (self._has_space() and get_scheduler().has_time()):
+            return None
+        body = go_msgpack.encode(reply)
+        share = response_share.get()
+        share.on_stall = self._on_stall
+        return body if len(body) < LARGE_BYTES or not isinstance(reply, QueryMeta) or share.try_acquire() else None
 
     async def encode(self, reply: object) -> AsyncGenerator[list[bytes]]:
         """Yield the encoded reply in parts, each when the client has read most of the previous ones."""
@@ -271,5 +287,5 @@ def _cap(size: int) -> int:
 
 def _count_rows(reply: object) -> int:
     """Return the number of items in the lists and maps of a Struct."""
-    values = [getattr(reply, name) for name in getattr(reply, "__struct_fields__", ())]
-    return sum(len(value) for value in values if type(value) in (list, dict))
+    values = astuple(reply) if isinstance(reply, Struct) else ()
+    return sum([len(value) for value in values if type(value) in (list, dict)])

@@ -316,6 +316,9 @@ class RpcServer:
             elif method is not None:
                 reply = await dispatch(method, await self._decode_request(body, method))
             output.reservation.is_pinned = False
+            if (encoded := output.backlog.encode_now(reply)) is not None:
+                output.write(msgpack_rpc.encode_reply(header.seq, name, encoded))
+                return True
             async with aclosing(output.backlog.encode(reply)) as parts:
                 async for part in parts:
                     for chunk in part:
