@@ -282,9 +282,10 @@ class Syncer:
     def _defer_output(self, check_id: str) -> None:
         if check_id not in self._deferrals:
             delay = self._update_interval / 2 + self._rng.random() * self._update_interval
-            self._deferrals[check_id] = asyncio.get_running_loop().call_later(delay, self._on_defer_timeout, check_id)
+            self._deferrals[check_id] = asyncio.get_running_loop().call_later(delay, self.push_output, check_id)
 
-    def _on_defer_timeout(self, check_id: str) -> None:
+    def push_output(self, check_id: str) -> None:
+        """Send the current output of a check with the next push, even if it is deferred."""
         self._cancel_deferral(check_id)
         self._order.is_dirty = True
         self._wake.set()

@@ -125,7 +125,10 @@ class CommandReceiver:
         target = command.check_id or command.service_id or self._node
         _log.info("executing a remote command", extra=fields(action=command.action, target=target))
         if command.action == a.RUN_CHECK:
-            return await self._services.run_check(command.check_id)
+            run = await self._services.run_check(command.check_id)
+            # The sender is on another machine, and looks at the catalog.
+            self._agent.syncer.push_output(command.check_id)
+            return run
         enable = command.action == a.ENABLE_MAINTENANCE
         if command.action == a.DRAIN:
             self._services.drain_service(command.service_id, parse_drain_seconds(command.wait), command.reason, switched_by)
