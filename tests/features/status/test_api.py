@@ -111,10 +111,13 @@ def test_locks_are_listed(agents: Agents) -> None:
 
 
 def test_one_rule_is_enough_for_write_access(agents: Agents) -> None:
+    hashes, hidden = set(), ["service", "node", "key", "session", "intention"]
     for access in ("read", "write"):
         token = create_token(agents, access, f'key "a" {{ policy = "{access}" }}')
-        expected = {"CanWrite": access == "write", "ConnectsByDefault": False}
-        assert succeed(agents.client, "GET", "internal/ui/permissions", token=token) == expected
+        reply = succeed(agents.client, "GET", "internal/ui/permissions", token=token)
+        hashes.add(reply.pop("RulesHash"))
+        assert reply == {"CanWrite": access == "write", "ConnectsByDefault": False, "Hidden": hidden}
+    assert len(hashes) == 2
     assert call(agents.client, "GET", "internal/ui/permissions", token="unknown")[0] == 403
 
 

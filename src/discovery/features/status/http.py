@@ -51,12 +51,13 @@ class ServiceHealthList(Record, frozen=True):
 
 
 class NodeHealthList(Record, frozen=True):
-    """Rows of all nodes if `complete`, else the changed ones."""
+    """Rows of all nodes if `complete`, else the changed ones. `is_partial`: the token may not read all services and nodes."""
 
     index: int
     complete: bool
     nodes: list[schema.HealthRow]
     removed: list[str]
+    is_partial: bool
 
 
 class RecentChangeList(Record, frozen=True):
@@ -94,7 +95,8 @@ def _limit_rows(rows: list[schema.HealthRow], limit: int) -> tuple[list[schema.H
 @documented("Lists nodes with a health summary of their service instances.", params=(*READ, "since"), reply=NodeHealthList)
 async def list_node_health(context: RequestContext) -> Reply:
     reply = await context.call(INTERNAL_NODE_HEALTH, _build_rows_request(context))
-    return await context.query_reply(NodeHealthList(reply.index, reply.complete, reply.rows, reply.removed), reply)
+    body = NodeHealthList(reply.index, reply.complete, reply.rows, reply.removed, reply.is_partial)
+    return await context.query_reply(body, reply)
 
 
 def _build_rows_request(context: RequestContext) -> schema.HealthRowsRequest:
@@ -138,7 +140,7 @@ async def list_locks(context: RequestContext) -> Reply:
 
 
 @documented(
-    "Returns the default intention policy and whether the token has any write permission.",
+    "Returns the default intention policy and a summary of the token's permissions.",
     params=COMMON,
     reply=schema.WriteAccess,
 )

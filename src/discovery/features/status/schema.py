@@ -218,10 +218,15 @@ def merge_locks(_request: QueryOptions, replies: list[HeldLocks]) -> HeldLocks:
 
 
 class WriteAccess(Record, frozen=True):
-    """Whether a token may write anything, and whether services may connect if no intention matches."""
+    """Whether a token may write anything, and whether services may connect if no intention matches.
+
+    `rules_hash` changes with the token's rules. `hidden` has the resources, such as `node`, of which they hide some names.
+    """
 
     can_write: bool = always(bool)
     connects_by_default: bool = always(bool)
+    rules_hash: str = ""
+    hidden: list[str] | None = None
 
 
 class Timing(Record, frozen=True):

@@ -106,6 +106,7 @@ class _Totals:
         self._on_failed_nodes: dict[str, int] = {}
         self._first_critical = ""
         self._last_problem = ""
+        self._maintenance_reasons: set[str] = set()
 
     def add(self, health: _Health) -> None:
         state = health.state
@@ -115,6 +116,8 @@ class _Totals:
         if problem is None:
             return
         self._last_problem = max(self._last_problem, problem.since)
+        if state == MAINTENANCE:
+            self._maintenance_reasons.add(problem.output)
         if state == CRITICAL:
             self._first_critical = min(filter(None, (self._first_critical, problem.since)), default="")
             if not problem.service_id:
@@ -135,7 +138,10 @@ class _Totals:
         return {"impact": impact, "impact_since": since, "on_failed_nodes": self._on_failed_nodes or None}
 
     def build_row(self, **fields: Any) -> HealthRow:
-        return HealthRow(problem=self._problem, changed_at=self._changed_at, **self._counts, **fields)
+        problem = self._problem
+        if problem is not None and problem.status == MAINTENANCE and len(self._maintenance_reasons) > 1:
+            problem = replace(problem, output=f"{len(self._maintenance_reasons)} different reasons")
+        return HealthRow(problem=problem, changed_at=self._changed_at, **self._counts, **fields)
 
 
 def _format_meta(meta: dict[str, str] | None) -> list[str]:

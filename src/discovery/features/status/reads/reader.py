@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from discovery.acl.authorizer import Authorizer
-from discovery.acl.permissions import KEY, NODE, SERVICE, Access
+from discovery.acl.permissions import INTENTION, KEY, NODE, SERVICE, SESSION, Access
 from discovery.base.bounded_map import BoundedMap
 from discovery.base.errors import DiscoveryError
 from discovery.features.status import schema
@@ -203,8 +203,11 @@ class StatusReader:
 
     async def read_write_access(self, request: QueryOptions) -> schema.WriteAccess:
         authorizer = (await self._identities.resolve(request.token)).authorizer
-        can_write = not self._identities.enabled or self._is_report_mode or authorizer.allows_any(Access.WRITE)
-        return schema.WriteAccess(can_write, self._connects_by_default(authorizer, is_denied_by_servers=False))
+        connects = self._connects_by_default(authorizer, is_denied_by_servers=False)
+        if not self._identities.enabled or self._is_report_mode:
+            return schema.WriteAccess(can_write=True, connects_by_default=connects, hidden=[])
+        hidden = [each for each in (SERVICE, NODE, KEY, SESSION, INTENTION) if not authorizer.allows_all(each, Access.READ)]
+        return schema.WriteAccess(authorizer.allows_any(Access.WRITE), connects, authorizer.key, hidden)
 
     async def _wait_for_change(self, request: QueryOptions, *, with_keys: bool) -> None:
         # A higher index than the own one belongs to a different state, so the client must not wait for it.
