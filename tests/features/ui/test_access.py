@@ -14,6 +14,7 @@ from .browser import Tab
 
 _ROOT = "root-secret"
 _READ = 'service_prefix "" { policy = "read" } node_prefix "" { policy = "read" }'
+_ANONYMOUS_ADVICE = "Without a token, you see only what is allowed by service:read and node:read. Log in"
 
 
 @pytest.fixture(scope="module")
@@ -37,7 +38,7 @@ def log_in(tab: Tab, secret: str, *keys: str) -> None:
 
 def test_empty_list_without_token_claims_nothing(tab: Tab, protected: Agent) -> None:
     tab.open(protected, "dc1/services")
-    expect(tab.page.locator(".empty")).to_have_text("Without a token, you see only what service:read allows. Log in")
+    expect(tab.page.locator(".empty")).to_have_text(_ANONYMOUS_ADVICE)
     expect(tab.sentence).to_have_text("Log in to see the services.")
     for path, things in {"nodes": "the nodes", "nodes/web-01": "web-01", "config": "the entries"}.items():
         tab.open(protected, f"dc1/{path}")
@@ -66,13 +67,14 @@ def test_action_without_permission_names_missing_rule(tab: Tab, protected: Agent
     assert secret not in str(tab.requests) + tab.page.evaluate("JSON.stringify([localStorage, sessionStorage, document.cookie])")
 
 
-def test_remembered_read_only_token_has_no_buttons(tab: Tab, protected: Agent) -> None:
+def test_remembered_read_only_token_names_the_missing_rule(tab: Tab, protected: Agent) -> None:
     tab.open(protected, "dc1/services?selected=payments")
     log_in(tab, create_token(protected, "reader", _READ), "Tab", "Space")
     tab.expect_text("1 selected")
     tab.page.reload()
     tab.expect_text("Read only. The token has no write permission.")
-    expect(tab.page.locator(".selection button")).to_have_text(["ClearEsc"])
+    expect(tab.page.locator(".selection")).to_contain_text("Needs service:write payments")
+    expect(tab.button("Deregister critical instances")).to_be_disabled()
     tab.activate("Token")
     tab.confirm("Log out")
     tab.expect_text("Log in to see the services.")
@@ -247,9 +249,24 @@ def test_token_list_shows_expiry_and_each_id_once(tab: Tab, protected: Agent) ->
 @pytest.mark.parametrize("is_management", [True, False])
 def test_empty_list_names_a_rule_only_if_the_token_is_missing_it(tab: Tab, protected: Agent, is_management: bool) -> None:
     tab.open(protected, "dc1/intentions")
-    with tab.page.expect_response(
-        lambda response: '"intention","Segment":"","Access":"read"' in (response.request.post_data or "")
-    ):
-        log_in(tab, _ROOT if is_management else create_token(protected, "nodes", 'node_prefix "" { policy = "read" }'))
+    log_in(tab, _ROOT if is_management else create_token(protected, "nodes", 'node_prefix "" { policy = "read" }'))
     expect(tab.page.locator(".empty pre")).to_be_visible()
     expect(tab.page.get_by_text("The token shows only what")).to_have_count(0 if is_management else 1)
+
+
+def test_error_and_warning_stay_at_the_rules(tab: Tab, protected: Agent) -> None:
+    tab.expected_failures = ["400"]
+    tab.open(protected, "dc1/acls/policies")
+    log_in(tab, _ROOT)
+    tab.button("New policy").click()
+    tab.fill("Name", "misspelt")
+    rules, remark = tab.dialog.get_by_label("Rules"), tab.dialog.locator(".field:has(textarea) [role=alert]")
+    rules.fill("\n\nkey = =")
+    tab.button("Save").click()
+    expect(tab.dialog.locator(".numbered mark")).to_have_text("3")
+    rules.fill('key_prefx "a" { policy = "read" }')
+    expect(remark).to_contain_text("line 3")
+    tab.button("Save").click()
+    expect(remark).to_have_text('line 1, column 1: unknown resource "key_prefx"; did you mean "key_prefix"?')
+    tab.expect_text("The policy is saved, but")
+    tab.check_accessibility()

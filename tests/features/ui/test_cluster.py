@@ -101,3 +101,23 @@ def test_leadership_is_transferred_and_its_loss_explained(own_servers: Cluster, 
     tab.open(survivor, "dc1/services")
     tab.expect_text("The cluster has no leader.")
     expect(tab.names).to_contain_text(["consul"])
+
+
+@pytest.mark.long
+def test_new_output_of_a_critical_check_is_shown(tab: Tab, cluster: Cluster) -> None:
+    owner = cluster.clients[0]
+    owner.http("PUT", "/v1/agent/service/register", {"Name": "chatty", "Check": {"TTL": "1h"}})
+    for note in ("ONE", "TWO"):
+        owner.http("PUT", f"/v1/agent/check/fail/service:chatty?note={note}")
+    tab.open(owner, "dc1/services/chatty/instances/c1/chatty")
+    tab.expect_text("TWO")
+    tab.open(cluster.servers[0], "dc1/services/chatty/instances/c1/chatty")
+    tab.expect_text("c1 reports new output only every few minutes.")
+    check = {"HTTP": f"http://{owner.address}:{HTTP_PORT}/v1/kv/answer?raw", "Interval": "1000h"}
+    owner.http("PUT", "/v1/agent/service/register", {"Name": "asked", "Check": check})
+    tab.open(cluster.servers[0], "dc1/services/asked/instances/c1/asked")
+    for answer in ("ONE", "TWO"):
+        owner.put("answer", answer.encode())
+        tab.button("Run checks now").click()
+        tab.confirm("Run now")
+        tab.expect_text(f"Output: {answer}")

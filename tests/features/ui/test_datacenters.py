@@ -45,11 +45,11 @@ def go_back_between_steps(tab: Tab) -> None:
     delayed: list[Route] = []
     tab.button("Move").click()
     tab.dialog.get_by_label("New name").fill("twin-moved")
-    tab.page.route("**/v1/kv/twin-moved*", lambda route: delayed.append(route), times=1)
+    tab.page.route(lambda url: "/kv/twin-moved?cas" in url, lambda route: delayed.append(route), times=1)
     tab.button("Move 1 key").click()
     until(lambda: tab.page.title() and delayed, "the first request of the move")
     tab.page.evaluate("history.go(-2)")
-    wait_for_message(tab, "At least 0 of 1 steps were done.")
+    wait_for_message(tab, "At least 0 of 1 were done.")
     tab.expect_text("dc1, served by")
     expect(tab.dialog).to_have_count(0)
     delayed[0].abort()

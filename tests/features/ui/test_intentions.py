@@ -1,10 +1,14 @@
 """The form for intentions."""
 
+from contextlib import ExitStack
+from pathlib import Path
 from typing import Any
 
+import pytest
 from playwright.sync_api import expect
 
-from tests.framework.agents import Agent
+from tests.framework.agents import Agent, run_agent
+from tests.framework.features.mesh.builtin_proxy import Host, fresh_port
 from tests.framework.features.ui.example import instance, register
 
 from .browser import Tab
@@ -128,3 +132,41 @@ def test_writes_of_an_entry_warn_of_lost_ids(tab: Tab, agent: Agent) -> None:
     tab.button("Edit").click()
     tab.button("Review").click()
     tab.expect_text("The intentions for queue lose their IDs.")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("is_new", [True, False])
+def test_metadata_is_saved_next_to_intentions_with_their_own(tab: Tab, agent: Agent, is_new: bool) -> None:
+    name = f"labelled-{int(is_new)}"
+    if not is_new:
+        write_entry(agent, name, {"Name": "till", "Action": "deny"})
+    sibling = {"SourceName": "shop", "DestinationName": name, "Action": "allow", "Meta": {"team": "a"}}
+    agent.http("POST", "/v1/connect/intentions", sibling)
+    tab.open(agent, f"dc1/intentions?source=till&destination={name}")
+    tab.button("New intention" if is_new else "Edit").click()
+    tab.button("Add metadata").click()
+    tab.fill("Key", "team")
+    tab.fill("Value", "b")
+    if not is_new:
+        tab.button("Review").click()
+        tab.expect_text("These also lose their own metadata: shop (team = a).")
+    tab.confirm("Save")
+    listed = [each for each in agent.http("GET", "/v1/connect/intentions") if each["DestinationName"] == name]
+    assert {each["SourceName"]: each["Meta"]["team"] for each in listed} == {"till": "b", "shop": "a" if is_new else "b"}
+
+
+@pytest.mark.long
+def test_proxy_enforces_an_intention_from_the_form(tab: Tab, tmp_path: Path) -> None:
+    tab.expected_failures = ["net::ERR_"]  # The agent stops before the tab is closed.
+    with run_agent(tmp_path, "s1", "-dev") as server, ExitStack() as stack:
+        host, port = Host(server, stack), fresh_port()
+        host.register("api")
+        host.register("web", {"api": port})
+        for name in ("web", "api"):
+            host.start_proxy(f"-sidecar-for={name}")
+        host.wait_until_allowed(port)
+        tab.open(server, "dc1/intentions?source=web%20&destination=api")
+        tab.button("New intention").click()
+        tab.dialog.get_by_label("Connections").select_option("deny")
+        tab.confirm("Save")
+        host.wait_until_denied(port)

@@ -6,9 +6,11 @@ import shlex
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
 
-from playwright.sync_api import expect
+import pytest
+from playwright.sync_api import Route, expect
 
 from tests.framework.agents import HTTP_PORT, Agent
+from tests.framework.waiting import until
 
 from .browser import Tab
 
@@ -43,6 +45,9 @@ def test_concurrent_change_shows_both_versions(tab: Tab, agent: Agent) -> None:
     tab.press("Enter")
     expect(tab.page.locator(".versions .lines")).to_contain_text(["theirs", "mine"])
     assert agent.get("shared/key") == b"theirs"
+    tab.press("Enter")
+    expect(tab.page.locator(".draft .lines")).to_have_text("theirs")
+    tab.press("Control+Enter")
     tab.activate("Overwrite")
     agent.wait_for_value("shared/key", b"mine")
 
@@ -76,7 +81,7 @@ def test_directory_is_exported_duplicated_moved_and_deleted(tab: Tab, agent: Age
     tab.activate("Move")
     tab.fill("New name", "ops/one")
     tab.press("Enter")
-    tab.expect_text("ops/one/a already exists.")
+    tab.expect_text("ops/one/a and ops/one/b/c already exist.")
     assert agent.get("ops/three/a") == b"\x00\xff"
     tab.press("Escape", "Delete")
     tab.confirm("Delete 2 keys")
@@ -140,3 +145,83 @@ def test_directory_of_50000_keys_renders_only_visible_rows(tab: Tab, agent: Agen
     expect(tab.sentence).to_have_text("many/49998")
     expect(tab.page.get_by_role("link", name="49990")).to_be_in_viewport()
     assert tab.rows.count() < 40
+
+
+@pytest.mark.long
+def test_locked_key_is_named_and_not_written_without_a_change(tab: Tab, agent: Agent) -> None:
+    session = agent.http("PUT", "/v1/session/create", {"Name": "holder"})["ID"]
+    agent.put(f"held?acquire={session}", b"same")
+    before = agent.http("GET", "/v1/kv/held")
+    tab.open(agent, "dc1/kv/held/edit")
+    review(tab, "same")
+    tab.expect_text("This key is locked.")
+    tab.button("Save").click()
+    expect(tab.button("Edit")).to_be_visible()
+    assert agent.http("GET", "/v1/kv/held") == before
+    agent.http("PUT", f"/v1/session/destroy/{session}")
+
+
+@pytest.mark.long
+def test_typing_during_a_slow_save_is_kept_and_saved_later(tab: Tab, agent: Agent) -> None:
+    agent.put("slow", b'{"a":1,"b":22}')
+    tab.open(agent, "dc1/kv/slow/edit")
+    review(tab, '{"a":1,"b":23}')
+    expect(tab.page.locator(".lines mark")).to_have_text(["22", "23"])
+    delayed: list[Route] = []
+    tab.page.route(lambda url: "kv/slow?cas" in url, lambda route: delayed.append(route), times=1)
+    tab.button("Save").click()
+    until(lambda: tab.page.title() and delayed, "the write")
+    tab.button("Continue editing").click()
+    tab.write("later")
+    saving = tab.page.get_by_text("Saving the version")
+    expect(saving).to_be_visible()
+    delayed[0].continue_()
+    expect(saving).to_have_count(0)
+    tab.press("Control+Enter")
+    tab.button("Save").click()
+    tab.expect_text("5 bytes")
+
+
+@pytest.mark.long
+def test_move_to_a_taken_name_writes_nothing(tab: Tab, agent: Agent) -> None:
+    tab.expected_failures = ["404"]
+    for key in ("src/a", "src/b", "src/c", "dst/b"):
+        agent.put(f"m/{key}", key.encode())
+    tab.open(agent, "dc1/kv/m/src/")
+    tab.button("Move").click()
+    tab.fill("New name", "m/dst/")
+    tab.press("Enter")
+    tab.expect_text("m/dst/b already exists. Nothing was written.")
+    tab.fill("New name", "m/new/")
+    tab.confirm("Move 3 keys")
+    assert agent.http("GET", "/v1/kv/m/?keys") == ["m/dst/b", "m/new/a", "m/new/b", "m/new/c"]
+
+
+def test_deletion_leaves_only_the_changed_key_and_follows_the_cursor(tab: Tab, agent: Agent) -> None:
+    tab.expected_failures = ["409"]
+    for start in (0, 50):
+        agent.http("PUT", "/v1/txn", [{"KV": {"Verb": "set", "Key": f"doomed/{start + number:02}"}} for number in range(50)])
+    tab.open(agent, "dc1/kv/doomed/")
+    tab.press("j", "j", "Delete")
+    expect(tab.dialog.locator(".items")).to_have_text("doomed/00")
+    tab.press("Escape")
+    tab.button("Delete").click()
+    tab.fill("Type 100 to confirm", "100")
+    agent.put("doomed/17", b"new")
+    tab.press("Enter")
+    tab.expect_text("99 of 100 are done.", "not deleted: doomed/17.")
+    assert agent.http("GET", "/v1/kv/doomed/?keys") == ["doomed/17"]
+
+
+@pytest.mark.long
+def test_key_that_ends_with_a_slash_is_shown_and_deleted_alone(tab: Tab, agent: Agent) -> None:
+    tab.expected_failures = ["404"]
+    agent.put("both/", b"own value")
+    agent.put("both/child", b"")
+    tab.open(agent, "dc1/kv/both/")
+    tab.expect_text("own value")
+    tab.page.get_by_role("link", name="Open the key").click()
+    tab.expect_text("9 bytes")
+    tab.button("Delete").click()
+    tab.confirm("Delete 1 key")
+    assert agent.http("GET", "/v1/kv/both/?keys") == ["both/child"]

@@ -63,7 +63,7 @@ def test_service_shows_versions_and_their_use(tab: Tab, shop: Agent) -> None:
     expect(tab.dialog).to_contain_text(TIMEOUT_OUTPUT)
     tab.press("Escape", "Enter")
     expect(tab.sentence).to_have_text("payments: 3 of 12 instances are critical.")
-    tab.expect_text("Clients are sent to the other 9.", "4.18.0on 11 instances, 8 in use", "4.17.3on payments-12, 1 in use")
+    tab.expect_text("DNS returns 9 of 12 instances.", "4.18.0on 11 instances, 8 healthy", "4.17.3on payments-12, 1 healthy")
     expect(tab.page.get_by_text(TIMEOUT_OUTPUT)).to_have_count(1)
     expect(tab.page.get_by_text("Open dashboard")).to_have_attribute("href", "https://example.com/dc1?s=payments")
     tab.press("Escape")

@@ -167,3 +167,15 @@ def test_instance_without_an_agent_offers_no_commands_for_one(tab: Tab, agent: A
     expect(tab.page.locator(".actions button")).to_have_count(1)
     tab.press("Delete")
     tab.expect_text("leave the catalog and DNS now. They have no agent, and return if a tool such as consul-k8s registers")
+
+
+@pytest.mark.long
+def test_maintenance_for_different_reasons_names_none_of_them(tab: Tab, agent: Agent) -> None:
+    for number in (1, 2, 3):
+        row = instance("paused", number, "critical")
+        register(agent, instance("paused", number))
+        row["Checks"][0] |= {"CheckID": f"_service_maintenance:paused-{number}", "Notes": f"reason {number}"}
+        register(agent, row)
+    tab.open(agent, "dc1/services?filter=paused")
+    expect(tab.rows).to_contain_text(["3 different reasons"])
+    tab.expect_text("3 instances of paused in maintenance, for different reasons")

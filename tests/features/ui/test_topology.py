@@ -19,7 +19,7 @@ def test_sidecars_are_parts_of_their_instances_on_all_pages(tab: Tab, mesh: Agen
     expect(tab.names).to_have_text(["fraud-check", "cart", "ledger", "payments"])
     expect(tab.rows.nth(1)).to_contain_text("1 of 3 criticalSidecar: connection refused on port 21000")
     tab.press("j", "j", "Enter")
-    tab.expect_text("cart: 1 of 3 instances is critical.", "Clients are sent to 3 of 3. Callers in the mesh reach 2.")
+    tab.expect_text("cart: 1 of 3 instances is critical.", "DNS returns 3 of 3 instances. Callers in the mesh reach 2.")
     tab.press("j", "Enter")
     tab.expect_text("cart-2-sidecar-proxy is critical.", PROXY_OUTPUT, '"DestinationServiceID": "cart-2"')
     tab.open(mesh, "dc1/nodes/web-02/service-instances")

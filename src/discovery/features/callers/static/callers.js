@@ -4,7 +4,7 @@ import { Empty, Loaded, useNow } from "../../ui/static/components/page.js";
 import { Off } from "../../ui/static/components/parts.js";
 import { path, read, useLoad } from "../../ui/static/core/api.js";
 import { duration, number } from "../../ui/static/core/format.js";
-import { filterRows } from "../../ui/static/core/health.js";
+import { filterRows } from "../../ui/static/core/filter.js";
 import { html, loadStyle, useMemo } from "../../ui/static/core/html.js";
 import { linkIn } from "../../ui/static/core/router.js";
 import { Coverage, inDatacenter } from "./coverage.js";

@@ -44,11 +44,11 @@ export function Keys({ params }) {
   const query = useEtcd("keys", asked);
   // The previous page remains while the next one loads, so that the search field keeps the focus.
   const shown = useRef(undefined);
-  if (query.data) shown.current = { ...query.data, asked };
+  if (query.data || query.error) shown.current = query.data && { ...query.data, asked };
   const renderPage = ({ Rows = [], Total, Revision, Cursor, asked }) => html`
     <${KeysHeadline} ...${asked} total=${Total} revision=${Revision} />
     <${Views} current="keys"><${FilterInput} label="Search names" resets=${{ cursor: "" }} /><//>
     <${KeyList} rows=${Rows} asked=${asked} />
     <${Paging} cursor=${asked.cursor} next=${Cursor} />`;
-  return html`<${EtcdPage} query=${{ ...query, data: query.error ? query.data : shown.current }}>${renderPage}<//>`;
+  return html`<${EtcdPage} query=${{ ...query, data: shown.current }}>${renderPage}<//>`;
 }

@@ -4,8 +4,8 @@ import { Actions } from "../../ui/static/components/actions.js";
 import { List } from "../../ui/static/components/list.js";
 import { Empty, FilterInput, Headline, Loaded, loginOr, Tabs } from "../../ui/static/components/page.js";
 import { useWatch } from "../../ui/static/core/api.js";
+import { filterRows } from "../../ui/static/core/filter.js";
 import { count, number } from "../../ui/static/core/format.js";
-import { filterRows } from "../../ui/static/core/health.js";
 import { agent, html, loadStyle, useMemo } from "../../ui/static/core/html.js";
 import { link, navigate, setParams, withParams } from "../../ui/static/core/router.js";
 import { Entry, NewEntry } from "./entries/entry.js";
@@ -21,7 +21,7 @@ const PAGES = [
 const collator = new Intl.Collator("en", { numeric: true });
 
 function toRows(entries) {
-  const rows = entries.map((entry) => ({ ...entry, key: `${entry.Kind}/${entry.Name}`, tags: [], meta: [] }));
+  const rows = entries.map((entry) => ({ ...entry, key: `${entry.Kind}/${entry.Name}` }));
   return rows.sort((a, b) => collator.compare(a.Name, b.Name) || collator.compare(a.Kind, b.Kind));
 }
 
@@ -43,7 +43,7 @@ function EntryList({ entries, params }) {
     <${Empty} text="Create one here, or from a file:" command=${cli("config write", "web.hcl")} needs="service:read" />`;
   const text = agent.hasAcls ? `The token may read ${count(rows.length, "entry", "entries")}.` : `${subject} the mesh.`;
   return html`
-    <${Headline} title="Configuration" actions=${html`<${Actions} actions=${[create]} needs=${[]} />`}
+    <${Headline} title="Configuration" actions=${html`<${Actions} actions=${[create]} resource="mesh" />`}
       ...${rows.length ? { text } : loginOr("the entries", { text })}>
       Entries set protocols, routing, gateways and intentions.
     <//>

@@ -25,8 +25,9 @@ function toHeaderDraft(header) {
   return { ...rest, matcher, text: matcher === "Present" ? "" : text };
 }
 
-const toHeader = ({ matcher, text, IgnoreCase, ...rest }) => ({
+const toHeader = ({ Name, matcher, text, IgnoreCase, ...rest }) => ({
   ...rest,
+  Name: Name.trim(),
   [matcher]: matcher === "Present" || text,
   IgnoreCase: IgnoreCase && canIgnoreCase(matcher),
 });

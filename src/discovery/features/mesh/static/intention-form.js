@@ -65,10 +65,12 @@ const toDraft = ({ SourceName = "", DestinationName = "", Action, Permissions, D
 function toFields({ SourceName, DestinationName, Description, mode, rules, meta }) {
   const Meta = Object.fromEntries(meta.map(({ key, text }) => [key, text]));
   if (Object.keys(Meta).length < meta.length) throw new Error("The metadata has a key twice. Remove one of them.");
+  if (!SourceName.trim() || !DestinationName.trim()) throw new Error("Enter a source and a destination.");
   if (mode === "rules" && !rules.length) throw new Error("There is no HTTP rule. Add one, or allow or deny all connections.");
   const decision =
     mode === "rules" ? { Action: "", Permissions: rules.map(toPermission) } : { Action: mode, Permissions: undefined };
-  return { SourceName, DestinationName, Description, Meta, decision };
+  // A name with a stray space would match no service, and the intention would have no effect.
+  return { SourceName: SourceName.trim(), DestinationName: DestinationName.trim(), Description, Meta, decision };
 }
 
 const describe = ({ SourceName, DestinationName, Action, Permissions, Description, Meta }) => [

@@ -1,5 +1,5 @@
 /** @file List of intentions, with the actions on them. */
-import { cli, confirmAction, shell } from "../../ui/static/actions/confirm.js";
+import { cli, confirmAction, requireUnchanged, shell } from "../../ui/static/actions/confirm.js";
 import { read, send, useLoad, useWatch } from "../../ui/static/core/api.js";
 import { count } from "../../ui/static/core/format.js";
 import { html, loadStyle } from "../../ui/static/core/html.js";
@@ -7,7 +7,15 @@ import { Actions, rule } from "../../ui/static/components/actions.js";
 import { List } from "../../ui/static/components/list.js";
 import { Empty, Loaded } from "../../ui/static/components/page.js";
 import { describeRule } from "./http-rules.js";
-import { describeLostIds, fullDestination, fullSource, listSiblings, needsEntry, removeIntention } from "./intention-writes.js";
+import {
+  describeLostIds,
+  findIntention,
+  fullDestination,
+  fullSource,
+  listSiblings,
+  needsEntry,
+  removeIntention,
+} from "./intention-writes.js";
 
 await loadStyle(import.meta.resolve("./intentions.css"));
 
@@ -35,6 +43,11 @@ async function deleteIntention({ key, intention }) {
     items: intention.Permissions?.map(describeRule),
     verb: "Delete intention",
     isDestructive: true,
+    async check() {
+      const stored = findIntention(await send("GET", "connect/intentions"), intention);
+      const toText = ({ Action, Permissions, Description }) => JSON.stringify([Action, Permissions, Description]);
+      requireUnchanged(!stored || toText(stored) === toText(intention), "this intention has");
+    },
     steps: () => [{ command, run: () => removeIntention(intention) }],
   });
 }

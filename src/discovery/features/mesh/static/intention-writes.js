@@ -23,12 +23,19 @@ const exactTarget = (intention) =>
 
 /** Return the warning for a write of the entry that has `intentions`, or an empty text. */
 export function describeLostIds(intentions) {
-  const affected = intentions.find((intention) => intention.ID);
-  return affected ? `The intentions for ${affected.DestinationName} lose their IDs.` : "";
+  const affected = intentions.filter((intention) => intention.ID);
+  const own = affected.filter(({ Meta }) => listMeta(Meta).length).map((each) => `${each.SourceName} (${listMeta(each.Meta)})`);
+  const lostMeta = own.length ? ` These also lose their own metadata: ${own.join(", ")}.` : "";
+  return affected.length ? `The intentions for ${affected[0].DestinationName} lose their IDs.${lostMeta}` : "";
 }
 
 export const listSiblings = (intentions, base) =>
   intentions.filter((other) => isSameName(fullDestination(other), fullDestination(base)));
+
+export const findIntention = (intentions, base) =>
+  listSiblings(intentions, base).find(
+    (other) => isSameSource(toSourceName(other), toSourceName(base)) && isSameName(fullSource(other), fullSource(base)),
+  );
 
 export const listMeta = (meta) =>
   Object.entries(meta ?? {})
@@ -45,7 +52,7 @@ async function writeEntry(intention, sources, fields = {}, exists = true) {
   const empty = { Kind: "service-intentions", Name: name, Sources: [], ModifyIndex: 0 };
   const entry = (exists && (await request("GET", target, { params: { dc: await findPrimary(empty) } })).data) || empty;
   const others = entry.Sources.filter((source) => !isSameSource(source, toSourceName(intention)));
-  const body = { ...entry, ...fields, Sources: [...others, ...sources] };
+  const body = { ...entry, ...fields, Sources: [...others.map((source) => ({ ...source, LegacyMeta: undefined })), ...sources] };
   const params = { cas: entry.ModifyIndex };
   const { data } = await (body.Sources.length
     ? request("PUT", "config", { body, params })
@@ -63,10 +70,12 @@ export const removeIntention = (intention) =>
  */
 export async function prepareIntention(base, fields, isNew) {
   const siblings = listSiblings(await send("GET", "connect/intentions"), base);
-  const stored = siblings.find(
-    (other) => isSameSource(toSourceName(other), toSourceName(base)) && isSameName(fullSource(other), fullSource(base)),
-  );
+  const stored = findIntention(siblings, base);
   const next = { ...(stored ?? base), ...fields };
+  // Next to intentions with IDs, a new one gets an ID too. It then has its own metadata, and the others stay as they are.
+  if (!stored && siblings.some((other) => other.ID) && listMeta(next.Meta).length && !next.Permissions && !needsEntry(next)) {
+    return { stored, next, write: () => send("POST", "connect/intentions", { ...next, ID: undefined }) };
+  }
   // An intention loses its ID when it gets HTTP rules.
   const sharesMeta = !stored?.ID || Boolean(next.Permissions);
   const sharedMeta = siblings.find((other) => !other.ID)?.Meta;
@@ -81,7 +90,7 @@ export async function prepareIntention(base, fields, isNew) {
   const remarks = [
     changesSharedMeta &&
       others.length &&
-      `This also becomes the metadata of ${subject}, which is now: ${listMeta(sharedMeta).join(", ") || "none"}.`,
+      `This also becomes the metadata of ${subject}${sharedMeta ? `, which is now: ${listMeta(sharedMeta).join(", ")}` : ""}.`,
     describeLostIds(siblings),
   ];
   const write = () => writeEntry(next, [source], { Meta }, siblings.length > 0);

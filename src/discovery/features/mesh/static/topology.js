@@ -2,6 +2,7 @@
 import { Empty, Loaded, Shape } from "../../ui/static/components/page.js";
 import { Off } from "../../ui/static/components/parts.js";
 import { path, usePoll } from "../../ui/static/core/api.js";
+import { filterRows } from "../../ui/static/core/filter.js";
 import { count, listNames, number } from "../../ui/static/core/format.js";
 import { shortReason } from "../../ui/static/core/health.js";
 import { classes, html, loadStyle, useRef } from "../../ui/static/core/html.js";
@@ -103,8 +104,8 @@ function Neighbour({ neighbour, ...ends }) {
 
 /** One side of the drawing. `id` is also the parameter that shows all its neighbours. `toEnds` gives source and destination. */
 function Side({ id, title, neighbours, total, params, toEnds, children }) {
-  const filter = params.get("filter")?.toLowerCase() ?? "";
-  const matches = neighbours.filter((neighbour) => neighbour.Name.toLowerCase().includes(filter));
+  const rows = neighbours.map((neighbour) => ({ ...neighbour, state: neighbour.Status, texts: [neighbour.Name] }));
+  const matches = filterRows(rows, params.get("filter"));
   const isFirst = (neighbour, position) => position < FIRST_ROWS || neighbour.Status !== "passing" || isOthers(neighbour);
   const first = matches.filter(isFirst);
   const isExpanded = params.has(id);

@@ -1,6 +1,7 @@
 /** @file The tab Ranges: spans, sizes, leaders, replicas and moves. */
 import { List } from "../../ui/static/components/list.js";
 import { Empty, FilterInput, Loaded, Shape } from "../../ui/static/components/page.js";
+import { filterRows } from "../../ui/static/core/filter.js";
 import { capitalize, count, listNames, number, size } from "../../ui/static/core/format.js";
 import { compareStates } from "../../ui/static/core/health.js";
 import { html, loadStyle } from "../../ui/static/core/html.js";
@@ -38,22 +39,18 @@ function renderRow({ ID, Prefix, Keys, Size, WriteRate, Leader, Replicas, State,
     </div>`;
 }
 
-/** Return the rows that have all words of the filter: first those with problems, then moving ones, then by key. */
+/** Return the rows that match the filter: first those with problems, then moving ones, then by key. */
 function listRows(list, filter) {
   const largest = Math.max(1, ...list.Ranges.map((range) => range.Size));
-  const words = filter.toLowerCase().split(/\s+/);
-  function matches({ Prefix, Start, End, State, Replicas }) {
-    const text = [Prefix, Start, End, State, ...Replicas.flatMap(({ Server, Zone }) => [Server, Zone])].join(" ").toLowerCase();
-    return words.every((word) => text.includes(word));
-  }
   const toRow = (range) => ({
     ...range,
     key: String(range.ID),
     state: rateRange(range, list),
     span: describeSpan(range),
+    texts: [range.Prefix, range.Start, range.End, range.State, ...range.Replicas.flatMap(({ Server, Zone }) => [Server, Zone])],
     share: range.Size / largest,
   });
-  const rows = list.Ranges.filter(matches).map(toRow);
+  const rows = filterRows(list.Ranges.map(toRow), filter);
   return rows.sort((a, b) => compareStates(a, b) || Number(isMoving(b)) - Number(isMoving(a)));
 }
 

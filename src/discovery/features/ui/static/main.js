@@ -1,36 +1,55 @@
 /** @file Start of the interface: the bar, the footer, the state of the connection, and the current page. */
-import { readOnlyReason } from "./components/actions.js";
+import { useReadOnlyReason } from "./components/actions.js";
 import { DialogHost, loadDialog, openDialog } from "./components/dialog.js";
 import { Headline, Lazy, Shape, useNow } from "./components/page.js";
-import { read, requestLogin, token, useLoad, usePoll, waitForPreloads } from "./core/api.js";
+import { isVisible, now, read, ruleChanges, useLoad, usePoll, waitForPreloads } from "./core/api.js";
 import { duration, unique } from "./core/format.js";
-import { agent, html, render, Store, useLayoutEffect, useStore } from "./core/html.js";
+import { agent, html, render, Store, useLayoutEffect, useMemo, useStore } from "./core/html.js";
 import { link, loginResponse, navigate, route, useKeys } from "./core/router.js";
 import { findPage, findSection, SECTIONS } from "./core/sections.js";
+import { accessLosses, permissions, requestLogin, token } from "./core/session.js";
 // Letters that follow "/" must reach the search, so it cannot be loaded on demand.
 import { Search } from "./dialogs/search.js";
 import { Services } from "./pages/services.js";
 
-const MAX_SILENCE_MS = 8000;
+const MAX_SILENCE_MS = 6000;
+const NO_LEADER = "The cluster has no leader.";
 
-const hasLeader = new Store(true);
+/** Reason why no page can be trusted, or empty. */
+const outage = new Store("");
 
 function ConnectionState() {
   const { data: leader, error, readAt } = usePoll("status/leader");
-  const silenceMs = useNow() - readAt;
-  useLayoutEffect(() => hasLeader.set(leader !== ""), [leader]);
-  if (!error && !(silenceMs > MAX_SILENCE_MS)) return null;
-  return html`<span class="not-live warning">Not live${readAt && `, last update ${duration(silenceMs)} ago`}</span>`;
+  const [time, askingSince] = [useNow(), useMemo(now, [useStore(isVisible)])];
+  const isSilent = isVisible.value && time - Math.max(readAt ?? 0, askingSince) > MAX_SILENCE_MS;
+  const reason = isSilent || error?.status ? "The servers are not responding." : leader === "" ? NO_LEADER : "";
+  useLayoutEffect(() => outage.set(reason), [reason]);
+  if (!error && !isSilent) return null;
+  return html`<span class="not-live warning">Not live${readAt && `, last update ${duration(time - readAt)} ago`}</span>`;
 }
 
-function LeaderNotice() {
-  if (useStore(hasLeader)) return null;
+function OutageNotice({ section }) {
+  const reason = useStore(outage);
+  // The page Cluster explains a missing leader itself.
+  if (!reason || (section === "overview" && reason === NO_LEADER)) return null;
   return html`
     <div class="notice" role="alert">
       <${Shape} state="critical" />
-      <p><b>The cluster has no leader.</b> Nothing can be written, and this page may be out of date.</p>
-      <a class="link" href=${link("overview", "server-status")}>Open Cluster</a>
+      <p><b>${reason}</b> Nothing can be written, and this page may be out of date.</p>
+      ${section !== "overview" && html`<a class="link" href=${link("overview", "server-status")}>Open Cluster</a>`}
     </div>`;
+}
+
+/** Watch the rules of the token. If the token is deleted, this query is refused, which clears all pages and dialogs. */
+function PermissionWatch() {
+  const { data } = usePoll(agent.hasAcls ? "internal/ui/permissions" : "");
+  useLayoutEffect(() => {
+    if (!data) return;
+    const { RulesHash: old } = permissions.value;
+    permissions.set(data);
+    if (old && data.RulesHash && old !== data.RulesHash) ruleChanges.set(ruleChanges.value + 1);
+  }, [JSON.stringify(data)]);
+  return null;
 }
 
 function DatacenterChoice({ datacenter, section }) {
@@ -43,12 +62,7 @@ function DatacenterChoice({ datacenter, section }) {
 }
 
 function ReadOnlyLock() {
-  const target = agent.hasAcls && agent.canWrite ? "internal/ui/permissions" : "";
-  const { data } = useLoad(target, (signal) => read(target, signal));
-  useLayoutEffect(() => {
-    if (target) readOnlyReason.set(data && !data.CanWrite ? "The token has no write permission." : "");
-  }, [data]);
-  const reason = useStore(readOnlyReason);
+  const reason = useReadOnlyReason();
   if (!reason) return null;
   return html`
     <svg width="10" height="12" role="img">
@@ -107,12 +121,13 @@ function Page({ segments, params }) {
 
 function App() {
   const { datacenter, segments, params } = useStore(route);
-  // The key discards all data that was read in a different datacenter or with a different token.
+  // The key discards all data that was read in a different datacenter or with permissions that the user has lost.
   return html`
-    <div class="app" key=${`${datacenter} ${useStore(token)}`}>
+    <div class="app" key=${`${datacenter} ${useStore(accessLosses)}`}>
+      <${PermissionWatch} />
       <${Bar} datacenter=${datacenter} section=${segments[0]} />
       <main>
-        ${segments[0] !== "overview" && html`<${LeaderNotice} />`}
+        <${OutageNotice} section=${segments[0]} />
         <${Page} segments=${segments} params=${params} />
       </main>
       <${Footer} datacenter=${datacenter} />

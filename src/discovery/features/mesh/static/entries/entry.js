@@ -1,5 +1,5 @@
 /** @file Pages of one config entry, and of a new one. */
-import { confirmAction } from "../../../ui/static/actions/confirm.js";
+import { confirmAction, requireUnchanged } from "../../../ui/static/actions/confirm.js";
 import { Actions, Button } from "../../../ui/static/components/actions.js";
 import { copy } from "../../../ui/static/components/dialog.js";
 import { Headline, Loaded, Shape } from "../../../ui/static/components/page.js";
@@ -16,9 +16,7 @@ const listParents = () => [["Configuration", link("config")]];
 async function confirmDeletion(entry) {
   const change = await checkDeletion(entry);
   async function run() {
-    const isDeleted = change.stored.text === entry.text && (await deleteEntry(change));
-    if (!isDeleted)
-      throw new Error("Another client has changed this entry, so it is not deleted. Cancel to see the new version.");
+    requireUnchanged(change.stored.text === entry.text && (await deleteEntry(change)), "this entry has");
   }
   confirmAction({
     title: `Delete the ${entry.Kind} ${entry.Name}?`,

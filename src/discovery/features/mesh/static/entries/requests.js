@@ -43,6 +43,18 @@ export const findPrimary = async ({ Kind, Name }) =>
 export const writeEntry = ({ stored }, text) => send("PUT", `config?cas=${stored.index}`, toBytes(text));
 export const deleteEntry = ({ Kind, Name, stored }) => send("DELETE", path`config/${Kind}/${Name}?cas=${stored.index}`);
 
+const isEmpty = (value) => !value || (typeof value === "object" && Object.values(value).every(isEmpty));
+
+/** Return whether `current` has all values of `wanted`, and none of those that `wanted` removes from `old`. */
+export function isApplied(wanted, old, current) {
+  if (isEmpty(wanted)) return isEmpty(current);
+  if (typeof wanted !== "object" || !current) return wanted === current;
+  if (Array.isArray(wanted) && wanted.length !== current.length) return false;
+  return Object.keys({ ...(!Array.isArray(old) && old), ...wanted }).every((key) =>
+    isApplied(wanted[key], old?.[key], current[key]),
+  );
+}
+
 export function writeCommand({ Kind, stored }, text) {
   const command = cli("config write", `-cas -modify-index ${stored.index}`);
   // A private key does not belong into the history of a shell.

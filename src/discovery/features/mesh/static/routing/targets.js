@@ -4,7 +4,7 @@ import { path, read, request, useLoad } from "../../../ui/static/core/api.js";
 import { count, number } from "../../../ui/static/core/format.js";
 import { agent, html } from "../../../ui/static/core/html.js";
 import { isHealthy, toInstance } from "../../../ui/static/core/instances.js";
-import { route } from "../../../ui/static/core/router.js";
+import { linkIn, route } from "../../../ui/static/core/router.js";
 
 const MAX_TARGETS = 50;
 const POLL_MS = 5000;
@@ -48,7 +48,7 @@ function describeHealth({ healthy, total, remark }) {
 export function Target({ target: { Service, ServiceSubset, Datacenter, Peer, Subset }, health, prefix }) {
   const isEmpty = health?.healthy === 0;
   const place = Peer ? ` of peer ${Peer}` : Datacenter === route.value.datacenter ? "" : ` in ${Datacenter}`;
-  const href = agent.contentPath + path`${Datacenter}/services/${Service}`;
+  const href = linkIn(Datacenter, "services", Service);
   return html`
     <div class="target">
       <${Shape} state=${isEmpty && "critical"} />

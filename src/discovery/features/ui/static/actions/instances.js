@@ -6,7 +6,7 @@ import { count, listNames, number, unique } from "../core/format.js";
 import { html } from "../core/html.js";
 import { isHealthy, READINESS_TYPE, readInstancesOf } from "../core/instances.js";
 import { setParams } from "../core/router.js";
-import { cli, confirmAction, shell } from "./confirm.js";
+import { cli, confirmAction, requireUnchanged, shell } from "./confirm.js";
 
 /** Types of checks that the agent does not execute. */
 const PASSIVE_TYPES = ["", "ttl", "alias", "maintenance", READINESS_TYPE];
@@ -27,25 +27,44 @@ export async function readInstances(names) {
 /** Return the fields of a plan that takes `instances` away from clients. `all` has all instances of their services. */
 export async function describeRemoval(instances, all) {
   const keys = new Set(instances.map((instance) => instance.key));
-  const remaining = (all ?? (await readInstances(serviceNames(instances)))).filter((instance) => !keys.has(instance.key));
-  const passing = remaining.filter((instance) => instance.state === "passing");
-  const stillPassing = new Set(serviceNames(passing));
+  const names = serviceNames(instances);
+  function assess(current) {
+    const { removed = [], remaining = [] } = Object.groupBy(current, ({ key }) => (keys.has(key) ? "removed" : "remaining"));
+    const passing = remaining.filter((instance) => instance.state === "passing");
+    const stillPassing = new Set(serviceNames(passing));
+    const healthy = removed.filter(isHealthy);
+    return { remaining, passing, healthy, needsNumber: healthy.some((instance) => !stillPassing.has(instance.name)) };
+  }
+  const { remaining, passing, healthy, needsNumber } = assess(all ?? (await readInstances(names)));
+  async function check() {
+    const [current, known] = [assess(await readInstances(names)), new Set(healthy.map(({ key }) => key))];
+    const isNoWorse = current.healthy.every(({ key }) => known.has(key)) && (needsNumber || !current.needsNumber);
+    requireUnchanged(isNoWorse, "the health of the instances has");
+  }
   return {
     items: listInstances(instances),
     remains: `${count(remaining.length, "instance remains", "instances remain")}, ${number(passing.length)} passing.`,
-    needsNumber: instances.some((instance) => isHealthy(instance) && !stillPassing.has(instance.name)),
+    needsNumber,
+    check,
     onDone: clearSelection,
   };
 }
 
-/** Let a deregistration succeed if its service is gone. An agent removes a sidecar itself, after its instance. */
-const acceptUnknown = (step) => ({
+/**
+ * Let a step succeed if its service is gone after an earlier attempt, whose response was lost.
+ * An agent also removes a sidecar itself, after its instance.
+ */
+const acceptUnknown = (step, isSidecar) => ({
   ...step,
-  run: () => step.run().catch((error) => error.message.includes("Unknown service") || Promise.reject(error)),
+  run() {
+    const mayBeGone = isSidecar || this.mayBeDone;
+    return step.run().catch((error) => (mayBeGone && error.message.includes("Unknown service")) || Promise.reject(error));
+  },
 });
 
 export async function deregister(instances, all) {
   const toStep = ({ id, node }) => ({
+    name: `${id} on ${node}`,
     command: cli("services deregister", shell`-id ${id} -node ${node}`),
     run: () => send("PUT", "catalog/deregister-everywhere", { Node: node, ServiceID: id }),
   });
@@ -61,7 +80,7 @@ export async function deregister(instances, all) {
     text: `These instances${companions} leave the catalog and DNS now${agents}.${risk}`,
     verb: `Deregister ${count(instances.length, "instance")}`,
     isDestructive: true,
-    steps: () => [...instances.map(toStep), ...sidecars.map(toStep).map(acceptUnknown)],
+    steps: () => [...instances, ...sidecars].map((each, position) => acceptUnknown(toStep(each), position >= instances.length)),
   });
 }
 
@@ -76,6 +95,7 @@ export async function deregisterCritical(names) {
 export function maintenanceStep({ node, id = "" }, enable, reason = "") {
   const verb = enable ? "enable" : "disable";
   return {
+    name: id ? `${id} on ${node}` : node,
     command: cli("maint", shell`-node ${node} -${verb}` + (id && shell` -service ${id}`) + (reason && shell` -reason ${reason}`)),
     run: () => sendCommand(node, { Action: `${verb}-maintenance`, ServiceID: id, Reason: reason }),
   };
@@ -104,9 +124,10 @@ function endMaintenance(instances) {
 }
 
 export async function drain(instances) {
-  const toStep = ({ id, node }, wait) => ({
-    command: cli("services drain", shell`-node ${node} -wait ${wait} ${id}`),
-    run: () => sendCommand(node, { Action: "drain", ServiceID: id, Wait: wait }),
+  const toStep = ({ id, node }, wait, reason) => ({
+    name: `${id} on ${node}`,
+    command: cli("services drain", shell`-node ${node} -wait ${wait} ` + (reason && shell`-reason ${reason} `) + shell`${id}`),
+    run: () => sendCommand(node, { Action: "drain", ServiceID: id, Wait: wait, Reason: reason }),
   });
   confirmAction({
     ...(await describeRemoval(instances)),
@@ -114,14 +135,15 @@ export async function drain(instances) {
     text: "These instances get no new clients, and are deregistered after the wait time.",
     verb: `Drain ${count(instances.length, "instance")}`,
     isDestructive: true,
-    fields: [{ name: "wait", label: "Wait time", value: "30s", required: true }],
-    steps: ({ wait }) => instances.map((instance) => toStep(instance, wait)),
+    fields: [{ name: "wait", label: "Wait time", value: "30s", required: true }, REASON_FIELD],
+    steps: ({ wait, reason }) => instances.map((instance) => acceptUnknown(toStep(instance, wait.trim(), reason))),
   });
 }
 
 export function runChecks(candidates) {
   const checks = candidates.filter((check) => !PASSIVE_TYPES.includes(check.Type ?? ""));
   const toStep = ({ Node, CheckID }) => ({
+    name: `${CheckID} on ${Node}`,
     command: cli("check run", shell`-node ${Node} ${CheckID}`),
     run: () => sendCommand(Node, { Action: "run-check", CheckID }),
   });

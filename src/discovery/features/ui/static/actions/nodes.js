@@ -2,10 +2,10 @@
 import { Actions, rule } from "../components/actions.js";
 import { path, read, send } from "../core/api.js";
 import { count } from "../core/format.js";
-import { hasFailedNode } from "../core/health.js";
+import { AGENT_CHECK, hasFailedNode } from "../core/health.js";
 import { agent, html } from "../core/html.js";
 import { link, navigate, route } from "../core/router.js";
-import { confirmAction, curl, shell } from "./confirm.js";
+import { confirmAction, curl, requireUnchanged, shell } from "./confirm.js";
 import { clearSelection, describeRemoval, maintenanceStep, readInstances, REASON_FIELD } from "./instances.js";
 
 /** Return the fields of a plan that takes all instances on the nodes away from clients. */
@@ -29,6 +29,7 @@ async function describeNodeRemoval(names) {
 function removalStep(name, members) {
   const isMember = members.some((member) => member.Name === name);
   return {
+    name,
     command: (isMember ? shell`discovery force-leave ${name} && ` : "") + curl("catalog/deregister", { Node: name }),
     async run() {
       if (isMember) await send("PUT", path`agent/force-leave/${name}`);
@@ -45,6 +46,10 @@ async function remove(names) {
     text: "These nodes leave the catalog with their services and sessions. A node returns if its agent joins again.",
     verb: `Remove ${count(names.length, "node")}`,
     isDestructive: true,
+    async check() {
+      const passing = await send("GET", path`health/state/passing?filter=${`CheckID == ${AGENT_CHECK}`}`);
+      requireUnchanged(!passing.some(({ Node }) => names.includes(Node)), "the health of the nodes has");
+    },
     steps: () => names.map((name) => removalStep(name, members)),
     onDone: () => navigate(link("nodes")),
   });

@@ -16,7 +16,8 @@ const TARGET = "internal/ui/servers";
 const PAUSE_MS = 10_000;
 
 export function Status({ cluster }) {
-  const query = useLoad(TARGET, (signal) => read(TARGET, signal), PAUSE_MS);
+  // Reports from before an election are not shown next to the current state.
+  const query = useLoad(`${TARGET} ${cluster.leader?.key}`, (signal) => read(TARGET, signal), PAUSE_MS);
   // The part in the slot `cluster-groups` reports the Raft groups of its feature (see survival.js).
   const [otherGroups, setOtherGroups] = useState(partTabs("cluster-groups").length ? undefined : []);
   function renderReports({ Servers: reports }) {

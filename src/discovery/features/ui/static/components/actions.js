@@ -1,14 +1,19 @@
 /** @file Buttons for actions, and the permissions that they need. These only explain; the servers decide each request. */
 import { send, useLoad } from "../core/api.js";
 import { number } from "../core/format.js";
-import { agent, classes, html, Store, useRef, useStore } from "../core/html.js";
+import { agent, classes, html, useLayoutEffect, useRef, useStore } from "../core/html.js";
 import { useKeys } from "../core/router.js";
+import { permissions, reportAccessLoss } from "../core/session.js";
 import { attempt } from "./dialog.js";
 
 const MAX_AUTHORIZATIONS = 64;
 
-/** Reason why the user can write nothing, or empty. */
-export const readOnlyReason = new Store(agent.canWrite ? "" : "Your address is not in allow_write_http_from.");
+/** Return the reason why the user can write nothing, or an empty text. */
+export function useReadOnlyReason() {
+  const { CanWrite = true } = useStore(permissions);
+  if (!agent.canWrite) return "Your address is not in allow_write_http_from.";
+  return CanWrite ? "" : "The token has no write permission.";
+}
 
 /** Return a rule such as `service:write payments`. */
 export const rule = (resource, name = "", access = "write") => ({ Resource: resource, Segment: name, Access: access });
@@ -26,32 +31,40 @@ async function findMissingRule(rules) {
 export function useMissingRule(rules) {
   const key = agent.hasAcls && agent.canWrite && rules.length ? JSON.stringify(rules) : "";
   const { data, error } = useLoad(key, () => findMissingRule(rules));
+  // What the rule has opened, such as an editor, must close when it is lost.
+  const allowed = useRef("");
+  useLayoutEffect(() => {
+    if (data && allowed.current === key) reportAccessLoss();
+    if (data === "") allowed.current = key;
+  }, [key, data]);
   return key && !error ? data : "";
 }
 
-/** @typedef {{label: string, run: () => any, shortcut?: string, kind?: string}} Action */
+/** @typedef {{label: string, run: () => any, shortcut?: string, kind?: string, isBusy?: boolean}} Action */
 
 /** Button for an `Action`. `missing` is the rule that the token does not have for it. */
-export function Button({ label, run, shortcut, kind, missing }) {
-  const start = () => missing || attempt(run);
+export function Button({ label, run, shortcut, kind, missing, isBusy }) {
+  const start = () => missing || isBusy || attempt(run);
   useKeys({ [shortcut]: start });
   return html`
-    <button class=${classes("button", kind)} aria-disabled=${Boolean(missing)} aria-keyshortcuts=${shortcut} onClick=${start}
-      title=${missing ? `Needs ${missing}` : undefined}>
+    <button class=${classes("button", kind)} aria-disabled=${Boolean(missing || isBusy)} aria-keyshortcuts=${shortcut}
+      onClick=${start} title=${missing ? `Needs ${missing}` : undefined}>
       ${label}${shortcut && html`<kbd aria-hidden="true">${shortcut.slice(0, 3)}</kbd>`}
     </button>`;
 }
 
 /**
- * Buttons for actions that write. They are disabled if the token is missing one of `needs`, and absent if it can write nothing.
- * @param {{actions: Action[], needs: object[]}} props
+ * Buttons for actions that write. They are disabled if the token is missing one of `needs`, and absent if the address of the
+ * browser may not write. If the names are not known yet, `resource` is what the actions write.
+ * @param {{actions: Action[], needs?: object[], resource?: string}} props
  */
-export function Actions({ actions, needs }) {
-  const missing = useMissingRule(needs);
-  if (useStore(readOnlyReason)) return null;
+export function Actions({ actions, needs = [], resource }) {
+  const isReadOnly = useReadOnlyReason();
+  const missing = useMissingRule(needs) || (isReadOnly && resource && `${resource}:write`);
+  if (!agent.canWrite) return null;
   return html`
     <div class="actions">
-      ${actions.map((action) => html`<${Button} key=${action.label} ...${action} missing=${missing} />`)}
+      ${actions.map((action, position) => html`<${Button} key=${action.shortcut ?? position} ...${action} missing=${missing} />`)}
       ${missing && html`<span>Needs <code>${missing}</code></span>`}
     </div>`;
 }

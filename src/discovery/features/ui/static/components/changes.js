@@ -49,6 +49,8 @@ function describeBurst(change) {
     const period = `${isPartial ? "at least " : ""}${count(total, "change")}${since ? ` since ${clockTime(since)}` : ""}`;
     return `flapping, last ${stateWords(change.Status ?? "passing")}: ${period}`;
   }
+  const hasOneReason = changes.every((each) => shortReason(each) === shortReason(change));
+  if (change.Kind === "check" && isProblem(change) && !hasOneReason) return `${stateWords(change.Status)}, for different reasons`;
   if (change.Kind === "key" || change.Kind === "check") return describeChange(change).event;
   const failing = changes.filter(isProblem).length;
   return CATALOG_ACTIONS[change.Action] + (failing ? `, ${failing < changes.length ? "some " : ""}not passing` : "");
@@ -136,5 +138,5 @@ export function Changes({ filter = "" }) {
     html`<${Sections} changes=${changes ?? []} />`,
   ];
   // The page already reports a lost connection.
-  return html`<${Loaded} query=${query.error?.status === 0 ? { data: query.data } : query} isPart>${renderChanges}<//>`;
+  return html`<${Loaded} query=${query.error?.status === 0 ? { ...query, error: undefined } : query} isPart>${renderChanges}<//>`;
 }

@@ -1,7 +1,9 @@
 /** @file Checks with their full output. */
-import { checkOutput, compareStates } from "../core/health.js";
-import { html, useMemo, useState } from "../core/html.js";
-import { checkState } from "../core/instances.js";
+import { path, usePoll } from "../core/api.js";
+import { checkOutput, compareStates, hasDelayedOutput } from "../core/health.js";
+import { agent, html, useMemo, useState } from "../core/html.js";
+import { checkState, equalsFilter } from "../core/instances.js";
+import { route } from "../core/router.js";
 import { Code } from "./dialog.js";
 import { useSteadyOrder } from "./list.js";
 import { Age, Empty, Shape } from "./page.js";
@@ -19,9 +21,24 @@ const renderCheck = (check) => html`
     </header>
     ${check.Output && check.Notes && html`<p>${check.Notes}</p>`}
     ${checkOutput(check) && html`<${Code} text=${checkOutput(check)} />`}
+    ${hasDelayedOutput(check) && html`<p class="quiet">${check.Node} reports new output only every few minutes.</p>`}
   </article>`;
 
-export function CheckList({ checks }) {
+/** Return the checks of one node. If its agent serves this page, they have their current output. */
+function useLiveOutput(checks) {
+  const isLocal = route.value.datacenter === agent.datacenter && checks[0]?.Node === agent.node;
+  const services = new Set(checks.filter(hasDelayedOutput).map((check) => check.ServiceID));
+  const filter = services.size === 1 ? path`?filter=${equalsFilter("ServiceID", [...services][0])}` : "";
+  const { data, error } = usePoll(isLocal && services.size ? `agent/checks${filter}` : "");
+  function update(check) {
+    const live = !error && data?.[check.CheckID];
+    return live?.Status === check.Status ? { ...check, Output: live.Output, isLive: true } : check;
+  }
+  return useMemo(() => checks.map(update), [checks, data, error]);
+}
+
+export function CheckList({ checks: reported }) {
+  const checks = useLiveOutput(reported);
   const [limit, setLimit] = useState(PAGE_SIZE);
   const sorted = useMemo(
     () => checks.map((check) => ({ ...check, key: check.CheckID, state: checkState(check) })).sort(compareStates),

@@ -2,6 +2,7 @@
 import { findLeftAction, runAction } from "../core/action.js";
 import { html, Store, useLayoutEffect, useRef, useStore } from "../core/html.js";
 import { route } from "../core/router.js";
+import { accessLosses } from "../core/session.js";
 
 const MESSAGE_MS = 5000;
 const dialog = new Store(null);
@@ -21,6 +22,7 @@ export function closeDialog() {
   dialog.set(null);
 }
 route.listeners.add(closeDialog);
+accessLosses.listeners.add(closeDialog);
 
 export function notify(text) {
   message.set(text);
@@ -31,7 +33,7 @@ export function notify(text) {
 /** Call a function that the user has requested, and show its error. */
 export async function attempt(action) {
   try {
-    await runAction(action);
+    await runAction(() => action());
   } catch (error) {
     showText("The action failed.", `${error.message}\n${error.request ?? ""}`);
   }

@@ -1,6 +1,6 @@
 /** @file Instances, grouped by state. Equal outputs are shown once. */
 import { capitalize, count, number } from "../core/format.js";
-import { checkOutput, STATES } from "../core/health.js";
+import { checkOutput, hasDelayedOutput, STATES } from "../core/health.js";
 import { html, useMemo } from "../core/html.js";
 import { link } from "../core/router.js";
 import { CopyButton } from "./dialog.js";
@@ -19,10 +19,9 @@ function listGroup(instances, state) {
   const rows = [...byOutput].flatMap(([text, group]) =>
     text ? [...group, { key: `output ${group[0].key}`, caption: "output", text }] : group,
   );
-  return [
-    { key: state, caption: "group", text: number(members.length) + (hasOneReason ? ", all for the same reason" : "") },
-    ...rows,
-  ];
+  const delay = members.some(({ problem }) => problem && hasDelayedOutput(problem)) ? ". The output may be minutes old." : "";
+  const text = number(members.length) + (hasOneReason ? ", all for the same reason" : "") + delay;
+  return [{ key: state, caption: "group", text }, ...rows];
 }
 
 function describePassingChecks({ checks, problem, sidecars }) {
@@ -33,7 +32,7 @@ function describePassingChecks({ checks, problem, sidecars }) {
 }
 
 function renderRow(row, isOnNode) {
-  if (row.caption === "group") return html`<h2>${capitalize(row.key)}</h2><span class="quiet">${row.text}</span>`;
+  if (row.caption === "group") return html`<h2>${capitalize(row.key)}</h2><span class="quiet cut">${row.text}</span>`;
   if (row.caption) return html`<pre class="clamp">${row.text.slice(0, 1000)}</pre><${CopyButton} text=${row.text} />`;
   const { id, name, node, state, problem } = row;
   const tab = problem?.OfSidecar ? "proxy" : "health-checks";
@@ -56,6 +55,6 @@ export function InstanceList({ instances, isOnNode, ...props }) {
     <${List} items=${items} label="Instances" kind="instance" renderRow=${(row) => renderRow(row, isOnNode)} ...${props}
       style=${{ "--id-width": `${letters * PIXELS_PER_LETTER}px` }}
       headings=${{ select: "", shape: "", name: "Instance", owner: isOnNode ? "Service" : "Node", ...HEADINGS }}>
-      <${Empty} text="There are no instances to show." needs="service:read" />
+      <${Empty} text="There are no instances to show." needs="service:read and node:read" />
     <//>`;
 }

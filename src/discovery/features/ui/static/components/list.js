@@ -1,8 +1,7 @@
 /** @file List with keyboard control and selection. Only the visible rows are in the document. */
 import { checkOutput } from "../core/health.js";
-import { classes, html, useLayoutEffect, useMemo, useRef, useState, useStore } from "../core/html.js";
+import { agent, classes, html, useLayoutEffect, useMemo, useRef, useState, useStore } from "../core/html.js";
 import { isIdle, route, setParams, useKeys } from "../core/router.js";
-import { readOnlyReason } from "./actions.js";
 import { copy, showText } from "./dialog.js";
 
 /**
@@ -116,8 +115,7 @@ function Row({ item, position, total, kind, isCurrent, isNew, selection, renderR
 
 /** Screen readers get the rows as items of a list, whose text needs no headings. */
 function Headings({ kind, headings }) {
-  const isReadOnly = useStore(readOnlyReason);
-  const columns = Object.entries(headings).filter(([name]) => name !== "actions" || !isReadOnly);
+  const columns = Object.entries(headings).filter(([name]) => name !== "actions" || agent.canWrite);
   const cells = columns.map(([name, text]) => html`<span class="${name} cut">${text}</span>`);
   return html`<div class="headings ${kind}" aria-hidden="true">${cells}</div>`;
 }
@@ -132,10 +130,11 @@ function Headings({ kind, headings }) {
  * @param {string} [props.view] Filter and order that the user has chosen. If it changes, the rows move at once.
  * @param {boolean} [props.isPartial] More items are loading.
  * @param {ReturnType<typeof useSelection>} [props.selection]
+ * @param {(item: any) => void} [props.onCursor] Receives the row under the cursor, or undefined.
  * @param {object} [props.style]
  * @param {any} [props.children] Content for an empty list.
  */
-export function List({ items: latest, label, kind, renderRow, headings, view, isPartial, selection, style, children }) {
+export function List({ items: latest, label, kind, renderRow, headings, view, isPartial, selection, onCursor, style, children }) {
   const container = useRef(null);
   const items = useSteadyOrder(latest, view);
   const positions = useVisiblePositions(container, items.length);
@@ -143,6 +142,10 @@ export function List({ items: latest, label, kind, renderRow, headings, view, is
   const knownKeys = useMemo(() => new Set(items.map((item) => item.key)), [view, isPartial]);
   useLayoutEffect(() => void container.current.parentElement.scrollTo(0, 0), [view]);
   const current = items[cursor];
+  useLayoutEffect(() => {
+    onCursor?.(current);
+    return () => onCursor?.(undefined);
+  }, [current]);
   useKeys({
     x: current && selection && (() => selection.toggle(current.key)),
     a: !isPartial && selection?.selectAll,

@@ -1,10 +1,10 @@
 /** @file Parts of a page: signs for states and times, first sentence, tabs, side column, loading and failure. */
-import { now, token, useLoad } from "../core/api.js";
-import { clockTime, duration, number } from "../core/format.js";
+import { now, useLoad } from "../core/api.js";
+import { clockTime, duration, listNames, number } from "../core/format.js";
 import { STATES } from "../core/health.js";
 import { agent, classes, html, Store, useEffect, useLayoutEffect, useRef, useState, useStore } from "../core/html.js";
 import { isIdle, navigate, route, setParams, useKeys } from "../core/router.js";
-import { rule, useMissingRule } from "./actions.js";
+import { permissions, token } from "../core/session.js";
 import { Code, loadDialog } from "./dialog.js";
 
 const OUTLINES = { critical: "M0 0h11v11H0z", warning: "M5.5 .5 11.5 11H-.5z", maintenance: "M0 0h4v11H0zM7 0h4v11H7z" };
@@ -104,21 +104,36 @@ const LoginButton = () => html`<button class="button" onClick=${() => loadDialog
 
 export function ErrorNotice({ query: { error, data, readAt, reload } }) {
   if (!error) return null;
+  const age = readAt ? `as of ${clockTime(readAt)}` : "of unknown age";
   return html`
     <div class="notice" role="alert">
       <${Shape} state="critical" />
       <p>
         <b>${error.message}</b><br />
-        <code>${error.request}</code>${data !== undefined && ` The page shows data as of ${clockTime(readAt)}.`}
+        <code>${error.request}</code>${data !== undefined && ` The page shows data ${age}.`}
       </p>
       ${error.status === 403 && agent.hasAcls && html`<${LoginButton} />`}
       <button class="button" onClick=${reload}>Try again</button>
     </div>`;
 }
 
+export const listReadRules = (resources) => listNames(resources.map((resource) => `${resource}:read`));
+
+export function FilterNotice({ query: { isFiltered, hidden }, isPart }) {
+  if (!isFiltered) return null;
+  const cause = hidden.length ? `does not have ${listReadRules(hidden)} for all names` : "may not read everything";
+  return html`
+    <p class="filtered quiet">
+      <b>This ${isPart ? "list" : "page"} is filtered:</b> the ${token.value ? "" : "default "}token ${cause}.
+    </p>`;
+}
+
 export const Loading = () => html`<div class="loading" role="status" aria-label="Loading" />`;
 
-/** Content that needs a query. The child is a function of its data. `isPart`: the page already has a headline. */
+/**
+ * Content that needs a query. It says whether the data is out of date, filtered or refused.
+ * The child is a function of the data and the query. `isPart`: the page already has a headline.
+ */
 export function Loaded({ query, isPart, children: renderData }) {
   function renderPlaceholder() {
     if (!query.error) return html`<${Loading} />`;
@@ -126,7 +141,10 @@ export function Loaded({ query, isPart, children: renderData }) {
     const headline = query.error.status === 403 ? loginOr("this page", failure) : failure;
     return !isPart && html`<${Headline} title="Error" ...${headline} />`;
   }
-  return html`<${ErrorNotice} query=${query} />${query.data === undefined ? renderPlaceholder() : renderData(query.data)}`;
+  return html`
+    <${ErrorNotice} query=${query} />
+    <${FilterNotice} query=${query} isPart=${isPart} />
+    ${query.data === undefined ? renderPlaceholder() : renderData(query.data, query)}`;
 }
 
 /** Content that needs a module, which is loaded on demand. The child is a function of its exports. */
@@ -146,19 +164,20 @@ export function Lazy({ feature, module, props, isPart, isQuiet }) {
 }
 
 /**
- * Advice for a list without items. `needs` is the rule without which the list is always empty, such as `key:read`.
+ * Advice for a list without items. `needs` names the rules without which the list is always empty, such as `key:read`.
  * Without `text`, the caller knows that something is hidden.
  */
 export function Empty({ text, command, needs }) {
-  const canAsk = Boolean(text && needs && token.value && agent.canWrite);
-  const missing = useMissingRule(canAsk ? [rule(needs.split(":")[0], "", "read")] : []);
-  const mayHide = needs && agent.hasAcls && (!canAsk || Boolean(missing));
+  const { Hidden } = useStore(permissions);
+  const hidden = Hidden?.filter((resource) => needs?.includes(`${resource}:`));
+  const mayHide = needs && agent.hasAcls && (!text || hidden?.length !== 0);
+  const rules = text && hidden ? listReadRules(hidden) : needs;
   const subject = token.value ? "The token shows" : "Without a token, you see";
   // Without a token, an empty list says nothing about what exists.
   const advice = !(mayHide && !token.value) && html`<p>${text}</p>${command && html`<${Code} text=${command} />`}`;
   return html`
     <div class="empty">
-      ${mayHide && html`<p>${subject} only what <code>${needs}</code> allows. <${LoginButton} /></p>`}
+      ${mayHide && html`<p>${subject} only what is allowed by <code>${rules}</code>. <${LoginButton} /></p>`}
       ${advice}
     </div>`;
 }

@@ -30,7 +30,9 @@ function describeRole(server, leader) {
 
 function LogPosition({ server: { index = 0, state, isLeader }, leaderIndex }) {
   const behind = leaderIndex - index;
-  const text = behind > 0 ? `${count(behind, "entry", "entries")} behind` : state === "passing" ? "in sync" : "not healthy";
+  const known = behind > 0 ? `${count(behind, "entry", "entries")} behind` : state === "passing" ? "in sync" : "not healthy";
+  // A new leader has no index for a server that has not responded to it.
+  const text = index ? known : "position unknown";
   return html`
     <div class="log ${isLeader ? "leader" : state}" style=${{ "--share": `${(100 * index) / leaderIndex}%` }} />
     <span class="position cut ${state === "warning" ? state : "quiet"}">${isLeader ? `index ${number(index)}` : text}</span>`;
@@ -48,7 +50,11 @@ function renderRow(server, leader) {
     ${canLead && html`<${Actions} actions=${actions} needs=${[rule("operator")]} />`}`;
 }
 
-function RecoveryAdvice({ voters, quorum }) {
+function RecoveryAdvice({ voters, quorum, hasConfiguration }) {
+  if (!hasConfiguration) {
+    const text = "Check that the servers are running and that this agent can reach them. On a server, run:";
+    return html`<${Empty} text=${text} command="discovery doctor" />`;
+  }
   if (!voters.length) return html`<${Empty} text="Start and join as many servers as bootstrap_expect names." />`;
   const silent = voters.filter((server) => !server.answers);
   const needed = quorum - (voters.length - silent.length);
@@ -75,5 +81,5 @@ export function Servers({ cluster }) {
   return html`
     <${List} items=${items} label="Servers" kind="server" renderRow=${(server) => renderRow(server, cluster.leader)}
       headings=${{ shape: "", name: "Server", role: "Role", address: "Address", position: cluster.leader && "Log" }} />
-    <${cluster.leader ? Numbers : RecoveryAdvice} ...${cluster} />`;
+    <${cluster.leader && cluster.hasConfiguration ? Numbers : RecoveryAdvice} ...${cluster} />`;
 }

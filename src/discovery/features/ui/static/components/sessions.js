@@ -1,5 +1,5 @@
 /** @file Sessions and the locks that they hold. */
-import { confirmAction, curl } from "../actions/confirm.js";
+import { confirmAction, curl, requireUnchanged } from "../actions/confirm.js";
 import { path, read, send, usePoll, useWatch } from "../core/api.js";
 import { count } from "../core/format.js";
 import { html } from "../core/html.js";
@@ -21,6 +21,12 @@ async function destroy(session) {
     items: keys,
     verb: "Destroy session",
     isDestructive: true,
+    async check() {
+      requireUnchanged(
+        heldKeys(await read(LOCKS), session).every((key) => keys.includes(key)),
+        "its locks have",
+      );
+    },
     steps: () => [{ command: curl(target), run: () => send("PUT", target) }],
   });
 }

@@ -1,11 +1,14 @@
 /** @file List of services or nodes with their health. */
+import { filterRows } from "../core/filter.js";
 import { capitalize, count, number } from "../core/format.js";
-import { compareImpact, filterRows, isDown, PROBLEMS, stateWords, summaryReason } from "../core/health.js";
+import { compareImpact, isDown, PROBLEMS, stateWords, summaryReason } from "../core/health.js";
 import { html, useMemo } from "../core/html.js";
 import { setParams, withParams } from "../core/router.js";
 import { SelectionBar } from "./actions.js";
 import { List, useSelection } from "./list.js";
 import { Age, Columns, Comb, Empty, FilterInput, Imported, Loading, Shape, Tabs } from "./page.js";
+
+const FILTER_HELP = "Filters are words, -word, and tag:, meta: or status: with a whole value.";
 
 /** Rows arrive sorted by name, and sorting is stable. */
 const ORDERS = new Map([
@@ -71,12 +74,12 @@ export function SummaryList({ rows, omitted = 0, params, kind, filterLabel, rend
   const { items, tabs } = useMemo(() => applyView(rows, view, omitted), [rows, viewKey]);
   const isWaiting = omitted > 0 && !suitsFirstRows(params);
   const selection = useSelection(isWaiting ? [] : items);
-  const reason = `Problem or ${kind === "node" ? "address" : "tags"}`;
+  const reason = `Last reported problem, or ${kind === "node" ? "address" : "tags"}`;
   const headings = { shape: "", name: capitalize(kind), comb: "Instances", count: "Health", reason, age: "Since" };
   const list = html`
     <${List} items=${items} label="${kind}s" kind="${kind} summary" view=${viewKey} isPartial=${omitted > 0}
       selection=${selection} renderRow=${renderRow} headings=${headings}>
-      ${rows.length > 0 && html`<${Empty} text="No ${kind} matches. Filters are words, tag:, meta:, status: and -word." />`}
+      ${rows.length > 0 && html`<${Empty} text="No ${kind} matches. ${FILTER_HELP}" />`}
     <//>`;
   return html`
     <${Columns} sideTitle="What changed" side=${!omitted && html`<${LazyChanges} />`}>

@@ -1,48 +1,18 @@
 /** @file Requests to the HTTP API, and hooks that read data and update it: by blocking queries, by polling, or once. */
-import { findLeftAction, getLeaveSignal } from "./action.js";
-import { agent, staysLoggedIn, Store, useLayoutEffect, useRef, useState, useStore } from "./html.js";
+import { addWarnings, findLeftAction, getLeaveSignal } from "./action.js";
+import { agent, Store, useLayoutEffect, useRef, useState, useStore } from "./html.js";
 import { route } from "./router.js";
+import { permissions, reportAccessLoss, token } from "./session.js";
 
-const TOKEN_ITEM = "discovery.token";
 /** The `Date` header has whole seconds, so smaller differences mean nothing. */
 const CLOCK_TOLERANCE_MS = 2000;
 const PRELOAD_WAIT_MS = 100;
 /** A tab that is opened in the background may need its first response much later. */
 const PRELOAD_MAX_AGE_MS = 10_000;
+/** The servers wait 30 s for the agent that executes a command. */
+const WRITE_TIMEOUT_MS = 45_000;
 
-export const token = new Store(sessionStorage.getItem(TOKEN_ITEM) ?? "");
 let clockOffsetMs = 0;
-
-/** Use the secret for all further requests. If `remember` is set, it survives a reload, and new tabs receive it. */
-export function setToken(secret, remember = false) {
-  if (remember) sessionStorage.setItem(TOKEN_ITEM, secret);
-  else sessionStorage.removeItem(TOKEN_ITEM);
-  token.set(secret);
-}
-
-// Tabs pass a remembered token to each other. In `localStorage`, it would remain after the last tab has been closed.
-const logins = new BroadcastChannel("discovery.logins");
-let awaitsLogin = agent.hasAcls && !token.value && staysLoggedIn.value === "on";
-token.listeners.add(() => (awaitsLogin = false));
-logins.addEventListener("message", ({ data: { kind, secret } }) => {
-  const remembered = sessionStorage.getItem(TOKEN_ITEM);
-  if (kind === "request" && remembered) logins.postMessage({ kind: "login", secret: remembered });
-  if (kind === "login" && awaitsLogin) setToken(secret, true);
-  if (kind === "logout" && secret === remembered) setToken("");
-});
-
-/** Request the token of another tab, and wait briefly for it. A later reply is still used. */
-export async function requestLogin() {
-  if (!awaitsLogin) return;
-  logins.postMessage({ kind: "request" });
-  await Promise.race([new Promise((resolve) => token.listeners.add(resolve)), sleep(PRELOAD_WAIT_MS)]);
-}
-
-/** Log out the other tabs that share the token of this one. */
-export function logOutOtherTabs() {
-  const secret = sessionStorage.getItem(TOKEN_ITEM);
-  if (secret) logins.postMessage({ kind: "logout", secret });
-}
 
 /** Start of a command line for a PUT request. With ACLs, it sends the token that the CLI uses. */
 export const CURL_PUT = `curl -X PUT${agent.hasAcls ? ' -H "X-Consul-Token: $CONSUL_HTTP_TOKEN"' : ""}`;
@@ -50,14 +20,54 @@ export const CURL_PUT = `curl -X PUT${agent.hasAcls ? ' -H "X-Consul-Token: $CON
 /** Return the time of the agent in milliseconds. */
 export const now = () => Date.now() + clockOffsetMs;
 
-/** Failed request. The message is the text of the API. The status is 0 if there was no response. */
+/**
+ * Failed request. The message is the text of the API. The status is 0 if there was no response.
+ * `operations` has `OpIndex` and `What` of each operation that has failed a transaction.
+ */
 export class ApiError extends Error {
-  constructor(message, request, status) {
+  constructor(text, request, status) {
+    const operations = status === 409 && text.startsWith("{") ? JSON.parse(text).Errors : undefined;
     // Each agent that forwards a request adds this prefix.
-    super(message.replace(/^(rpc error making call: )+/, ""));
+    super(operations?.map(({ What }) => What).join("; ") ?? text.replace(/^(rpc error making call: )+/, ""));
     this.request = request;
     this.status = status;
+    this.operations = operations ?? [];
   }
+}
+
+export const isRefusal = (error) => error?.status === 401 || error?.status === 403;
+
+/** Return the texts in a header `X-Discovery-Warning`, which has Python's escapes. The browser joins several with commas. */
+function parseWarnings(header) {
+  const decode = (_, code) => (code.length > 1 ? String.fromCodePoint(parseInt(code.slice(1), 16)) : code === "\\" ? code : " ");
+  return header?.split(/, (?=line \d+[,:])/).map((text) => text.replace(/\\(x\w{2}|u\w{4}|U\w{8}|.)/g, decode)) ?? [];
+}
+
+/** @type {[RegExp, string[]][]} Lists, with the resources by which ACLs filter them. */
+const FILTERED_LISTS = [
+  [/^(internal\/ui\/\w+-health|health\/|catalog\/node)/, ["service", "node"]],
+  [/^internal\/ui\/changes.*kind=key/, ["key"]],
+  [/^internal\/ui\/changes(?!.*kind=key)/, ["service", "node"]],
+  [/^(internal\/ui\/(kv-search|locks)|kv\/.*\?keys)/, ["key"]],
+  [/^agent\/members/, ["node"]],
+  [/^connect\/intentions/, ["intention"]],
+  [/^config-entries($|\?)/, ["service"]],
+  [/^session\/(list|node)/, ["session"]],
+];
+
+/** What the responses to one step of a query say about their own quality, by the signal of that step. */
+const qualities = new WeakMap();
+
+function recordQuality(quality, target, headers, data) {
+  const resources = FILTERED_LISTS.find(([pattern]) => pattern.test(target))?.[1] ?? [];
+  const isFiltered = headers.get("X-Consul-Results-Filtered-By-ACLs") === "true" || data?.IsPartial === true;
+  quality.isFiltered ||= isFiltered && resources.length > 0;
+  // Only Consul's endpoints send that header, and only to callers with a token. For the others, the rules decide.
+  if (isFiltered || !token.value || target.startsWith("internal/")) quality.resources.push(...resources);
+  const silenceMs = Number(headers.get("X-Consul-LastContact"));
+  // A server that has had no leader since its start does not know the age of its data.
+  const isUnknown = !silenceMs && headers.get("X-Consul-KnownLeader") === "false";
+  quality.readAt = Math.min(quality.readAt, isUnknown ? 0 : now() - silenceMs);
 }
 
 async function fetchText(url, options) {
@@ -97,10 +107,11 @@ const encodeJson = (body, target) => (KEY_TARGETS.test(target) ? encodeKeys(body
  * The request fails if the user selects another datacenter meanwhile, so that its caller does not continue there.
  * @param {string} method
  * @param {string} target Path below `/v1/`, which may have a query.
- * @param {{body?: any, params?: object, signal?: AbortSignal, secret?: string}} options
+ * @param {{body?: any, params?: object, signal?: AbortSignal, timeoutMs?: number, secret?: string}} options
  * @throws {ApiError}
  */
-export async function request(method, target, { body, params, signal, secret = token.value } = {}) {
+export async function request(method, target, { body, params, signal, timeoutMs, secret = token.value } = {}) {
+  const timeout = AbortSignal.timeout(timeoutMs ?? WRITE_TIMEOUT_MS);
   const { datacenter } = route.value;
   const leaveSignal = getLeaveSignal();
   if (method !== "GET" && findLeftAction()) throw findLeftAction();
@@ -114,7 +125,7 @@ export async function request(method, target, { body, params, signal, secret = t
   /** @type {RequestInit} */
   const options = {
     method,
-    signal: signal ? AbortSignal.any([signal, leaveSignal]) : leaveSignal,
+    signal: AbortSignal.any([signal ?? leaveSignal, leaveSignal, timeout]),
     // With this purpose, the agent does not count the browser as a caller of the services that it shows.
     headers: { "X-Discovery-Purpose": "inspect", ...(secret && { "X-Consul-Token": secret }) },
     body: body === undefined || body instanceof Uint8Array ? body : encodeJson(body, target),
@@ -128,7 +139,10 @@ export async function request(method, target, { body, params, signal, secret = t
   leaveSignal.throwIfAborted();
   const isMissing = method === "GET" && response.status === 404 && !text;
   if (!response.ok && !isMissing) throw new ApiError(text || response.statusText, description, response.status);
-  return { data: text ? parseJson(text, target) : null, text, headers: response.headers, size: text.length };
+  const data = text ? parseJson(text, target) : null;
+  if (qualities.has(signal)) recordQuality(qualities.get(signal), target, response.headers, data);
+  if (method !== "GET") addWarnings(parseWarnings(response.headers.get("X-Discovery-Warning")));
+  return { data, text, headers: response.headers, size: text.length };
 }
 
 /** Read from any server, which also works without a leader. */
@@ -138,9 +152,11 @@ export const send = async (method, target, body) => (await request(method, targe
 
 /**
  * @typedef {object} Query
- * @property {any} [data] Undefined until the first response. It remains after an error.
+ * @property {any} [data] Undefined until the first response. It remains after an error, but not after a refusal.
  * @property {ApiError} [error]
- * @property {number} [readAt] Time at which the data was last known to be current.
+ * @property {number} [readAt] Time at which a leader last confirmed the data, or 0 if that is unknown.
+ * @property {boolean} [isFiltered] ACLs may have removed a part of the data.
+ * @property {string[]} [hidden] Resources, such as `node`, whose rules have caused that.
  * @property {() => void} reload
  */
 
@@ -151,7 +167,7 @@ const TIMEOUT_MS = 30_000;
 const BYTES_PER_MS = 1000;
 
 // Browsers open only six connections to a host, for all tabs together. So hidden tabs use none.
-const isVisible = new Store(!document.hidden);
+export const isVisible = new Store(!document.hidden);
 document.addEventListener("visibilitychange", () => isVisible.set(!document.hidden));
 
 // Of several visible windows, only the one that was used last has more than one blocking query.
@@ -172,12 +188,15 @@ const sleep = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
 /** Call `step` with its previous result until the signal aborts or a result has no `pauseMs`. */
 async function repeat(step, previous, signal, publish) {
   while (!signal.aborted) {
+    const stepSignal = AbortSignal.any([signal, AbortSignal.timeout(TIMEOUT_MS)]);
+    const quality = { isFiltered: false, resources: [], readAt: Infinity };
+    qualities.set(stepSignal, quality);
     try {
-      const result = await step(previous, AbortSignal.any([signal, AbortSignal.timeout(TIMEOUT_MS)]));
-      previous = { ...result, readAt: now() };
+      const result = await step(previous, stepSignal);
+      previous = { ...result, ...quality, readAt: Math.min(now(), quality.readAt) };
     } catch (error) {
-      const isPermanent = [400, 401, 403].includes(error.status);
-      previous = { data: previous.data, readAt: previous.readAt, error, pauseMs: isPermanent ? 0 : POLL_MS };
+      const pauseMs = error.status === 400 ? 0 : POLL_MS;
+      previous = isRefusal(error) ? { error } : { ...previous, index: 0, error, pauseMs };
     }
     if (signal.aborted) return;
     publish(previous);
@@ -186,19 +205,41 @@ async function repeat(step, previous, signal, publish) {
   }
 }
 
+/** Number that grows whenever the rules of the token change. All queries then start again. */
+export const ruleChanges = new Store(0);
+
+/** Return whether `next` shows that the token may no longer read all that `old` has. */
+function hasLostAccess(old, next, hasNewRules) {
+  if (old.data === undefined) return false;
+  const measure = ({ data }) => JSON.stringify(data).length;
+  return isRefusal(next.error) || (hasNewRules && (next.isFiltered || next.resources?.length) && measure(next) < measure(old));
+}
+
 /** @returns {Query} */
 function useRepeated(key, step) {
   const [stored, setStored] = useState({});
   const [attempt, setAttempt] = useState(0);
-  const visible = useStore(isVisible);
-  const result = stored.key === key ? stored.result : {};
+  const [visible, rules, { Hidden = [] }] = [useStore(isVisible), useStore(ruleChanges), useStore(permissions)];
+  const result = key && stored.key === key ? stored.result : {};
   useLayoutEffect(() => {
     if (!key || !visible) return undefined;
     const controller = new AbortController();
-    repeat(step, result, controller.signal, (next) => setStored({ key, result: next }));
+    let [shown, hasNewRules] = [result, stored.rules !== rules];
+    function publish(next) {
+      if (hasLostAccess(shown, next, hasNewRules)) reportAccessLoss();
+      [shown, hasNewRules] = [next, false];
+      setStored({ key, rules, result: next });
+    }
+    repeat(step, hasNewRules ? {} : result, controller.signal, publish);
     return () => controller.abort();
-  }, [key, attempt, visible]);
-  return { ...result, reload: () => setAttempt((count) => count + 1) };
+  }, [key, attempt, visible, rules]);
+  const hidden = Hidden.filter((resource) => result.resources?.includes(resource));
+  return {
+    ...result,
+    hidden,
+    isFiltered: result.isFiltered || hidden.length > 0,
+    reload: () => setAttempt((count) => count + 1),
+  };
 }
 
 /** Call `load(signal)` when `key` changes, and then every `pauseMs` if that is set. An empty key loads nothing. */
@@ -255,6 +296,6 @@ export function useKeySearch(text, prefix, limit) {
   const target = text && `internal/ui/kv-search?${new URLSearchParams({ q: text, prefix, limit })}`;
   const query = useLoad(target, (signal) => sleep(150).then(() => read(target, signal)));
   const latest = useRef(undefined);
-  if (!text || query.data) latest.current = query.data && { ...query.data, text };
+  if (!text || query.data || query.error) latest.current = query.data && { ...query.data, text };
   return { ...query, data: latest.current };
 }

@@ -1,7 +1,11 @@
 /** @file State of the servers, from sources that also work without a leader. */
 import { now, read, request } from "./api.js";
+import { hostAndPort } from "./format.js";
 import { agent } from "./html.js";
 import { route } from "./router.js";
+
+/** A request to a hung server does not fail, and the page must not show the old state meanwhile. */
+const REPLY_MS = 3000;
 
 export const MEMBER_STATES = ["unknown", "alive", "leaving", "left", "failed"];
 
@@ -19,12 +23,23 @@ async function readMembers(signal) {
   return (members ?? []).filter((member) => member.Tags.dc === datacenter).map(addNode);
 }
 
+/** Return the response of the servers, or undefined if there is none in time. */
+const askServers = (target, signal) =>
+  request("GET", target, { signal, timeoutMs: REPLY_MS }).catch((error) =>
+    error.status === 0 || error.status >= 500 ? undefined : Promise.reject(error),
+  );
+
 /** Return the time of a server's last contact with a leader, or 0 if it is unknown. */
 async function readLastContact(signal) {
-  const { headers } = await request("GET", "catalog/service/consul?stale", { signal });
-  const ageMs = Number(headers.get("X-Consul-LastContact"));
+  const ageMs = Number((await askServers("catalog/service/consul?stale", signal))?.headers.get("X-Consul-LastContact"));
   return ageMs > 0 ? Math.max(0, now() - ageMs) : 0;
 }
+
+/** Return the servers in the member list in the form of the Raft configuration. Gossip does not tell who votes. */
+const listGossipPeers = (members) =>
+  members
+    .filter(({ Tags, Status }) => Tags.role === "consul" && MEMBER_STATES[Status] !== "left")
+    .map(({ Tags, node, Addr }) => ({ ID: Tags.id, Node: node, Address: hostAndPort(Addr, Tags.port) }));
 
 function toServer(peer, members, autopilot) {
   const health = autopilot?.Servers[peer.ID];
@@ -45,14 +60,15 @@ function toServer(peer, members, autopilot) {
 }
 
 export async function readCluster(signal) {
-  const [leaderAddress, configuration, members] = await Promise.all([
-    read("status/leader", signal),
-    read("operator/raft/configuration", signal),
+  const [leader, configuration, members] = await Promise.all([
+    askServers("status/leader?stale", signal),
+    askServers("operator/raft/configuration?stale", signal),
     readMembers(signal),
   ]);
   // Only the leader knows the log positions, so this read must not be stale.
-  const autopilot = leaderAddress ? (await request("GET", "operator/autopilot/state", { signal })).data : undefined;
-  const servers = (configuration.Servers ?? []).map((peer) => toServer(peer, members, autopilot));
+  const autopilot = leader?.data ? (await askServers("operator/autopilot/state", signal))?.data : undefined;
+  const peers = configuration ? (configuration.data.Servers ?? []) : listGossipPeers(members);
+  const servers = peers.map((peer) => toServer(peer, members, autopilot));
   const voters = servers.filter((server) => server.isVoter);
   return {
     servers,
@@ -62,6 +78,9 @@ export async function readCluster(signal) {
     leader: servers.find((server) => server.isLeader),
     quorum: Math.floor(voters.length / 2) + 1,
     tolerance: autopilot?.FailureTolerance,
-    lastContact: autopilot ? 0 : await readLastContact(signal),
+    hasConfiguration: Boolean(configuration),
+    /** Whether a server has said that there is no leader. Otherwise, a missing `leader` has only not responded. */
+    isLeaderless: leader?.data === "",
+    lastContact: leader?.data === "" ? await readLastContact(signal) : 0,
   };
 }

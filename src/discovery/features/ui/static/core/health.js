@@ -1,4 +1,4 @@
-/** @file States of checks, short reasons for them, and the rows of lists with their filter. */
+/** @file States of checks, short reasons for them, and the rows of lists. */
 
 export const PROBLEMS = ["critical", "warning", "maintenance"];
 /** All states, in the order of lists. */
@@ -49,6 +49,9 @@ export function statePredicate(state, subjects) {
   return `${subjects === 1 ? "is" : "are"} ${stateWords(state)}`;
 }
 
+/** Return whether the output in the catalog may be old. An agent sends it at once only with a new status. */
+export const hasDelayedOutput = ({ Type, isLive }) => !isLive && /^(https?|tcp|udp|grpc|h2ping|script|docker|ttl)$/.test(Type);
+
 export const checkOutput = (check) => check.Output || check.Notes || "";
 
 /** Return the reason for the state of a check in a few words. */
@@ -83,22 +86,4 @@ export function toSummaryRow(summary) {
     address: summary.Address,
     isNode: Boolean(summary.Status),
   };
-}
-
-const FIELDS = {
-  status: (row) => [row.state],
-  tag: (row) => row.tags,
-  meta: (row) => row.meta,
-  any: (row) => [row.id ?? row.key, row.node, row.address, row.problem?.Node, row.problem?.ServiceName, ...row.tags, ...row.meta],
-};
-
-function parseWord(word) {
-  const [, minus, field = "any", text] = /^(-?)(?:(status|tag|meta):)?(.*)$/.exec(word);
-  return (row) => !text || FIELDS[field](row).some((value) => value?.toLowerCase().includes(text)) !== Boolean(minus);
-}
-
-/** Return the rows that match all words. A word may start with a field such as `tag:`, and with `-` to exclude. */
-export function filterRows(rows, filter) {
-  const conditions = (filter?.toLowerCase().match(/\S+/g) ?? []).map(parseWord);
-  return rows.filter((row) => conditions.every((matches) => matches(row)));
 }

@@ -1,5 +1,5 @@
 /** @file Instances of services, in the form that pages and actions use. */
-import { path, read, useWatch } from "./api.js";
+import { path, read, useLoad, useWatch } from "./api.js";
 import { hostAndPort } from "./format.js";
 import { AGENT_CHECK, STATES } from "./health.js";
 import { useMemo } from "./html.js";
@@ -85,6 +85,7 @@ function proxiesTarget(name) {
   return path`health/services?filter=${equalsFilter("Service.Proxy.DestinationServiceName", name)}`;
 }
 
+const DNS_POLL_MS = 10_000;
 const collator = new Intl.Collator("en", { numeric: true });
 
 /** Convert responses, which are lists or maps of lists. Of `proxies`, only the sidecars of the instances remain. */
@@ -102,10 +103,10 @@ export function useInstances(name) {
   const proxies = useWatch(proxiesTarget(name), { isSecondary: true });
   // The instances are also of use if their proxies cannot be read.
   const isReady = query.data && (proxies.data || proxies.error);
-  const data = useMemo(() => isReady && toInstances(query.data, proxies.data), [query.data, proxies.data, !isReady]);
+  const data = useMemo(() => (isReady ? toInstances(query.data, proxies.data) : undefined), [query.data, proxies.data, !isReady]);
   const hasProxies = Object.keys(proxies.data ?? {}).length > 0;
   // The read of the proxies is rejected if the token may not see the service, which then has no instances.
-  return { ...(proxies.error && !query.error && data?.length ? proxies : query), data, hasProxies };
+  return { ...query, ...(proxies.error && !query.error && data?.length && { error: proxies.error }), data, hasProxies };
 }
 
 export const readInstancesOf = async (name) =>
@@ -113,10 +114,16 @@ export const readInstancesOf = async (name) =>
 
 export const isHealthy = (instance) => instance.ownState === "passing" || instance.ownState === "warning";
 
-/** Return the instances that DNS returns by default. Below the panic threshold, these include the critical ones. */
-export function selectServed(instances) {
-  const candidates = instances.filter((instance) => instance.ownState !== "maintenance");
-  const healthy = candidates.filter(isHealthy);
-  const thresholds = candidates.map((instance) => Number(instance.service.Meta?.panic_threshold));
-  return thresholds.some((share) => share <= 1 && healthy.length / candidates.length < share) ? candidates : healthy;
+/**
+ * Return the agent's account of its DNS answer for a service, or undefined while that is unknown.
+ * `served` has the instances in the answer, unless it is only a part of the healthy ones, as with a zone preference.
+ */
+export function useDnsAnswer(name, instances) {
+  const healthy = instances.filter(isHealthy);
+  const target = path`internal/ui/dns-status/${name}`;
+  const key = instances.length && fitsInPath(name) ? `${target} ${healthy.length} ${instances.length}` : "";
+  const { data, error } = useLoad(key, (signal) => read(target, signal), DNS_POLL_MS);
+  if (!data || error) return undefined;
+  const candidates = [[], healthy, instances.filter((instance) => instance.ownState !== "maintenance")];
+  return { ...data, served: candidates.find(({ length }) => length === data.Returned) };
 }

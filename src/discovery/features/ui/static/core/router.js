@@ -1,7 +1,26 @@
 /** @file Navigation: addresses, which are those of Consul's interface, keyboard shortcuts, and whether the user is active. */
 import { agent, shortcuts, Store, useLayoutEffect, useState } from "./html.js";
 
-const toPath = (segments) => agent.contentPath + segments.map(encodeURIComponent).join("/");
+/** Return whether browser and agent accept the name in a path, and leave it unchanged. */
+export const fitsInPath = (name) => !/^\/|\/\/|(^|\/)\.\.?(\/|$)|(?! )[\p{C}\p{Z}]/u.test(name);
+
+/** Start of a segment that is encoded twice, because a browser or an agent would change the name, such as `..` or `/api`. */
+const ESCAPE = "~~";
+/** A longer selection is stored in the entry of the browser's history, because servers and proxies reject long addresses. */
+const MAX_SELECTION_LENGTH = 1000;
+
+function encodeSegment(name, position, segments) {
+  const isPlain = name ? fitsInPath(name) && !name.endsWith("/") && !name.startsWith(ESCAPE) : position === segments.length - 1;
+  return encodeURIComponent(isPlain ? name : ESCAPE + encodeURIComponent(name));
+}
+
+function decodeSegment(segment) {
+  const name = decodeURIComponent(segment);
+  // Unlike `decodeURIComponent`, this accepts a stray percent sign.
+  return name.startsWith(ESCAPE) ? new URLSearchParams(`name=${name.slice(ESCAPE.length)}`).get("name") : name;
+}
+
+const toPath = (segments) => agent.contentPath + segments.map(encodeSegment).join("/");
 
 /** Return the current route, and replace old and short addresses by the usual ones. */
 function readRoute() {
@@ -9,12 +28,14 @@ function readRoute() {
   const parts = path
     .replace(/^(_default(\/|$))?(~default(\/|$))?/, "")
     .split("/")
-    .map(decodeURIComponent);
+    .map(decodeSegment);
   const datacenter = (parts.join() !== "settings" && parts.shift()) || agent.datacenter;
   const segments = parts[0] ? parts : ["services"];
   const usualPath = toPath([datacenter, ...segments]);
-  if (usualPath !== location.pathname) history.replaceState(null, "", usualPath + location.search);
-  return { datacenter, segments, params: new URLSearchParams(location.search) };
+  if (usualPath !== location.pathname) history.replaceState(history.state, "", usualPath + location.search);
+  const params = new URLSearchParams(location.search);
+  for (const key of history.state?.selected ?? []) params.append("selected", key);
+  return { datacenter, segments, params };
 }
 
 export const CALLBACK_PATH = `${agent.contentPath}oidc/callback`;
@@ -52,14 +73,9 @@ export const link = (...segments) => toPath([route.value.datacenter, ...segments
 /** Return the address of a page in any datacenter. */
 export const linkIn = (datacenter, ...segments) => toPath([datacenter, ...segments]);
 
-/** Return whether browser and agent accept the name in a path, and leave it unchanged. */
-export const fitsInPath = (name) => !/^\/|\/\/|(^|\/)\.\.?(\/|$)|(?! )[\p{C}\p{Z}]/u.test(name);
-
-/** Return the address of a key or directory. */
-export function keyLink(key) {
-  if (!fitsInPath(key)) return `${link("kv")}?${new URLSearchParams({ key })}`;
-  return link("kv", ...key.split("/")) + (key && !key.endsWith("/") ? "/edit" : "");
-}
+/** Return the address of a key or directory. A name that ends with a slash means the directory, unless `isKey` is set. */
+export const keyLink = (key, isKey = key !== "" && !key.endsWith("/")) =>
+  link("kv", ...key.split("/"), ...(isKey ? ["edit"] : []));
 
 /**
  * Return the address with changed query parameters. Empty values remove a parameter.
@@ -76,7 +92,9 @@ export function withParams(changes, address = location.href) {
 
 /** Change query parameters without a new entry in the history. */
 export function setParams(changes) {
-  history.replaceState(null, "", withParams(changes));
+  const { selected = route.value.params.getAll("selected") } = changes;
+  const fits = encodeURIComponent(selected.join("&selected=")).length <= MAX_SELECTION_LENGTH;
+  history.replaceState(fits ? null : { selected }, "", withParams({ ...changes, selected: fits ? selected : [] }));
   route.set(readRoute());
 }
 
@@ -147,5 +165,15 @@ function handleKey(event) {
   scope.handlers[name]();
 }
 
+/** Ignore a second click or a repeated key on a button. The first one may have put a different button there. */
+function ignoreRepetition(event) {
+  const isRepeated =
+    event.type === "click" ? event.detail > 1 && event.target.closest(".button") : event.repeat && event.key === "Enter";
+  if (!isRepeated || event.target.matches("textarea")) return;
+  event.preventDefault();
+  event.stopPropagation();
+}
+
+for (const type of ["click", "keydown"]) addEventListener(type, ignoreRepetition, { capture: true });
 addEventListener("keydown", handleKey);
 for (const type of ["pointermove", "pointerdown", "wheel", "keydown"]) addEventListener(type, recordActivity, { passive: true });

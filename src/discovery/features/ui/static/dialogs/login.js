@@ -1,14 +1,15 @@
 /** @file Login with a token or at an identity provider, and logout. */
 import { closeDialog, Dialog, showText } from "../components/dialog.js";
-import { logOutOtherTabs, read, request, send, setToken, token, useLoad } from "../core/api.js";
+import { read, request, send, useLoad } from "../core/api.js";
 import { html, staysLoggedIn, useState } from "../core/html.js";
 import { CALLBACK_PATH, confirmDiscard, PENDING_LOGIN_ITEM } from "../core/router.js";
+import { logOut, setToken, token } from "../core/session.js";
 
 function switchToken(secret, remember) {
   if (!confirmDiscard()) return;
   closeDialog();
-  if (secret) staysLoggedIn.set(remember ? "on" : "off");
-  else logOutOtherTabs();
+  if (!secret) return logOut();
+  staysLoggedIn.set(remember ? "on" : "off");
   setToken(secret, remember);
 }
 

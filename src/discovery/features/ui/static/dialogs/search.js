@@ -1,7 +1,7 @@
 /** @file Search for services, nodes, keys and actions. */
-import { readOnlyReason, rule, useMissingRule } from "../components/actions.js";
+import { rule, useMissingRule, useReadOnlyReason } from "../components/actions.js";
 import { attempt, closeDialog, Dialog } from "../components/dialog.js";
-import { ErrorNotice, Shape } from "../components/page.js";
+import { ErrorNotice, FilterNotice, Shape } from "../components/page.js";
 import { renderShare } from "../components/summaries.js";
 import { read, useKeySearch, useLoad } from "../core/api.js";
 import { toSummaryRow } from "../core/health.js";
@@ -45,7 +45,7 @@ function rank(results, text) {
 function useActionResults(catalog, text) {
   const [, verb = "deregister", id] = /^(?:(deregister|drain) +)?(.*)$/s.exec(text);
   const services = catalog.filter(({ kind, name }) => kind === "Service" && id.startsWith(name.toLowerCase()));
-  const service = readOnlyReason.value ? "" : services.at(-1)?.name;
+  const service = useReadOnlyReason() ? "" : services.at(-1)?.name;
   const missing = useMissingRule(service ? [rule("service", service)] : []);
   const { data } = useLoad(service, async () => {
     const actions = await import("../actions/instances.js");
@@ -71,6 +71,7 @@ function useResults(text) {
   return {
     results: [...found.slice(0, MAX_RESULTS), ...actions],
     failed: catalog.error ? catalog : keys,
+    filtered: catalog.isFiltered ? catalog : keys,
     isComplete: catalog.data && keys.data?.text === text,
   };
 }
@@ -78,7 +79,7 @@ function useResults(text) {
 export function Search() {
   const [text, setText] = useState("");
   const [cursor, setCursor] = useState(0);
-  const { results, failed, isComplete } = useResults(text.trim().toLowerCase());
+  const { results, failed, filtered, isComplete } = useResults(text.trim().toLowerCase());
 
   function handleKey(event) {
     const step = { ArrowDown: 1, ArrowUp: -1, Enter: 0 }[event.key];
@@ -103,6 +104,7 @@ export function Search() {
       <div id="results" role="listbox" aria-label="Results">${results.map(renderResult)}</div>
       ${isComplete && !results.length && html`<p class="quiet">Nothing matches.</p>`}
       <${ErrorNotice} query=${failed} />
+      <${FilterNotice} query=${filtered} isPart />
       <div class="buttons"><button class="link" onClick=${closeDialog}>Close</button></div>
     <//>`;
 }

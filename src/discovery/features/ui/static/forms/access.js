@@ -1,6 +1,7 @@
 /** @file Forms for tokens, policies and roles. */
 import { CloseButton, Code, Dialog, openDialog } from "../components/dialog.js";
 import { path, read, send, useLoad } from "../core/api.js";
+import { unique } from "../core/format.js";
 import { listGrants } from "../core/grants.js";
 import { html } from "../core/html.js";
 import { route } from "../core/router.js";
@@ -67,8 +68,8 @@ function Identities({ bind, isLocal }) {
 function TokenFields({ draft, onChange, isNew }) {
   const bind = bindFields(draft, onChange);
   const lifetime = html`
-    <${Text} label="Expires after" placeholder="Never. Or from 1m to 24h, such as 1h30m" pattern="([0-9.]+[hms])+"
-      title="A duration from 1m to 24h, such as 1h30m." ...${bind("ExpirationTTL")} />
+    <${Text} label="Expires after" placeholder="Never. Or a duration, such as 1h30m or 90d" pattern="([0-9.]+[dhms])+"
+      title="A duration, such as 1h30m or 90d." ...${bind("ExpirationTTL")} />
     <${Checkbox} label="Local: valid only in ${route.value.datacenter}" ...${bind("Local")} />`;
   return html`
     <div class="inputs">
@@ -125,8 +126,41 @@ const Secret = ({ token }) => html`
     <${CloseButton} />
   <//>`;
 
-/** Open the form for the object with this ID, or for a new one. */
-export async function editObject(kind, id) {
+const CAUSES = { Rules: /ACL rules|^line \d/, "Expires after": /Expiration|duration/, Name: /invalid Name|with Name/ };
+
+/** Replace days, which the API does not have, by hours. */
+const toApiDuration = (text) => text?.replace(/([\d.]+)d/g, (_, days) => `${days * 24}h`);
+
+/** Return a random UUID. `crypto.randomUUID` is not available on pages without TLS. */
+function createUuid() {
+  const digits = [...crypto.getRandomValues(new Uint8Array(16))].map((byte) => byte.toString(16).padStart(2, "0")).join("");
+  return digits.replace(/(.{8})(.{4})(.{4})(.{4})/, "$1-$2-$3-$4-");
+}
+
+/** Create an object, or return the one that an earlier attempt has created. Tokens have no name, so the form chooses the ID. */
+async function create(kind, object) {
+  try {
+    return await send("PUT", `acl/${kind}`, object);
+  } catch (error) {
+    if (!/already exists|AccessorID is already in use/.test(error.message)) throw error;
+    const stored = await send("GET", kind === "token" ? `acl/token/${object.AccessorID}` : path`acl/${kind}/name/${object.Name}`);
+    // The servers sort links, and remove duplicates.
+    const toText = (each) =>
+      JSON.stringify([
+        unique(describe({ ...each, ID: "", Rules: "" }))
+          .filter(Boolean)
+          .sort(),
+        each.Rules ?? "",
+      ]);
+    if (toText(stored) === toText(object)) return stored;
+    if (kind === "token") throw new Error("The first attempt has created this token with other values. Delete it from the list.");
+    throw Object.assign(error, { status: 409 });
+  }
+}
+
+/** Open the form for the object with this ID, or for a new one. `warnings` are those of its last write. */
+export async function editObject(kind, id, warnings) {
+  const newId = kind === "token" && !id ? { AccessorID: createUuid() } : {};
   const target = id ? path`acl/${kind}/${id}` : `acl/${kind}`;
   async function readStored() {
     const stored = await send("GET", target).catch((error) => {
@@ -138,13 +172,13 @@ export async function editObject(kind, id) {
   const original = id && (await readStored());
   const toFields = (draft) => ({
     ...draft,
-    ExpirationTTL: draft.ExpirationTTL || undefined,
+    ExpirationTTL: toApiDuration(draft.ExpirationTTL) || undefined,
     Rules: draft.Rules && restoreLineEnds(original?.Rules, draft.Rules),
   });
   async function prepare(fields) {
     const stored = id && (await readStored());
-    const next = { ...stored, ...fields };
-    return { stored, next, write: () => (stored ? replace(stored, next) : send("PUT", target, next)) };
+    const next = { ...newId, ...stored, ...fields };
+    return { stored, next, write: () => (stored ? replace(stored, next) : create(kind, next)) };
   }
   const replace = (stored, next) =>
     send("PUT", `${target}?cas=${stored.ModifyIndex}`, next).catch((error) => {
@@ -161,6 +195,9 @@ export async function editObject(kind, id) {
     toFields,
     prepare,
     describe,
+    causes: CAUSES,
+    warnings,
+    onWarned: kind === "policy" && ((policy, texts) => editObject(kind, policy.ID, texts)),
     onSaved: (token) => kind === "token" && !id && openDialog(Secret, { token }),
   });
 }

@@ -1,6 +1,6 @@
 /** @file Fields of forms. Each has `label`, `value` and `onChange(value)`. */
 import { capitalize } from "../core/format.js";
-import { html, useLayoutEffect, useRef } from "../core/html.js";
+import { html, Store, useLayoutEffect, useRef, useStore } from "../core/html.js";
 
 /** Return a function that returns `value` and `onChange` for a field of the object. */
 export const bindFields = (object, onChange) => (field) => ({
@@ -8,13 +8,38 @@ export const bindFields = (object, onChange) => (field) => ({
   onChange: (value) => onChange({ ...object, [field]: value }),
 });
 
+/**
+ * What the servers have said about a field of the open form.
+ * @type {Store<{label?: string, texts?: string[], state?: string}>}
+ */
+export const fieldReport = new Store({});
+
+/** Text area with line numbers. Those that `remarks` name, as in "line 12", are marked. Other properties go to the input. */
+export function NumberedText({ value, remarks = [], inputRef, ...props }) {
+  const named = new Set(remarks.map((text) => Number(/\bline (\d+)/.exec(text)?.[1])));
+  const renderNumber = (_, position) =>
+    html`${named.has(position + 1) ? html`<mark>${position + 1}</mark>` : position + 1}${"\n"}`;
+  const scroll = ({ target }) => (target.previousElementSibling.scrollTop = target.scrollTop);
+  return html`
+    <div class="numbered">
+      <pre aria-hidden="true">${value.split("\n").map(renderNumber)}</pre>
+      <textarea ref=${inputRef} wrap="off" value=${value} onScroll=${scroll} ...${props} />
+    </div>`;
+}
+
 /** Text field. With `hidesLabel`, the label appears only as the placeholder. Other properties go to the input. */
-export const Text = ({ label, value = "", onChange, isLong, hidesLabel, ...props }) => html`
-  <label class="field">
-    ${!hidesLabel && label}
-    <${isLong ? "textarea" : "input"} aria-label=${label} placeholder=${hidesLabel ? label : undefined} spellcheck=${false}
-      autocapitalize="off" value=${value} onInput=${(event) => onChange(event.target.value)} ...${props} />
-  </label>`;
+export function Text({ label, value = "", onChange, isLong, hidesLabel, ...props }) {
+  const report = useStore(fieldReport);
+  const texts = report.label === label ? report.texts : [];
+  return html`
+    <label class="field">
+      ${!hidesLabel && label}
+      <${isLong ? NumberedText : "input"} aria-label=${label} placeholder=${hidesLabel ? label : undefined} spellcheck=${false}
+        autocapitalize="off" value=${value} onInput=${(event) => onChange(event.target.value)} ...${props}
+        aria-invalid=${texts.length > 0 && report.state === "critical"} ...${isLong && { remarks: texts }} />
+      ${texts.map((text) => html`<p class=${report.state} role="alert">${text}</p>`)}
+    </label>`;
+}
 
 /** Choice of one of `options`, which has the labels by value. */
 export const Choice = ({ label, value, onChange, options, hidesLabel }) => html`

@@ -4,6 +4,7 @@ const MAX_EDITS = 1000;
 const CONTEXT_LINES = 8;
 export const LINE_END = /\r\n?|\n/g;
 const END_NAMES = { "\r\n": "CRLF", "\r": "CR", "\n": "LF" };
+const WORDS = /[\p{L}\p{N}]+|./gsu;
 const BYTE_ORDER_MARK = "\ufeff";
 
 /**
@@ -55,12 +56,18 @@ function estimateEdits(before, after) {
   return { deleted: [...before.keys()].filter((x) => !kept.has(x)), added };
 }
 
-/** Return the positions of the deleted and added lines. Of equal lines, those count as untouched that have kept their place. */
-function findEdits(before, after) {
+/** Return how many items are equal at the start and at the end of two lists. */
+function measureCommonEnds(before, after) {
   const shorter = Math.min(before.length, after.length);
   let [start, end] = [0, 0];
   while (start < shorter && before[start] === after[start]) start++;
   while (start + end < shorter && before.at(-1 - end) === after.at(-1 - end)) end++;
+  return [start, end];
+}
+
+/** Return the positions of the deleted and added lines. Of equal lines, those count as untouched that have kept their place. */
+function findEdits(before, after) {
+  const [start, end] = measureCommonEnds(before, after);
   const [old, draft] = [before, after].map((lines) => lines.slice(start, lines.length - end));
   let { deleted, added } = findFewestEdits(old, draft) ?? estimateEdits(old, draft);
   const replaced = [...old.keys()].filter((x) => old[x] !== draft[x]);
@@ -109,6 +116,21 @@ function omitDistant(lines) {
   return lines.flatMap((line, position) => (isNear[position] ? line : isNear[position - 1] ? { label: "…", text: "" } : []));
 }
 
+/** Set `changed` of the lines that replace each other to the start and end of the part in which they differ. */
+function markChanges(lines) {
+  const kinds = lines.map(({ kind = " " }) => kind[0]).join("");
+  for (const { index, 1: deleted, 2: added } of kinds.matchAll(/(d+)(a*)/g)) {
+    for (let offset = 0; offset < deleted.length && added.length === deleted.length; offset++) {
+      const pair = [lines[index + offset], lines[index + deleted.length + offset]];
+      const [old, draft] = pair.map(({ text }) => text.match(WORDS) ?? []);
+      const [start, end] = measureCommonEnds(old, draft);
+      const [head, tail] = [old.slice(0, start), old.slice(old.length - end)].map((words) => words.join("").length);
+      if (head || tail) for (const line of pair) line.changed = [head, line.text.length - tail];
+    }
+  }
+  return lines;
+}
+
 /** Return the lines to show, and how many of them change. If only the end of a line differs, its `remark` names that. */
 export function compareTexts(oldText, newText) {
   const [before, after] = [oldText, newText].map((text) => (text ? text.split(LINE_END) : []));
@@ -129,5 +151,5 @@ export function compareTexts(oldText, newText) {
       changedEnds++;
     } else lines.push({ label: ++y, text: before[x++] });
   }
-  return { lines: omitDistant(lines), changes: Math.max(deleted.size, added.size) + changedEnds };
+  return { lines: omitDistant(markChanges(lines)), changes: Math.max(deleted.size, added.size) + changedEnds };
 }

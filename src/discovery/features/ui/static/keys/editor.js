@@ -1,15 +1,16 @@
 /** @file Editing and rollback of a value: text, review of the changed lines, and saving with compare-and-set. */
-import { Actions, Button, rule } from "../components/actions.js";
-import { notify } from "../components/dialog.js";
+import { Button, rule } from "../components/actions.js";
+import { reportDone, ReviewButtons, useWrite, WriteError } from "../components/write.js";
 import { count } from "../core/format.js";
 import { html, useLayoutEffect, useMemo, useRef, useState } from "../core/html.js";
 import { confirmDiscard, unsavedPage, useUnsavedWarning } from "../core/router.js";
 import { restoreLineEnds, toDraft } from "./diff.js";
 import { KeyHeader, Lines } from "./lines.js";
-import { isFolder, readEntries, writeEntry } from "./requests.js";
+import { hasSameContent, replaceEntry } from "./requests.js";
 import { compareValues, describeValue, toBase64 } from "./values.js";
 
-function Draft({ name, text, onName, onText, onReview, onCancel }) {
+/** `theirs` has the lines of the version that another client has written. */
+function Draft({ name, text, theirs, onName, onText, onReview, onCancel }) {
   const nameInput = useRef(null);
   const textInput = useRef(null);
   useLayoutEffect(() => (nameInput.current ?? textInput.current).focus(), []);
@@ -31,8 +32,14 @@ function Draft({ name, text, onName, onText, onReview, onCancel }) {
       <${Button} label="Review" kind="main" run=${review} />
     <//>
     ${onName ? nameField : html`<p class="details">Nothing is saved before you have reviewed it (Ctrl+Enter).</p>`}
-    <textarea ref=${textInput} aria-label="Value" spellcheck=${false} autocapitalize="off" value=${text}
-      onInput=${(event) => onText(event.target.value)} onKeyDown=${handleKey} />`;
+    <div class="versions draft">
+      ${theirs && html`<div><h2>Stored version, by another client</h2><${Lines} lines=${theirs} /></div>`}
+      <div>
+        ${theirs && html`<h2>Your version</h2>`}
+        <textarea ref=${textInput} aria-label="Value" spellcheck=${false} autocapitalize="off" value=${text}
+          onInput=${(event) => onText(event.target.value)} onKeyDown=${handleKey} />
+      </div>
+    </div>`;
 }
 
 const Conflict = ({ stored, exists, lines }) => html`
@@ -45,89 +52,102 @@ const Conflict = ({ stored, exists, lines }) => html`
   </div>`;
 
 /** Changed lines between the stored value and `value`, in Base64. The children are further remarks. */
-function Review({ name, stored, value, conflict, verb, backLabel, onBack, onSave, children }) {
+function Review({ target: { base, stored, conflict, write }, value, children, ...buttons }) {
   const next = useMemo(() => describeValue(value), [value]);
   const { lines, changes } = useMemo(() => compareValues(stored, next), [stored, next]);
-  // After a conflict the safe button has the focus, so that a repeated key press overwrites nothing.
-  useLayoutEffect(() => {
-    /** @type {HTMLElement} */ (document.querySelector(conflict ? ".value .button" : ".value .main"))?.focus();
-  }, [conflict]);
-  const save = { label: conflict ? "Overwrite" : verb, kind: conflict ? "danger" : "main", run: onSave };
   const changedLines = html`
     <p class="details">
       ${count(changes, "line changes", "lines change")}. The value is saved only if the key has not changed since you opened it.
       ${stored.format === "JSON" && next.format !== "JSON" && html`<b class="warning">It is no longer valid JSON.</b>`}
     </p>
     ${lines.length > 0 && html`<${Lines} lines=${lines} />`}`;
+  const lock = html`
+    <p class="rollback warning"><b>This key is locked.</b> Session ${base.Session} holds the lock, and keeps it.</p>`;
   return html`
-    <${KeyHeader} name=${name}>
-      <${Button} label=${backLabel} shortcut="Escape" run=${onBack} />
-      <${Actions} actions=${[save]} needs=${[rule("key", name)]} />
+    <${KeyHeader} name=${base.Key}>
+      <${ReviewButtons} write=${write} conflict=${conflict} needs=${[rule("key", base.Key)]} ...${buttons} />
     <//>
-    ${children}
+    <${WriteError} error=${write.error} />
+    ${children}${base.Session && lock}
     ${conflict ? html`<${Conflict} stored=${stored} exists=${conflict.ModifyIndex} lines=${lines} />` : changedLines}`;
 }
 
-/** Return the entry that a write replaces, its value, and the function that writes. After a conflict, that is the new entry. */
-function useConditionalWrite(entry, name, onSaved) {
+/**
+ * Return the entry that a write replaces (`base`), its value, and `save(content)`, which returns whether it has succeeded.
+ * After a conflict, `base` is the entry of the other client.
+ */
+function useTarget(entry, name) {
   const [original] = useState(entry);
   const [found, setFound] = useState(undefined);
-  const conflict = found?.Key === name ? found : undefined;
-  const base = conflict ?? original;
-  const stored = useMemo(() => describeValue(base.Value), [base]);
-  const saving = useRef(null);
-  async function write(content) {
-    if (await writeEntry({ ...base, Key: name, ...content })) onSaved();
-    else setFound((await readEntries(name))[0] ?? { Key: name, Flags: base.Flags });
+  const base = found?.Key === name ? found : { ...original, Key: name };
+  const stored = useMemo(() => describeValue(base.Value), [base.Value]);
+  async function save(content) {
+    const other = await replaceEntry(base, content);
+    // The new index is unknown. After a wrong one, `replaceEntry` compares the content.
+    setFound(other ? { ...other, isConflict: true } : { ...base, ...content, ModifyIndex: 1, isConflict: false });
+    return !other;
   }
-  const save = (content) => (saving.current ??= write(content).finally(() => (saving.current = null)));
-  return { base, stored, conflict, save };
+  return { base, stored, conflict: base.isConflict && base, write: useWrite(), save };
 }
 
-/** Editor for `entry`. If its key is a directory, the user names a new key. `onClose` receives the name after saving. */
-export function Editor({ entry, onClose }) {
+/** Editor for `entry`. With `isNew`, its key is a directory, and the user names a key. `onClose` receives the saved name. */
+export function Editor({ entry, isNew, onClose }) {
   const [name, setName] = useState(entry.Key);
-  const { stored, conflict, save } = useConditionalWrite(entry, name, () => {
-    notify("Saved.");
-    close(name);
-  });
+  const target = useTarget(entry, name);
+  const { base, stored, conflict, write } = target;
   const [draft, setDraft] = useState(() => toDraft(stored.text));
   const [isReviewing, setReviewing] = useState(false);
   const value = useMemo(
     () => isReviewing && toBase64(new TextEncoder().encode(restoreLineEnds(stored.text, draft))),
     [isReviewing, stored, draft],
   );
+  const latest = useRef(undefined);
+  latest.current = { name, draft };
   useUnsavedWarning(stored.text === undefined || draft !== toDraft(stored.text));
 
   function close(savedName) {
     unsavedPage.set("");
     onClose(savedName);
   }
+  async function save(warnings) {
+    const isSame = base.ModifyIndex && hasSameContent(base, { ...base, Value: value });
+    if (!(await target.save({ Value: value }))) {
+      if (!write.isOpen()) throw new Error(`${name} is not saved, because another client has changed it.`);
+      return setReviewing(true);
+    }
+    const hasContinued = latest.current.draft !== draft || latest.current.name !== name;
+    if (!hasContinued && write.isOpen()) close(name);
+    const result = isSame ? "Nothing has changed, so nothing was written." : "Saved.";
+    return reportDone(hasContinued ? `${result} Your later changes are not saved yet.` : result, warnings);
+  }
   if (isReviewing) {
     return html`
-      <${Review} ...${{ name, stored, value, conflict }} verb="Save" backLabel="Continue editing"
-        onBack=${() => setReviewing(false)} onSave=${() => save({ Value: value })} />`;
+      <${Review} target=${target} value=${value} verb="Save" backLabel="Continue editing" onBack=${() => setReviewing(false)}
+        onSave=${save} />`;
   }
   return html`
-    <${Draft} name=${name} text=${draft} onName=${isFolder(entry.Key) && setName} onText=${setDraft}
-      onReview=${() => setReviewing(true)} onCancel=${() => confirmDiscard() && close()} />`;
+    <${Draft} name=${name} text=${draft} theirs=${conflict?.ModifyIndex && stored.lines} onName=${isNew && setName}
+      onText=${setDraft} onReview=${() => setReviewing(true)} onCancel=${() => confirmDiscard() && close()} />
+    ${write.isRunning && html`<p role="status">Saving the version that you reviewed…</p>`}
+    <${WriteError} error=${write.error} />`;
 }
 
 function describeRollback({ ModifyIndex: exists, Flags: present = "0", Session: session }, flags) {
   if (!exists) return `The key is created again, with flags ${flags} and without a lock.`;
-  const lock = session ? html`<b class="warning">Session ${session} holds the lock, and keeps it.</b>` : "The key has no lock.";
-  return html`${present === flags ? `The flags stay ${flags}.` : `The flags change from ${present} to ${flags}.`} ${lock}`;
+  const change = present === flags ? `The flags stay ${flags}.` : `The flags change from ${present} to ${flags}.`;
+  return session ? change : `${change} The key has no lock.`;
 }
 
 /** Review that replaces `entry` by the exact `Value` and `Flags` of `version`, whose `title` names it. */
 export function Rollback({ entry, version: { Value, Flags, title }, onClose }) {
-  const { base, stored, conflict, save } = useConditionalWrite(entry, entry.Key, () => {
-    notify("Restored.");
+  const target = useTarget(entry, entry.Key);
+  async function save(warnings) {
+    if (!(await target.save({ Value, Flags }))) return;
     onClose();
-  });
+    reportDone("Restored.", warnings);
+  }
   return html`
-    <${Review} name=${entry.Key} ...${{ stored, conflict }} value=${Value} verb="Roll back" backLabel="Cancel"
-      onBack=${onClose} onSave=${() => save({ Value, Flags })}>
-      <p class="rollback">This restores ${title}. ${describeRollback(base, Flags)}</p>
+    <${Review} target=${target} value=${Value} verb="Roll back" backLabel="Cancel" onBack=${onClose} onSave=${save}>
+      <p class="rollback">This restores ${title}. ${describeRollback(target.base, Flags)}</p>
     <//>`;
 }

@@ -15,14 +15,14 @@ export function KeyHeader({ name, children }) {
     </header>`;
 }
 
-function renderLine({ label, kind, text, remark }) {
+function renderText(text, changed) {
+  if (changed) return html`${text.slice(0, changed[0])}<mark>${text.slice(...changed)}</mark>${text.slice(changed[1])}`;
   const property = /^\s*"[^"]*"(?=:)/.exec(text)?.[0] ?? "";
-  const note = remark && html`<kbd>${remark}</kbd>`;
-  return html`
-    <div class=${kind} data-label=${label}>
-      <span>${property && html`<span class="property">${property}</span>`}${text.slice(property.length)}${note}</span>
-    </div>`;
+  return html`${property && html`<span class="property">${property}</span>`}${text.slice(property.length)}`;
 }
+
+const renderLine = ({ label, kind, text, changed, remark }) => html`
+  <div class=${kind} data-label=${label}><span>${renderText(text, changed)}${remark && html`<kbd>${remark}</kbd>`}</span></div>`;
 
 export function Lines({ lines }) {
   const [limit, setLimit] = useState(PAGE_LINES);

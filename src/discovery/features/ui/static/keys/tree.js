@@ -31,11 +31,11 @@ function listMatches({ Matches = [], Truncated }) {
   });
 }
 
-function SearchResults({ result, scope, current }) {
+function SearchResults({ result, scope, current, onCursor }) {
   const items = useMemo(() => listMatches(result), [result.Matches]);
   function renderRow({ key, caption, text, InName, Excerpt = "" }) {
     if (caption) return html`<h2>${text}</h2>`;
-    const href = withParams({ filter: result.text, below: `/${scope}` }, keyLink(key));
+    const href = withParams({ filter: result.text, below: `/${scope}` }, keyLink(key, true));
     return html`
       <a class="name cut" href=${href} aria-current=${key === current && "page"}>
         ${highlight(key, result.text)}
@@ -43,33 +43,35 @@ function SearchResults({ result, scope, current }) {
       </a>`;
   }
   return html`
-    <${List} items=${items} label="Results" kind="key" view=${result.text} renderRow=${renderRow}>
+    <${List} items=${items} label="Results" kind="key" view=${result.text} renderRow=${renderRow} onCursor=${onCursor}>
       <${Empty} text="No name or value${scope && ` below ${scope}`} contains this text." />
     <//>`;
 }
 
-function FolderContent({ names, folder, current }) {
+function FolderContent({ names, folder, current, onCursor }) {
   const items = useMemo(() => {
-    const children = (names ?? []).filter((key) => key !== folder).map((key) => ({ key, text: key.slice(folder.length) }));
+    const children = (names ?? [])
+      .filter((key) => key !== folder)
+      .map((key) => ({ key, text: key.slice(folder.length), isTree: isFolder(key) }));
     const parent = folder
-      ? [{ key: parentFolder(folder), text: `Up to ${parentFolder(folder) || "all keys"}`, kind: "quiet" }]
+      ? [{ key: parentFolder(folder), text: `Up to ${parentFolder(folder) || "all keys"}`, isParent: true }]
       : [];
     return [...parent, ...children.filter(({ key }) => isFolder(key)), ...children.filter(({ key }) => !isFolder(key))];
   }, [names]);
-  const renderRow = ({ key, text, kind = "" }) => html`
-    <a class="name cut ${kind}" href=${keyLink(key)} aria-current=${key === current && "page"}>${text}</a>`;
-  return html`<${List} items=${items} label="Keys" kind="key" renderRow=${renderRow} />`;
+  const renderRow = ({ key, text, isParent }) => html`
+    <a class="name cut ${isParent ? "quiet" : ""}" href=${keyLink(key)} aria-current=${key === current && "page"}>${text}</a>`;
+  return html`<${List} items=${items} label="Keys" kind="key" renderRow=${renderRow} onCursor=${onCursor} />`;
 }
 
 /** `listing` is the query for the directory. The parameter `below` preserves the scope of a search while a result is open. */
-export function Tree({ folder, current, listing, params }) {
+export function Tree({ folder, current, listing, params, onCursor }) {
   const filter = params.get("filter") ?? "";
   const scope = params.get("below")?.slice(1) ?? folder;
   const search = useKeySearch(filter, scope, MAX_MATCHES);
   const renderData = (data) =>
     filter
-      ? html`<${SearchResults} result=${data} scope=${scope} current=${current} />`
-      : html`<${FolderContent} names=${data} folder=${folder} current=${current} />`;
+      ? html`<${SearchResults} result=${data} scope=${scope} current=${current} onCursor=${onCursor} />`
+      : html`<${FolderContent} names=${data} folder=${folder} current=${current} onCursor=${onCursor} />`;
   return html`
     <section class="tree">
       <${FilterInput} label="Search names and values${scope && ` in ${scope}`}" />

@@ -64,6 +64,10 @@ export function describeValue(base64) {
 
 /** Return the changed lines between two results of `describeValue`. Binary values are compared in hexadecimal. */
 export function compareValues(before, after) {
-  const toText = ({ text, lines }) => text ?? lines.map((line) => line.text).join("\n");
+  const toShown = ({ lines }) => lines.map((line) => line.text).join("\n");
+  const isCompact = ({ format, text }) => format === "JSON" && !/[\r\n]/.test(text.trim());
+  // Compact JSON is compared as it is shown, unless that would hide the difference.
+  const isIndented = isCompact(before) && isCompact(after) && toShown(before) !== toShown(after);
+  const toText = (value) => (isIndented ? toShown(value) : (value.text ?? toShown(value)));
   return compareTexts(toText(before), toText(after));
 }

@@ -4,6 +4,7 @@ import { Actions, rule, useMissingRule } from "../components/actions.js";
 import { List } from "../components/list.js";
 import { Columns, Empty, Facts, FilterInput, Headline, Loaded, loginOr, Tabs } from "../components/page.js";
 import { path, read, useLoad, useWatch } from "../core/api.js";
+import { filterRows } from "../core/filter.js";
 import { capitalize, count } from "../core/format.js";
 import { listGrants } from "../core/grants.js";
 import { agent, html } from "../core/html.js";
@@ -45,7 +46,7 @@ function Details({ kind, row: { key, name, object } }) {
   );
   const actions = [
     { label: "Edit", shortcut: "e", run: () => editObject(kind, key) },
-    { label: "Delete", shortcut: "Delete", run: () => deleteObject(kind, key, name) },
+    { label: "Delete", shortcut: "Delete", run: () => deleteObject(kind, object, name) },
   ];
   return html`
     <${Loaded} query=${query} isPart>${(details) => html`<${Facts} facts=${listFacts(details ?? object)} />`}<//>
@@ -55,7 +56,10 @@ function Details({ kind, row: { key, name, object } }) {
 function AccessView({ tab, id, rows, filter }) {
   const kind = KINDS[tab];
   const opened = rows.find((row) => row.key === id);
-  const items = rows.filter((row) => `${row.name} ${row.remark} ${row.key}`.toLowerCase().includes(filter));
+  const items = filterRows(
+    rows.map((row) => ({ ...row, texts: [row.name, row.remark, row.key] })),
+    filter,
+  );
   const create = { label: `New ${kind}`, shortcut: "n", kind: "main", run: () => editObject(kind) };
   const side = opened
     ? html`<${Details} kind=${kind} row=${opened} />`
@@ -94,7 +98,7 @@ export default function Access({ segments: [requested, id], params }) {
   if (!agent.hasAcls) return html`<${Headline} title="Access" text="ACLs are disabled.">Set acl.enabled to enable them.<//>`;
   const refusal = loginOr(`the ${tab}`, { text: `This page needs ${missing}.` });
   if (missing) return html`<${Headline} title="Access" ...${refusal} /><${Empty} needs=${missing} />`;
-  const filter = (params.get("filter") ?? "").toLowerCase();
+  const filter = params.get("filter");
   const toRows = (objects) => objects.map(toRow).sort((a, b) => a.name.localeCompare(b.name));
   return html`
     <${Loaded} query=${query}>

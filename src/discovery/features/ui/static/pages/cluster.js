@@ -14,8 +14,14 @@ import { link } from "../core/router.js";
 
 await loadStyle(import.meta.resolve("../cluster/cluster.css"));
 
-function ClusterHeadline({ leader, servers: allServers, voters, quorum, tolerance, lastContact }) {
+function ClusterHeadline({ leader, servers: allServers, voters, quorum, tolerance, lastContact, ...known }) {
   const servers = count(voters.length, "server");
+  if (!known.hasConfiguration || (!leader && !known.isLeaderless)) {
+    return html`
+      <${Headline} title="Cluster" bold=${known.hasConfiguration ? "The leader is not responding." : "No server is responding."}>
+        The state of the cluster is unknown, and writes may fail. The list shows what gossip knows about the servers.
+      <//>`;
+  }
   if (!leader) {
     const answering = voters.filter((server) => server.answers).length;
     const share = `${answering < quorum ? "" : "At most "}${answering} of ${servers}`;

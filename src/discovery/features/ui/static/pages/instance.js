@@ -7,7 +7,7 @@ import { Sidecars } from "../components/sidecar.js";
 import { hostAndPort } from "../core/format.js";
 import { shortReason, statePredicate } from "../core/health.js";
 import { html } from "../core/html.js";
-import { isProxy, READINESS_TYPE, selectServed, useInstances } from "../core/instances.js";
+import { isProxy, READINESS_TYPE, useDnsAnswer, useInstances } from "../core/instances.js";
 import { link } from "../core/router.js";
 
 function listFacts({ node, address, service, tags }) {
@@ -28,6 +28,11 @@ function describeWriter({ hasAgent, checks }) {
   return !hasAgent && ` Its node has no agent${isPod ? ": consul-k8s copies the readiness of its pod" : ""}.`;
 }
 
+function describeDns(instance, dns) {
+  if (!dns?.served) return `Its address is ${instance.address}.`;
+  return `DNS ${dns.served.includes(instance) ? "returns" : "does not return"} its address, ${instance.address}.`;
+}
+
 /** Return the tab for the sidecars of an instance, or for its own settings as a proxy. */
 function listProxyTabs(instance) {
   const { sidecars, state, problem } = instance;
@@ -37,6 +42,8 @@ function listProxyTabs(instance) {
 
 export default function Instance({ segments: [name, ...rest], params }) {
   const [node, id, tab] = rest[0] === "instances" && rest.length > 2 ? rest.slice(1) : rest;
+  const query = useInstances(name);
+  const dns = useDnsAnswer(name, query.data ?? []);
   const heading = {
     title: id,
     bold: id,
@@ -63,7 +70,7 @@ export default function Instance({ segments: [name, ...rest], params }) {
       <${Headline} ...${heading} text=" on ${node} ${statePredicate(instance.state, 1)}."
         actions=${html`<${InstanceActions} instances=${[instance]} />`}>
         ${instance.problem?.OfSidecar && `The reason is “${shortReason(instance.problem)}”. `}
-        Clients are ${selectServed(instances).includes(instance) ? "sent" : "not sent"} to ${instance.address}.
+        ${describeDns(instance, dns)}
         ${describeWriter(instance)}
       <//>
       <${Columns} sideTitle="Addresses and metadata" side=${html`<${Facts} facts=${listFacts(instance)} />`}>
@@ -74,5 +81,5 @@ export default function Instance({ segments: [name, ...rest], params }) {
         <${Parts} slot="instance-tab" id=${current} name=${name} instance=${instance} params=${params} />
       <//>`;
   }
-  return html`<${Loaded} query=${useInstances(name)}>${renderPage}<//>`;
+  return html`<${Loaded} query=${query}>${renderPage}<//>`;
 }

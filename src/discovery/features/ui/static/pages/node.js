@@ -29,24 +29,25 @@ function listInstances({ Node, Services }, checks) {
   return toInstances(Object.values(Services ?? {}).map((Service) => ({ Node, Service, Checks: checksOf(Service) })));
 }
 
-function NodeHeadline({ name, node, checks, instances }) {
+function NodeHeadline({ name, node, checks, instances, isFiltered }) {
   const { state, problem } = evaluateChecks(checks.filter((check) => !check.ServiceID));
   const agentCheck = checks.find((check) => check.CheckID === AGENT_CHECK);
   const hasFailed = agentCheck?.Status === "critical";
   const remark = hasAgent(node, checks) ? "" : " without an agent";
   const condition = problem ? statePredicate(state, 1) : agentCheck ? "is reachable" : `is registered${remark}`;
   const critical = instances.filter((instance) => instance.state === "critical").length;
+  const noun = isFiltered ? "visible instance" : "instance";
   const nodes = [{ key: name, problem: hasFailed ? agentCheck : problem }];
   const more = [{ label: "Run checks now", shortcut: "r", run: () => runChecks(checks) }];
   return html`
     <${Headline} title=${name} bold=${name} parents=${[["Nodes", link("nodes")]]}
       text=" ${hasFailed ? `became unreachable${atTime(agentCheck.StatusChangedAt)}` : condition}."
       actions=${agentCheck && html`<${NodeActions} nodes=${nodes} more=${more} />`}>
-      It has ${count(instances.length, "instance")}${critical > 0 && `, ${number(critical)} critical`}.
+      It has ${count(instances.length, noun)}${critical > 0 && `, ${number(critical)} critical`}.
     <//>`;
 }
 
-function NodeView({ name, tab, catalog, checks, params }) {
+function NodeView({ name, tab, catalog, checks, isFiltered, params }) {
   const instances = useMemo(() => listInstances(catalog, checks), [catalog, checks]);
   const selection = useSelection(instances);
   const tabs = [
@@ -58,7 +59,7 @@ function NodeView({ name, tab, catalog, checks, params }) {
   ];
   const { id: current, filterLabel } = tabs.find(({ id }) => id === tab) ?? tabs[0];
   return html`
-    <${NodeHeadline} name=${name} node=${catalog.Node} checks=${checks} instances=${instances} />
+    <${NodeHeadline} name=${name} node=${catalog.Node} checks=${checks} instances=${instances} isFiltered=${isFiltered} />
     <${Columns} sideTitle="Addresses and metadata" side=${html`<${Facts} facts=${listFacts(catalog.Node)} />`}>
       <${Tabs} tabs=${tabs} current=${current} href=${(id) => link("nodes", name, id)}>
         ${filterLabel && html`<${FilterInput} label=${filterLabel} />`}
@@ -87,8 +88,11 @@ export default function NodePage({ segments: [name, tab], params }) {
   const { checks, catalog } = useNode(name);
   const renderPage = () =>
     catalog.data
-      ? html`<${NodeView} name=${name} tab=${tab} catalog=${catalog.data} checks=${checks.data} params=${params} />`
+      ? html`<${NodeView} name=${name} tab=${tab} catalog=${catalog.data} checks=${checks.data}
+          isFiltered=${catalog.isFiltered} params=${params} />`
       : html`
         <${Headline} title=${name} ...${describeMissing(name, "is not in the catalog")} parents=${[["Nodes", link("nodes")]]} />`;
-  return html`<${Loaded} query=${catalog.data === undefined ? catalog : checks}>${renderPage}<//>`;
+  // Without data, `checks` is what the page waits for. Otherwise, the query with a defect is shown.
+  const isCatalogWorse = checks.data !== undefined && !checks.error && (catalog.error || catalog.isFiltered);
+  return html`<${Loaded} query=${catalog.data === undefined || isCatalogWorse ? catalog : checks}>${renderPage}<//>`;
 }

@@ -14,26 +14,27 @@ const renderRow = (row) => renderSummary(row, link("nodes", row.key), row.addres
 const failsOwnCheck = (row) => row.state === "critical" && !row.problem.ServiceID;
 
 /** Return the headline for the nodes that are unreachable, or else for those that fail a check of their own. */
-function describeNodes(rows, failed) {
+function describeNodes(rows, failed, noun) {
   const { length: total } = rows;
   if (failed.length) {
     const [{ key, problem, since }] = failed;
     const check = failed.length === 1 && problem.Name ? `the check “${problem.Name}”` : "a check";
     const event = hasFailedNode(failed[0]) ? "became unreachable" : `failed ${check}`;
     if (failed.length === 1) return { bold: `Node ${key} ${event}`, text: `${atTime(since)}.` };
-    return { bold: `${number(failed.length)} of ${number(total)} nodes ${event}.` };
+    return { bold: `${number(failed.length)} of ${number(total)} ${noun}s ${event}.` };
   }
-  if (total > 1) return { text: `None of the ${number(total)} nodes has failed.` };
-  return total ? { text: "The only node has not failed." } : loginOr("the nodes", { text: "There are no nodes to show." });
+  if (total > 1) return { text: `None of the ${number(total)} ${noun}s has failed.` };
+  return total ? { text: `The only ${noun} has not failed.` } : loginOr("the nodes", { text: "There are no nodes to show." });
 }
 
 export default function Nodes({ params }) {
-  function renderPage({ rows }) {
+  function renderPage({ rows }, { isFiltered }) {
     const failed = rows.filter(rows.some(hasFailedNode) ? hasFailedNode : failsOwnCheck);
     const others = rows.filter((row) => row.state === "critical").length - failed.length;
-    const noun = failed.length ? "other node" : "node";
+    const known = isFiltered ? "visible node" : "node";
+    const noun = failed.length ? `other ${known}` : known;
     return html`
-      <${Headline} title="Nodes" ...${describeNodes(rows, failed)}>
+      <${Headline} title="Nodes" ...${describeNodes(rows, failed, known)}>
         ${rows.length > 0 && `${others ? count(others, `${noun} has`, `${noun}s have`) : `No ${noun} has`} a critical check.`}
       <//>
       <${SummaryList} rows=${rows} params=${params} kind="node" filterLabel="Filter by name, IP or metadata"

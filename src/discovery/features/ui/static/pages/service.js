@@ -7,35 +7,36 @@ import { List, useSelection } from "../components/list.js";
 import { Columns, describeMissing, Empty, Facts, FilterInput, Headline, Loaded, Tabs } from "../components/page.js";
 import { Parts, partTabs } from "../components/parts.js";
 import { path } from "../core/api.js";
+import { filterRows, toTerm } from "../core/filter.js";
 import { count, listNames, number, unique } from "../core/format.js";
-import { filterRows, PROBLEMS, shortReason, statePredicate } from "../core/health.js";
+import { PROBLEMS, shortReason, statePredicate } from "../core/health.js";
 import { agent, html, useMemo } from "../core/html.js";
-import { isHealthy, selectServed, useInstances } from "../core/instances.js";
+import { isHealthy, useDnsAnswer, useInstances } from "../core/instances.js";
 import { link, route, withParams } from "../core/router.js";
 
 const MAX_VALUES = 4;
 
-function describeState(instances, affected) {
+function describeState(instances, affected, noun) {
   const total = instances.length;
-  if (total === 1) return `: the only instance ${statePredicate(instances[0].state, 1)}.`;
-  if (!affected.length) return `: all ${number(total)} instances are passing.`;
-  return `: ${number(affected.length)} of ${number(total)} instances ${statePredicate(affected[0].state, affected.length)}.`;
+  if (total === 1) return `: the only ${noun} ${statePredicate(instances[0].state, 1)}.`;
+  if (!affected.length) return `: all ${number(total)} ${noun}s are passing.`;
+  return `: ${number(affected.length)} of ${number(total)} ${noun}s ${statePredicate(affected[0].state, affected.length)}.`;
 }
 
-function describeClients(instances, affected) {
-  const served = selectServed(instances);
-  if (!served.length) return `Clients ${agent.hasAcls && !instances.length ? "with the same permissions " : ""}get no address.`;
-  const share = `Clients are sent to ${number(served.length)} of ${number(instances.length)}`;
-  if (!served.every(isHealthy)) return `${share}, because the service is below its panic threshold.`;
-  const areOthers = affected.length && !isHealthy(affected[0]) && served.length + affected.length === instances.length;
-  return areOthers ? `Clients are sent to the other ${number(served.length)}.` : `${share}.`;
+function describeDns(instances, { Returned, Instances, Obstacles }) {
+  const share = `DNS returns ${Returned ? number(Returned) : "none"} of ${count(Instances, "instance")}`;
+  const healthy = instances.filter(isHealthy).length;
+  if (Returned > healthy) return `${share}, because the service is below its panic threshold.`;
+  // The page already shows the failed checks.
+  const obstacle = Obstacles.find(({ Cause }) => !/-(check|failed|maintenance)$/.test(Cause));
+  return obstacle ? `${share}: ${obstacle.Reason}.` : `${share}.`;
 }
 
 /** Return what callers in the mesh get, if failed sidecars make that less. */
 function describeMeshClients(instances) {
-  const served = selectServed(instances);
-  const reachable = served.filter(({ sidecars }) => sidecars.some(isHealthy));
-  const hasFailedSidecar = served.some((instance) => isHealthy(instance) && !instance.sidecars.every(isHealthy));
+  const healthy = instances.filter(isHealthy);
+  const reachable = healthy.filter(({ sidecars }) => sidecars.some(isHealthy));
+  const hasFailedSidecar = healthy.some(({ sidecars }) => !sidecars.every(isHealthy));
   return hasFailedSidecar && ` Callers in the mesh reach ${number(reachable.length)}.`;
 }
 
@@ -47,35 +48,34 @@ function DashboardLink({ name }) {
   return href && html`<a href=${href} target="_blank" rel="noreferrer">Open dashboard</a>`;
 }
 
-function ServiceHeadline({ name, instances }) {
+function ServiceHeadline({ name, instances, dns, isFiltered }) {
   const worst = PROBLEMS.find((state) => instances.some((instance) => instance.state === state));
   const affected = instances.filter((instance) => instance.state === worst);
   const reasons = unique(affected.map((instance) => shortReason(instance.problem)));
   const headline = instances.length
-    ? { bold: name, text: describeState(instances, affected) }
+    ? { bold: name, text: describeState(instances, affected, isFiltered ? "visible instance" : "instance") }
     : describeMissing(name, "has no instances");
   return html`
     <${Headline} title=${name} ...${headline} parents=${[["Services", link("services")]]}>
       ${reasons.length === 1 && `The reason is “${reasons[0]}”. `}
-      ${describeClients(instances, affected)}${describeMeshClients(instances)} <${DashboardLink} name=${name} />
+      ${dns && describeDns(instances, dns)}${describeMeshClients(instances)} <${DashboardLink} name=${name} />
     <//>`;
 }
 
 /** Return each value of `field` ("tags" or "meta") with the instances that have it, the most frequent first. */
 function listLabels(instances, field) {
-  const served = new Set(selectServed(instances));
   const pairs = instances.flatMap((instance) => unique(instance[field]).map((text) => ({ text, instance })));
   const labels = [...Map.groupBy(pairs, (pair) => pair.text)].map(([text, group]) => ({
-    key: `${field === "tags" ? "tag" : "meta"}:${text}`,
+    key: toTerm(field === "tags" ? "tag" : "meta", text),
     text,
     ids: group.map(({ instance }) => instance.id),
-    inUse: group.filter(({ instance }) => served.has(instance)).length,
+    healthy: group.filter(({ instance }) => isHealthy(instance)).length,
   }));
   return labels.sort((a, b) => b.ids.length - a.ids.length);
 }
 
-const describeUse = ({ ids, inUse }) =>
-  `on ${ids.length === 1 ? ids[0] : count(ids.length, "instance")}, ${number(inUse)} in use`;
+const describeUse = ({ ids, healthy }) =>
+  `on ${ids.length === 1 ? ids[0] : count(ids.length, "instance")}, ${number(healthy)} healthy`;
 
 /** Return the labels that all instances share, and then the most frequent ones that differ. */
 function renderLabels(instances, field) {
@@ -90,8 +90,8 @@ function renderLabels(instances, field) {
     ${differing.length > MAX_VALUES && `and ${number(differing.length - MAX_VALUES)} more`}`;
 }
 
-function ClientFacts({ name, instances }) {
-  const served = selectServed(instances);
+function ClientFacts({ name, instances, dns }) {
+  const served = dns?.served ?? [];
   const remote = route.value.datacenter === agent.datacenter ? "" : route.value.datacenter;
   const addresses = count(unique(served.map((instance) => instance.host)).length, "address", "addresses");
   const ports = listNames(unique(served.map(({ service }) => service.Port).filter(Boolean)));
@@ -103,7 +103,7 @@ function ClientFacts({ name, instances }) {
     [
       "DNS",
       html`<code>${name}.service.${remote && `${remote}.`}${agent.domain}</code>`,
-      `gives ${addresses}${ports && `, port ${ports}`}`,
+      dns?.served && `gives ${addresses}${ports && `, port ${ports}`}`,
     ],
     ["HTTP", html`<code>${path`/v1/health/service/${name}?passing`}${remote && `&dc=${remote}`}</code>`],
     ["Tags", renderLabels(instances, "tags")],
@@ -126,7 +126,8 @@ function LabelList({ name, instances }) {
     <//>`;
 }
 
-function ServiceView({ name, tab, instances, hasProxies, params }) {
+function ServiceView({ name, tab, instances, hasProxies, isFiltered, params }) {
+  const dns = useDnsAnswer(name, instances);
   // A name without instances may still have routes and intentions.
   const mayBeInMesh = hasProxies || !instances.length || instances.some(({ service }) => service.Kind);
   const filter = params.get("filter");
@@ -140,8 +141,8 @@ function ServiceView({ name, tab, instances, hasProxies, params }) {
   ];
   const { id: current, filterLabel } = tabs.find(({ id }) => id === tab) ?? tabs[0];
   return html`
-    <${ServiceHeadline} name=${name} instances=${instances} />
-    <${Columns} sideTitle="What clients get" side=${html`<${ClientFacts} name=${name} instances=${instances} />`}>
+    <${ServiceHeadline} name=${name} instances=${instances} dns=${dns} isFiltered=${isFiltered} />
+    <${Columns} sideTitle="What clients get" side=${html`<${ClientFacts} name=${name} instances=${instances} dns=${dns} />`}>
       <${Parts} slot="service-top" name=${name} instances=${instances} params=${params} />
       <${Tabs} tabs=${tabs} current=${current} href=${(id) => link("services", name, id)}>
         ${filterLabel && html`<${FilterInput} label=${filterLabel} />`}
@@ -157,6 +158,7 @@ function ServiceView({ name, tab, instances, hasProxies, params }) {
 export default function Service({ segments: [name, tab], params }) {
   const query = useInstances(name);
   const renderPage = (instances) => html`
-    <${ServiceView} name=${name} tab=${tab} instances=${instances} hasProxies=${query.hasProxies} params=${params} />`;
+    <${ServiceView} name=${name} tab=${tab} instances=${instances} hasProxies=${query.hasProxies}
+      isFiltered=${query.isFiltered} params=${params} />`;
   return html`<${Loaded} query=${query}>${renderPage}<//>`;
 }

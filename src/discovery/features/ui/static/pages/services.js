@@ -1,6 +1,6 @@
 /** @file Services: what is down, since when, and why. */
 import { Actions, rule } from "../components/actions.js";
-import { Empty, Headline, Loaded, loginOr } from "../components/page.js";
+import { Empty, Headline, listReadRules, Loaded, loginOr } from "../components/page.js";
 import { renderSummary, SummaryList } from "../components/summaries.js";
 import { CURL_PUT, useSummaries } from "../core/api.js";
 import { atTime, count, listNames, number } from "../core/format.js";
@@ -37,9 +37,9 @@ function describeNodeCauses(rows, failedNodes) {
     ${more > 0 && html`<a href="${link("nodes")}?status=critical">${count(more, "more node")}</a>`}`;
 }
 
-function describeWell(total, isPartial) {
-  if (!total) return "There are no services to show.";
-  if (isPartial) return `The ${count(total, "visible service is", "visible services are")} healthy.`;
+function describeWell(total, { isFiltered, hidden }) {
+  if (!total) return hidden.length ? `No service is visible without ${listReadRules(hidden)}.` : "There are no services to show.";
+  if (isFiltered) return `The ${count(total, "visible service is", "visible services are")} healthy.`;
   return total > 1 ? `All ${number(total)} services are healthy.` : "The only service is healthy.";
 }
 
@@ -56,17 +56,17 @@ function describeImpact(problems) {
   return [`${count(affected, "service")} ${statePredicate(problems[0].state, affected)}.`];
 }
 
-function ServicesHeadline({ rows, failedNodes, omitted, isPartial }) {
+function ServicesHeadline({ rows, failedNodes, omitted, query }) {
   const problems = rows.filter((row) => row.problem).sort(compareImpact);
   const [bold, second] = describeImpact(problems);
   const instances = rows.reduce((sum, row) => sum + row.total, omitted.Instances);
   const total = rows.length + omitted.Services;
-  const text = [!bold && describeWell(total, isPartial), second && ` ${second}`, describeFailedNodes(failedNodes)];
+  const text = [!bold && describeWell(total, query), second && ` ${second}`, describeFailedNodes(failedNodes)];
+  const known = query.isFiltered ? "visible" : "registered";
   const isCalm = instances > 0 && !problems.some((row) => row.summary.Impact);
   return html`
     <${Headline} title="Services" ...${total ? { bold, text } : loginOr("the services", { text })}>
-      ${isPartial && total > 0 && "The token may not read all services and nodes. "}
-      ${isCalm && `${count(instances, "instance is", "instances are")} registered, and none is critical. `}
+      ${isCalm && `${count(instances, "instance is", "instances are")} ${known}, and none is critical. `}
       ${describeNodeCauses(problems, failedNodes)}
     <//>`;
 }
@@ -86,11 +86,11 @@ export function Services({ params }) {
   const { datacenter } = route.value;
   const advice =
     datacenter === agent.datacenter
-      ? html`<${Empty} text="To register a service:" command=${REGISTER_COMMAND} needs="service:read" />`
-      : html`<${Empty} text="Register a service with an agent of ${datacenter}." needs="service:read" />`;
+      ? html`<${Empty} text="To register a service:" command=${REGISTER_COMMAND} needs="service:read and node:read" />`
+      : html`<${Empty} text="Register a service with an agent of ${datacenter}." needs="service:read and node:read" />`;
   // The servers always register the service `consul`.
-  const renderPage = ({ rows, FailedNodes = [], IsPartial, Omitted = { Services: 0, Instances: 0 } }) => html`
-    <${ServicesHeadline} rows=${rows} failedNodes=${FailedNodes} omitted=${Omitted} isPartial=${IsPartial} />
+  const renderPage = ({ rows, FailedNodes = [], Omitted = { Services: 0, Instances: 0 } }) => html`
+    <${ServicesHeadline} rows=${rows} failedNodes=${FailedNodes} omitted=${Omitted} query=${query} />
     <${SummaryList} rows=${rows} params=${params} kind="service" filterLabel="Filter by name, tag or metadata"
       omitted=${Omitted.Services} renderRow=${renderRow} renderActions=${renderActions}>
       ${rows.every((row) => row.key === "consul") && advice}
