@@ -1,5 +1,7 @@
 """Browser tab that tests operate with the keyboard."""
 
+import re
+
 from playwright.sync_api import ConsoleMessage, Locator, Page, expect
 
 from tests.framework.agents import HTTP_PORT, Agent
@@ -82,7 +84,7 @@ class Tab:
         self.activate(button)
         expect(self.dialog).to_have_text([])
 
-    def expect_text(self, *texts: str) -> None:
+    def expect_text(self, *texts: str | re.Pattern[str]) -> None:
         for text in texts:
             expect(self.page.locator("#app")).to_contain_text(text)
 

@@ -16,6 +16,7 @@ from tests.framework.namespaces import package_registries
 from tests.framework.paths import ROOT
 
 from .browser import Tab
+from .guarded import Guarded, run_guarded
 
 _TIMEOUT_MS = 60_000
 _FLAGS = ["--disable-gpu", "--disable-software-rasterizer"]
@@ -86,3 +87,10 @@ def agent(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
     """Return an agent on which each test uses names of its own."""
     with storing_protections(), run_agent(tmp_path_factory.mktemp("agent"), "s1", "-server", "-bootstrap", "-ui") as server:
         yield server
+
+
+@pytest.fixture(scope="package")
+def guarded(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Guarded]:
+    """Return a server and a client with ACLs and the example data. Tests change only names of their own."""
+    with run_guarded(tmp_path_factory.mktemp("guarded")) as agents:
+        yield agents
