@@ -1554,6 +1554,8 @@ HeldLock:
 WriteAccess:
   CanWrite: Whether the token has any write permission.
   ConnectsByDefault: Whether services may connect when no intention matches.
+  RulesHash: Hash that changes with the token's rules.
+  Hidden: Resources, such as `node`, of which the token may not read all names.
 ServerReports, ServerReport:
   Servers: Report from each server in the Raft configuration.
   Zone: Redundancy zone of the server.

@@ -93,6 +93,17 @@ def move_key(tab: Tab, site: Guarded, name: str) -> Filled:
     return Filled("Move 1 key", lambda: site.server.get(f"{name}-new") == b"old", lambda: site.server.put(name, b"theirs"))
 
 
+@form("history/static/deleted-keys.js restore")
+def restore_key(tab: Tab, site: Guarded, name: str) -> Filled:
+    key = f"infra/{name}/key"
+    for versions, (method, value) in enumerate((("PUT", b"old"), ("DELETE", None))):
+        site.server.http(method, f"/v1/kv/{key}", value)
+        until(lambda known=versions: site.server.http("GET", f"/v1/history/kv?key={key}")["Rows"][known:], "the version")
+    site.open(tab, f"kv/infra/{name}/")
+    _click(tab, "Restore")
+    return Filled("Restore 1 key", lambda: site.server.get(key) == b"old", lambda: site.server.put(key, b"theirs"))
+
+
 # --- Catalog ---
 
 

@@ -15,12 +15,8 @@ from .guarded import Guarded
 
 _FORM_START = re.compile(r"\b(?:confirmAction|openForm)\(\{|<\$\{ReviewButtons\}")
 _FUNCTION = re.compile(r"^(?:export )?(?:async )?function (\w+)", re.MULTILINE)
-_ELSEWHERE = {
-    "ui/static/components/servers.js transferLeadership",
-    "ui/static/actions/nodes.js remove",
-    "history/static/deleted-keys.js restore",
-}
-"""These need a cluster of their own, or a history without the changes of other tests. Other files test them."""
+_ELSEWHERE = {"ui/static/components/servers.js transferLeadership", "ui/static/actions/nodes.js remove"}
+"""These need a cluster of their own, and are in `test_cluster.py`."""
 _PROGRESS = re.compile("Saving…|Working…")
 
 
@@ -78,7 +74,7 @@ def concurrent_change(tab: Tab, form: Filled, writes: list[str]) -> None:
     assert box is not None
     form.interfere()
     find_button(tab, form.verb).click()
-    tab.expect_text(re.compile("another client|in the meantime|already exists", re.IGNORECASE))
+    tab.expect_text(re.compile("another client|in the meantime|already exists|exists again", re.IGNORECASE))
     # The second half of a double click, on whatever the conflict has put there.
     tab.page.mouse.move(box["x"] + box["width"] / 2, box["y"] + box["height"] / 2)
     sent = len(writes)

@@ -1,12 +1,12 @@
 /** @file Recently deleted keys and directories, each with a button that restores their last values. */
-import { confirmAction } from "../../ui/static/actions/confirm.js";
+import { confirmAction, Conflict } from "../../ui/static/actions/confirm.js";
 import { Actions, rule } from "../../ui/static/components/actions.js";
 import { ErrorNotice } from "../../ui/static/components/page.js";
 import { usePoll } from "../../ui/static/core/api.js";
 import { count } from "../../ui/static/core/format.js";
 import { html, loadStyle } from "../../ui/static/core/html.js";
 import { keyLink, navigate } from "../../ui/static/core/router.js";
-import { parentFolder, writeEntry } from "../../ui/static/keys/requests.js";
+import { parentFolder, replaceEntry } from "../../ui/static/keys/requests.js";
 import { describeAuthor } from "./authors.js";
 import { readDeletedVersions, readDeletions } from "./key-requests.js";
 import { parseTime } from "./timeline-segments.js";
@@ -23,7 +23,7 @@ function findCommonName(rows) {
 }
 
 async function restoreVersion({ Key, Value, Flags }) {
-  if (!(await writeEntry({ Key, Value, Flags, ModifyIndex: 0 }))) throw new Error(`${Key} exists again, and was not changed.`);
+  if (await replaceEntry({ Key }, { Value, Flags })) throw new Conflict(`${Key} exists again, and was not changed.`);
 }
 
 async function restore(name, rows, agent) {
