@@ -10,6 +10,7 @@ from discovery.base.identifiers import parse_ip, split_host_port
 from .errors import EndpointError
 
 _HOST: Final = re.compile(r"[^\s@?#\[\]]+")
+_PASSWORD: Final = re.compile(r"^([^/:]*:)[^/]*@")
 
 
 class TlsFiles(NamedTuple):
@@ -57,7 +58,9 @@ class Endpoint(NamedTuple):
 
     def move_to(self, authority: str) -> Endpoint:
         """Return the endpoint of another agent, with the same credentials. Raises `EndpointError`."""
-        address = authority.partition("/")[0].removesuffix(":")
+        # Credentials in the address are never sent, and messages show `authority`.
+        authority = _PASSWORD.sub(r"\1***@", authority)
+        address = authority.partition("/")[0].rpartition("@")[2].removesuffix(":")
         # As in Go, the last group of an IPv6 address without brackets is the port. That is what `$HOST_IP:8500` gives.
         has_bare_ipv6 = address.count(":") > 1 and "[" not in address
         default_port = 443 if self.tls else 80
@@ -70,5 +73,5 @@ class Endpoint(NamedTuple):
             host = ""
         if not (_HOST.fullmatch(host) and host.isprintable()):
             advice = ", as in [fd00::1]:8500" if has_bare_ipv6 else ""
-            raise EndpointError(f"invalid address {authority!r}: host and port are expected{advice}")
+            raise EndpointError(f"invalid address {authority.rpartition('@')[2]!r}: host and port are expected{advice}")
         return self._replace(host=host, port=port, authority=authority, servers=None)

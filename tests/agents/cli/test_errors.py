@@ -167,6 +167,13 @@ def test_password_in_the_address_is_not_printed(loopback_address: str) -> None:
     assert f'Get "http://user:***@{loopback_address}:9999/v1/kv/a"' in result.err
 
 
+@pytest.mark.parametrize("address", ["user:secret@127.0.0.1:99999", "user:a/secret@127.0.0.1:1", "http://user:a@secret@a b"])
+def test_password_in_an_invalid_address_is_not_printed(address: str) -> None:
+    result = run("kv", "get", "a", address=address)
+    assert "invalid address" in result.err
+    assert "secret" not in result.err
+
+
 def test_keyring_prints_its_progress_before_an_error(loopback_address: str) -> None:
     address = f"{loopback_address}:9999"
     result = run("keyring", "-list", address=address)
