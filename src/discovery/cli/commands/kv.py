@@ -293,10 +293,10 @@ def _parse_entries(argument: str) -> Sequence[KeyChange]:
 
 
 def _parse_entry(number: int, item: object) -> KeyChange:
-    """Return key, flags and value. As in Go, names match in any letter case, and null is the zero value. Raise `ValueError`."""
+    """Return key, flags and value. As in Go, names match in any letter case, and null changes nothing. Raise `ValueError`."""
     if not isinstance(item, dict):
         raise ValueError(f"entry {number} is not an object")
-    fields = {name.lower(): value for name, value in item.items()}
+    fields = dict.fromkeys(map(str.lower, item)) | {name.lower(): value for name, value in item.items() if value is not None}
     for name in (name for name in item if name.lower() not in _KNOWN_FIELDS):
         # Consul ignores unknown fields. That loses data if one of them was meant to be the value or the flags.
         if "value" not in fields or ("flags" not in fields and "flag" in name.lower()):

@@ -42,3 +42,10 @@ def test_import_stores_all_keys_before_a_refused_one(tmp_path: Path, kind: type[
         assert result.err.startswith("Error! Failed writing data for key k/0202")
         assert json.loads(kv(address, "export").out) == entries[:-2]
         assert len({pair["ModifyIndex"] for pair in agent.http("GET", "/v1/kv/?recurse")}) < 40
+
+
+@pytest.mark.parametrize("fields", ['"value": "aGk=", "Value": null', '"Value": null, "value": "aGk="'])
+def test_null_in_another_spelling_keeps_the_value(fake_agent: FakeAgent, fields: str) -> None:
+    fake_agent.set_response("PUT /v1/txn", {})
+    assert kv(fake_agent.address, "import", f'[{{"key": "a", {fields}}}, {{"key": "b"}}]').code == 0
+    assert json.loads(fake_agent.requests[0].body)[0]["KV"]["Value"] == "aGk="
