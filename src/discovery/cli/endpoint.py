@@ -4,6 +4,7 @@ Source: Consul documentation, "Commands (CLI)"; the precedence of its Go client,
 """
 
 import os
+import re
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
@@ -76,6 +77,8 @@ def resolve_endpoint(args: Arguments) -> Endpoint:
     user = os.environ.get("CONSUL_HTTP_AUTH")
     if scheme == "unix":
         return Endpoint(socket_path=rest, authority=rest.replace("/", "%2F"), token=token, user=user, token_source=source)
+    # As in Go, `:8500` is a port of this machine.
+    rest = re.sub(r"^(?=:\d)", "127.0.0.1", rest)
     tls = settings.tls() if scheme == "https" else None
     endpoint = Endpoint(tls=tls, token=token, user=user, token_source=source, resolve_tls=settings.tls).move_to(rest.rstrip("/"))
     urls = os.environ.get(SERVERS_VARIABLE, "").split()
@@ -128,6 +131,9 @@ class _Settings:
                     raise EndpointError(f"Error loading token file {text} : {format_file_error('open', error)}") from None
                 except InvalidFile as error:
                     raise EndpointError(f"Error loading token file {text} : {error}") from None
+                if not token.isprintable():
+                    reason = "it has several lines or invisible characters; save only the token, as UTF-8"
+                    raise EndpointError(f"Error loading token file {text} : {reason}")
                 return token, f"{source}={text}" if token else ""
         return "", ""
 

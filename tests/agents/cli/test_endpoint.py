@@ -55,6 +55,12 @@ def test_address_accepts_host_and_url(form: str, fake_agent: FakeAgent) -> None:
         assert run_query(form.format(fake_agent.address)) == KEYS_RESULT
 
 
+@pytest.mark.parametrize("form", [":{}", "http://:{}"])
+def test_address_without_a_host_is_this_machine(form: str) -> None:
+    with running_with_response(FakeAgent("127.0.0.1")) as agent:
+        assert run_query(form.format(agent.address.rpartition(":")[2])) == KEYS_RESULT
+
+
 @pytest.mark.parametrize(
     ("address", "text"),
     [
@@ -115,6 +121,16 @@ def test_token_sources_have_the_documented_precedence(fake_agent: FakeAgent, tmp
     assert read_sent_token(fake_agent, **by_variable, **by_file) == "from-file"
     assert read_sent_token(fake_agent, "-token=from-flag", **by_variable, **by_file) == "from-flag"
     assert read_sent_token(fake_agent, f"-token-file={other}", **by_variable, **by_file) == "from-other-file"
+
+
+@pytest.mark.parametrize("content", [b"# operator\nsecret\n", "secret".encode("utf-16-le"), "secret\u200b".encode()])
+def test_token_file_with_more_than_a_token_is_named(fake_agent: FakeAgent, tmp_path: Path, content: bytes) -> None:
+    file = tmp_path / "token"
+    file.write_bytes(content)
+    result = run_query(fake_agent.address, CONSUL_HTTP_TOKEN_FILE=str(file))
+    assert result.code == 1
+    assert f"{file} : it has several lines or invisible characters" in result.err
+    assert "secret" not in result.err
 
 
 @pytest.mark.parametrize(
