@@ -3,7 +3,8 @@
 Each trusted certificate is a trust anchor, whether it is a root, an intermediate or a leaf. Its issuer and its siblings gain no
 trust from it. Certificates may omit extensions that RFC 5280 requires, as those of many CAs for Kubernetes and etcd do.
 
-The functions that read files block, and raise `OSError`, which includes `ssl.SSLError`.
+The functions that read files block, and raise `OSError`, which includes `ssl.SSLError`. Its `filename` and
+`strerror` say which file is unusable and why, without any of its content.
 
 Source: `Certificate.Verify` in Go's `crypto/x509`, and `LoadCAs` in Consul's `tlsutil`.
 """
@@ -13,9 +14,15 @@ import os
 import ssl
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Final
 lazy import tempfile
 
 from discovery.syntax.pem import extract_blocks
+
+_REASONS: Final = {
+    "KEY_VALUES_MISMATCH": "the key does not belong to the certificate",
+    "NO_CERTIFICATE_OR_CRL_FOUND": "it holds no certificate in PEM",
+}
 
 
 def create_context[Context: ssl.SSLContext](kind: type[Context], *, is_server: bool = False, verify: bool = True) -> Context:
@@ -30,23 +37,46 @@ def create_context[Context: ssl.SSLContext](kind: type[Context], *, is_server: b
 
 def load_cas(context: ssl.SSLContext, source: Path | str) -> None:
     """Trust the certificates in a file, or in a PEM text."""
-    with provide_file(extract_blocks(source.read_bytes() if isinstance(source, Path) else source, "CERTIFICATE")) as path:
+    blocks = extract_blocks(source.read_bytes() if isinstance(source, Path) else source, "CERTIFICATE")
+    with provide_file(blocks) as path, _explain_errors("a certificate in it is damaged or incomplete", source):
         context.load_verify_locations(path)
 
 
 def load_key_pair(context: ssl.SSLContext, certificate: Path | str, key: Path | str) -> None:
     """Present a certificate with its chain. It and its key are each a file or a PEM text."""
     chain, secret = (each.read_bytes() if isinstance(each, Path) else each for each in (certificate, key))
-    with provide_file(extract_blocks(chain, "CERTIFICATE") + extract_blocks(secret, "PRIVATE KEY")) as path:
+    with (
+        provide_file(extract_blocks(chain, "CERTIFICATE") + extract_blocks(secret, "PRIVATE KEY")) as path,
+        _explain_errors("the certificate or key is missing, damaged, encrypted or not in PEM", certificate, key),
+    ):
         # Without a password, OpenSSL would ask for one on the terminal. It is ignored for keys that are not encrypted.
         context.load_cert_chain(path, password="")
 
 
-def list_ca_files(directory: str) -> list[Path]:
-    """Return the files with certificates in a directory and below it. OpenSSL itself reads only files with hashes as names."""
-    # `rglob` hides the errors of the directory itself.
-    os.listdir(directory)
-    files = filter(Path.is_file, Path(directory).rglob("*"))
+@contextlib.contextmanager
+def _explain_errors(default: str, *sources: Path | str) -> Iterator[None]:
+    """Replace OpenSSL's text, which is often only "PEM lib". `default` is for errors without a reason."""
+    try:
+        yield
+    except ssl.SSLError as error:
+        reason = error.reason or ""
+        error.strerror = _REASONS.get(reason) or reason.lower().replace("_", " ") or default
+        error.filename = " and ".join(dict.fromkeys(str(source) for source in sources if isinstance(source, Path)))
+        raise
+
+
+def select_ca_files(ca_file: str, ca_path: str) -> list[Path]:
+    """Return the files that a client trusts. As in Consul, `ca_path` counts only without `ca_file`."""
+    return [Path(ca_file)] if ca_file else list_ca_files(ca_path) if ca_path else []
+
+
+def list_ca_files(ca_path: str) -> list[Path]:
+    """Return the files with certificates at a path and below it. OpenSSL itself reads only files with hashes as names."""
+    root = Path(ca_path)
+    if not root.is_file():
+        # `rglob` hides the errors of the directory itself.
+        os.listdir(root)
+    files = filter(Path.is_file, (root, *root.rglob("*")))
     return sorted(path for path in files if extract_blocks(path.read_bytes(), "CERTIFICATE"))
 
 

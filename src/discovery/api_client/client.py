@@ -509,7 +509,7 @@ def _create_tls_context(files: TlsFiles) -> ssl.SSLContext:
             ca_file=files.ca_file, ca_path=files.ca_path, cert_file=files.cert, key_file=files.key, verify=files.verify
         )
     except OSError as error:
-        raise EndpointError(f"TLS files cannot be used: {error}") from None
+        raise EndpointError(f"TLS files cannot be used: {error.filename}: {error.strerror}") from None
 
 
 def _format_host(endpoint: Endpoint) -> str:

@@ -3,7 +3,7 @@
 import ssl
 from pathlib import Path
 
-from discovery.tls_contexts import create_context, list_ca_files, load_cas, load_key_pair
+from discovery.tls_contexts import create_context, load_cas, load_key_pair, select_ca_files
 
 
 def create_client_context(
@@ -20,7 +20,7 @@ def create_client_context(
     Without `key_file`, the key is in `cert_file`.
     """
     context = create_context(ssl.SSLContext, verify=verify)
-    for source in filter(None, (ca_file and Path(ca_file), ca_pem, *(list_ca_files(ca_path) if ca_path else ()))):
+    for source in filter(None, (ca_pem, *select_ca_files(ca_file or "", ca_path))):
         load_cas(context, source)
     # Loading the certificates of the system takes long, and without verification they have no effect.
     if verify and not (ca_file or ca_pem or ca_path):

@@ -49,11 +49,6 @@ _VERSIONS: Final = {
 }
 
 _MESH_IDENTITY: Final = re.compile(r"spiffe://[^/]+\.consul/", re.IGNORECASE)
-_REASONS: Final = {
-    "KEY_VALUES_MISMATCH": "the key does not belong to the certificate",
-    "NO_CERTIFICATE_OR_CRL_FOUND": "it holds no certificate in PEM",
-}
-_NOT_PEM: Final = "it is not in PEM, or the key is missing or encrypted"
 _FAILURE_SECONDS: Final = 300.0
 """Time for which a failed handshake is reported. An agent tries again much sooner."""
 _MAX_FAILED_HOSTS: Final = 32
@@ -478,6 +473,5 @@ def _load_certificate(context: ssl.SSLContext, options: TlsOptions) -> None:
 
 def _describe_reason(error: OSError) -> str:
     """Return the reason from OpenSSL or the system, without any content of the file."""
-    if isinstance(error, ssl.SSLError):
-        return _REASONS.get(error.reason or "", (error.reason or _NOT_PEM).lower().replace("_", " "))
-    return (error.strerror or type(error).__name__).lower()
+    reason = error.strerror or type(error).__name__
+    return reason[0].lower() + reason[1:]

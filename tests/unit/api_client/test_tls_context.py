@@ -8,6 +8,7 @@ import pytest
 
 from discovery.api_client.client import _create_tls_context
 from discovery.api_client.endpoint import TlsFiles
+from discovery.api_client.errors import EndpointError
 from discovery.api_client.tls_context import create_client_context
 from tests.framework.certificates import Ca
 
@@ -39,3 +40,34 @@ def test_other_ca_and_other_name_are_rejected(tmp_path: Path) -> None:
     for issuer, name in (root, "web"), (Ca(tmp_path, "sibling", root), "web"), (intermediate, "db"):
         with pytest.raises(ssl.SSLCertVerificationError):
             connect(context, issuer, name)
+
+
+def test_directory_is_ignored_beside_a_file(tmp_path: Path) -> None:
+    ca, other = Ca(tmp_path), Ca(tmp_path, "other")
+    connect(create_client_context(ca_file=ca.file, ca_path=str(tmp_path / "missing")), ca)
+    with pytest.raises(ssl.SSLCertVerificationError):
+        connect(create_client_context(ca_file=ca.file, ca_path=str(tmp_path)), other)
+
+
+def test_ca_path_may_be_a_file(tmp_path: Path) -> None:
+    ca, other = Ca(tmp_path), Ca(tmp_path, "other")
+    context = create_client_context(ca_path=ca.file)
+    connect(context, ca)
+    with pytest.raises(ssl.SSLCertVerificationError):
+        connect(context, other)
+
+
+def test_error_names_the_file_and_the_cause(tmp_path: Path) -> None:
+    ca = Ca(tmp_path)
+    (cert, key), (_, other_key) = ca.issue("a"), ca.issue("b")
+    cut = tmp_path / "cut.pem"
+    cut.write_text(Path(ca.file).read_text()[:200])
+    for files, text in (
+        (TlsFiles(ca_file=key), f"{key}: it holds no certificate in PEM"),
+        (TlsFiles(ca_file=str(cut)), f"{cut}: a certificate in it is damaged or incomplete"),
+        (TlsFiles(ca.file, cert=cert, key=other_key), f"{cert} and {other_key}: the key does not belong to the certificate"),
+        (TlsFiles(ca.file, cert=cert), f"{cert}: the certificate or key is missing, damaged, encrypted or not in PEM"),
+    ):
+        with pytest.raises(EndpointError) as raised:
+            _create_tls_context(files)
+        assert str(raised.value).endswith(text)

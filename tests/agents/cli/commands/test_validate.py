@@ -98,6 +98,8 @@ def test_certificates_are_read(capsys: pytest.CaptureFixture[str], tmp_path: Pat
     assert said(f'ca_file = "/gone" cert_file = "{cert}" key_file = "{other_key}"') == f"{mismatch} ({file}:6:19)"
     assert said(f'cert_file = "{key}" key_file = "/gone"').startswith(f"cert_file {key} can't be used")
     assert said(f'ca_file = "{key}"') == f"ca_file {key} can't be used: it holds no certificate in PEM ({file}:6:1)"
+    assert said(f'ca_path = "{ca.file}"').startswith("bootstrap_expect")
+    assert said(f'ca_path = "{key}"') == f"ca_path {key} holds no certificate in PEM ({file}:6:1)"
     assert said("verify_incoming = true") == f"verify_incoming is set without cert_file and key_file, set both ({file}:6:1)"
 
 

@@ -11,7 +11,6 @@ import sys
 import tempfile
 from collections.abc import Callable, Mapping, Sequence
 from importlib.util import find_spec
-from pathlib import Path
 from typing import Final, NoReturn
 from urllib.parse import urlsplit
 
@@ -38,7 +37,7 @@ from discovery.model.mesh.service_kinds import GATEWAYS
 from discovery.model.records import AccessLogs, NodeService, Proxy
 from discovery.syntax.field_names import get_key
 from discovery.syntax.pem import extract_blocks
-from discovery.tls_contexts import list_ca_files
+from discovery.tls_contexts import create_context, load_cas, select_ca_files
 from discovery.validation.unsupported_fields import BOOTSTRAP_KEYS
 
 from .sidecars import find_sidecar_id
@@ -323,7 +322,12 @@ def _build_agent_tls(args: Arguments, client: Client, address: str) -> Json | No
 
 
 def _read_ca_certificates(file: str, directory: str) -> str:
-    files = [*([Path(file)] if file else ()), *(list_ca_files(directory) if directory else ())]
+    files = select_ca_files(file, directory)
+    if directory and not files:
+        raise CommandError(f"{directory} holds no certificate in PEM. Pass -grpc-ca-file.")
+    for path in files:
+        # Envoy's own error would name neither the file nor the cause.
+        load_cas(create_context(ssl.SSLContext), path)
     return b"".join(extract_blocks(path.read_bytes(), "CERTIFICATE") for path in files).decode()
 
 

@@ -69,7 +69,7 @@ class _TlsAdapter(HTTPAdapter):
         super().__init__(pool_maxsize=_THREADS)
         context = create_client_context(
             ca_file=settings.ca_file,
-            ca_path="" if settings.ca_file else settings.ca_path,
+            ca_path=settings.ca_path,
             cert_file=settings.cert_file,
             key_file=settings.key_file,
             verify=not settings.skips_verification,
