@@ -232,11 +232,15 @@ def read_flag(variable: str, *, default: bool) -> bool:
 
 def _create_tls_context() -> ssl.SSLContext:
     get = os.environ.get
-    context = ssl.create_default_context(cafile=get("CONSUL_CACERT") or None, capath=get("CONSUL_CAPATH") or None)
-    # OpenSSL finds only files that are named after a hash. Consul reads all files.
-    for file in Path(directory).iterdir() if (directory := get("CONSUL_CAPATH")) else ():
-        if file.is_file():
+    # As in Consul, the path counts only without the file, and may be a file too.
+    source = get("CONSUL_CACERT") or get("CONSUL_CAPATH")
+    if source and Path(source).is_dir():
+        context = ssl.create_default_context(capath=source)
+        # OpenSSL finds only files that are named after a hash. Consul reads all files.
+        for file in filter(Path.is_file, Path(source).rglob("*")):
             context.load_verify_locations(file)
+    else:
+        context = ssl.create_default_context(cafile=source or None)
     # This flag rejects certificates that Consul's own clients accept.
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT
     if certificate := get("CONSUL_CLIENT_CERT"):
