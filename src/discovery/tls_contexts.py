@@ -67,7 +67,9 @@ def _explain_errors(default: str, *sources: Path | str) -> Iterator[None]:
 
 def select_ca_files(ca_file: str, ca_path: str) -> list[Path]:
     """Return the files that a client trusts. As in Consul, `ca_path` counts only without `ca_file`."""
-    return [Path(ca_file)] if ca_file else list_ca_files(ca_path) if ca_path else []
+    if ca_file:
+        return [Path(ca_file)]
+    return list_ca_files(ca_path) if ca_path else []
 
 
 def list_ca_files(ca_path: str) -> list[Path]:
