@@ -11,8 +11,10 @@ Source: Consul documentation (agent API, service and check definitions) and the 
 import logging
 import math
 import random
+import re
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -731,8 +733,15 @@ class LocalState:
 
         Raises `NotFound`.
         """
-        notes = f"Draining: deregistered in {wait:g}s. {reason}".rstrip()
+        announcement = f"Draining: deregistered at {datetime.fromtimestamp(self._wall() + wait, UTC):%F %T} UTC."
+        present = self._registry.checks.get(SERVICE_MAINTENANCE_PREFIX + service_id)
+        if not reason and present is not None and present.check.notes != _NO_REASON.format("service"):
+            reason = re.sub(r"^Draining: [^.]*\. ?", "", present.check.notes)
+        notes = f"{announcement} {reason}".rstrip()
         self.set_service_maintenance(service_id, True, notes, switched_by)
+        if present is not None:
+            # Enabling the mode a second time changes nothing, which would hide the deregistration.
+            self.store_check(CheckEntry(msgspec.structs.replace(present.check, notes=notes), None, present.token, LOCAL))
         self._drains.start(service_id, wait)
         _log.info("service is draining and will be deregistered", extra=fields(service=service_id, wait=f"{wait:g}s"))
 

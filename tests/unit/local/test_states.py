@@ -150,13 +150,30 @@ def test_draining_service_is_critical_then_deregistered(tmp_path: Path) -> None:
         local.add_service(ServiceSpec(name="web", check=CheckSpec(ttl=SECOND, status="passing")))
         local.drain_service("web", 30.0, "new version")
         maintenance = local.checks()["_service_maintenance:web"]
-        assert (maintenance.status, maintenance.notes) == ("critical", "Draining: deregistered in 30s. new version")
+        assert (maintenance.status, maintenance.notes) == (
+            "critical",
+            "Draining: deregistered at 2027-01-15 08:00:30 UTC. new version",
+        )
         await asyncio.sleep(29.9)
         assert "web" in local.services()
         await asyncio.sleep(0.2)
         assert (local.services(), local.checks()) == ({}, {})
         with pytest.raises(NotFound):
             local.drain_service("web", 30.0, "")
+        await local.close()
+
+    simulate(scenario())
+
+
+def test_drain_during_maintenance_shows_its_time_and_keeps_the_reason(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        local = start_local_state(tmp_path, WallClock())
+        local.add_service(ServiceSpec(name="web"))
+        local.set_service_maintenance("web", True, "old kernel")
+        for wait, time in ((600.0, "08:10:00"), (60.0, "08:01:00")):
+            local.drain_service("web", wait, "")
+            notes = local.checks()["_service_maintenance:web"].notes
+            assert notes == f"Draining: deregistered at 2027-01-15 {time} UTC. old kernel"
         await local.close()
 
     simulate(scenario())
