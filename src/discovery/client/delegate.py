@@ -94,7 +94,7 @@ class ClientDelegate:
         self._questions: dict[tuple[str, bool], asyncio.Task[Permissions]] = {}
         cluster = track_cluster(self, lambda: dialer.connection_count, hooks.count_members)
         self.records = Records(self.identities, options.datacenter, cluster)
-        self._lost_reads = LostReads(cluster, options.datacenter)
+        self._lost_reads = LostReads(cluster, options.datacenter, self.records.is_lost)
         read_health = partial(forwarder.look_up, methods.HEALTH_SERVICE_NODES)
         self.recovery = Recovery(options.datacenter, read_health, cluster, hooks.may_be_alive)
         source = Source(forwarder.subscribe, is_responding, lambda: forwarder.connection_error)
@@ -145,6 +145,8 @@ class ClientDelegate:
         # DNS distrusts all empty replies of a new cluster, and adds the inherited instances.
         if method in CONTENTS and not is_dns:
             await self._check_lost(method, request, reply)  # type: ignore[arg-type]
+        elif reply is True and isinstance(request, KVSRequest):
+            self._lost_reads.note_write(request)
         return watched
 
     async def _check_lost(self, method: str, request: QueryOptions, reply: QueryMeta) -> None:
@@ -301,6 +303,9 @@ class ClientDelegate:
         router = self._find_router(admitted[0].dir_ent.key) if admitted else None
         outcomes = await (router or self._forwarder).call_many(methods.KVS_APPLY, admitted) if admitted else []
         self._shared_queries.on_write()
+        for request, outcome in zip(admitted, outcomes, strict=True):
+            if outcome is True and request.op != "set":
+                self._lost_reads.note_write(request)
         return self._count_failures(outcomes) + refusals
 
     def _count_failures[Reply](self, outcomes: list[Reply | Exception]) -> list[Reply | Exception]:

@@ -131,6 +131,7 @@ class ClientIdentityResolver:
         await self._tasks.cancel_all()
 
     async def resolve(self, secret: str) -> Identity:
+        """Return the identity of a token. Raises `DiscoveryError` if it is unknown, or cannot be checked."""
         if not self.enabled:
             return EVERYONE
         started = runtime.monotonic()

@@ -18,7 +18,7 @@ from discovery.model.mesh.virtual_ips import INTERNAL_VIRTUAL_IP
 from discovery.model.rpc import methods
 from discovery.model.rpc.delegate import Catalog, CatalogReply, Watch
 from discovery.model.rpc.methods import Method
-from discovery.model.rpc.requests import QueryOptions, QuerySource
+from discovery.model.rpc.requests import IndexedCheckServiceNodes, QueryOptions, QuerySource
 from discovery.tasks import runtime
 
 from .dns_token import DnsToken
@@ -55,7 +55,7 @@ class DnsReads:
         self._records = records
         self.on_permissions: Callable[[], None] = lambda: None
         """Function that is called when the token or its permissions have changed."""
-        self._recent: BoundedMap[bytes, float] = BoundedMap(4 * _MAX_REPEATED)
+        self._recent: BoundedMap[bytes, tuple[float, int]] = BoundedMap(4 * _MAX_REPEATED)
         self.token = DnsToken(records.identities, lambda identity: self.kept.judge(identity), self._end_refreshes, down_policy)
         self.kept = LastKnown(records, self.token)
         self.last_known: Catalog = _LastKnownCatalog(self._read_last_known)
@@ -97,18 +97,21 @@ class DnsReads:
             result = await self._read(key, method, request, query)
         else:
             result = await self._catalog.call_watched(method, request)
-        if may_repeat and result.watch is None and type(result) is not KeptReply and self._is_repeated(key.read):
+        if may_repeat and result.watch is None and type(result) is not KeptReply and self._is_repeated(key.read, result.reply):
             record = records.follow(key, Holder.REPEATED, IDLE_SECONDS, self._catalog, method, request)
             if record.reply is None:
                 records.put(record, request, result.reply)
             return KeptReply(result.reply, record.changed)
         return result
 
-    def _is_repeated(self, read: bytes) -> bool:
+    def _is_repeated(self, read: bytes, reply: object) -> bool:
         now = runtime.monotonic()
-        previous = self._recent.get(read, -math.inf)
-        self._recent.put(read, now)
-        return now - previous < REPEAT_SECONDS and self._records.counts[Holder.REPEATED] < _MAX_REPEATED
+        previous, count = self._recent.get(read, (-math.inf, 0))
+        count = count + 1 if now - previous < REPEAT_SECONDS else 1
+        self._recent.put(read, (now, count))
+        # A resolver that tries many names asks for the A and the AAAA records of each.
+        is_unknown = isinstance(reply, IndexedCheckServiceNodes) and not reply.nodes
+        return count > 1 + is_unknown and self._records.counts[Holder.REPEATED] < _MAX_REPEATED
 
     def _keep(self, key: Key, method: Method[Any, Any], query: QueryOptions, reply: object) -> Record | None:
         record = self.kept.keep(key, method, query, has_content=has_content(reply))

@@ -95,6 +95,13 @@ class DnsToken:
         self._watch_until = now + _WATCH_SECONDS
         await self._check()
 
+    async def confirm(self) -> Identity | None:
+        """Return the current identity, or None if no server has confirmed it. It may have changed since the last lookup."""
+        if self.identity is None or self._watch is None or self._watch.done():
+            self._watch_until = runtime.monotonic() + _WATCH_SECONDS
+            await self._check()
+        return self.identity if self.identity and self.identity.accessor_id else None
+
     async def _check(self) -> None:
         secret = self.secret
         # After a restart, the token is merely unchecked. But the agent forgets a known token when a server rejects it.

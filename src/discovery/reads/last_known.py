@@ -9,7 +9,6 @@ with a whole service that passes through the agent, if DNS may read it.
 """
 
 import math
-from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -71,7 +70,8 @@ class LastKnown:
         self._by_service: dict[bytes, dict[bytes, Record]] = {}
         self.retention = Retention()
         self._cluster.on_changed = self._save
-        records.list_kept = self._list_kept
+        records.kept = self._by_service
+        records.may_keep = self._may_take
         records.on_stored = self._on_stored
 
     def configure(self, retention: Retention) -> None:
@@ -137,11 +137,14 @@ class LastKnown:
         for read in list(self._lookups.keys()):
             self.drop(read)
 
-    def _list_kept(self, key: Key, is_complete: bool) -> Iterable[Record]:
-        """Return the records that may take a reply with a whole service, which was read for `key`."""
-        own = self._grant.sharing_key if self._records.identities.enabled else self._token.secret
-        is_readable = key.permissions == own or (is_complete and self._grant.reads_all)
-        return self._by_service.get(key.read, {}).values() if is_readable else ()
+    async def _may_take(self, permissions: str, is_complete: bool) -> bool:
+        """Return whether DNS may now read a reply with a whole service, which was read with `permissions`."""
+        if not self._records.identities.enabled:
+            return permissions == self._token.secret
+        identity = await self._token.confirm()
+        return identity is not None and (
+            permissions == identity.sharing_key or (is_complete and reads_all_instances(identity.authorizer))
+        )
 
     # --- File --------------------------------------------------------------------------------------------------------
 

@@ -1,7 +1,8 @@
 """Protection against the incomplete replies of a new cluster (`cluster_tracker.py`).
 
 A read is *lost* if the previous cluster has answered it with contents, and the new cluster has not. It then fails instead of
-returning an empty result. All other reads get their usual results, including empty ones.
+returning an empty result. All other reads get their usual results, including empty ones. So do reads of locks, and of
+keys that were deleted through this agent.
 
 For DNS and `?cached`, a record also *inherits* its instances. Each stays in the answers until the new cluster knows something
 about it, or is no longer new:
@@ -15,18 +16,20 @@ Ignoring only empty replies would not work: step 3 would send all traffic to `a`
 """
 
 import asyncio
+from collections.abc import Callable
 from contextlib import suppress
 from itertools import compress
-from typing import Final
+from typing import Any, Final
 
 from discovery.base.bounded_map import BoundedMap
 from discovery.base.errors import DiscoveryError
 from discovery.base.identifiers import fold
-from discovery.model.records import CONSUL_SERVICE, CRITICAL
+from discovery.model.records import CONSUL_SERVICE, CRITICAL, DirEntry
 from discovery.model.rpc import methods
 from discovery.model.rpc.delegate import Catalog
-from discovery.model.rpc.requests import NodeSpecificRequest, QueryMeta, QueryOptions, ServiceSpecificRequest
+from discovery.model.rpc.requests import KVSRequest, NodeSpecificRequest, QueryMeta, QueryOptions, ServiceSpecificRequest
 from discovery.model.selection.narrowing import is_narrowed, widen
+from discovery.model.semaphores import SEMAPHORE_FLAGS
 from discovery.tasks import runtime
 
 from .cluster_tracker import ClusterTracker
@@ -43,6 +46,8 @@ CONTENTS: Final[dict[str, str]] = {
 """Methods whose reads can be lost, and the field of the reply that has the contents."""
 _MAX_READS: Final = 4096
 """Maximum number of remembered reads for each method."""
+_MAX_LOCK_ENTRIES: Final = 16
+"""Number of a list's entries that are searched for a lock. The directory of a lock has little else."""
 _REVIEW_SECONDS: Final = 2.0
 _REVIEWED_INSTANCES: Final = 8
 """Maximum number of a record's inherited instances whose nodes are looked up in the new cluster per `_REVIEW_SECONDS`."""
@@ -56,12 +61,32 @@ class UnknownToNewCluster(DiscoveryError):
 
 
 class LostReads:
-    """For each read whose last reply had contents, the hash of the cluster that has sent it."""
+    """For each read whose last reply had contents, the hash of the cluster that has sent it, and the time.
 
-    def __init__(self, cluster: ClusterTracker, datacenter: str) -> None:
+    `is_inherited` returns whether a read was lost before this agent has started.
+    """
+
+    def __init__(self, cluster: ClusterTracker, datacenter: str, is_inherited: Callable[[str, QueryOptions], bool]) -> None:
         self._cluster = cluster
         self._datacenter = datacenter
-        self._sources: dict[str, BoundedMap[int, str]] = {method: BoundedMap(_MAX_READS) for method in CONTENTS}
+        self._is_inherited = is_inherited
+        self._sources: dict[str, BoundedMap[int, tuple[str, int]]] = {method: BoundedMap(_MAX_READS) for method in CONTENTS}
+        self._deletions: BoundedMap[tuple[str, bool], int] = BoundedMap(_MAX_READS)
+        """Time of each deletion through this agent, by its key and whether it was recursive. Time counts the deletions."""
+        self._time = 0
+
+    def note_write(self, request: KVSRequest) -> None:
+        """Record a successful write, because what the agent has deleted is not lost."""
+        if request.op.startswith("delete") and request.datacenter in ("", self._datacenter):
+            self._time += 1
+            self._deletions.put((request.dir_ent.key, request.op == "delete-tree"), self._time)
+
+    def _is_deleted(self, method: str, request: Any, since: int) -> bool:
+        name = getattr(request, "key", getattr(request, "prefix", None))
+        return name is not None and any(
+            time > since and (name.startswith(key) if is_tree else name == key and method == methods.KVS_GET)
+            for (key, is_tree), time in self._deletions.items()
+        )
 
     async def check(self, method: str, request: QueryOptions, reply: QueryMeta) -> None:
         """Raise `DiscoveryError` if the reply to a method of `CONTENTS` is empty because the servers may have lost the data."""
@@ -73,19 +98,33 @@ class LostReads:
             reads.append(widen(request))
         # Without the token, the error would reveal a name to callers that may not read it.
         keys = [hash((request.token, name_read(method, each, self._datacenter))) for each in reads]
-        if getattr(reply, CONTENTS[method]):
+        contents = getattr(reply, CONTENTS[method])
+        if contents and CONTENTS[method] == "entries" and any(map(_is_lock, contents[:_MAX_LOCK_ENTRIES])):
+            sources.pop(keys[0])
+        elif contents:
             with suppress(DiscoveryError):
                 await self._cluster.check()
             # A view that is not confirmed may be from the previous cluster.
             for key in keys if getattr(reply, "is_confirmed", True) else ():
-                sources.put(key, self._cluster.current_hash)
-        elif (source := sources.get(keys[0]) or sources.get(keys[-1])) and not reply.results_filtered_by_acls:
+                sources.put(key, (self._cluster.current_hash, self._time))
+        elif reply.results_filtered_by_acls:
+            return
+        elif source := sources.get(keys[0]) or sources.get(keys[-1]):
+            cluster_hash, time = source
             # A restore may happen between the reply and the check.
             was_new = self._cluster.is_new
             await self._cluster.check()
-            if (was_new or self._cluster.is_new) and source != self._cluster.current_hash:
+            is_replaced = (was_new or self._cluster.is_new) and cluster_hash != self._cluster.current_hash
+            if is_replaced and not self._is_deleted(method, request, time):
                 raise UnknownToNewCluster
             sources.pop(keys[0])
+        elif self._is_inherited(method, request):
+            raise UnknownToNewCluster
+
+
+def _is_lock(entry: DirEntry) -> bool:
+    """Return whether a key belongs to a lock or a semaphore. Their clients must see that it is missing, and then create it."""
+    return bool(entry.lock_index) or entry.flags == SEMAPHORE_FLAGS
 
 
 def inherit(record: Record, reply: object, cluster_hash: str) -> bool:

@@ -68,6 +68,7 @@ class Recovery:
             self._cluster.update(replace(known, index_before_cut=index))
 
     async def check(self, request: _Lookup, reply: _Reply) -> None:
+        """Raise `RequestFailed` if the reply `is_incomplete`."""
         if await self.is_incomplete(request, reply):
             raise RequestFailed(
                 "this agent was cut off from the servers, and nodes of this service have not synced yet; retry in a few seconds"

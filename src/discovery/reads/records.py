@@ -7,7 +7,7 @@ older data between restores, and DNS and `?cached` find the same instances in it
 import asyncio
 import logging
 import math
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from typing import Any, Final
 
@@ -15,10 +15,12 @@ from msgspec.structs import replace
 
 from discovery.acl.identity import ANONYMOUS_SECRET, Identity, is_refusal
 from discovery.acl.instances import reads_all_instances
+from discovery.acl.permissions import SERVICE, Access
 from discovery.acl.resolver import Identities
 from discovery.acl.sharing import is_decided_locally
 from discovery.base.bounded_map import BoundedMap
 from discovery.base.errors import DiscoveryError, RequestFailed
+from discovery.base.identifiers import fold
 from discovery.model.blocking_waits import MAX_JITTER_FACTOR, RECOVERY_WAIT_NS
 from discovery.model.records import CheckServiceNode
 from discovery.model.rpc.delegate import Catalog
@@ -70,8 +72,10 @@ class Records:
         self.counts = dict.fromkeys(Holder, 0)
         self.correct: Callable[[CheckServiceNode], CheckServiceNode | None] = lambda instance: instance
         """Function that updates an instance if it is on the agent's node. It returns None for one that was deregistered."""
-        self.list_kept: Callable[[Key, bool], Iterable[Record]] = lambda *_: ()
-        """See `LastKnown._list_kept`."""
+        self.kept: Mapping[bytes, Mapping[bytes, Record]] = {}
+        """DNS's records, by the read of their whole service and by their own."""
+        self.may_keep: Callable[[str, bool], Awaitable[bool]] | None = None
+        """See `LastKnown._may_take`."""
         self.on_stored: Callable[[Record], None] = lambda _: None
 
     def find_key(self, method: Method[Any, Any], request: QueryOptions, identity: Identity) -> Key:
@@ -192,13 +196,35 @@ class Records:
         is_complete = not reply.results_filtered_by_acls and request.token not in ("", ANONYMOUS_SECRET)
         with suppress(DiscoveryError):
             is_complete = is_complete or (not request.token and reads_all_instances(self.identities.find("").authorizer))
-        records = dict.fromkeys(filter(None, (self._records.get(key), *self.list_kept(key, is_complete))))
+        is_lower_case = request.service_name == fold(request.service_name)
+        service = key.read if is_lower_case else self._name_service(request)
+        # A rule that allows one spelling does not allow the others, so their empty replies prove nothing.
+        is_kept = service in self.kept and (is_lower_case or reply.nodes or not self.identities.enabled)
+        is_kept = is_kept and self.may_keep is not None and await self.may_keep(key.permissions, is_complete)
+        kept = self.kept.get(service, {}).values() if is_kept else ()
+        records = dict.fromkeys(filter(None, (self._records.get(key), *kept)))
         was_new = self.cluster.is_new
         with suppress(DiscoveryError):
             for record in records:
                 record.is_withheld = is_withheld
                 if not is_withheld:
                     await self.store(record, request, reply, was_new=was_new)
+
+    def _name_service(self, whole: ServiceSpecificRequest) -> bytes:
+        """Return the key of a service in `kept`. DNS reads names in lower case."""
+        return name_read(HEALTH_SERVICE_NODES, replace(whole, service_name=fold(whole.service_name)), self.datacenter)
+
+    def is_lost(self, method: str, request: QueryOptions) -> bool:
+        """Return whether DNS has instances of a service that the caller may read, and that only an earlier cluster has known."""
+        whole = self.find_whole(method, request) if self.cluster.is_new else None
+        if whole is None:
+            return False
+        with suppress(DiscoveryError):
+            return self.identities.find(request.token).authorizer.allows(SERVICE, Access.READ, whole.service_name) and any(
+                has_content(each.merge()) and not (each.cluster_hash == self.cluster.current_hash and has_content(each.reply))
+                for each in self.kept.get(self._name_service(whole), {}).values()
+            )
+        return False
 
     async def observe(self, request: ServiceSpecificRequest, reply: IndexedCheckServiceNodes) -> None:
         """Publish the reply to a forwarded read, if it has a whole service."""
@@ -261,6 +287,7 @@ class Records:
         is_local = is_decided_locally(method, request, self.datacenter)
         is_shared = is_local and self.identities.enabled and record.key.permissions != DNS_PERMISSIONS
         has_failed = record.failing_since is not None
+        usual_wait_ns = _WAIT_NS if is_local else REMOTE_WAIT_NS
 
         async def read(index: int) -> int | None:
             nonlocal has_failed
@@ -272,7 +299,7 @@ class Records:
             if record.inherited:
                 await self.review(record, request, catalog)
             is_repeated = Holder.REPEATED in record.holders
-            wait_ns = RECOVERY_WAIT_NS if has_failed else _WAIT_NS if is_local else REMOTE_WAIT_NS
+            wait_ns = RECOVERY_WAIT_NS if has_failed else usual_wait_ns
             wait_ns = _SHORT_WAIT_NS if is_repeated or record.inherited else wait_ns
             was_new = self.cluster.is_new
             try:

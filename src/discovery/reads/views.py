@@ -192,7 +192,8 @@ class Views:
         """Return the action from the table. It is to wait if the view is older than this particular read allows."""
         request = read.request
         actions = ACTIONS[condition]
-        action = actions.dns if read.is_dns else actions.stale if request.allow_stale else actions.blocking
+        http_action = actions.stale if request.allow_stale else actions.blocking
+        action = actions.dns if read.is_dns else http_action
         if action is not Action.ANSWER:
             return action
         is_lagging = view.index < read.known_index

@@ -6,6 +6,7 @@ import signal
 import pytest
 from dnslib import RCODE
 
+from discovery.model.semaphores import SEMAPHORE_FLAGS
 from discovery.transport.rpc.lookup_forwarder import LookupForwarder
 from tests.agents.outages.lookups import resolve, wait_for
 from tests.framework.agents import SEEDS, Cluster, running
@@ -271,3 +272,88 @@ def test_short_max_stale_costs_one_small_read_per_period(tmp_path, back_end, mon
         server.signal(signal.SIGSTOP)
         back_end.sleep(1.1)
         assert client.dns("web.service.consul").header.rcode == RCODE.SERVFAIL
+
+
+@pytest.mark.parametrize("pause", ["restart", "idle"])
+@pytest.mark.parametrize("is_deleted", [True, False])
+def test_revoked_dns_token_gets_no_instances_from_other_tokens(tmp_path, back_end, pause, is_deleted):
+    with running(Cluster(tmp_path, 1, clients=1, flags=[STALE, ACL])) as cluster:
+        server, client = cluster.agents
+        token = create_token(server, FIRST)
+        put_instance(server, "a")
+        assert resolve(client, "pg") == {ADDRESSES["a"]}
+        if pause == "restart":
+            restart(client)
+            client.ready()
+        else:
+            back_end.sleep(310)
+        if is_deleted:
+            server.http("DELETE", f"/v1/acl/token/{token['AccessorID']}")
+        else:
+            rules = 'service_prefix "" { policy = "read" } node "a" { policy = "read" }'
+            server.http("PUT", f"/v1/acl/policy/{token['Policies'][0]['ID']}", {"Name": FIRST, "Rules": rules})
+        back_end.sleep(1)
+        put_instance(server, "b")
+        assert read_addresses(client, "pg?token=root") == set(ADDRESSES.values())
+        server.kill()
+        assert resolve(client, "pg") == (set() if is_deleted else {ADDRESSES["a"]})
+
+
+def test_dns_follows_a_service_whose_name_has_capitals(tmp_path):
+    with running(Cluster(tmp_path, 1, clients=1, flags=[STALE])) as cluster:
+        server, client = cluster.agents
+        put_instance(server, "a", name="Pg")
+        assert resolve(client, "Pg") == {ADDRESSES["a"]}
+        put_instance(server, "a", "critical", name="Pg")
+        put_instance(server, "b", name="Pg")
+        assert read_addresses(client, "Pg?passing&cached") == {ADDRESSES["b"]}
+        server.kill()
+        assert resolve(client, "Pg") == {ADDRESSES["b"]}
+
+
+def test_locks_and_deleted_keys_are_not_lost(tmp_path):
+    with running(Cluster(tmp_path, 1, clients=1, flags=[STALE])) as cluster:
+        server, client = cluster.agents
+        session = client.http("PUT", "/v1/session/create", {"Checks": []})["ID"]
+        for key in (f"job/.lock?acquire={session}", f"pool/.lock?flags={SEMAPHORE_FLAGS}", "before", "after", "tree/a", "kept/a"):
+            assert client.http("PUT", f"/v1/kv/{key}", b"1") is True
+        client.http("DELETE", "/v1/kv/kept/b")
+        paths = ("job/.lock", "pool/?recurse", "before", "after", "tree/a", "tree/?keys", "kept/?recurse")
+        assert {client.status_of("GET", f"/v1/kv/{path}")[0] for path in paths} == {200}
+        client.http("DELETE", "/v1/kv/before")
+        wipe(server, client)
+        for path in ("after", "tree/?recurse", "kept/c"):
+            client.http("DELETE", f"/v1/kv/{path}")
+        assert [client.status_of("GET", f"/v1/kv/{path}")[0] for path in paths] == [*[404] * 6, 500]
+
+
+def test_restarted_agent_does_not_empty_a_service_that_dns_inherits(tmp_path):
+    with running(Cluster(tmp_path, 1, clients=1, flags=[STALE])) as cluster:
+        server, client = cluster.agents
+        put_instance(server, "a")
+        assert resolve(client, "pg") == {ADDRESSES["a"]}
+        wipe(server, client)
+        restart(client)
+        client.ready()
+        assert {client.status_of("GET", f"/v1/health/service/pg{mode}")[0] for mode in ("", "?stale", "?cached")} == {500}
+        assert (resolve(client, "pg"), read_addresses(client, "other")) == ({ADDRESSES["a"]}, set())
+        put_instance(server, "a", "critical")
+        assert not read_addresses(client, "pg?passing")
+        server.http("PUT", "/v1/catalog/deregister", {"Node": "a"})
+        assert not read_addresses(client, "pg")
+
+
+def test_scan_for_unknown_names_starts_no_subscriptions(tmp_path, back_end, monkeypatch):
+    names, subscribe = [], LookupForwarder.subscribe
+
+    def record_name(forwarder, request, *args):
+        names.append(request.service_name)
+        return subscribe(forwarder, request, *args)
+
+    monkeypatch.setattr(LookupForwarder, "subscribe", record_name)
+    with running(Cluster(tmp_path, 1, clients=1)) as cluster:
+        for name, kinds in (*((f"scanned{number}", ("A", "AAAA")) for number in range(20)), ("polled", ("A", "AAAA") * 2)):
+            for kind in kinds:
+                assert cluster.clients[0].dns(f"{name}.service.consul", kind).header.rcode == RCODE.NXDOMAIN
+        back_end.sleep(1)
+        assert names == ["polled"]

@@ -248,7 +248,7 @@ OUTDATED_BUGS: Final[dict[str, dict[tuple[object, str], object]]] = {
     "isolated-reporter-stays": {(LivenessReports, "_is_isolated"): lambda reports, **_: False},
     "rebuilt-cluster-stays-distrusted": {(ClusterTracker, "_is_distrusted"): _distrust_until_answers_expire},
     "answer-file-used-before-join": {(DnsServer, "_wait_for_servers"): _agree},
-    "dns-keeps-own-copy": {(LastKnown, "_list_kept"): lambda *_: ()},
+    "dns-keeps-own-copy": {(LastKnown, "_may_take"): lambda *_: asyncio.sleep(0, False)},
     "old-failure-counts-after-restart": {(Recovery, "_has_failed_in_cut"): _has_failed_at_any_time},
 }
 """The same for protections that keep a wrong answer although the agent can reach a leader."""
