@@ -116,7 +116,7 @@ async def test_agent_cache_is_shared_by_permissions_and_dropped_after_a_refusal(
     assert [await is_hit(token) for token in ("one", "two", "other")] == [False, True, False]
     assert (await api.get(target, X_Consul_Token="unknown")).status == 403
     refreshed.set()
-    await wait_until(lambda: len(api.server.api.cache._entries) == 0, "an empty cache", pause_seconds=0)
+    await wait_until(lambda: not api.server.api.cache._records._records, "an empty cache", pause_seconds=0)
     assert not await is_hit("two")
 
 
