@@ -157,6 +157,18 @@ def test_raised_limits_outlive_their_settings(tmp_path: Path) -> None:
         assert "setting=history.max_bytes value=900000000" in agent.log()
 
 
+@pytest.mark.parametrize("limit", ["max_rows", "max_bytes"])
+def test_corrupt_limit_deletes_no_history(tmp_path: Path, limit: str) -> None:
+    with run_agent(tmp_path, "server", *SINGLE, HISTORY) as agent:
+        write([agent], "config/a", b"1", b"2")
+        agent.kill()
+        (agent.data_dir / f"history.{limit}.limit").write_bytes(b"\0\0\0")
+        agent.start().ready()
+        write([agent], "config/a", b"3")
+        assert list_values(agent, "config/") == [b"1", b"2", b"3"]
+        assert f"no limit applies; set it explicitly: setting=history.{limit}" in agent.log()
+
+
 def test_command_names_the_server_that_records_a_key(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path, 3, flags=['-hcl=history { retention = "1d" }'])
     first, second, _ = cluster.servers

@@ -2,6 +2,7 @@
 
 import logging
 import sqlite3
+import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from functools import partial
@@ -46,10 +47,11 @@ def prepare(agent: AgentContext) -> None:
 
 @asynccontextmanager
 async def run(agent: AgentContext) -> AsyncIterator[None]:
+    # A kept limit of 0 means none, but the recorder would take it literally.
     history = replace(
         agent.options.history,
-        max_rows=keep_limit(agent, "history.max_rows", agent.options.history.max_rows, History().max_rows),
-        max_bytes=keep_limit(agent, "history.max_bytes", agent.options.history.max_bytes, History().max_bytes),
+        max_rows=keep_limit(agent, "history.max_rows", agent.options.history.max_rows, History().max_rows) or sys.maxsize,
+        max_bytes=keep_limit(agent, "history.max_bytes", agent.options.history.max_bytes, History().max_bytes) or sys.maxsize,
     )
     options = replace(agent.options, history=history)
     store = HistoryStore(None if options.dev_mode else Path(options.data_dir, FILE_NAME))
