@@ -82,10 +82,15 @@ def test_half_close_ends_waits_and_incomplete_requests_at_once(cluster: Cluster,
     assert back_end.now() - started < 5
 
 
-def test_half_closed_caller_gets_a_query_with_an_outdated_index(cluster: Cluster) -> None:
+@pytest.mark.parametrize("idle_seconds", [0, 2])
+def test_half_closed_caller_gets_a_query_with_an_outdated_index(cluster: Cluster, back_end: BackEnd, idle_seconds: int) -> None:
     for agent in cluster.agents:
         for target in (b"kv/key?index=1", b"health/service/consul?index=1", b"catalog/nodes?index=1&stale"):
-            assert b" 200 OK" in read_all(send(agent, READ.replace(b"kv/key?raw", target))), (agent.name, target)
+            connection = send(agent, b"", half_closes=False)
+            back_end.sleep(idle_seconds)
+            connection.sendall(READ.replace(b"kv/key?raw", target))
+            connection.shutdown(socket.SHUT_WR)
+            assert b" 200 OK" in read_all(connection), (agent.name, target)
 
 
 def test_half_close_ends_a_waiting_query_without_delay(cluster: Cluster, back_end: BackEnd) -> None:

@@ -338,7 +338,8 @@ class Connection(BaseConnection):
 
     def _close_if_answered(self) -> None:
         # A new query with an outdated index does not block, but only the server that it is sent to can tell.
-        if self._has_blocking_query() and (seconds := self.idle_since + _NEW_QUERY_SECONDS - self._loop.time()) > 0:
+        query = self.exchange if self._has_blocking_query() else None
+        if query is not None and (seconds := query.started + _NEW_QUERY_SECONDS - self._loop.time()) > 0:
             self._set_deadline(seconds)
         else:
             super()._close_if_answered()
@@ -624,7 +625,7 @@ class Connection(BaseConnection):
             self._refuse_malformed(error)
             return 0
         request.certificate_end = self.certificate_end
-        exchange = self.exchange = Exchange(request)
+        exchange = self.exchange = Exchange(request, started=self._loop.time())
         if self._guard.audit is not None and self._event is None:
             self._event = self._guard.audit.begin(request)
         if request.method not in SAFE_METHODS and self._is_abandoned():

@@ -46,6 +46,8 @@ class Exchange(msgspec.Struct):
     """Open lookups of a blocking query that began in the fast path. They last until its end, whichever path answers."""
     subscribers: Subscribers | None = None
     """Blocking queries of other connections that wait for the same data, and will share the response."""
+    started: float = 0.0
+    """Event loop time at which the request's head was parsed. Not set on the fast path for keys, which never blocks."""
 
     def decode_body(self, data: bytes) -> tuple[bytes, int]:
         """Return the next part of the body, and the number of bytes of `data` consumed. Raise `MalformedRequest`."""
