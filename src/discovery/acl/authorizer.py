@@ -38,7 +38,7 @@ from .permissions import (
     SESSION,
     Access,
 )
-from .rules import Match, Rule
+from .rules import Match, Rule, count_fixed_characters, matches_pattern
 
 RESOURCES: Final = (ACL, AGENT, EVENT, INTENTION, KEY, KEYRING, MESH, NODE, OPERATOR, PEERING, QUERY, SERVICE, SESSION)
 """All resources that a request can need access to."""
@@ -71,26 +71,6 @@ def implied_intentions(access: Access) -> Access:
     Any access to the service allows reading its intentions, and `deny` denies it.
     """
     return Access.DENY if access is Access.DENY else Access.READ
-
-
-def count_fixed_characters(pattern: str) -> int:
-    """Return the number of characters other than `*` in a pattern. If several patterns match, the highest number decides."""
-    return len(pattern) - pattern.count("*")
-
-
-def matches_pattern(name: str, pattern: str) -> bool:
-    """Return whether `name` matches `pattern`, in which `*` stands for any text. It scans the name at most once for each `*`."""
-    first, *middle, last = pattern.split("*")
-    if len(name) < len(first) + len(last) or not name.startswith(first) or not name.endswith(last):
-        return False
-    position = len(first)
-    end = len(name) - len(last)
-    for part in middle:
-        position = name.find(part, position, end)
-        if position < 0:
-            return False
-        position += len(part)
-    return True
 
 
 class _Names:

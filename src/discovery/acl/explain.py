@@ -15,14 +15,12 @@ from .authorizer import (
     CASE_INSENSITIVE,
     FALLBACKS,
     Authorizer,
-    count_fixed_characters,
     fold_letters,
-    matches_pattern,
     stronger,
 )
 from .authorizer_cache import parse_stored
 from .permissions import ACL, INTENTION, SERVICE, Access, Permission
-from .rules import Match, Rule, granting_rule, quote
+from .rules import Match, Rule, count_fixed_characters, granting_rule, matches_pattern, quote
 
 _EXACT: Final = float("inf")
 _PATTERN: Final = 1e9

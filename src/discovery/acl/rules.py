@@ -8,7 +8,7 @@ Source: Consul's documentation of ACL rules.
 """
 
 import re
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from enum import Enum
 from typing import Final, NoReturn
@@ -147,6 +147,26 @@ def granting_rule(permission: Permission) -> Rule:
     return Rule(resource, name, access, match)
 
 
+def count_fixed_characters(pattern: str) -> int:
+    """Return the number of characters other than `*` in a pattern. If several patterns match, the highest number decides."""
+    return len(pattern) - pattern.count("*")
+
+
+def matches_pattern(name: str, pattern: str) -> bool:
+    """Return whether `name` matches `pattern`, in which `*` stands for any text. It scans the name at most once for each `*`."""
+    first, *middle, last = pattern.split("*")
+    if len(name) < len(first) + len(last) or not name.startswith(first) or not name.endswith(last):
+        return False
+    position = len(first)
+    end = len(name) - len(last)
+    for part in middle:
+        position = name.find(part, position, end)
+        if position < 0:
+            return False
+        position += len(part)
+    return True
+
+
 def find_overridden_patterns(rules: Sequence[Rule]) -> Iterator[tuple[Rule, Rule]]:
     """Yield each pattern rule whose names all have a prefix rule, together with the longest such rule."""
     # Of several rules for one prefix, the one that applies comes last.
@@ -159,6 +179,26 @@ def find_overridden_patterns(rules: Sequence[Rule]) -> Iterator[tuple[Rule, Rule
             covering = (prefixes.get((rule.resource, start[:length])) for length in lengths if length <= len(start))
             if prefix := next(filter(None, covering), None):
                 yield rule, prefix
+
+
+def _find_bypassed_denials(rules: Sequence[Rule]) -> Iterator[tuple[Rule, Rule]]:
+    """Yield each pattern rule with `deny`, together with a longer prefix rule that grants access to some of its names.
+
+    A prefix whose names all match the pattern does not count. It is the more specific rule, and so an intended exception.
+    """
+    prefixes = [rule for rule in rules if rule.match is Match.PREFIX]
+    denied = {rule.header for rule in prefixes if rule.access is Access.DENY}
+    grants = {(rule.resource, rule.name): rule for rule in prefixes if rule.header not in denied}
+    keys = sorted(grants)
+    for rule in rules:
+        if rule.match is Match.PATTERN and rule.access is Access.DENY:
+            start = rule.name.partition("*")[0]
+            for position in range(bisect_left(keys, (rule.resource, start)), len(keys)):
+                prefix = grants[keys[position]]
+                if prefix.resource != rule.resource or not prefix.name.startswith(start):
+                    break
+                if not (rule.name.endswith("*") and matches_pattern(prefix.name, rule.name)):
+                    yield rule, prefix
 
 
 def check_length(text: str) -> None:
@@ -213,11 +253,18 @@ class _Parser:
         """Reject a pattern rule that is meant as an exception to a prefix rule. The prefix rule would win."""
         for pattern, prefix in find_overridden_patterns(self._named):
             if pattern.access < prefix.access or pattern.intention_access < prefix.intention_access:
-                self._refuse(
-                    self._first_lines[pattern.header],
-                    f"{pattern.header} would restrict nothing, because {prefix.header} in line {prefix.line} overrides it;"
-                    f" replace that rule by {pattern.resource}{Match.PATTERN.value} {quote(prefix.name + '*')}",
-                )
+                self._refuse_pattern(pattern, prefix, "would restrict nothing")
+        for pattern, prefix in _find_bypassed_denials(self._named):
+            self._refuse_pattern(pattern, prefix, f"would deny nothing that starts with {quote(prefix.name)}")
+
+    def _refuse_pattern(self, pattern: Rule, prefix: Rule, problem: str) -> NoReturn:
+        advice = f"replace that rule by {pattern.resource}{Match.PATTERN.value} {quote(prefix.name + '*')}"
+        if count_fixed_characters(pattern.name) < len(prefix.name):
+            advice += f", and add deny patterns that start with {quote(prefix.name)}, because the longest pattern wins"
+        self._refuse(
+            self._first_lines[pattern.header],
+            f"{pattern.header} {problem}, because {prefix.header} in line {prefix.line} overrides it; {advice}",
+        )
 
     def _would_restrict(self, entry: Entry) -> bool:
         """Return whether an ignored entry has a `deny`, or less access than the policy grants without it."""

@@ -8,11 +8,11 @@ from random import Random
 
 import pytest
 
-from discovery.acl.authorizer import RESOURCES, Authorizer, matches_pattern
+from discovery.acl.authorizer import RESOURCES, Authorizer
 from discovery.acl.authorizer_cache import AuthorizerCache
 from discovery.acl.decision_log import DecisionLog, ReportingAuthorizer
 from discovery.acl.permissions import ACL, INTENTION, KEY, KEYRING, MESH, NODE, OPERATOR, SERVICE, Access
-from discovery.acl.rules import InvalidRules, parse
+from discovery.acl.rules import InvalidRules, matches_pattern, parse
 
 from . import reference_evaluator as reference
 from .reference_evaluator import RULE_SETS
