@@ -20,6 +20,8 @@ from tests.framework.waiting import TIMEOUT_SECONDS, until
 from .databases import add_digest, build_file, encode_put
 
 ANN = "--user=ann:word"
+TOKEN = "5a1d2f6e-7b3c-4d58-9e21-0c4b8f7a6d13"
+ACL = f'-hcl=acl {{ enabled = true tokens {{ initial_management = "{TOKEN}" default = "{TOKEN}" }} }}'
 
 
 @pytest.fixture(scope="module")
@@ -61,7 +63,11 @@ def read_first_answer(address: str) -> list[bytes]:
 
 
 def test_restore_through_a_client_agent_replaces_only_the_data_of_etcd(backup: Path, tmp_path: Path) -> None:
-    with run_etcd_agent(tmp_path) as server, run_agent(tmp_path, "client", f"-retry-join={server.address}") as agent:
+    # Without ACLs, the snapshot's authentication would lock out the client agent, so the restore would be rejected.
+    with (
+        run_etcd_agent(tmp_path, "", ACL) as server,
+        run_agent(tmp_path, "client", ACL, f"-retry-join={server.address}") as agent,
+    ):
         assert agent.put("kept", b"1")
         etcdctl(server.address, "put", "a", "replaced")
         content = backup.read_bytes()
@@ -77,6 +83,7 @@ def test_restore_through_a_client_agent_replaces_only_the_data_of_etcd(backup: P
         assert "permission denied" in etcdctl(server.address, ANN, "get", "b", succeeds=False)
         assert "keys([a])" in etcdctl(server.address, ANN, "lease", "timetolive", "7", "--keys")
         etcdctl(server.address, ANN, "put", "a", "later")
+        assert agent.get("kept") == b"1"
         server.kill()
         assert server.start().ready().get("kept") == b"1"
         assert etcdctl(server.address, ANN, "get", "a") == "a\nlater\n"
