@@ -19,7 +19,7 @@ import asyncio
 from collections.abc import Callable
 from contextlib import suppress
 from itertools import compress
-from typing import Any, Final
+from typing import Final
 
 from discovery.base.bounded_map import BoundedMap
 from discovery.base.errors import DiscoveryError
@@ -81,7 +81,7 @@ class LostReads:
             self._time += 1
             self._deletions.put((request.dir_ent.key, request.op == "delete-tree"), self._time)
 
-    def _is_deleted(self, method: str, request: Any, since: int) -> bool:
+    def _is_deleted(self, method: str, request: QueryOptions, since: int) -> bool:
         name = getattr(request, "key", getattr(request, "prefix", None))
         return name is not None and any(
             time > since and (name.startswith(key) if is_tree else name == key and method == methods.KVS_GET)

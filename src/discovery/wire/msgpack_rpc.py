@@ -8,6 +8,7 @@ length inside the data therefore cannot cause an allocation before as many bytes
 limited.
 """
 
+from collections.abc import Callable
 from typing import Final, NamedTuple
 
 import msgpack
@@ -72,8 +73,8 @@ class MalformedStream(ValueError):
     """Stream with invalid MessagePack, or with a message over the limit. The rest of it cannot be parsed."""
 
 
-_decode_request_header = go_msgpack.make_decoder(RequestHeader)
-_decode_reply_header = go_msgpack.make_decoder(ReplyHeader)
+_decode_request_header: Final[Callable[[bytes], RequestHeader]] = go_msgpack.make_decoder(RequestHeader)
+_decode_reply_header: Final[Callable[[bytes], ReplyHeader]] = go_msgpack.make_decoder(ReplyHeader)
 
 
 def encode_request(seq: int, service_method: str, body: bytes, cluster_id: str = "") -> bytes:
