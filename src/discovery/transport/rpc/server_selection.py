@@ -58,7 +58,8 @@ class LeaderLookup:
         """
         now = runtime.monotonic()
         if now >= self._count_until:
-            self._count, self._count_until = 0, now + REFRESH_SECONDS
+            self._count = 0
+            self._count_until = now + REFRESH_SECONDS
         self._count += count
         if self._count >= BUSY_REQUESTS:
             self._busy_until = now + VALID_SECONDS
