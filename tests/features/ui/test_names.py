@@ -92,6 +92,18 @@ def test_field_in_a_filter_matches_the_whole_value(tab: Tab, agent: Agent) -> No
 
 
 @pytest.mark.long
+def test_quotes_may_enclose_only_the_value_of_metadata(tab: Tab, agent: Agent) -> None:
+    for number, team in enumerate(("a b", "a")):
+        row = instance(f"quoted-{number}")
+        row["Service"] |= {"Meta": {"team": team}}
+        register(agent, row)
+    tab.open(agent, "dc1/services?sort=name")
+    for term, number in (('meta:team="a b"', 0), ('-meta:team="a b"', 1), ('meta:"team=a b"', 0), ('meta:team="a"', 1)):
+        tab.page.get_by_role("searchbox").fill(f"quoted- {term}")
+        expect(tab.names).to_have_text([f"quoted-{number}"])
+
+
+@pytest.mark.long
 def test_long_selection_survives_a_reload(tab: Tab, agent: Agent) -> None:
     rows = [instance(f"many-selected-{number:060}", group="selected") for number in range(40)]
     register(agent, *rows)

@@ -1,6 +1,6 @@
-/** @file The syntax of all filters: words, `field:value`, quotes, and `-` to exclude. */
+/** @file The syntax of all filters: words, `field:value`, `meta:name=value`, quotes around a value, and `-` to exclude. */
 
-const TERM = /(-?)(?:(status|tag|meta):)?(?:"((?:\\.|[^"\\])*)"?|(\S*))/gs;
+const TERM = /(-?)(?:(status|tag|meta):)?(?:([^\s"=]+=)?"((?:\\.|[^"\\])*)"?|(\S*))/gs;
 
 const FIELDS = {
   status: (row) => [row.state, row.summary?.Impact],
@@ -10,8 +10,8 @@ const FIELDS = {
     texts ?? [id ?? key, node, address, problem?.Node, problem?.ServiceName, ...tags, ...meta],
 };
 
-function toCondition([, minus, field, quoted, word]) {
-  const text = quoted?.replace(/\\(.)/gs, "$1") ?? word;
+function toCondition([, minus, field, name = "", quoted, word]) {
+  const text = word ?? name + quoted.replace(/\\(.)/gs, "$1");
   const matches = (value) => (field ? value?.toLowerCase() === text : value?.toLowerCase().includes(text));
   return text ? (row) => (FIELDS[field ?? "any"](row) ?? []).some(matches) !== Boolean(minus) : [];
 }
