@@ -179,3 +179,19 @@ def test_maintenance_for_different_reasons_names_none_of_them(tab: Tab, agent: A
     tab.open(agent, "dc1/services?filter=paused")
     expect(tab.rows).to_contain_text(["3 different reasons"])
     tab.expect_text("3 instances of paused in maintenance, for different reasons")
+
+
+@pytest.mark.long
+def test_end_of_maintenance_says_that_it_cancels_a_drain(tab: Tab, agent: Agent) -> None:
+    agent.http("PUT", "/v1/agent/service/register", {"Name": "kept"})
+    agent.http("PUT", "/v1/agent/service/maintenance/kept?enable=true&reason=old+kernel")
+    tab.open(agent, "dc1/services/kept/instances/s1/kept")
+    tab.button("Drain").click()
+    tab.dialog.get_by_label("Wait time").fill("1h")
+    tab.confirm("Drain 1 instance")
+    tab.expect_text("Draining: deregistered at", "UTC. old kernel")
+    tab.button("End maintenance").click()
+    expect(tab.dialog).to_contain_text("cancels a drain")
+    tab.confirm("End maintenance")
+    expect(tab.page.locator(".check")).not_to_contain_text(["Draining"])
+    agent.http("PUT", "/v1/agent/service/deregister/kept")

@@ -115,7 +115,7 @@ async function startMaintenance(instances) {
 function endMaintenance(instances) {
   confirmAction({
     title: `End maintenance for ${nameInstances(instances)}?`,
-    text: "Clients are sent to these instances again if their checks pass.",
+    text: "Clients are sent to these instances again if their checks pass. This also cancels a drain, so they stay registered.",
     verb: "End maintenance",
     items: listInstances(instances),
     steps: () => instances.map((instance) => maintenanceStep(instance, false)),
