@@ -5,6 +5,7 @@ import json
 import sqlite3
 from contextlib import closing
 
+import pytest
 from playwright.sync_api import expect
 
 from tests.framework.agents import Agent
@@ -176,3 +177,10 @@ def test_changes_show_health_first_and_open_bursts(tab: Tab, agent: Agent) -> No
     expect(tab.page.get_by_role("link", name="Key burst/")).to_have_count(27)
     tab.check_accessibility()
     agent.http("PUT", "/v1/catalog/deregister", {"Node": "burst-01"})
+
+
+@pytest.mark.long
+def test_all_kinds_of_changes_are_visible_on_a_phone(tab: Tab, past: Past) -> None:
+    tab.page.set_viewport_size({"width": 360, "height": 700})
+    tab.open(past.agent, "dc1/overview/history?table=deleted")
+    expect(tab.page.get_by_role("link", name="Deleted keys")).to_be_in_viewport(ratio=0.99)
