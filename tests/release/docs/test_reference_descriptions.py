@@ -24,7 +24,7 @@ PROBLEMS = [
 
 
 def test_check_reports_each_kind_of_error(tmp_path: Path) -> None:
-    for directory in ("docs/reference", "monitoring", "scripts/support/references", "benchmarks/results"):
+    for directory in ("docs/reference", "monitoring", "scripts/support/references", "benchmarks/results", "tests/framework"):
         shutil.copytree(ROOT / directory, tmp_path / directory)
     for name, text, replacement, _ in PROBLEMS:
         file = tmp_path / "docs/reference" / name
