@@ -151,6 +151,8 @@ class ReadCache:
         """Return the reply with simple caching: from the cache if it is not older than `request` allows."""
         query = replace(remove_options(request), allow_stale=request.allow_stale, max_stale_duration=request.max_stale_duration)
         key = self._records.find_key(method, query, await self._identities.resolve(request.token))
+        # Nothing refreshes the reply, so a stale one must not answer a read that needs the leader.
+        key = key._replace(read=key.read + b"%d %d" % (request.allow_stale, request.max_stale_duration))
         record = self._find(key)
         age = runtime.monotonic() - record.read_at if record else 0.0
         is_allowed = not request.must_revalidate and age <= (request.max_age / 1e9 or MAX_AGE_SECONDS)
