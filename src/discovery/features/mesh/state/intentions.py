@@ -270,7 +270,7 @@ class Intentions:
         rows: dict[ServiceName | None, list[Intention]] = {pattern: [] for pattern in uses}
         reader = self._entries.create_reader()
         list_named = self._list_from if by == "source" else self._list_to
-        named = (row for name in sorted({name for _, name in uses}) for row in list_named(reader, name))
+        named = list_named(reader, {name for _, name in uses})
         for row in self._with_entry_fields(row for row in named if _find_pattern(row, by) in rows):
             rows[_find_pattern(row, by)].append(row)
         repeated = sum((count - 1) * measure_bytes(rows[pattern]) for pattern, count in uses.items() if count > 1)
@@ -282,19 +282,27 @@ class Intentions:
         matches = [_sort_by_precedence(row for pattern in sorted(own) for row in rows[pattern]) for own in patterns]
         return reader.finish(matches)
 
-    def _list_to(self, reader: EntryReader, name: str) -> list[Intention]:
-        """Return the intentions whose folded destination is `name`, in any namespace."""
-        found = self.list_to(name)
-        reader.watch(entry_topic(SERVICE_INTENTIONS, name), exists=bool(found))
+    def _list_to(self, reader: EntryReader, names: set[str]) -> list[Intention]:
+        """Return the intentions whose folded destination is one of `names`, in any namespace."""
+        found: list[Intention] = []
+        for name in sorted(names):
+            own = self.list_to(name)
+            reader.watch(entry_topic(SERVICE_INTENTIONS, name), exists=bool(own))
+            found += own
         others = (self.table.rows[key] for key in self._outside_entries[True])
-        return found + [one for one in others if fold(one.destination_name) == name]
+        return found + [one for one in others if fold(one.destination_name) in names]
 
-    def _list_from(self, reader: EntryReader, name: str) -> list[Intention]:
-        """Return the intentions whose folded source is `name`, in any namespace."""
-        found = [self.table.rows[key] for key in self._by_source[name]]
-        reader.watch(_source_topic(name), exists=bool(found))
-        for entry in reader.list_referring(SERVICE_INTENTIONS, name):
-            found += (one for one in self.without_id(entry["Name"]) if fold(one.source_name) == name)
+    def _list_from(self, reader: EntryReader, names: set[str]) -> list[Intention]:
+        """Return the intentions whose folded source is one of `names`, in any namespace."""
+        found: list[Intention] = []
+        destinations: set[str] = set()
+        for name in sorted(names):
+            own = [self.table.rows[key] for key in self._by_source[name]]
+            reader.watch(_source_topic(name), exists=bool(own))
+            found += own
+            destinations.update(entry["Name"] for entry in reader.list_referring(SERVICE_INTENTIONS, name))
+        for destination in sorted(destinations):
+            found += (one for one in self.without_id(destination) if fold(one.source_name) in names)
         # Each shows the indexes and the JWT requirement of its destination's entry.
         for one in filter(fits_in_entry, found):
             reader.watch(entry_topic(SERVICE_INTENTIONS, fold(one.destination_name)), exists=True)
