@@ -141,7 +141,7 @@ AGENT_RUN: list[Callable[[AgentContext], AbstractAsyncContextManager[None]]] = [
     ui_agent.run,
     watches_agent.run,
 ]
-AGENT_PREPARE: list[Callable[[AgentContext], None]] = [etcd_agent.prepare, mesh_agent.prepare]
+AGENT_PREPARE: list[Callable[[AgentContext], None]] = [etcd_agent.prepare, history_agent.prepare, mesh_agent.prepare]
 AGENT_CHECK_DIRECTORIES: list[Callable[[Options], None]] = [etcd_agent.check_directories]
 CLIENT_RUN: list[Callable[[ClientContext], Awaitable[None]]] = [ranges_client.run]
 VALIDATION_ADJUST: list[Callable[[Settings], Settings]] = [etcd_validation.adjust]
