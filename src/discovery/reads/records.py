@@ -189,9 +189,18 @@ class Records:
         self.put(record, request, reply)
 
     async def publish(
-        self, key: Key, request: ServiceSpecificRequest, reply: IndexedCheckServiceNodes, *, is_withheld: bool = False
+        self,
+        key: Key,
+        request: ServiceSpecificRequest,
+        reply: IndexedCheckServiceNodes,
+        *,
+        is_withheld: bool = False,
+        is_public: bool = False,
     ) -> None:
-        """Store all instances of a service in the records that exist for it, unless the reply is doubtful."""
+        """Store all instances of a service in the records that exist for it, unless the reply is doubtful.
+
+        `is_public` means that the servers have no ACLs, so that every token gets this reply.
+        """
         # Replies to the anonymous token never say that they are filtered.
         is_complete = not reply.results_filtered_by_acls and request.token not in ("", ANONYMOUS_SECRET)
         with suppress(DiscoveryError):
@@ -200,7 +209,8 @@ class Records:
         service = key.read if is_lower_case else self._name_service(request)
         # A rule that allows one spelling does not allow the others, so their empty replies prove nothing.
         is_kept = service in self.kept and (is_lower_case or reply.nodes or not self.identities.enabled)
-        is_kept = is_kept and self.may_keep is not None and await self.may_keep(key.permissions, is_complete)
+        if is_kept and not is_public:
+            is_kept = self.may_keep is not None and await self.may_keep(key.permissions, is_complete)
         kept = self.kept.get(service, {}).values() if is_kept else ()
         records = dict.fromkeys(filter(None, (self._records.get(key), *kept)))
         was_new = self.cluster.is_new

@@ -19,6 +19,7 @@ from typing import Final, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
+from discovery.acl.authorizer import ALLOW_ALL
 from discovery.acl.identity import Identity, is_refusal
 from discovery.base.backoff import Backoff
 from discovery.base.bounded_map import BoundedMap
@@ -295,7 +296,8 @@ class Subscriptions:
             return
         reply = view.create_reply(view.instances, is_stale=True, is_filtered=status.results_filtered_by_acls)
         is_withheld = await self._recovery.is_incomplete(view.request, reply)
-        await self._records.publish(key, view.request, reply, is_withheld=is_withheld)
+        is_public = status.permissions == ALLOW_ALL.key
+        await self._records.publish(key, view.request, reply, is_withheld=is_withheld, is_public=is_public)
         if (record := self._records.get(key)) is not None:
             record.find_view_condition = partial(self._find_condition_by_key, view.key)
 

@@ -299,16 +299,19 @@ def test_revoked_dns_token_gets_no_instances_from_other_tokens(tmp_path, back_en
         assert resolve(client, "pg") == (set() if is_deleted else {ADDRESSES["a"]})
 
 
-def test_dns_follows_a_service_whose_name_has_capitals(tmp_path):
+@pytest.mark.parametrize(("name", "token"), [("Pg", ""), ("pg", "ignored")])
+def test_dns_follows_cached_reads_with_capitals_or_a_needless_token(tmp_path, back_end, name, token):
     with running(Cluster(tmp_path, 1, clients=1, flags=[STALE])) as cluster:
         server, client = cluster.agents
-        put_instance(server, "a", name="Pg")
-        assert resolve(client, "Pg") == {ADDRESSES["a"]}
-        put_instance(server, "a", "critical", name="Pg")
-        put_instance(server, "b", name="Pg")
-        assert read_addresses(client, "Pg?passing&cached") == {ADDRESSES["b"]}
+        path = f"{name}?passing&cached&token={token}"
+        put_instance(server, "a", name=name)
+        assert resolve(client, name) == read_addresses(client, path) == {ADDRESSES["a"]}
+        put_instance(server, "a", "critical", name=name)
+        put_instance(server, "b", name=name)
+        back_end.sleep(1)
+        assert read_addresses(client, path) == {ADDRESSES["b"]}
         server.kill()
-        assert resolve(client, "Pg") == {ADDRESSES["b"]}
+        assert resolve(client, name) == {ADDRESSES["b"]}
 
 
 def test_locks_and_deleted_keys_are_not_lost(tmp_path):
@@ -357,3 +360,20 @@ def test_scan_for_unknown_names_starts_no_subscriptions(tmp_path, back_end, monk
                 assert cluster.clients[0].dns(f"{name}.service.consul", kind).header.rcode == RCODE.NXDOMAIN
         back_end.sleep(1)
         assert names == ["polled"]
+
+
+def test_agent_without_acls_keeps_no_instances_that_the_servers_hide_from_dns(tmp_path, back_end):
+    only_a = 'service_prefix "" { policy = "read" } node "a" { policy = "read" }'
+    with running(Cluster(tmp_path, 1, clients=1, flags=[STALE, ACL])) as cluster:
+        server, client = cluster.agents
+        create_token(server, FIRST, only_a)
+        client.flags += ('-hcl=acl { enabled = false default_policy = "allow" tokens { initial_management = "" } }',)
+        restart(client)
+        client.ready()
+        put_instance(server, "a")
+        assert resolve(client, "pg") == read_addresses(client, "pg?cached&token=root") == {ADDRESSES["a"]}
+        put_instance(server, "b")
+        back_end.sleep(10)
+        assert read_addresses(client, "pg?cached&token=root") == set(ADDRESSES.values())
+        server.kill()
+        assert resolve(client, "pg") == {ADDRESSES["a"]}
