@@ -37,7 +37,14 @@ BOUNDED: Final = {
         "A record for `?cached` or an entry of `LeafCertificates` has many copies of the name that its key counts once.",
     ),
     **dict.fromkeys(
-        ("SharedQueries._calls", "_Call.task", "_Stream.query", "_Charged._work", "Watch of config-entry", "Watch of config-reference"),
+        (
+            "SharedQueries._calls",
+            "_Call.task",
+            "_Stream.query",
+            "_Charged._work",
+            "Watch of config-entry",
+            "Watch of config-reference",
+        ),
         "It belongs to the blocking query that refreshes a record.",
     ),
 }
