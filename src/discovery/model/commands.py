@@ -118,6 +118,10 @@ class PreparedQueryChange(Command[str], tag=6, frozen=True):
     author: Author | None = None
 
 
+class SplitQueryChange(PreparedQueryChange, tag=95, frozen=True):
+    """Change of a prepared query that has splits. An older server would drop them, so it must not apply this command."""
+
+
 class CoordinateBatch(Command[None], tag=9, frozen=True):
     """Command that stores the network coordinates of several nodes, as tuples of node name, segment and coordinate."""
 
@@ -228,6 +232,7 @@ CORE_COMMANDS: Final[tuple[type[Command[object]], ...]] = (
     SessionChange,
     Txn,
     PreparedQueryChange,
+    SplitQueryChange,
     CoordinateBatch,
     AutopilotChange,
     ReapTombstones,

@@ -627,6 +627,13 @@ class QueryFailover(Record, frozen=True):
     targets: list[FailoverTarget] | None = None
 
 
+class QuerySplit(Record, frozen=True):
+    """Part of a service that gets a share of a prepared query's lookups: the instances with `tags`."""
+
+    tags: list[str] | None = always(null)
+    weight: int = always(int)
+
+
 class QueryService(Record, frozen=True):
     """Service that a prepared query looks up, with its filters."""
 
@@ -643,6 +650,7 @@ class QueryService(Record, frozen=True):
     connect: bool = always(bool)
     peer: str = ""
     """Cluster peer whose imported instances the query returns, instead of the local ones."""
+    splits: list[QuerySplit] | None = None
 
 
 class QueryDNS(Record, frozen=True):

@@ -228,6 +228,7 @@ class StateStore(CatalogState):
             c.SessionChange.handled_by(lambda command: database.sessions.apply(command.request, database.catalog)),
             c.Txn.handled_by(lambda command: apply_txn(database.kv, database.catalog, self._changes, command.request)),
             c.PreparedQueryChange.handled_by(lambda command: database.queries.apply(command.request)),
+            c.SplitQueryChange.handled_by(lambda command: database.queries.apply(command.request)),
             c.CoordinateBatch.handled_by(
                 lambda command: database.coordinates.update(command.updates, database.catalog.nodes.rows)
             ),

@@ -53,6 +53,7 @@ def test_command_tags_never_change() -> None:
     tags = {kind.__name__: kind.__struct_config__.tag for kind in SCHEMA.commands.values()}
     core = {
         "Skipped": 0, "KV": 1, "Register": 2, "Deregister": 3, "SessionChange": 4, "Txn": 5, "PreparedQueryChange": 6,
+        "SplitQueryChange": 95,
         "CoordinateBatch": 9, "AutopilotChange": 10, "ReapTombstones": 11, "RestoreChunk": 12, "RegisterMany": 13, "AclSet": 14,
         "AclDelete": 15, "AclBootstrap": 16, "UseNewRules": 21, "OriginChange": 132,
     }  # fmt: skip

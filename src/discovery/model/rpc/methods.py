@@ -125,6 +125,8 @@ COORDINATE_LIST_NODES: Final = Method("Coordinate.ListNodes", r.DCSpecificReques
 COORDINATE_NODE: Final = Method("Coordinate.Node", r.NodeSpecificRequest, r.IndexedCoordinates)
 COORDINATE_LIST_DATACENTERS: Final = Method("Coordinate.ListDatacenters", r.Empty, list[r.DatacenterMap])
 PREPARED_QUERY_APPLY: Final = Method("PreparedQuery.Apply", r.PreparedQueryRequest, str, write=True)
+PREPARED_QUERY_APPLY_SPLIT: Final = Method("PreparedQuery.ApplySplit", r.PreparedQueryRequest, str, write=True)
+"""Variant for a query with splits. It has its own name, so that servers which would drop the splits reject the request."""
 PREPARED_QUERY_GET: Final = Method("PreparedQuery.Get", r.PreparedQuerySpecificRequest, r.IndexedPreparedQueries)
 PREPARED_QUERY_LIST: Final = Method("PreparedQuery.List", r.DCSpecificRequest, r.IndexedPreparedQueries)
 PREPARED_QUERY_EXECUTE: Final = Method(

@@ -20,6 +20,7 @@ from discovery.model.records import (
     NodeService,
     PreparedQuery,
     QueryDNS,
+    QuerySplit,
     RaftServer,
     Record,
     ServiceNode,
@@ -679,6 +680,8 @@ class PreparedQueryExecuteRequest(QueryOptions, frozen=True, kw_only=True):
     connect: bool = always(bool)
     source: QuerySource = always(QuerySource)
     agent: QuerySource = always(QuerySource)
+    all_splits: bool = False
+    """Whether the caller draws from the query's splits itself. It then gets all their instances, whatever the `limit`."""
 
 
 class PreparedQueryExecuteRemoteRequest(QueryOptions, frozen=True, kw_only=True):
@@ -706,6 +709,8 @@ class PreparedQueryExecuteResponse(QueryMeta, frozen=True, kw_only=True):
     only_passing: bool = False
     ignore_check_ids: list[str] | None = None
     """With `only_passing`, the query's rule for health, by which an agent judges its own instances during an outage."""
+    splits: list[QuerySplit] | None = None
+    """Splits with a weight above 0, if `nodes` has the instances of all of them (`model/selection/splits.py`)."""
 
 
 class PreparedQueryExplainResponse(QueryMeta, frozen=True, kw_only=True):
