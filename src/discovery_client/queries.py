@@ -60,13 +60,14 @@ def watch_query(connection: Connection, name: str, datacenter: str, on_error: Er
             return Selection([])
         # The query decides which checks count, so an instance with a critical check stays.
         instances = parse_instances(results[0]["Nodes"] or [], warn)
-        # Another datacenter does not sort its instances.
-        return Selection(instances, True) if has_near and not results[0]["Failovers"] else Selection(sort_instances(instances))
+        # Another datacenter does not sort its instances. A split needs all its instances, not only the nearest.
+        is_sorted = has_near and not results[0]["Failovers"] and not results[0].get("Splits")
+        return Selection(instances, True) if is_sorted else Selection(sort_instances(instances))
 
     return watch(
         connection,
         f"{path}/execute",
-        params,
+        params | {"weighted": "true"},
         parse,
         on_error,
         None,

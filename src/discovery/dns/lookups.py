@@ -68,6 +68,7 @@ from discovery.model.rpc.requests import (
 )
 from discovery.model.selection.instances import Policy, Selection, select_instances
 from discovery.model.selection.prepared_queries import may_end_with
+from discovery.model.selection.splits import draw_part, weigh_parts
 from discovery.reads.dns_reads import KeptReply
 from discovery.reads.new_cluster import UnknownToNewCluster
 from discovery.syntax.duration import InvalidDuration
@@ -399,6 +400,7 @@ class Resolver:
             query_id_or_name=lookup.query,
             source=QuerySource(datacenter=self.datacenter, ip=source),
             agent=QuerySource(datacenter=self.datacenter, node=self.node_name),
+            all_splits=True,
             **self._query_options(lookup.datacenter),
         )
         try:
@@ -414,9 +416,26 @@ class Resolver:
             self.metrics.health_service_panic.of(reply.service).inc()
         view = self._view(query, reply.datacenter or lookup.datacenter, reply.peer_name)
         ttl = self._prepared_query_ttl(reply)
-        result, _ = await self._resolve_instances(query, reply.nodes, view, ttl, search, shuffled=False)
+        if reply.splits:
+            result = await self._resolve_splits(query, reply, view, ttl, search)
+        else:
+            result, _ = await self._resolve_instances(query, reply.nodes, view, ttl, search, shuffled=False)
         selection = Selection(reply.nodes, reply.is_panic)
         return replace(result, record_set=replace(result.record_set, subnet_scoped=True), selection=selection)
+
+    async def _resolve_splits(
+        self, query: Query, reply: PreparedQueryExecuteResponse, view: DatacenterView, ttl: int, search: _Search
+    ) -> LookupResult:
+        """Return the SRV records of all parts of a split, or the addresses of one part."""
+        if query.type == SRV:
+            result, _ = await self._resolve_instances(query, weigh_parts(reply).nodes or (), view, ttl, search, shuffled=False)
+            # The weights of a subset give other shares, so the client must repeat a truncated query over TCP.
+            return replace(result, record_set=replace(result.record_set, allow_partial=False))
+        endpoints = await map_in_batches(lambda batch: find_endpoints(query, batch, view), reply.nodes or ())
+        usable = {id(each.instance) for each in endpoints}
+        drawn = draw_part(reply, self.rng.random(), is_usable=lambda instance: id(instance) in usable)
+        result, _ = await self._resolve_instances(query, drawn.nodes or (), view, ttl, search, shuffled=False)
+        return replace(result, endpoints=endpoints)
 
     async def _has_query_below(self, lookup: PreparedQueryLookup) -> bool:
         """Return whether a prepared query may exist whose DNS name lies below the queried name.

@@ -72,7 +72,8 @@ class DnsReads:
     def _identify(self, method: str, request: Any) -> tuple[Key, Any]:
         """Return the key of a read, and its request without the client's address, which only affects the order."""
         if method == methods.PREPARED_QUERY_EXECUTE:
-            request = replace(request, source=QuerySource())
+            # DNS always asks for all splits. The keys in the answer files of earlier releases do not have that field.
+            request = replace(request, source=QuerySource(), all_splits=False)
         permissions = DNS_PERMISSIONS if self._records.identities.enabled else request.token
         return Key(name_read(method, request, self._records.datacenter), permissions), request
 

@@ -193,7 +193,9 @@ class LastKnown:
         # Prepared queries have no useful index or stable order.
         is_query = isinstance(reply, PreparedQueryExecuteResponse)
         contents = {(each.node.address, each.service.address, each.service.port) for each in reply.nodes or ()} if is_query else 0
-        state = (contents or record.version.data_index, record.cluster_hash, len(record.inherited))
+        has_splits = is_query and reply.splits
+        parts = (reply.splits, {(name_instance(each), *each.service.tags) for each in reply.nodes or ()}) if has_splits else None
+        state = (contents or record.version.data_index, parts, record.cluster_hash, len(record.inherited))
         if state != lookup.saved or record.read_at - lookup.saved_at > self.retention.serve_stale_for * _MAX_AGE_ERROR:
             lookup.saved = state
             lookup.saved_at = runtime.monotonic()

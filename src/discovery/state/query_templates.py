@@ -151,7 +151,8 @@ def render(query: PreparedQuery, name: str, segment: str) -> PreparedQuery:
 
     service = _fill_service(query.service, fill)
     if query.template.remove_empty_tags:
-        service = replace(service, tags=[tag for tag in service.tags or () if tag])
+        splits = service.splits and [replace(each, tags=[tag for tag in each.tags or () if tag]) for each in service.splits]
+        service = replace(service, tags=[tag for tag in service.tags or () if tag], splits=splits)
     return replace(query, service=service)
 
 
@@ -176,4 +177,5 @@ def _fill_service(service: QueryService, fill: Callable[[str], str]) -> QuerySer
         tags=fill_list(service.tags),
         node_meta=fill_values(service.node_meta),
         service_meta=fill_values(service.service_meta),
+        splits=service.splits and [replace(each, tags=fill_list(each.tags)) for each in service.splits],
     )

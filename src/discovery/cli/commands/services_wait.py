@@ -198,6 +198,6 @@ WAIT: Final = ArgumentFirstAction(
         Flag("timeout", FlagType.DURATION, "Maximum time to wait.", Duration.from_seconds(300)),
         Flag("ignore-maintenance", FlagType.BOOL, "Judge an instance in maintenance mode by its other checks."),
     ),
-    "A warning does not count as passing. The exit code is 0 once the instances are ready, 2 at the timeout, and 1 after an error.",
+    "A warning does not count as passing. The exit code is 0 on success, 2 at the timeout, and 1 after an error.",
     examples=("-tag=green -count=3 shop", "-node=app1 -for=30s -timeout=2m web"),
 )

@@ -12,7 +12,7 @@ from discovery.http.request.json_body import DecodeError, Decoder
 from discovery.http.response.cache_policy import PANIC, meta_headers
 from discovery.http.response.reply import JSON, Reply
 from discovery.http.routes import Route
-from discovery.model.records import PreparedQuery, QueryDNS
+from discovery.model.records import PreparedQuery, QueryDNS, QuerySplit
 from discovery.model.rpc import methods
 from discovery.model.rpc.requests import (
     DCSpecificRequest,
@@ -22,6 +22,8 @@ from discovery.model.rpc.requests import (
     PreparedQuerySpecificRequest,
     QuerySource,
 )
+from discovery.model.selection.splits import draw_part, weigh_parts
+from discovery.tasks import runtime
 from discovery.validation.dns_names import find_name_warnings
 
 from .access import server_decides
@@ -37,6 +39,7 @@ class QueryExecuteReply(MetaInBody, frozen=True):
     datacenter: str
     peer_name: str
     failovers: int
+    splits: list[QuerySplit] | None = None
 
 
 class QueryExplainReply(MetaInBody, frozen=True):
@@ -102,9 +105,8 @@ async def _apply(context: RequestContext, operation: str, query: PreparedQuery) 
     context.require_addressable(query.name)
     # The name of a template is only the start of the names that it matches.
     context.warn(find_name_warnings("prepared query", query.name.removesuffix(".") if query.template.type else query.name))
-    return await context.call(
-        methods.PREPARED_QUERY_APPLY, PreparedQueryRequest(op=operation, query=query, **context.request_fields())
-    )
+    method = methods.PREPARED_QUERY_APPLY_SPLIT if query.service.splits else methods.PREPARED_QUERY_APPLY
+    return await context.call(method, PreparedQueryRequest(op=operation, query=query, **context.request_fields()))
 
 
 def _build_execute_request(context: RequestContext, name: str) -> PreparedQueryExecuteRequest:
@@ -132,11 +134,14 @@ def _parse_limit(context: RequestContext) -> int:
 @documented(
     "Executes a prepared query by ID or name.",
     subpath="{query}/execute",
-    params=(*COMMON, *CONSISTENCY, "limit", "near", "connect", "cached"),
+    params=(*COMMON, *CONSISTENCY, "limit", "near", "connect", "cached", "weighted"),
     reply=QueryExecuteReply,
 )
 async def execute(context: RequestContext) -> Reply:
     request = _build_execute_request(context, context.require_subpath("Missing query ID or name"))
+    is_weighted = "weighted" in context.params
+    if request.use_cache or is_weighted:
+        request = msgspec.structs.replace(request, all_splits=True)
     if request.use_cache:
         cached = await context.wait_for_servers(context.api.cache.get_simple(methods.PREPARED_QUERY_EXECUTE, request))
         reply = cached.reply
@@ -144,6 +149,8 @@ async def execute(context: RequestContext) -> Reply:
     else:
         reply = await context.call(methods.PREPARED_QUERY_EXECUTE, request)
         cache_headers = b""
+    if reply.splits:
+        reply = weigh_parts(reply) if is_weighted else draw_part(reply, runtime.current().rng.random(), limit=request.limit)
     context.query_result = reply
     # As in Consul, the instances of a cluster peer count as remote ones.
     origin = f"{reply.peer_name}.peer" if reply.peer_name else reply.datacenter
@@ -154,6 +161,7 @@ async def execute(context: RequestContext) -> Reply:
         datacenter=reply.datacenter,
         peer_name=reply.peer_name,
         failovers=reply.failovers,
+        splits=reply.splits,
         **list_meta_fields(reply),
     )
     headers = meta_headers(reply, consistency=True) + cache_headers

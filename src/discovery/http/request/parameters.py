@@ -106,6 +106,7 @@ PARAMETERS: Final[dict[str, Parameter]] = {
     "policy": Parameter(_TEXT, "Policy ID.", narrows=True),
     "prefix": Parameter(_TEXT, "Key prefix.", narrows=True),
     "pretty": _flag("Pretty-prints the JSON response."),
+    "weighted": _flag("Returns all parts of a split, with weights that give each its share. `limit` then does not apply."),
     "prune": _flag("Removes the member from the member list entirely."),
     "q": Parameter(_TEXT, "Text to search for (case-insensitive)."),
     "raw": _flag("Returns only the raw value."),

@@ -24,6 +24,7 @@ from discovery.model.rpc import requests as r
 from discovery.model.selection.distance import sort_by_distance
 from discovery.model.selection.instances import Selection, find_threshold, split_by_health
 from discovery.model.selection.prepared_queries import build_policy, filter_matching, select_for_query
+from discovery.model.selection.splits import apply_splits, draw_part, find_split_problem
 from discovery.replication.store_reader import StoreReader
 from discovery.server.access.call import Call, Rule, select, when_selecting
 from discovery.server.access.guard import Guard
@@ -68,7 +69,7 @@ class PreparedQueryExecutor:
     async def execute(self, query: PreparedQuery, request: r.PreparedQueryExecuteRequest) -> r.PreparedQueryExecuteResponse:
         """Return the healthy instances in this datacenter, or else in a failover datacenter.
 
-        The caller must still set the response's index and its information about the leader.
+        The caller must still set the response's index and its information about the leader, and draw from its splits.
         """
         candidates, is_filtered = await self._find_instances(query, request)
         nodes, is_panic, *_ = select_for_query(candidates, query.service)
@@ -77,6 +78,9 @@ class PreparedQueryExecutor:
         if not query.service.peer:
             nodes = await self.reader.read(self._sort, nodes, query.service.near, request)
         local = await self._response(query, Selection(nodes, is_panic), request.limit, is_filtered=is_filtered)
+        if query.service.splits:
+            local = apply_splits(local, query.service.splits)
+            has_healthy = _has_healthy(local.nodes or [], query, is_panic=local.is_panic)
         if has_healthy and not local.peer_last_contact:
             return local
         return await self._fail_over(query, request, local, is_local_healthy=has_healthy)
@@ -202,6 +206,9 @@ class PreparedQueryExecutor:
                     error=error,
                 )
                 continue
+            # The other datacenter may run Consul or an older release, so this server applies the splits.
+            if query.service.splits:
+                response = apply_splits(response, query.service.splits)
             is_filtered |= response.results_filtered_by_acls
             if _has_healthy(response.nodes or [], query, is_panic=response.is_panic):
                 if not response.peer_last_contact:
@@ -258,7 +265,8 @@ def install(server: ServerContext, guard: Guard | None) -> None:
         reachable_datacenters=server.datacenters.list_reachable_by_distance,
         guard=guard,
     )
-    server.add_endpoint(methods.PREPARED_QUERY_APPLY, partial(_apply, server), rule=Rule(check=_check_apply), is_write=True)
+    for method in (methods.PREPARED_QUERY_APPLY, methods.PREPARED_QUERY_APPLY_SPLIT):
+        server.add_endpoint(method, partial(_apply, server), rule=Rule(check=_check_apply), is_write=True)
     server.add_read(
         methods.PREPARED_QUERY_LIST,
         lambda reply: reply.queries,
@@ -317,7 +325,10 @@ async def _execute(
     if len(query.dns.ttl) > MAX_DURATION_LENGTH:
         # An earlier release has stored it, and its agents would parse it for each DNS response.
         query = replace(query, dns=replace(query.dns, ttl=""))
-    response = await executor.execute(query, request)
+    # A limit applies to the part that is drawn.
+    response = await executor.execute(query, replace(request, limit=0) if query.service.splits else request)
+    if response.splits and not request.all_splits:
+        response = draw_part(response, executor.rng.random(), limit=max(request.limit, 0))
     return server.build_reply(partial(replace, response), request, 0)
 
 
@@ -358,7 +369,9 @@ def _validate_change(store: StateStore, request: r.PreparedQueryRequest) -> c.Pr
         query = PreparedQuery(id=query.id)
     else:
         raise InvalidRequest(f"Unknown prepared query operation: {request.op}")
-    return c.PreparedQueryChange(replace(request, token="", query=query))
+    if query.service.splits:
+        return c.SplitQueryChange(replace(request, token="", query=query))
+    return c.PreparedQueryChange(replace(request, token="", query=replace(query, service=replace(query.service, splits=None))))
 
 
 def _require_existing_query(store: StateStore, query_id: str) -> None:
@@ -387,6 +400,8 @@ def _validate_query(query: PreparedQuery) -> None:
         raise InvalidRequest(f"Invalid prepared query: Bad NearestN '{nearest}', must be >= 0")
     if query.service.failover.targets and (nearest or query.service.failover.datacenters):
         raise InvalidRequest("Invalid prepared query: Targets cannot be populated with NearestN or Datacenters")
+    if query.service.splits and (problem := find_split_problem(query.service.splits)):
+        raise InvalidRequest(f"Invalid prepared query: {problem}")
     if query.dns.ttl:
         _validate_query_ttl(query.dns.ttl)
     if is_template(query):

@@ -18,6 +18,7 @@ from discovery.model.records import (
     NodeService,
     PreparedQuery,
     QueryService,
+    QuerySplit,
     Session,
 )
 from discovery.model.rpc import methods
@@ -34,6 +35,7 @@ from tests.framework.server_rig import Node
 from tests.unit.server.access.tokens import ROOT, Tokens, start_protected_cluster
 
 COORDINATE: Final = Coordinate(vec=[0.0] * 8, error=1.5)
+SPLIT_SERVICE: Final = QueryService(service="web", splits=[QuerySplit(["v1"], 1)])
 QUERY: Final = PreparedQuery(name="q", service=QueryService(service="web"), token=ROOT)
 CHECK: Final = HealthCheck(check_id="c", status="passing", service_id="w")
 CASES: Final[tuple[Case, ...]] = (
@@ -102,6 +104,11 @@ CASES: Final[tuple[Case, ...]] = (
         ("query:write:q", "query:write:q2"),
     ),
     Case(methods.PREPARED_QUERY_APPLY, r.PreparedQueryRequest(op="create", query=replace(QUERY, name="q3")), ("query:write:q3",)),
+    Case(
+        methods.PREPARED_QUERY_APPLY_SPLIT,
+        r.PreparedQueryRequest(op="create", query=PreparedQuery(name="q4", service=SPLIT_SERVICE)),
+        ("query:write:q4",),
+    ),
     Case(methods.CONFIG_ENTRY_GET, r.ConfigEntryQuery(kind="service-defaults", name="web"), ("service:read:web",)),
     Case(methods.OPERATOR_RAFT_GET_CONFIGURATION, r.DCSpecificRequest(), ("operator:read",)),
     Case(methods.OPERATOR_AUTOPILOT_GET_CONFIGURATION, r.DCSpecificRequest(), ("operator:read",)),

@@ -23,6 +23,8 @@ class Instance(NamedTuple):
     address: Address
     service: str
     datacenter: str
+    weight: int = 1
+    """Above 1 only if a prepared query has splits."""
 
 
 class Instances:
@@ -77,17 +79,17 @@ class Instances:
     async def _execute_query(self) -> None:
         path = f"/v1/query/{self._upstream.name}/execute"
         try:
-            result = (await run_in_thread(self._client.get, path, {**self._params, "connect": "true"})).json()
+            result = (await run_in_thread(self._client.get, path, {**self._params, "connect": "true", "weighted": True})).json()
             if result.get("PeerName"):
                 _log.warning("prepared query leads to a cluster peer, which only Envoy can call", upstream=self._upstream.name)
             entries = () if result.get("PeerName") else result["Nodes"] or ()
-            self._known = [self._parse_instance(entry, result["Service"]) for entry in entries]
+            self._known = [self._parse_instance(entry, result["Service"], is_split="Splits" in result) for entry in entries]
         except RequestError as error:
             _log.warning("prepared query failed", upstream=self._upstream.name, error=error)
             if isinstance(error, StatusError) and error.status == 404:
                 self._known = []
 
-    def _parse_instance(self, entry: Mapping[str, Any], requested: str) -> Instance:
+    def _parse_instance(self, entry: Mapping[str, Any], requested: str, *, is_split: bool = False) -> Instance:
         node = entry["Node"]
         service = entry["Service"]
         names = {"connect-proxy": (service.get("Proxy") or {}).get("DestinationServiceName"), "terminating-gateway": requested}
@@ -95,4 +97,5 @@ class Instances:
             Address(service.get("Address") or node["Address"], service.get("Port", 0)),
             names.get(service.get("Kind")) or service["Service"],
             node.get("Datacenter") or self._upstream.datacenter,
+            max(1, service["Weights"]["Passing"]) if is_split else 1,
         )

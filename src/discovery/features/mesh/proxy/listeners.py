@@ -121,7 +121,8 @@ class UpstreamListener:
                 "upstream has no healthy instance; check its sidecars, and that the token has service:read and node:read",
                 upstream=self._settings.name,
             )
-        return random.sample(instances, min(len(instances), _MAX_ATTEMPTS))
+        # Each instance comes first with a probability that is proportional to its weight.
+        return sorted(instances, key=lambda each: random.expovariate(each.weight))[:_MAX_ATTEMPTS]
 
     async def _connect(self, client: Stream, instance: Instance) -> None:
         expected = self._certificates.build_uri(instance.service, instance.datacenter)

@@ -1,0 +1,97 @@
+"""The draw and the weights of a split. docs/guides/canary-releases.md is the source."""
+
+import math
+from collections import Counter
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from discovery.model.records import CheckServiceNode, HealthCheck, Node, NodeService, QueryService, QuerySplit, Weights
+from discovery.model.rpc.requests import PreparedQueryExecuteResponse
+from discovery.model.selection.prepared_queries import select_for_query
+from discovery.model.selection.splits import apply_splits, draw_part, find_split_problem, is_in_splits, weigh_parts
+from tests.framework.plugins.tiers import split_examples
+
+TAGS = ("blue", "green", "red")
+SPLITS = st.lists(st.integers(0, 5), min_size=3, max_size=3).filter(any).map(lambda all: [*map(create_split, TAGS, all)])
+STATES = st.lists(st.tuples(st.sampled_from([*TAGS, "other"]), st.sampled_from(["passing", "warning", "critical"])), max_size=8)
+
+
+def create_split(tag: str, weight: int) -> QuerySplit:
+    return QuerySplit([tag], weight)
+
+
+def create(number: int, tags: str, status: str = "passing", weight: int = 1, **meta: str) -> CheckServiceNode:
+    service = NodeService(id=f"i{number}", tags=tags.split(), meta=meta, weights=Weights(weight, weight))
+    return CheckServiceNode(Node(node=f"n{number}"), service, [HealthCheck(status=status)])
+
+
+def execute(instances: list[CheckServiceNode], splits: list[QuerySplit]) -> PreparedQueryExecuteResponse:
+    selection = select_for_query(instances, QueryService())
+    return apply_splits(PreparedQueryExecuteResponse(nodes=selection.instances, is_panic=selection.is_panic), splits)
+
+
+def list_weights(instances: list[CheckServiceNode], **weights: int) -> list[int]:
+    reply = weigh_parts(execute(instances, [*map(create_split, weights, weights.values())]))
+    return [each.service.weights.passing for each in reply.nodes]
+
+
+@split_examples(short=100, long=3000)
+@given(states=STATES, splits=SPLITS, threshold=st.sampled_from(["0", "0.6"]))
+def test_each_part_with_a_healthy_instance_gets_its_share(states: list, splits: list[QuerySplit], threshold: str) -> None:
+    instances = [create(number, *state, panic_threshold=threshold) for number, state in enumerate(states)]
+    healthy = [tag for tag, status in states if status != "critical"]
+    is_panic = len(healthy) < float(threshold) * len(states)
+    weights = {each.tags[0]: each.weight for each in splits if each.weight}
+    expected = {tag: weight for tag, weight in weights.items() if tag in healthy}
+    if is_panic and not expected:
+        expected = {tag: weight for tag, weight in weights.items() if tag in dict(states)}
+    reply = execute(instances, splits)
+    total = sum(expected.values())
+    drawn = Counter()
+    for step in range(total):
+        answer = draw_part(reply, (step + 0.5) / total)
+        tag = answer.nodes[0].service.tags[0]
+        drawn[tag] += 1
+        part = [each for each in instances if each.service.tags == [tag]]
+        assert answer.nodes == [each for each in part if is_panic or each.checks[0].status != "critical"]
+        assert answer.is_panic == any(each.checks[0].status == "critical" for each in answer.nodes)
+    assert drawn == expected
+    assert bool(draw_part(reply, math.nextafter(1, 0)).nodes) == bool(expected)
+    assert all(is_in_splits(each, splits) for each in reply.nodes)
+    sums = Counter()
+    for each in weigh_parts(reply).nodes:
+        sums[each.service.tags[0]] += each.service.weights.passing
+    assert {tag: each / sums.total() * total for tag, each in sums.items()} == pytest.approx(expected, rel=0.001)
+
+
+def test_instances_divide_a_share_by_their_own_weights() -> None:
+    instances = [create(1, "blue", weight=3), create(2, "blue"), create(3, "blue", weight=0), create(4, "green", weight=500)]
+    assert list_weights(instances, blue=80, green=20) == [65280, 21760, 0, 21760]
+    assert list_weights([create(1, "blue"), create(2, "green", weight=0)], blue=1, green=1) == [65280, 0]
+    assert list_weights([create(1, "blue", weight=0), create(2, "green", weight=0)], blue=2, green=1) == [65280, 32640]
+    assert list_weights([create(1, "blue green"), create(2, "green")], blue=1, green=2) == [65280, 32640]
+
+
+@pytest.mark.parametrize("count", [1, 3, 40, 80, 300])
+def test_rounding_of_haproxy_keeps_the_share(count: int) -> None:
+    instances = [create(0, "green"), *(create(number + 1, "blue") for number in range(count))]
+    weights = [(each + 255) // 256 for each in list_weights(instances, blue=90, green=10)]
+    assert 0.09 < weights[0] / sum(weights) < 0.11
+
+
+@pytest.mark.parametrize(
+    "splits",
+    [
+        [create_split("a", 0)],
+        [create_split("a", -1), create_split("b", 2)],
+        [create_split("a", 65536)],
+        [create_split("a", 1), create_split("A", 1)],
+        [create_split("!", 1)],
+        [QuerySplit(None, 1)],
+        [create_split(f"t{number}", 1) for number in range(17)],
+    ],
+)
+def test_invalid_splits_have_a_problem(splits: list[QuerySplit]) -> None:
+    assert find_split_problem(splits)
