@@ -16,7 +16,7 @@ from tests.framework.paths import SOURCE
 
 PURE = (
     "acl", "base", "gossip", "model", "raft", "state", "syntax", "validation", "wire",
-    "local.diff", "local.entries", "local.order",
+    "local.diff", "local.entries", "local.order", "features.apply.plan",
     "features.mesh.ca", "features.mesh.entries", "features.mesh.envoy", "features.migration.snapshot", "features.ranges.logic",
     "features.mesh.proxy_values", "features.mesh.chains", "features.mesh.entry_sizes", "features.mesh.gateway_rules",
     *(f"features.{feature.name}.{part}" for feature in FEATURES for part in ("schema", "state")),

@@ -7,6 +7,7 @@ from typing import Final
 
 from . import (
     agent_commands,
+    apply,
     backups,
     callers,
     cloud_join,
@@ -31,6 +32,7 @@ from . import (
 
 FEATURES: Final = (
     agent_commands.FEATURE,
+    apply.FEATURE,
     backups.FEATURE,
     callers.FEATURE,
     cloud_join.FEATURE,

@@ -17,7 +17,7 @@ from discovery.api_client.keys import (
     read_pairs,
 )
 from discovery.cli.action import Action, Group
-from discovery.cli.bulk_keys import KeyChange, write_change, write_changes
+from discovery.cli.bulk_keys import KeyChange, parse_entries, write_change, write_changes
 from discovery.cli.client import create_client, error_context
 from discovery.cli.endpoint import SERVER_FLAGS
 from discovery.cli.errors import CommandError
@@ -27,14 +27,13 @@ from discovery.cli.output import FORMAT, JSON_FORMAT, format_lines, is_json, pri
 from discovery.cli.terminal import Progress
 from discovery.cli.values import read_json_value, read_text_value, read_value, require_arguments
 from discovery.syntax import base64_text
-from discovery.syntax.go_text import clean_text, format_fields
+from discovery.syntax.go_text import format_fields
 lazy from discovery.cli.complete_reads import read_all_pairs
 
 _QUERY_FAILED: Final = "Error querying Consul agent"
 _MISSING_KEY: Final = "Error! Missing KEY argument"
 _FIELDS: Final = ("CreateIndex", "Flags", "Key", "LockIndex", "ModifyIndex")
 _LABEL_GAP: Final = 6
-_KNOWN_FIELDS: Final = {"value", "session", "namespace", "partition", *map(str.lower, _FIELDS)}
 
 
 # --- Get ------------------------------------------------------------------------------------------------------------
@@ -284,34 +283,9 @@ def _add_prefix(prefix: str, change: KeyChange) -> KeyChange:
 def _parse_entries(argument: str) -> Sequence[KeyChange]:
     """Return key, flags and value of all entries. Check all of them, so that an invalid import writes nothing."""
     try:
-        document = read_json_value(argument)
-        if not isinstance(document, list):
-            raise ValueError("expected an array")
-        return [_parse_entry(number, item) for number, item in enumerate(document)]
+        return parse_entries(read_json_value(argument))
     except ValueError as error:
         raise CommandError(f"Cannot unmarshal data: {error}") from None
-
-
-def _parse_entry(number: int, item: object) -> KeyChange:
-    """Return key, flags and value. As in Go, names match in any letter case, and null changes nothing. Raise `ValueError`."""
-    if not isinstance(item, dict):
-        raise ValueError(f"entry {number} is not an object")
-    fields = dict.fromkeys(map(str.lower, item)) | {name.lower(): value for name, value in item.items() if value is not None}
-    for name in (name for name in item if name.lower() not in _KNOWN_FIELDS):
-        # Consul ignores unknown fields. That loses data if one of them was meant to be the value or the flags.
-        if "value" not in fields or ("flags" not in fields and "flag" in name.lower()):
-            raise ValueError(f'entry {number} has the unknown field "{name}"; expected key, flags and value')
-    key, flags, value = map(fields.get, ("key", "flags", "value"))
-    if not isinstance(key, str) or not key:
-        raise ValueError(f"entry {number} has no key")
-    if fields.get("namespace") not in (None, "", "default"):
-        raise ValueError(f'entry {number} ({key}): namespaces are not supported; remove the field "namespace"')
-    if not (flags is None or (type(flags) is int and 0 <= flags < 2**64)) or not isinstance(value, str | None):
-        raise ValueError(f"entry {number} ({key}): flags must be digits without quotes, below 2^64, and value base64 text")
-    try:
-        return KeyChange(clean_text(key), flags or 0, base64_text.decode(value or ""))
-    except base64_text.InvalidBase64 as error:
-        raise ValueError(f"entry {number} ({key}): the value is not base64: {error}") from None
 
 
 _CAS_FLAGS: Final = (

@@ -19,7 +19,7 @@ from discovery.api_client.client import Client
 from discovery.api_client.keys import decode_value, read_exact_key, widen_prefix
 from discovery.base.errors import RequestFailed
 from discovery.cli.action import Action, Group
-from discovery.cli.bulk_keys import KeyChange, write_changes
+from discovery.cli.bulk_keys import KeyChange, is_below, write_changes
 from discovery.cli.client import create_client, error_context
 from discovery.cli.complete_reads import read_all_pairs
 from discovery.cli.endpoint import SERVER_FLAGS
@@ -365,13 +365,8 @@ def _list_keys(label: str, keys: Sequence[str], limit: int | None = _MAX_LISTED_
     return "".join(lines)
 
 
-def _is_below(key: str, prefix: str) -> bool:
-    """Return whether `-only` selects a key. It compares whole path segments: `app` selects `app` and `app/a`, but not `apple`."""
-    return not prefix or key == prefix or key.startswith(prefix if prefix.endswith("/") else f"{prefix}/")
-
-
 def _is_selected(key: str, keys: set[str], prefixes: tuple[str, ...]) -> bool:
-    return key in keys or any(_is_below(key, prefix) for prefix in prefixes)
+    return key in keys or any(is_below(key, prefix) for prefix in prefixes)
 
 
 def _parse_prefix(part: str) -> str:
@@ -424,7 +419,7 @@ def _digest_saved_keys(entries: Iterable[DirEntry], keys: set[str], prefixes: tu
             "or use another backup. Nothing was changed."
         )
     for prefix in prefixes:
-        if not any(_is_below(key, prefix) for key in saved):
+        if not any(is_below(key, prefix) for key in saved):
             raise CommandError(
                 f'The snapshot has no keys that begin with "{prefix}" as whole path segments. Check the prefix. '
                 "Nothing was changed."

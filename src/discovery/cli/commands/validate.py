@@ -1,6 +1,8 @@
 """`validate`: checks whether an agent would start with the given configuration files."""
 
+import io
 import sys
+from contextlib import redirect_stdout
 from pathlib import Path
 from typing import Final
 
@@ -9,6 +11,7 @@ from msgspec.structs import replace
 from discovery.cli.action import Action
 from discovery.cli.errors import CommandError
 from discovery.cli.flags import Arguments, Flag, FlagType
+from discovery.cli.main import PROGRAM
 from discovery.config.load import Sources, load
 from discovery.config.sources.tree import ConfigError
 from discovery.daemon.certificates import REJECTION_ACTION, check_installed_certificates, describe_rejection, read_certificates
@@ -32,12 +35,23 @@ _ASSUMED: Final = {
 """Placeholder values for the settings that `-partial` assumes to be in other files, which are not being validated."""
 
 
+def _has_scope(path: Path) -> bool:
+    """Return whether a directory is one for `apply`. An agent's configuration may also have a file of this name."""
+    try:
+        return b"owns" in (path / "apply.hcl").read_bytes().replace(b"\0", b"")
+    except OSError:
+        return False
+
+
 def _run(parsed: Arguments) -> int:
     """Validate the configuration and return the exit code. Warnings are printed to stderr."""
     paths = tuple(map(Path, parsed.positional))
     etcd_file = parsed.text("etcd-config")
     if not all(parsed.positional) or not (paths or etcd_file):
         raise CommandError("Must specify at least one config file or directory")
+    if len(paths) == 1 and _has_scope(paths[0]) and (apply := PROGRAM.find("apply", parsed.load_schema)):
+        with redirect_stdout(io.StringIO() if parsed.flag("quiet") else sys.stdout):
+            return apply(["-validate", "--", str(paths[0])], parsed.load_schema)
     features = parsed.load_schema().features
     flags: dict[str, tuple[str, ...]] = {"data_dir": (parsed.text("data-dir"),)} if parsed.text("data-dir") else {}
     sources = Sources(paths=paths, etcd_file=etcd_file, format=parsed.text("config-format"), flags=flags)
@@ -68,7 +82,8 @@ VALIDATE: Final = Action(
     "Validates agent configuration files and directories, and reports all errors",
     _run,
     _FLAGS,
-    "Pass an agent's complete configuration. For a single file containing services, checks or watches, add -partial. The exit "
+    "Pass an agent's complete configuration. For a single file containing services, checks or watches, add -partial. A "
+    'directory with an apply.hcl is validated as input for "discovery apply". The exit '
     "code is 0 if the configuration is valid and 1 otherwise.",
-    examples=("/etc/discovery", "-partial web.hcl"),
+    examples=("/etc/discovery", "-partial web.hcl", "cluster/"),
 )

@@ -1,0 +1,72 @@
+"""Prepared queries, in the format of the HTTP API."""
+
+from collections.abc import Iterable, Iterator, Sequence
+
+from msgspec.structs import replace
+
+from discovery.base.errors import InvalidRequest
+from discovery.base.identifiers import fold
+from discovery.features.apply.cluster import Cluster
+from discovery.features.apply.plan import Change, Document, Stored
+from discovery.model.check_secrets import MASK
+from discovery.model.records import PreparedQuery
+from discovery.server.endpoints.prepared_queries import _validate_query
+from discovery.validation.sizes import require_sizes
+
+from .base import Kind, convert, create_store, decode_body, normalize, parse_file, select, without
+
+
+class Queries(Kind):
+    name = "queries"
+    noun = "prepared query"
+    mask = MASK
+
+    def decode(self, file: str, data: bytes) -> Iterable[Document]:
+        return [without(normalize(decode_body(parse_file(file, data), PreparedQuery)), "ID")]
+
+    def preserve(self, wanted: Document, stored: Document, /) -> Document:
+        """Keep the token, and the traffic that `query split` has moved. Only a split without weight can be removed."""
+        wanted = select(stored, "Token") | wanted
+        live = stored.get("Service", {}).get("Splits")
+        if not live:
+            return wanted
+        service = wanted.get("Service", {})
+        added = {_identify_split(split): without(split, "Weight") for split in service.get("Splits", live)}
+        splits = [split for split in live if added.pop(_identify_split(split), None) is not None or split.get("Weight")]
+        splits += added.values()
+        # `query split` has moved these tags into the splits. In both places, they would leave the other splits empty.
+        moved = {tag for split in splits for tag in _identify_split(split)}
+        tags = [tag for tag in service.get("Tags", ()) if fold(tag) not in moved or tag in stored["Service"].get("Tags", ())]
+        return wanted | {"Service": without(service, "Tags") | {"Splits": splits} | ({"Tags": tags} if tags else {})}
+
+    def validate(self, change: Change, /, *, is_offline: bool) -> None:
+        query = convert(change.new or {}, PreparedQuery)
+        if query.session:
+            raise InvalidRequest("a query with a Session is deleted with that session. Remove the field.")
+        if query.token == MASK and not is_offline:
+            raise InvalidRequest("the Token of the query is hidden. Use a token with acl:write, or set the secret in the file.")
+        require_sizes(query)
+        _validate_query(replace(query, token=""))
+        create_store().queries.validate(query)
+
+    def read(self, cluster: Cluster, _patterns: Sequence[str], /) -> Iterator[Stored]:
+        for row in cluster.read("/v1/query") or ():
+            query = convert(row, PreparedQuery)
+            if query.name or query.template.type:
+                protection = "it belongs to a session" if query.session else ""
+                yield Stored(without(normalize(query), "ID"), query.modify_index, query.id, protection)
+
+    def write(self, cluster: Cluster, old: Stored | None, new: Document | None, /) -> None:
+        if old is None:
+            cluster.client.post("/v1/query", new)
+        elif new is None:
+            cluster.client.delete(f"/v1/query/{old.id}")
+        else:
+            cluster.client.put(f"/v1/query/{old.id}", new)
+
+    def export(self, document: Document) -> Iterable[tuple[str, Document | bytes]]:
+        return [(self.get_name(document), document | dict.fromkeys(select(document, "Token"), MASK))]
+
+
+def _identify_split(split: Document) -> frozenset[str]:
+    return frozenset(map(fold, split.get("Tags", ())))

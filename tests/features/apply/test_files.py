@@ -1,0 +1,119 @@
+"""`validate DIR`: files as people save them, and mistakes that a pull request must not pass with."""
+
+import json
+import os
+from pathlib import Path
+
+import pytest
+
+from discovery.features.apply.directory import read_directory
+from tests.framework.command_line import run_in_process
+
+from .rig import write_directory
+
+OWNS = 'kv = ["app/"]\npolicies = ["shop-*"]\nroles = ["*"]\nconfig = ["*"]\nqueries = ["*"]\nexternal = ["*"]'
+NODE = {"Node": "db-1", "Address": "192.0.2.1"}
+FILES = {
+    "kv/app/port": "80",
+    "kv.json": json.dumps([{"key": "app/", "flags": 1, "value": ""}], indent=1),
+    "policies/shop-web.hcl": 'service "web" {\n  policy = "write"\n}\n',
+    "roles/web.hcl": 'Name = "web"\nPolicies = [{ Name = "shop-web" }, { Name = "dns" }]\n',
+    "config/web.hcl": 'kind = "service-defaults"\nname = "web"\n',
+    "queries/web.json": json.dumps({"Name": "web", "Service": {"Service": "web"}}, indent=1),
+    "external/db.json": json.dumps({**NODE, "Service": {"Service": "db"}, "Check": {"Name": "up"}}, indent=1),
+}
+
+
+@pytest.fixture
+def root(tmp_path: Path) -> Path:
+    return write_directory(tmp_path / "cluster", OWNS, FILES)
+
+
+def validate(root: Path):
+    return run_in_process("validate", str(root))
+
+
+def test_valid_directory_needs_no_agent(root: Path) -> None:
+    assert validate(root) == (0, "Configuration is valid!\n", "")
+    assert run_in_process("validate", "-quiet", str(root)) == (0, "", "")
+
+
+def test_agent_configuration_may_be_named_apply(tmp_path: Path) -> None:
+    (tmp_path / "apply.hcl").write_text('service { name = "apply" }')
+    assert run_in_process("validate", "-partial", str(tmp_path)).code == 0
+
+
+def test_bom_crlf_and_leftovers_give_the_same_objects(root: Path) -> None:
+    expected = read_directory(root)
+    for path in (*root.rglob("*.hcl"), *root.rglob("*.json")):
+        path.write_bytes(b"\xef\xbb\xbf" + path.read_bytes().replace(b"\n", b"\r\n"))
+    leftovers = ("port~", ".port.swp", "#port#", "port.orig", ".DS_Store", "Thumbs.db", ".git/config")
+    for name in ("README.md", "roles/README.md", *(f"{each}/{name}" for each in (".", "kv/app", "roles") for name in leftovers)):
+        (root / name).parent.mkdir(exist_ok=True)
+        (root / name).write_text("leftover")
+    assert read_directory(root) == expected
+    assert "kv/app/port~: skipped" in validate(root).err
+
+
+def test_links_within_the_directory_are_followed(root: Path) -> None:
+    (root / "kv/app/copy").symlink_to("port")
+    (root.parent / "link").symlink_to(root)
+    assert read_directory(root.parent / "link").objects["kv"]["app/copy"].document["Value"] == b"80"
+
+
+@pytest.mark.parametrize("target", ["../../../secret", "../../..", "..", ".", "link", "missing", "../../.git/config"])
+def test_other_links_are_errors(root: Path, target: str) -> None:
+    write_directory(root.parent, "", {"secret": "s", "cluster/.git/config": "s"})
+    (root / "kv/app/link").symlink_to(target)
+    result = validate(root)
+    assert (result.code, result.err.startswith("Error: kv/app/link")) == (1, True)
+
+
+def test_special_files_and_names_are_errors(root: Path) -> None:
+    os.mkfifo(root / "kv/app/pipe")
+    (root / os.fsdecode(b"kv/app/\xff")).write_text("")
+    assert [text in validate(root).err for text in ("special file", "not valid UTF-8")] == [True, True]
+
+
+@pytest.mark.parametrize(
+    ("name", "content", "error"),
+    [
+        ("apply.hcl", "owns {}", "empty scope"),
+        ("apply.hcl", 'owns { kv = [""] }', "empty scope"),
+        ("apply.hcl", 'owns { keys = ["app/"] }', 'unknown kind "keys"'),
+        ("apply.hcl", 'owns { kv = "app/" }', "Expected `array`"),
+        ("apply.hcl", "owns {}".encode("utf-16"), "save the file as UTF-8"),
+        ("apply.hcl", f"owns {{ {OWNS.replace('"app/"', '"app/", "web/"')} }}", 'no file is within the scope kv = "web/"'),
+        ("kv/apple/a", "", "outside the scope"),
+        ("kv/App/a", "", "outside the scope"),
+        ("kv.json", [{"key": "app/port", "value": ""}], "kv/app/port also defines"),
+        ("kv.json", [{"key": "app/a", "value": "?"}], "not base64"),
+        ("kv.json", [{"key": "app/\0", "value": ""}], "NUL"),
+        ("polices/shop-a.hcl", "", 'rename it to "policies"'),
+        ("policies/shop-a.hcl", 'servce "a" { policy = "read" }', 'unknown resource "servce"'),
+        ("policies/shop-a.hcl", 'service "a" { policy = "raed" }', "raed"),
+        ("policies/shop-a.json", {"Name": "shop-a"}, "has no rules"),
+        ("policies/shop-a.txt", "", "unknown extension"),
+        ("policies/shop-a copy.hcl", "", "invalid Name"),
+        ("policies/SHOP-web.hcl", "", "also defines"),
+        ("roles/a.json", {"Name": "a", "Policies": [{"Name": "shop-wbe"}]}, '"shop-wbe" does not exist'),
+        ("roles/a.json", {"Name": "a", "Policies": [{"ID": "1"}]}, "needs a Name"),
+        ("roles/a.json", {"Name": "a", "Polices": []}, 'unknown field "Polices"'),
+        ("roles/a.json", "", "no Name"),
+        ("roles/a.json", "<<<<<<< HEAD\n", "failed to parse"),
+        ("config/a.json", {"Kind": "service-defaults", "Name": "a", "Protocl": "http"}, "Protocl"),
+        ("config/a.json", {"Kind": "service-intentions", "Name": "a", "Sources": [{"Name": "b", "Action": "alow"}]}, "Action"),
+        ("config/a.json", {"Kind": "service-splitter", "Name": "web", "Splits": [{"Weight": 100}]}, "protocol"),
+        ("queries/a.json", {"Name": "a"}, "Must provide a Service"),
+        ("queries/a.json", {"Service": {"Service": "a"}}, "session"),
+        ("external/a.json", {"Node": "a"}, "Address"),
+        ("external/a.json", {**NODE, "Address": "192.0.2.2"}, "describes the same node differently"),
+        ("external/a.json", {**NODE, "Service": {"Service": "db", "Port": 1}}, "its own ID"),
+        ("external/a.json", {**NODE, "Check": {"Name": "a", "ServiceID": "bd"}}, "Missing service"),
+        ("external/a.json", {**NODE, "Check": {"Name": "a", "Definition": {"Intervall": "1s"}}}, "Intervall"),
+        ("external/a.json", {**NODE, "Check": {"Name": "serfHealth"}}, "reserved"),
+    ],
+)
+def test_mistake_is_reported_with_its_file(root: Path, name: str, content: object, error: str) -> None:
+    result = validate(write_directory(root, OWNS, {name: content}))
+    assert (result.code, error in result.err, name.partition("/")[0] in result.err) == (1, True, True), result.err
