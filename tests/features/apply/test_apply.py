@@ -139,7 +139,7 @@ def test_filtered_lists_are_errors(rig: Rig, tmp_path: Path) -> None:
     scopes = {"kv": "narrow", "config": "service-intentions/narrow", "queries": "narrow", "external": "narrow"}
     rules = " ".join(f'{resource} "narrow" {{ policy = "write" }}' for resource in ("key", "node"))
     rules += 'key_prefix "narrow/" { policy = "write" } service "narrow" { policy = "write" intentions = "write" }'
-    token = rig.create_token("narrow", rules + 'key "narrow/hidden" { policy = "deny" }')
+    token = rig.create_token("narrow", rules)
     rig.set_key("narrower", b"")
     rig.put("/v1/config", intentions("hidden", web="allow"))
     rig.http("POST", "/v1/query", {"Name": "hidden", "Service": {"Service": "a"}})
@@ -152,9 +152,10 @@ def test_filtered_lists_are_errors(rig: Rig, tmp_path: Path) -> None:
             assert rig.apply("-prune", root, token=token)[::2] == (0, "")
         if kind == "kv":
             rig.set_key("narrow/hidden", b"")
+            limited = rig.create_token("limited", rules + 'key "narrow/hidden" { policy = "deny" }')
         else:
             write_directory(root, f'{kind} = ["*narrow"]', {})
-        result = rig.apply("-prune", root, token=token)
+        result = rig.apply("-prune", root, token=limited)
         assert (result.code, "filtered by ACLs" in result.err, rig.writes) == (1, True, [])
 
 

@@ -68,7 +68,7 @@ def _apply(args: Arguments, directory: Directory) -> int:
         lines = list(format_change(change, shows_values=args.flag("show-values")))
         lines[0] += " (needs -prune)" if change.effect is Effect.DELETE and not args.flag("prune") else ""
         print(*lines, sep="\n")
-    counts = Counter(change.effect for change in (found if args.flag("dry-run") else changes) if change.effect is not Effect.SKIP)
+    counts: Counter[Effect] = Counter(change.effect for change in (found if args.flag("dry-run") else changes) if change.effect is not Effect.SKIP)
     summary = ", ".join(f"{counts[effect]} to {verb}" for effect, verb in _VERBS.items() if counts[effect])
     if args.flag("dry-run"):
         print(f"Dry run: {summary}" if counts else "No changes")

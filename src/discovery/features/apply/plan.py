@@ -19,7 +19,7 @@ class Stored(NamedTuple):
     """Object in the cluster. `protection` is the reason to leave it alone, if there is one."""
 
     document: Document
-    index: int
+    modify_index: int
     id: str = ""
     protection: str = ""
     part_indexes: Mapping[tuple[str, str], int] = {}
@@ -71,8 +71,6 @@ class Rules:
 
     name: str
     """Name of the kind's directory, and of its scope in `apply.hcl`."""
-    mask = ""
-    """Text that a read may return instead of a secret."""
 
     def get_name(self, document: Document) -> str:
         return str(document.get("Name", ""))
@@ -98,23 +96,16 @@ class Rules:
 
     def complete(self, wanted: Document, stored: Document) -> Document:
         """Return the document to write: `wanted` with the runtime state and the secrets that the files leave to the cluster."""
-        return self.preserve(self._unmask(wanted, stored), stored)
+        return self.preserve(self.unmask(wanted, stored), stored)
 
     def is_equal(self, wanted: Document, stored: Document) -> bool:
         """Return whether a write of `wanted` would change nothing, as far as the token can see."""
         wanted = self.complete(wanted, stored)
-        return wanted == self._unmask(stored, wanted)
+        return wanted == self.unmask(stored, wanted)
 
-    def _unmask(self, value: Any, other: Any) -> Any:
-        """Return `value` with the text of `other` wherever it has a mask that this text fits."""
-        match value, other:
-            case dict(), dict() if self.mask:
-                return {name: self._unmask(item, other.get(name)) for name, item in value.items()}
-            case list(), list() if len(value) == len(other):
-                return list(map(self._unmask, value, other))
-            case str(), str() if self.mask in value and matches_pattern(other, value.replace(self.mask, "*")):
-                return other
-        return value
+    def unmask(self, document: Document, _other: Document, /) -> Document:
+        """Return `document` with the secrets of the other one wherever a read has replaced them with a mask."""
+        return document
 
 
 def list_changes(rules: Rules, declared: Mapping[str, Declared], stored: Mapping[str, Stored]) -> Iterator[Change]:

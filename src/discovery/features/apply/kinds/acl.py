@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from discovery.acl.identities import BUILTIN_POLICIES, INITIAL_POLICIES, REPLICATION_POLICY
+from discovery.acl.identities import BUILTIN_POLICIES, GLOBAL_MANAGEMENT, INITIAL_POLICIES, REPLICATION_POLICY
 from discovery.acl.lint import find_warnings
 from discovery.acl.rules import InvalidRules, Match, parse
 from discovery.api_client.client import StatusError
@@ -29,7 +29,7 @@ from discovery.validation.sizes import require_sizes
 from .base import INVALID, Conflict, Kind, convert, create_store, decode_body, normalize, parse_file, select, warn, without
 
 _BUILTIN_IDS: Final = {policy.id for policy in BUILTIN_POLICIES}
-_SYSTEM_NAMES: Final = {policy.name for policy in (*BUILTIN_POLICIES, *INITIAL_POLICIES.values(), REPLICATION_POLICY)}
+_SYSTEM_NAMES: Final = {GLOBAL_MANAGEMENT.name, REPLICATION_POLICY.name, *(policy.name for policy in INITIAL_POLICIES.values())}
 _OWN: Final = "the token of this command has it"
 _ROLE_LISTS: Final = ("Policies", "ServiceIdentities", "NodeIdentities", "TemplatedPolicies")
 _EMPTY_ACL: Final = create_store().acl
@@ -52,7 +52,7 @@ class _AclKind(Kind):
             return
         send = cluster.client.put if new else cluster.client.delete
         try:
-            send(f"{path}/{old.id}", new, {"cas": old.index})
+            send(f"{path}/{old.id}", new, {"cas": old.modify_index})
         except StatusError as error:
             if error.status == HTTPStatus.CONFLICT:
                 raise Conflict from None

@@ -25,7 +25,7 @@ from discovery.state.config_entries import hide_private_key
 from discovery.state.store import StateStore
 from discovery.validation.problems import refuse_added
 
-from .base import INVALID, Conflict, Kind, convert, create_store, normalize, parse_file, without
+from .base import INVALID, Conflict, Kind, convert, create_store, normalize, parse_file, select, without
 
 _COMPUTED: Final = ("Precedence", "LegacyID", "LegacyMeta", "LegacyCreateTime", "LegacyUpdateTime")
 _SOURCE_DEFAULTS: Final = (("Type", "consul"), ("Namespace", "default"), ("Partition", "default"))
@@ -35,13 +35,15 @@ _LEVELS: Final = {"deny": -1, "allow": 1}
 class ConfigEntries(Kind):
     name = "config"
     noun = "config entry"
-    mask = HIDDEN
 
     def get_name(self, document: Document) -> str:
         return f"{document['Kind']}/{document.get('Name', '')}"
 
     def decode(self, file: str, data: bytes) -> Iterable[Document]:
         return [_normalize_entry(decode_entry(json.dumps(parse_file(file, data)).encode()))]
+
+    def unmask(self, document: Document, other: Document, /) -> Document:
+        return document | select(other, "PrivateKey") if document.get("PrivateKey") == HIDDEN else document
 
     def validate(self, change: Change, /, *, is_offline: bool) -> None:
         entry = change.new or {}
@@ -107,7 +109,7 @@ class ConfigEntries(Kind):
         return (Stored(_normalize_entry(row), row["ModifyIndex"]) for row in rows if row)
 
     def write(self, cluster: Cluster, old: Stored | None, new: Document | None, /) -> None:
-        params = {"cas": old.index if old else 0}
+        params = {"cas": old.modify_index if old else 0}
         if new is not None:
             response = cluster.client.put("/v1/config", new, params)
         else:

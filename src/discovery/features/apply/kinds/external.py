@@ -10,6 +10,7 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
+from discovery.acl.rules import matches_pattern
 from discovery.base.errors import InvalidRequest
 from discovery.base.identifiers import fold
 from discovery.features.apply.cluster import Cluster
@@ -52,7 +53,6 @@ _LOST_IN_CONSUL: Final = {
 class ExternalNodes(Kind):
     name = "external"
     noun = "external node"
-    mask = MASK
 
     def get_name(self, document: Document) -> str:
         return str(document.get("Node", ""))
@@ -83,6 +83,9 @@ class ExternalNodes(Kind):
                 if first.document[field][key] != second[field][key]:
                     raise InvalidRequest(f'{first.file} also has "{key}" on this node. Give each service and check its own ID.')
         return self.keep_parts(first.document | other, second)
+
+    def unmask(self, document: Document, other: Document, /) -> Document:
+        return document | {"Checks": _unmask(document["Checks"], other["Checks"])}
 
     def preserve(self, wanted: Document, stored: Document, /) -> Document:
         checks = {
@@ -147,6 +150,17 @@ class ExternalNodes(Kind):
             yield body["Node"] + (f"-{body['Service']['ID']}" if number and "Service" in body else ""), body
 
 
+def _unmask(value: Any, other: Any) -> Any:
+    match value, other:
+        case dict(), dict():
+            return {name: _unmask(item, other.get(name)) for name, item in value.items()}
+        case list(), list() if len(value) == len(other):
+            return list(map(_unmask, value, other))
+        case str(), str() if MASK in value and matches_pattern(other, value.replace(MASK, "*")):
+            return other
+    return value
+
+
 def _build_document(node: Document, services: Iterable[Any], checks: Iterable[HealthCheck]) -> Document:
     return node | {
         "Services": {fold(service.id): _normalize_service(service) for service in map(with_defaults, services)},
@@ -185,7 +199,7 @@ def _list_operations(old: Stored, new: Document | None) -> Iterator[Document]:
     """Yield the operations of a transaction. The one for the node fails if an agent has taken it over."""
     name = (new or old.document)["Node"]
     after = new or {"Services": {}, "Checks": {}}
-    node = select(after, *_NODE_FIELDS) | {"Node": name, "ID": old.id, "ModifyIndex": old.index}
+    node = select(after, *_NODE_FIELDS) | {"Node": name, "ID": old.id, "ModifyIndex": old.modify_index}
 
     def build(field: str, key: str, verb: str, part: Document) -> Document:
         part = part | {"ModifyIndex": old.part_indexes.get((field, key), 0)}

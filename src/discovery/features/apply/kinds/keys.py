@@ -104,9 +104,9 @@ def _build_document(key: str, flags: int, value: bytes) -> Document:
 
 def _convert(old: Stored | None, new: Document | None) -> KeyChange:
     if new is not None:
-        return KeyChange(new["Name"], new["Flags"], new["Value"], old.index if old else 0)
+        return KeyChange(new["Name"], new["Flags"], new["Value"], old.modify_index if old else 0)
     assert old is not None
-    return KeyChange(old.document["Name"], if_index=old.index)
+    return KeyChange(old.document["Name"], if_index=old.modify_index)
 
 
 def _is_large(change: Change) -> bool:

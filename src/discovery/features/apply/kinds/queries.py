@@ -19,10 +19,12 @@ from .base import Kind, convert, create_store, decode_body, normalize, parse_fil
 class Queries(Kind):
     name = "queries"
     noun = "prepared query"
-    mask = MASK
 
     def decode(self, file: str, data: bytes) -> Iterable[Document]:
         return [without(normalize(decode_body(parse_file(file, data), PreparedQuery)), "ID")]
+
+    def unmask(self, document: Document, other: Document, /) -> Document:
+        return document | select(other, "Token") if document.get("Token") == MASK else document
 
     def preserve(self, wanted: Document, stored: Document, /) -> Document:
         """Keep the token, and the traffic that `query split` has moved. Only a split without weight can be removed."""
