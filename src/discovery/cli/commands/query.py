@@ -3,9 +3,9 @@
 import shlex
 from typing import Any, Final
 
-from discovery.api_client.client import Client, StatusError
+from discovery.api_client.client import Client, RequestError, StatusError
 from discovery.api_client.replies import decode_reply
-from discovery.base.error_kinds import ErrorKind
+from discovery.base.error_kinds import UNAVAILABLE_KINDS, ErrorKind
 from discovery.base.identifiers import fold
 from discovery.base.structs import replace
 from discovery.cli.action import Action, Group
@@ -55,10 +55,7 @@ def _split(args: Arguments) -> None:
         )
     body["Service"] |= {"Tags": tags, "Splits": [{"Tags": each.tags, "Weight": each.weight} for each in splits]}
     with error_context(f'Error writing the query "{name}"'):
-        if is_stored:
-            client.put(f"/v1/query/{query.id}", body)
-        else:
-            client.post("/v1/query", body | {"ID": "", "Name": name, "Template": None})
+        _write_query(client, body if is_stored else body | {"ID": "", "Name": name, "Template": None})
     undo = _format_undo(args, name, _list_previous(wanted, moved) if is_stored else None, healthy, tags)
     total = sum(each.weight for each in splits)
     shares = ", ".join(f"{','.join(each.tags or ())} {100 * each.weight / total:.3g}%" for each in splits)
@@ -84,6 +81,19 @@ def _read_query(client: Client, name: str) -> tuple[PreparedQuery, dict[str, Any
                 raise
             return PreparedQuery(service=QueryService(service=name)), {"Service": {"Service": name}}
         return decode_reply(response, PreparedQueryExplainResponse).query, response.json()["Query"]
+
+
+def _write_query(client: Client, body: dict[str, Any]) -> None:
+    """Update a query, or create it if it has no ID. Raises `RequestError`."""
+    try:
+        if body["ID"]:
+            client.put(f"/v1/query/{body['ID']}", body)
+        else:
+            client.post("/v1/query", body)
+    except StatusError as error:
+        if error.kind in UNAVAILABLE_KINDS or 'unknown field "Splits"' in error.text:
+            raise RequestError(error.problem, "This agent or a server is too old for splits. Upgrade it.") from None
+        raise
 
 
 def _is_stored(query: PreparedQuery, name: str) -> bool:
