@@ -46,6 +46,18 @@ async def test_requests_follow_a_switch_and_a_deletion(server: Server, start_bac
         assert isinstance(caught.value.__cause__, NoInstance)
 
 
+@pytest.mark.parametrize("server", ["discovery"], indirect=True, scope="module")
+async def test_requests_follow_the_shares_of_a_split(server: Server, start_backend, name: str) -> None:
+    blue, *green = (start_backend() for _ in range(3))
+    server.register(name, blue.port, Tags=["blue"])
+    for each in green:
+        server.register(name, each.port, Tags=["green"])
+    create_query(server, name, Near="_agent", Splits=[{"Tags": ["blue"], "Weight": 90}, {"Tags": ["green"], "Weight": 10}])
+    async with open_client("aiohttp", server.connect_synchronously()) as send:
+        counts = Counter([await send(f"http://{name}.query.consul/") for _ in range(80)])
+    assert 68 <= counts[blue.port] <= 76
+
+
 @with_long_consul
 async def test_query_decides_about_health_and_weights_apply(server: Server, start_backend, name: str) -> None:
     large, ignored, critical = (start_backend() for _ in range(3))
