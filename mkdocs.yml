@@ -68,6 +68,7 @@ nav:
       - guides/locks.md
       - guides/watches.md
       - guides/rolling-restart.md
+      - guides/canary-releases.md
       - guides/database-primary.md
       - guides/load-balancers.md
       - guides/prometheus.md

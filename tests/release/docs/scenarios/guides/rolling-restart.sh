@@ -1,12 +1,12 @@
 clients="10.0.0.5 10.0.0.6" start_cluster
-# The service takes a second to start. Its check runs so rarely that it keeps the old result meanwhile.
+# The service takes a second to start. Its check may keep the old result meanwhile.
 cat >restart-web <<'END'
 test ! -e /run/web.pid || kill "$(cat /run/web.pid)"
 (sleep 1 && exec python3.15 -m http.server -d /run 8080) >/dev/null 2>&1 &
 echo $! >/run/web.pid
 END
 echo "service { name = \"web\", port = 8080, token = \"$CONSUL_HTTP_TOKEN\"
-  check { http = \"http://localhost:8080\", interval = \"1h\" } }" >web.hcl
+  check { http = \"http://localhost:8080\", interval = \"3s\", timeout = \"1s\" } }" >web.hcl
 for host in 10.0.0.5 10.0.0.6; do
     scp restart-web web.hcl root@$host:/run/
     ssh root@$host "sh /run/restart-web && discovery services register -token=$CONSUL_HTTP_TOKEN /run/web.hcl"
