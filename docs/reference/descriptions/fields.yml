@@ -204,11 +204,20 @@ MemberInfo:
 AgentToken:
   Token: Secret ID of the token that the agent should use. An empty value removes the token.
 AgentCommand:
-  Action: One of `run-check`, `enable-maintenance`, `disable-maintenance` or `drain`.
+  Action: One of `run-check`, `enable-maintenance`, `disable-maintenance`, `drain` or `override`.
   ServiceID: Service instance to act on. Without it, maintenance mode applies to the whole node.
   CheckID: Check to run, for `run-check`.
   Reason: Reason to record for maintenance mode or a drain.
   Wait: How long to drain before deregistering the instance, such as `30s`.
+  Override: Change to the instance's override, for `override`.
+CommandReply:
+  Check: Result of the check, for `run-check`.
+  Service: The instance with its new override, for `override`.
+ServiceOverride:
+  Weight: Weight while the instance is passing, from 1 to 65535. It also caps the warning weight.
+  AddTags: Tags to add.
+  RemoveTags: Tags to remove.
+  Reset: Discards the earlier overrides first. Otherwise, this change is added to them.
 UserEvent:
   ID: UUID of the event.
   Name: Name of the event.

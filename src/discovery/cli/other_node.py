@@ -21,7 +21,7 @@ def create_node_client(args: Arguments) -> Client:
     return create_client(args)
 
 
-def send_command(client: Client, node: str, action: str, **fields: str) -> Response:
+def send_command(client: Client, node: str, action: str, **fields: object) -> Response:
     """Let the agent of a node execute a command. Raises `RequestError`."""
     return client.put(f"/v1/agent-command/{node}", {"Action": action, **fields})
 

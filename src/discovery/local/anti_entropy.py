@@ -63,7 +63,7 @@ from .diff import CatalogView, NodeIdentity, normalize_check, normalize_service
 from .entries import FILE, Change
 from .order import Batch, Outcome, PushAbandoned, Steps, SyncOrder, Update, Withdrawn, list_checks
 from .rejections import CATALOG_READ, Rejections
-from .services import LocalState
+from .services import OVERRIDE_SWITCH_PREFIX, LocalState
 
 _log = logging.getLogger(__name__)
 
@@ -533,7 +533,7 @@ class Syncer:
             return True
         for remote in map(normalize_service, reply.node_services.services or ()):
             if remote.id in entries and entries[remote.id].service.enable_tag_override and overrides.may_adopt(remote):
-                self._local.adopt_tags(remote.id, remote.tags)
+                self._local.adopt_tags(remote)
                 if self._order.view.services.get(remote.id) is not None:
                     self._order.view.services[remote.id] = remote
         return True
@@ -541,7 +541,8 @@ class Syncer:
     def _record_synced_tags(self) -> None:
         for key, entry in self._local.service_entries.items():
             if entry.service.enable_tag_override and self._order.view.services.get(key) == entry.service:
-                self._local.tag_overrides.record_synced(entry.service, entry.service.tags)
+                registered = entry.as_registered.service
+                self._local.tag_overrides.record_synced(registered, registered.tags)
 
     async def _push(self) -> None:
         """Push all differences to the catalog. Raises the first `DiscoveryError` that is not a rejection."""
@@ -617,13 +618,14 @@ class Syncer:
         return "Node", update.node, self._metrics.acl_blocked_node_registration
 
     def _add_author[Change: (RegisterRequest, DeregisterRequest)](self, request: Change) -> Change:
-        """If `request` begins or ends maintenance mode, return a copy that names who asked for that.
+        """If `request` switches maintenance mode or changes an override, return a copy that names who asked for that.
 
         Return any other request unchanged.
         """
         if isinstance(request, RegisterRequest):
             begins = True
             check_ids = [check.check_id for check in list_checks(request)]
+            check_ids += [OVERRIDE_SWITCH_PREFIX + request.service.id] if request.service else []
         else:
             begins = False
             check_ids = [request.check_id]

@@ -12,6 +12,7 @@ from discovery.base.errors import InvalidRequest
 from discovery.base.identifiers import fold, parse_ip
 from discovery.model.definitions import CheckSpec, ServiceSpec
 from discovery.model.mesh.virtual_ips import without_virtual_ips
+from discovery.model.overrides import OVERRIDE_KEY
 from discovery.model.records import (
     CONSUL_SERVICE,
     CRITICAL,
@@ -104,7 +105,9 @@ def create_node_service(spec: ServiceSpec) -> NodeService:
 
 def _build_meta(spec: ServiceSpec) -> dict[str, str] | None:
     """Return the `meta` of a service definition. If `panic_threshold` is set, add it as a further entry."""
-    return {**(spec.meta or {}), PANIC_KEY: str(spec.panic_threshold)} if spec.panic_threshold else spec.meta or None
+    # A tool may register what it has read from the agent. The key must then not outlast the override.
+    meta = {key: value for key, value in (spec.meta or {}).items() if key != OVERRIDE_KEY}
+    return meta | {PANIC_KEY: str(spec.panic_threshold)} if spec.panic_threshold else meta or None
 
 
 def _fill_upstream_types(proxy: Proxy) -> Proxy:

@@ -40,7 +40,7 @@ class ServiceEntry(msgspec.Struct, frozen=True):
     source: str
     sidecar: bool = False
     unmerged: ServiceEntry | None = None
-    """Original registration, if central configuration is merged into `service`."""
+    """Original registration, if central configuration or an override is merged into `service`."""
 
     @property
     def as_registered(self) -> ServiceEntry:

@@ -1,7 +1,7 @@
 """Storage of registrations in the data directory: one JSON file each, named after the MD5 of its ID.
 
 The layout and the field names are Consul's, so that both can use the same data directory. Only the directories `alive`,
-`draining`, `tags` and `defaults` and the fields `check_ids` and `refused` are additions.
+`draining`, `tags`, `overrides` and `defaults` and the fields `check_ids` and `refused` are additions.
 
 Consul since 1.9.11 names the files after the SHA-256 of the ID. They are renamed at the start, so that each record has one file.
 Those releases of Consul rename them back.
@@ -28,6 +28,7 @@ import msgspec
 
 from discovery.base.identifiers import fold
 from discovery.model.definitions import CheckSpec
+from discovery.model.overrides import ServiceOverride
 from discovery.model.records import HealthCheck, NodeService, Record
 from discovery.storage.files import TEMPORARY_FILES, atomic_write, fsync_dir, make_directory
 from discovery.storage.pending_files import Owner, PendingFiles, write_each
@@ -113,6 +114,14 @@ class SavedTags(Record, frozen=True, kw_only=True):
     """Whether the tags in `defined` have reached the catalog. From then on, other applications may override them."""
 
 
+class SavedOverride(Record, frozen=True, kw_only=True):
+    """Override of the instance with this ID and this service name."""
+
+    service_id: str = always(str)
+    service: str = always(str)
+    override: ServiceOverride = always(ServiceOverride)
+
+
 class SavedDefaults(Record, frozen=True, kw_only=True):
     """Stored copy of a config entry that applies to a proxy. The copy is empty if the servers have no such entry."""
 
@@ -143,6 +152,7 @@ class RegistrationStore:
         self.ports: RecordStore[SavedPort] = RecordStore(checks and checks / "ports", SavedPort, self.pending)
         self.drains: RecordStore[SavedDrain] = RecordStore(services and services / "draining", SavedDrain, self.pending)
         self.tags: RecordStore[SavedTags] = RecordStore(services and services / "tags", SavedTags, self.pending)
+        self.overrides = RecordStore(services and services / "overrides", SavedOverride, self.pending)
         self.defaults: RecordStore[SavedDefaults] = RecordStore(services and services / "defaults", SavedDefaults, self.unsynced)
         self._consul_defaults = {path.name: path for path in services.glob("configs/*")} if services else {}
         self.unsynced.add_existing(self._consul_defaults.values())
@@ -166,7 +176,7 @@ class RegistrationStore:
                 self.unsynced.remove(path)
 
 
-class RecordStore[T: (SavedService, SavedCheck, SavedState, SavedHeartbeat, SavedDrain, SavedTags, SavedDefaults, SavedPort)]:
+class RecordStore[T: Record]:
     """Records of one type, each in its own file.
 
     `save` and `remove` queue their change in `pending`. All other methods block, so use them only while the agent starts.

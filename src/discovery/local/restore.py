@@ -134,11 +134,12 @@ class Restorer:
             self._store.checks.remove(check.check_id, *list_owners(check.service_id))
             return
         if saved.chk_type is None:
+            service = self._registry.services.get(check.service_id)
             restored = msgspec.structs.replace(
                 check,
                 node=self._settings.node_name,
                 service_id=self._registry.services.spelling(check.service_id),
-                service_tags=check.service_tags or [],
+                service_tags=service.service.tags if service else [],
             )
             self._local.store_check(CheckEntry(restored, None, saved.token, saved.source), save=False)
             return

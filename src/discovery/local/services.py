@@ -26,6 +26,7 @@ from discovery.base.identifiers import FoldedDict, fold
 from discovery.model.agent import AgentService, CheckRun, Permit, unknown_id_error
 from discovery.model.definitions import MIN_DEREGISTER_SECONDS, CheckSpec, ServiceSpec, get_check_type
 from discovery.model.mesh.service_kinds import CONNECT_PROXY
+from discovery.model.overrides import ServiceOverride, find_adopted_tags, get_override_text
 from discovery.model.records import (
     CRITICAL,
     LOST_CHECK_PREFIX,
@@ -62,6 +63,7 @@ from .definitions import (
 from .draining import DrainTimers
 from .entries import FILE, LOCAL, REMOTE, ZERO_DURATION, Change, CheckEntry, Runner, ServiceEntry, is_of_other_service, is_proxy
 from .exposed_checks import ExposedChecks
+from .overrides import Overrides
 from .persist import RegistrationStore, SavedCheck, SavedService, list_file_names, list_owners, to_check_owner
 from .registration import (
     DUPLICATE_PREFIX,
@@ -91,6 +93,7 @@ _RENEWAL_SECONDS: Final = 2.0
 """Time for which a failed node waits for the new results of its checks after a pause."""
 _MAX_LOGGED_OUTPUT: Final = 256
 _MAINTENANCE_TYPE: Final = "maintenance"
+OVERRIDE_SWITCH_PREFIX: Final = "_service_override:"
 
 
 class LocalState:
@@ -125,10 +128,12 @@ class LocalState:
         self._exposed = ExposedChecks(self._registry, self._store.ports, lambda: self._settings)
         self._drains = DrainTimers(self._store.drains, self, wall_clock)
         self.tag_overrides = TagOverrides(self._store.tags)
+        self._overrides = Overrides(self._store.overrides)
         self.switches: FoldedDict[tuple[bool, str]] = FoldedDict()
-        """Changes of maintenance mode that have not reached the catalog yet.
+        """Changes of maintenance mode and of overrides that have not reached the catalog yet.
 
         The key is the ID of the maintenance check. The value says whether the mode was enabled, and who made the change.
+        For an override, the key is `OVERRIDE_SWITCH_PREFIX` and the service's ID.
         """
         self._registered_at: FoldedDict[float] = FoldedDict()
         self._refused: FoldedDict[None] = FoldedDict()
@@ -159,6 +164,7 @@ class LocalState:
         self._drains.restore()
         self._exposed.finish_start()
         self.tag_overrides.finish_start(self._registry.services)
+        self._overrides.remove_except(self._registry.services)
         self._states.save_heartbeat()
         self._tasks.spawn(keep_running(self._states.save_heartbeats_forever))
         self._tasks.spawn(keep_running(self._reap_forever))
@@ -232,7 +238,7 @@ class LocalState:
         return self._registered_at.get(service_id, 0.0)
 
     def registration(self, service_id: str) -> NodeService | None:
-        """Return a service as it was registered, before config entries were merged in, or None if it is unknown."""
+        """Return a service as it was registered, without config entries and its override, or None if it is unknown."""
         entry = self._registry.services.get(service_id)
         return None if entry is None else entry.as_registered.service
 
@@ -318,8 +324,10 @@ class LocalState:
         self.activate(entry)
 
     def activate(self, entry: ServiceEntry) -> None:
-        """Put a service into the registry, with its central configuration merged in, and update its exposed checks."""
-        self._registry.put_service(self._merge_central_config(entry))
+        """Put a service into the registry, with its central configuration and override, and update its exposed checks."""
+        if self._overrides.remove_if_replaced(entry):
+            self._merge_sidecars_again(entry.service.id)
+        self._registry.put_service(self._overrides.apply(self._merge_central_config(entry)))
         self._exposed.update(entry.service.id)
 
     def _merge_central_config(self, entry: ServiceEntry) -> ServiceEntry:
@@ -334,6 +342,10 @@ class LocalState:
 
     def _merge_again(self, service_id: str) -> None:
         self.activate(self._registry.services[service_id].as_registered)
+
+    def _merge_sidecars_again(self, service_id: str) -> None:
+        for sidecar in self.list_sidecars(service_id):
+            self._merge_again(sidecar.id)
 
     def _release_central_config(self, service_id: str) -> None:
         if self._central_config is not None:
@@ -370,6 +382,7 @@ class LocalState:
         self._refused.pop(service_id, None)
         self._store.remove_service(service_id)
         self.tag_overrides.remove(service_id)
+        self._overrides.remove(service_id)
         with self._exposed.batch():
             for check_id in list(self._registry.check_ids_of(service_id)):
                 self.remove_check(check_id)
@@ -402,13 +415,28 @@ class LocalState:
             del self._refused[service_id]
         self.save_service(entry.as_registered)
 
-    def adopt_tags(self, service_id: str, tags: list[str]) -> None:
-        """Replace a local service's tags with `tags`, which were read from the catalog.
+    def override_service(self, service_id: str, change: ServiceOverride, switched_by: str = "") -> AgentService:
+        """Change the override of an instance, and return the instance. Raises `NotFound` or `InvalidRequest`."""
+        entry = self._registry.services.get(service_id)
+        if entry is None:
+            raise unknown_id_error("service", service_id)
+        _refuse_renamed("Service", service_id, self._registry.services)
+        if self._overrides.change(entry, change):
+            for each in (entry.service, *self.list_sidecars(service_id)):
+                self.switches[OVERRIDE_SWITCH_PREFIX + each.id] = (True, switched_by)
+                self._merge_again(each.id)
+            text = get_override_text(self._registry.services[service_id].service)
+            _log.info("override changed", extra=fields(service=entry.service.id, override=text or "none"))
+        return self._registry.api_services[service_id]
+
+    def adopt_tags(self, remote: NodeService) -> None:
+        """Replace a local service's tags with those of `remote`, its copy in the catalog.
 
         Call this only for a service that has set `enable_tag_override`. That option lets other applications change the service's
         tags in the catalog.
         """
-        entry = self._registry.services[service_id].as_registered
+        entry = self._registry.services[remote.id].as_registered
+        tags = find_adopted_tags(remote, entry.service.tags, self._overrides.get(entry))
         self.tag_overrides.record_synced(entry.service, tags)
         self._put_service(msgspec.structs.replace(entry, service=msgspec.structs.replace(entry.service, tags=tags)))
 

@@ -11,6 +11,7 @@ from discovery.syntax.field_names import always, go_name, new_dict, new_list, nu
 from discovery.syntax.go_text import go_quote
 
 from .definitions import CheckSpec, ServiceSpec
+from .overrides import ServiceOverride
 from .records import (
     AiRole,
     Connect,
@@ -157,6 +158,9 @@ class LocalServices(Protocol):
 
     def drain_service(self, service_id: str, wait: float, reason: str, switched_by: str = "") -> None:
         """Remove the service from health results and DNS now, and deregister it after `wait` seconds."""
+
+    def override_service(self, service_id: str, change: ServiceOverride, switched_by: str = "") -> AgentService:
+        """Change the override of the service's weight and tags, and return the service."""
 
     async def wait_until_stored(self, *, service_id: str = "", check_id: str = "") -> None:
         """Wait until the earlier changes of a service or check, or else all, would survive a power failure."""

@@ -9,9 +9,11 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from discovery.base.identifiers import join_host_port
+from discovery.base.errors import InvalidRequest
+from discovery.base.identifiers import fold, join_host_port
 from discovery.base.limits import MAX_PORT
 from discovery.model.mesh.service_kinds import API_GATEWAY, CONNECT_PROXY, GATEWAYS, INGRESS_GATEWAY
+from discovery.model.overrides import NO_OVERRIDE, OVERRIDE_KEY, ServiceOverride, format_override
 from discovery.model.records import Connect, ExposePath, NodeService, Proxy, ServicePort, Upstream, Weights
 
 from .envoy_access_logs import find_format_problems
@@ -53,11 +55,29 @@ def validate_weights(weights: Weights) -> str:
     return ""
 
 
+def require_valid_override(override: ServiceOverride) -> None:
+    """Raise `InvalidRequest` unless an override asks for something, and an instance can have it."""
+    if override == NO_OVERRIDE:
+        raise InvalidRequest("An override needs at least one of Weight, AddTags, RemoveTags and Reset")
+    if override.weight is not None and not 1 <= override.weight <= _MAX_WEIGHT:
+        advice = " To take an instance out of lookups, use maintenance mode." if override.weight == 0 else ""
+        raise InvalidRequest(f"Weight is {override.weight}, expected 1 to {_MAX_WEIGHT}.{advice}")
+    if not all(tag.strip() for tag in override.add_tags + override.remove_tags):
+        raise InvalidRequest("A tag to add or remove is empty")
+    if len(format_override(override).encode()) > _MAX_VALUE_LENGTH:
+        raise InvalidRequest(
+            f"The override would be longer than {_MAX_VALUE_LENGTH} bytes. Reset it, or put the tags into the definition."
+        )
+    if both := set(map(fold, override.add_tags)).intersection(map(fold, override.remove_tags)):
+        raise InvalidRequest(f'Tag "{min(both)}" is both added and removed')
+
+
 def validate_metadata(meta: Mapping[str, str] | None, kind: str = "") -> Iterator[str]:
     """Yield the errors in the metadata of a node, or of a service of this `kind`."""
     if not meta:
         return
-    if len(meta) > MAX_META_PAIRS:
+    # The agent adds the override's key, which must not invalidate a definition.
+    if len(meta) - (OVERRIDE_KEY in meta) > MAX_META_PAIRS:
         yield f"Node metadata cannot contain more than {MAX_META_PAIRS} key/value pairs"
     for key, value in sorted(meta.items()):
         if error := _validate_pair(key, value, kind):

@@ -2,12 +2,14 @@
 
 import sys
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 
 import pytest
 from dnslib import RCODE
 
-from tests.framework.agents import Cluster, running
+from tests.framework.agents import HTTP_PORT, Cluster, running
+from tests.framework.command_line import run_in_process
 from tests.framework.waiting import until
 from tests.framework.workloads.service_watchers import watch_one_change
 
@@ -62,6 +64,20 @@ def test_agents_execute_commands_of_the_other_release(cluster: Cluster) -> None:
     for sender, receiver in (cluster.agents, cluster.agents[::-1]):
         sender.http("PUT", f"/v1/agent-command/{receiver.name}", {"Action": "enable-maintenance"})
         assert "_node_maintenance" in receiver.http("GET", "/v1/agent/checks")
+
+
+def test_override_is_refused_where_the_other_release_takes_part(cluster: Cluster) -> None:
+    for owner in cluster.agents:
+        owner.http("PUT", "/v1/agent/service/register", {"Name": "canary"})
+    until(lambda: len(cluster.agents[0].http("GET", "/v1/catalog/service/canary")) == 2, "both instances")
+    for owner, other in (cluster.agents, cluster.agents[::-1]):
+        command = ("services", "set", "-weight=5", "canary")
+        remote = run_in_process(*command, f"-node={owner.name}", address=f"{other.address}:{HTTP_PORT}")
+        assert (remote.code, "release" in remote.err, "upgrade" in remote.err.lower()) == (1, True, True), remote
+        local = run_in_process(*command, address=f"{owner.address}:{HTTP_PORT}")
+        assert (local.code, "release without overrides" in local.err) == ((1, True) if owner.prefix else (0, False))
+        stored = partial(other.http, "GET", f"/v1/catalog/node/{owner.name}")
+        until(lambda: stored()["Services"]["canary"]["Weights"]["Passing"] == (1 if owner.prefix else 5), "the weight")  # noqa: B023
 
 
 def test_client_reads_the_history_of_the_other_release(cluster: Cluster) -> None:

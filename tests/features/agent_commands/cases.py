@@ -3,6 +3,7 @@
 from typing import Final
 
 from discovery.features.agent_commands.schema import (
+    AGENT_COMMAND_OVERRIDE,
     AGENT_COMMAND_REPORT,
     AGENT_COMMAND_SEND,
     AGENT_COMMAND_TAKE,
@@ -17,6 +18,7 @@ ACCESS_CASES: Final = (
     Case(AGENT_COMMAND_SEND, SendRequest(node="n1"), ("node:write:n1",)),
     Case(AGENT_COMMAND_SEND, SendRequest(node="n1", command=AgentCommand(service_id="w")), ("service:write:web",)),
     Case(AGENT_COMMAND_SEND, SendRequest(node="n1", command=AgentCommand(check_id="c")), ("service:write:web",)),
+    Case(AGENT_COMMAND_OVERRIDE, SendRequest(node="n1", command=AgentCommand(service_id="w")), ("service:write:web",)),
     Case(AGENT_COMMAND_TAKE, TakeRequest(node="n1"), ("node:write:n1",)),
     Case(AGENT_COMMAND_REPORT, ReportRequest(node="n1"), ("node:write:n1",)),
 )

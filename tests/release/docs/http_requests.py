@@ -92,6 +92,7 @@ REQUESTS: dict[str, tuple[str, object]] = {
     "PUT /v1/agent/maintenance": ("?enable=false", None),
     "PUT /v1/agent/service/maintenance/{service}": ("?enable=false", None),
     "PUT /v1/agent/service/drain/{service}": ("?wait=1ms", None),
+    "PUT /v1/agent/service/override/{service}": ("", {"Reset": True}),
     "PUT /v1/agent/service/register": ("", WEB),
     "PUT /v1/agent/token/{slot}": ("", {"Token": ""}),
     "GET /v1/callers": ("?service=web", None),

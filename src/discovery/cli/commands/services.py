@@ -104,7 +104,7 @@ def _parse_tagged_address(text: str) -> dict[str, str | int]:
 
 SERVICES: Final = Group(
     "services",
-    "Registers, drains and deregisters the agent's services. For services across the cluster, see `catalog`",
+    "Registers, changes, drains and deregisters the agent's services. For services across the cluster, see `catalog`",
     {
         "register": Action(
             "services register [options] [FILE...]",
@@ -172,6 +172,7 @@ SERVICES: Final = Group(
             ),
             examples=("-id=web",),
         ),
+        "set": LazyCommand("services_set:SET", "Overrides the weight and tags of a running instance"),
         "drain": DRAIN,
         "zombies": LazyCommand("services_zombies:ZOMBIES", "Lists instances whose registration may be stale"),
     },

@@ -26,7 +26,7 @@ def _drain(args: Arguments) -> None:
     wait = args.duration("wait")
     node = args.text("node")
     reason = args.text("reason")
-    names = _find_instances(client, node, args.positional[0])
+    names = find_instances(client, node, args.positional[0])
     ids = sorted(names)
     for service_id in ids:
         with error_context(f'Error draining "{service_id}"'):
@@ -53,7 +53,7 @@ def _read_services(client: Client, node: str) -> Any:
         return client.get("/v1/agent/services").json()
 
 
-def _find_instances(client: Client, node: str, name: str) -> dict[str, str]:
+def find_instances(client: Client, node: str, name: str) -> dict[str, str]:
     """Find the agent's instances of a service, or the one instance with this ID. Return the name of the service for each ID."""
     names = {service_id: service["Service"] for service_id, service in _read_services(client, node).items()}
     found = {service_id: service for service_id, service in names.items() if fold(name) in (fold(service), fold(service_id))}

@@ -11,7 +11,13 @@ FEATURE: Final = Feature(
     paths=("/v1/agent-command/",),
     is_enabled=lambda _: True,
     commands=(schema.AgentCommandChange,),
-    methods=(schema.AGENT_COMMAND_SEND, schema.AGENT_COMMAND_WAIT, schema.AGENT_COMMAND_TAKE, schema.AGENT_COMMAND_REPORT),
+    methods=(
+        schema.AGENT_COMMAND_SEND,
+        schema.AGENT_COMMAND_OVERRIDE,
+        schema.AGENT_COMMAND_WAIT,
+        schema.AGENT_COMMAND_TAKE,
+        schema.AGENT_COMMAND_REPORT,
+    ),
     sections={130: ("agent_commands", schema.StoredCommand)},
-    capabilities=(schema.AGENT_COMMANDS,),
+    capabilities=(schema.AGENT_COMMANDS, schema.OVERRIDES),
 )

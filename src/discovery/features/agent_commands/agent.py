@@ -10,7 +10,7 @@ from discovery.base.errors import DiscoveryError
 from discovery.daemon.features import AgentContext
 from discovery.daemon.settings import find_remote_refusal
 from discovery.features.agent_commands.schema import AGENT_COMMAND_REPORT, AGENT_COMMAND_TAKE, AGENT_COMMAND_WAIT, AGENT_COMMANDS
-from discovery.model.agent import CheckRun, parse_drain_seconds
+from discovery.model.agent import parse_drain_seconds
 from discovery.model.authors import COMMAND_PREFIX
 from discovery.model.records import NODE_MAINTENANCE
 from discovery.model.rpc.requests import NodeSpecificRequest
@@ -39,6 +39,8 @@ def _find_path(command: a.AgentCommand) -> tuple[str, str]:
     """Return the route of the agent's own API that has the same effect, and the rest of the path."""
     if command.action == a.RUN_CHECK:
         return "/v1/agent/check/run/", command.check_id
+    if command.action == a.OVERRIDE:
+        return "/v1/agent/service/override/", command.service_id
     if command.action == a.DRAIN:
         return "/v1/agent/service/drain/", command.service_id
     return ("/v1/agent/service/maintenance/", command.service_id) if command.service_id else ("/v1/agent/maintenance", "")
@@ -101,7 +103,7 @@ class CommandReceiver:
             if setting := find_remote_refusal(self._agent.options, *_find_path(stored.command)):
                 raise DiscoveryError(f"The agent takes no such command from others, because of its {setting}.", status=403)
             self._require_owner(stored)
-            result = a.CommandResult(check=await self._execute(stored.command, COMMAND_PREFIX + stored.id))
+            result = await self._execute(stored.command, COMMAND_PREFIX + stored.id)
             await self._agent.syncer.wait_for_sync()
             service_id = stored.command.service_id
             check_id = stored.command.check_id or ("" if service_id else NODE_MAINTENANCE)
@@ -121,14 +123,16 @@ class CommandReceiver:
         if (check or service) and stored.owner not in (None, service.service if service else ""):
             raise DiscoveryError("The catalog differs from the agent for this ID. Try again after the agent's sync.", status=409)
 
-    async def _execute(self, command: a.AgentCommand, switched_by: str) -> CheckRun | None:
+    async def _execute(self, command: a.AgentCommand, switched_by: str) -> a.CommandResult:
         target = command.check_id or command.service_id or self._node
         _log.info("executing a remote command", extra=fields(action=command.action, target=target))
         if command.action == a.RUN_CHECK:
             run = await self._services.run_check(command.check_id)
             # The sender is on another machine, and looks at the catalog.
             self._agent.syncer.push_output(command.check_id)
-            return run
+            return a.CommandResult(check=run)
+        if command.override is not None:
+            return a.CommandResult(service=self._services.override_service(command.service_id, command.override, switched_by))
         enable = command.action == a.ENABLE_MAINTENANCE
         if command.action == a.DRAIN:
             self._services.drain_service(command.service_id, parse_drain_seconds(command.wait), command.reason, switched_by)
@@ -136,4 +140,4 @@ class CommandReceiver:
             self._services.set_service_maintenance(command.service_id, enable, command.reason, switched_by)
         else:
             self._services.set_node_maintenance(enable, command.reason, switched_by)
-        return None
+        return a.CommandResult()

@@ -49,7 +49,8 @@ class _PendingCommand:
 
 def install(server: ServerContext) -> None:
     commands = _Commands(server)
-    server.add_endpoint(a.AGENT_COMMAND_SEND, commands.send, rule=Rule(check=_check_send, prepare=_add_owner))
+    for method in (a.AGENT_COMMAND_SEND, a.AGENT_COMMAND_OVERRIDE):
+        server.add_endpoint(method, commands.send, rule=Rule(check=_check_send, prepare=_add_owner))
     # The reply has only an index. Agents without a token would otherwise be rejected all the time.
     server.add_endpoint(a.AGENT_COMMAND_WAIT, commands.wait, rule=OPEN, allow_stale=True)
     server.add_endpoint(a.AGENT_COMMAND_TAKE, commands.take, rule=Rule(check=_check_node))
@@ -75,7 +76,7 @@ class _Commands:
         stored = await self._reader.read(lambda store: store.catalog.find_node(request.node))
         try:
             a.validate_command(request.command)
-            self._require_agent(request.node, stored)
+            self._require_agent(request.node, stored, request.command)
         except DiscoveryError as error:
             return a.CommandResult(error=error.text, status=error.status)
         if len(self._pending) >= _MAX_PENDING:
@@ -94,8 +95,8 @@ class _Commands:
         finally:
             del self._pending[row.id], self._authors[COMMAND_PREFIX + row.id]
 
-    def _require_agent(self, node: str, stored: Node | None) -> None:
-        """Raise `DiscoveryError` unless the node has a live agent that takes commands."""
+    def _require_agent(self, node: str, stored: Node | None, command: a.AgentCommand) -> None:
+        """Raise `DiscoveryError` unless the node has a live agent that can execute the command."""
         members = list(self._find_members(node))
         if not members:
             if stored is None:
@@ -106,6 +107,10 @@ class _Commands:
         if member.status != ALIVE:
             status = STATUS_NAMES.get(member.status, "unknown")
             raise DiscoveryError(f'The agent of node "{node}" has the status "{status}". Start it and try again.', status=503)
+        if command.override is not None and a.OVERRIDES.name not in parse_capabilities(member):
+            raise InvalidRequest(
+                f'Node "{node}" runs Consul or a release without overrides. Upgrade its agent, or change the definition there.'
+            )
         if a.AGENT_COMMANDS.name not in parse_capabilities(member):
             raise InvalidRequest(
                 f'Node "{node}" runs Consul, which takes no commands through other agents. '

@@ -12,19 +12,22 @@ The leader and the agent exchange only durations, so their clocks may differ.
 from typing import Final
 
 from discovery.base.errors import InvalidRequest
-from discovery.model.agent import CheckRun, parse_drain_seconds
+from discovery.model.agent import AgentService, CheckRun, parse_drain_seconds
 from discovery.model.capabilities import Capability
 from discovery.model.commands import Command
+from discovery.model.overrides import ServiceOverride
 from discovery.model.records import Record
 from discovery.model.rpc.methods import Method
 from discovery.model.rpc.requests import Empty, NodeSpecificRequest, QueryMeta, Request
 from discovery.syntax.field_names import always, new_list
+from discovery.validation.services import require_valid_override
 
 RUN_CHECK: Final = "run-check"
 ENABLE_MAINTENANCE: Final = "enable-maintenance"
 DISABLE_MAINTENANCE: Final = "disable-maintenance"
 DRAIN: Final = "drain"
-_ACTIONS: Final = (RUN_CHECK, ENABLE_MAINTENANCE, DISABLE_MAINTENANCE, DRAIN)
+OVERRIDE: Final = "override"
+_ACTIONS: Final = (RUN_CHECK, ENABLE_MAINTENANCE, DISABLE_MAINTENANCE, DRAIN, OVERRIDE)
 
 MAX_AGE_SECONDS: Final = 30.0
 NO_COMMANDS_INDEX: Final = 1
@@ -33,7 +36,7 @@ _MAX_TEXT_LENGTH: Final = 4096
 
 
 class AgentCommand(Record, frozen=True, kw_only=True):
-    """Command for an agent: `run-check`, `enable-maintenance`, `disable-maintenance` or `drain`.
+    """Command for an agent: `run-check`, `enable-maintenance`, `disable-maintenance`, `drain` or `override`.
 
     Maintenance without a service ID applies to the node. `wait` is the duration of a drain, such as `30s`.
     """
@@ -43,6 +46,7 @@ class AgentCommand(Record, frozen=True, kw_only=True):
     check_id: str = ""
     reason: str = ""
     wait: str = ""
+    override: ServiceOverride | None = None
 
 
 class SendRequest(Request, frozen=True, kw_only=True):
@@ -81,10 +85,16 @@ class TakenCommands(Record, frozen=True, kw_only=True):
     commands: list[TakenCommand] = always(new_list)
 
 
-class CommandResult(Record, frozen=True, kw_only=True):
-    """Result of a command. It contains an error with its HTTP status, because errors of RPC have only a text."""
+class CommandReply(Record, frozen=True, kw_only=True):
+    """Result of a command that has succeeded."""
 
     check: CheckRun | None = None
+    service: AgentService | None = None
+
+
+class CommandResult(CommandReply, frozen=True, kw_only=True):
+    """Result of a command. It contains an error with its HTTP status, because errors of RPC have only a text."""
+
     error: str = ""
     status: int = 0
 
@@ -106,10 +116,14 @@ def validate_command(command: AgentCommand) -> None:
         raise InvalidRequest(f'Action "{action}" needs a CheckID, and takes no ServiceID')
     if action != RUN_CHECK and command.check_id:
         raise InvalidRequest(f'Action "{action}" takes no CheckID')
-    if action == DRAIN and not command.service_id:
+    if action in (DRAIN, OVERRIDE) and not command.service_id:
         raise InvalidRequest(f'Action "{action}" needs a ServiceID')
     if action != DRAIN and command.wait:
         raise InvalidRequest(f'Action "{action}" takes no Wait')
+    if (action == OVERRIDE) != (command.override is not None):
+        raise InvalidRequest(f'Action "{action}" {"needs an" if action == OVERRIDE else "takes no"} Override')
+    if command.override is not None:
+        require_valid_override(command.override)
     parse_drain_seconds(command.wait)
 
 
@@ -121,6 +135,8 @@ class AgentCommandChange(Command[None], tag=130, frozen=True):
 
 
 AGENT_COMMAND_SEND: Final = Method("AgentCommand.Send", SendRequest, CommandResult, write=True)
+AGENT_COMMAND_OVERRIDE: Final = Method("AgentCommand.Override", SendRequest, CommandResult, write=True)
+"""`AgentCommand.Send` for an override, which older servers would drop from the command."""
 AGENT_COMMAND_WAIT: Final = Method("AgentCommand.Wait", NodeSpecificRequest, QueryMeta)
 AGENT_COMMAND_TAKE: Final = Method("AgentCommand.Take", TakeRequest, TakenCommands, write=True)
 AGENT_COMMAND_REPORT: Final = Method("AgentCommand.Report", ReportRequest, Empty)
@@ -133,3 +149,4 @@ AGENT_COMMANDS: Final = Capability(
     sections=("agent_commands",),
     disposable=True,
 )
+OVERRIDES: Final = Capability("set", methods=(AGENT_COMMAND_OVERRIDE,), disposable=True)

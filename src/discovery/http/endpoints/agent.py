@@ -24,6 +24,7 @@ from discovery.http.routes import ANY_NAME, Route, without_namespaces
 from discovery.model.agent import AgentService, CheckRun, MemberInfo, parse_drain_seconds, unknown_id_error
 from discovery.model.authors import WITHOUT_TOKEN
 from discovery.model.definitions import CheckSpec, ServiceSpec
+from discovery.model.overrides import ServiceOverride
 from discovery.model.read_purposes import COUNTING_HEADER
 from discovery.model.records import CRITICAL, NODE_MAINTENANCE, PASSING, WARNING, Coordinate, HealthCheck, Record
 from discovery.syntax.field_names import always
@@ -70,6 +71,7 @@ _service_body: Final = Decoder(
     },
 )
 _check_body: Final = Decoder(CheckSpec, {CheckSpec: FieldRules(snake_case=CheckSpec.__struct_fields__, hidden=("check_id",))})
+_override_body: Final = Decoder(ServiceOverride)
 
 _ALL_SEGMENTS: Final = "_all"
 _STATUSES: Final = (PASSING, WARNING, CRITICAL)
@@ -510,6 +512,23 @@ async def drain_service(context: RequestContext) -> Reply:
     return Reply(headers=counting_header(context))
 
 
+@documented(
+    "Overrides the weight and tags of a service until the override is reset or the service is deregistered.",
+    subpath="{service}",
+    body=ServiceOverride,
+    reply=AgentService,
+)
+async def override_service(context: RequestContext) -> Reply:
+    service_id = context.require_subpath("Missing service ID")
+    change = await context.decode_body(_override_body)
+    # The ID may have passed to a different service while the body arrived.
+    await WRITE_SERVICE(context)
+    service = context.api.services.override_service(service_id, change, _name_token(context))
+    await _reply_when_stored(context, service_id=service_id)
+    return context.json_reply(service)
+
+
+OVERRIDE_ORIGINALS: Final = ("/v1/agent/service/register",)
 CHECK_RUN_ORIGINALS: Final = ("/v1/agent/checks", "/v1/agent/check/register", "/v1/agent/check/update/")
 DRAIN_ORIGINALS: Final = ("/v1/agent/service/maintenance/", "/v1/agent/service/deregister/")
 ROUTES: Final = (
@@ -533,6 +552,7 @@ ROUTES: Final = (
         Route("/v1/agent/service/deregister/", {"PUT": deregister_service}, on_removed_service),
         Route("/v1/agent/service/maintenance/", {"PUT": set_service_maintenance}, WRITE_SERVICE),
         Route("/v1/agent/service/drain/", {"PUT": drain_service}, on_service_and_sidecars, originals=DRAIN_ORIGINALS),
+        Route("/v1/agent/service/override/", {"PUT": override_service}, WRITE_SERVICE, originals=OVERRIDE_ORIGINALS),
         Route("/v1/agent/checks", {"GET": list_checks}, handler_decides, uses=services_in_filter),
         Route("/v1/agent/check/register", {"PUT": register_check}, handler_decides),
         Route("/v1/agent/check/deregister/", {"PUT": deregister_check}, on_removed_check),
