@@ -71,10 +71,10 @@ def test_override_is_refused_where_the_other_release_takes_part(cluster: Cluster
         owner.http("PUT", "/v1/agent/service/register", {"Name": "canary"})
     until(lambda: len(cluster.agents[0].http("GET", "/v1/catalog/service/canary")) == 2, "both instances")
     for owner, other in (cluster.agents, cluster.agents[::-1]):
-        command = ("services", "set", "-weight=5", "canary")
-        remote = run_in_process(*command, f"-node={owner.name}", address=f"{other.address}:{HTTP_PORT}")
+        command = ("services", "set", "-weight=5")
+        remote = run_in_process(*command, f"-node={owner.name}", "canary", address=f"{other.address}:{HTTP_PORT}")
         assert (remote.code, "release" in remote.err, "upgrade" in remote.err.lower()) == (1, True, True), remote
-        local = run_in_process(*command, address=f"{owner.address}:{HTTP_PORT}")
+        local = run_in_process(*command, "canary", address=f"{owner.address}:{HTTP_PORT}")
         assert (local.code, "release without overrides" in local.err) == ((1, True) if owner.prefix else (0, False))
         stored = partial(other.http, "GET", f"/v1/catalog/node/{owner.name}")
         until(lambda: stored()["Services"]["canary"]["Weights"]["Passing"] == (1 if owner.prefix else 5), "the weight")  # noqa: B023
