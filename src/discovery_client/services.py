@@ -48,7 +48,8 @@ class Instance:
 class AsyncServices:
     """Instances without a critical check, ordered by node and ID. All methods raise `AgentError`.
 
-    As in DNS, instances with a critical check count as healthy while a service is below its `panic_threshold`.
+    As in DNS, instances with a critical check count as healthy while a service is below its `panic_threshold`. Of a
+    service with an exclusive name, only the holder is returned.
     """
 
     def __init__(self, connection: Connection) -> None:
@@ -127,7 +128,9 @@ def _parse_healthy(items: list[Any], tag: str) -> list[Instance]:
     healthy = [
         item for item in items if all(check["Status"] not in ("critical", "maintenance") for check in item["Checks"] or ())
     ]
-    if len(healthy) < len(items) and (threshold := max(map(_parse_threshold, items))):
+    if any(item.get("Exclusive") for item in items):
+        healthy = [item for item in healthy if item.get("Exclusive") == "holder"][:1]
+    elif len(healthy) < len(items) and (threshold := max(map(_parse_threshold, items))):
         accepted = set(map(id, healthy))
         eligible = [item for item in items if id(item) in accepted or not any(map(_shows_maintenance, item["Checks"]))]
         healthy = eligible if eligible and len(healthy) / len(eligible) < threshold else healthy

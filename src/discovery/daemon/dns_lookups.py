@@ -66,4 +66,4 @@ def _correct_instance(local: LocalState, node: str, instance: CheckServiceNode) 
         checks.append(
             entry.check if (entry.has_result or entry.is_result_restored) and entry.check.status != known.status else known
         )
-    return CheckServiceNode(instance.node, replace(registered.service, tags=tags, **indexes), checks)
+    return CheckServiceNode(instance.node, replace(registered.service, tags=tags, **indexes), checks, instance.exclusive)

@@ -29,6 +29,17 @@ class ServiceRow(msgspec.Struct, frozen=True, gc=False):
     service: NodeService
 
 
+class Claim(msgspec.Struct, frozen=True, gc=False):
+    """Instance of a service with an exclusive name, or a proxy for it (`state/catalog/claims.py`). Names are in lower case."""
+
+    node: str
+    service_id: str
+    service: str
+    rank: int
+    """Place in the queue for the name. It is 0 for a proxy, and for an instance with a critical check."""
+    is_holder: bool
+
+
 class RestoreRow(msgspec.Struct, frozen=True, gc=False):
     """Chunk of an unfinished restore (`model.commands.RestoreChunk`)."""
 
@@ -79,6 +90,7 @@ CORE_SECTIONS: Final[Mapping[int, tuple[str, Any]]] = {
     20: ("acl_binding_rules", BindingRule),
     21: ("acl_bootstrap", IndexRow),
     24: ("scope", ScopeRow),
+    27: ("claims", Claim),
     132: ("origin", Origin),
     150: ("lock_delays", LockDelayRow),
 }

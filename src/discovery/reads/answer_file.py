@@ -194,7 +194,7 @@ def _strip_instance(instance: CheckServiceNode) -> CheckServiceNode:
     # The zone in the node's metadata must stay with the node, because an agent replaces its own services with their definitions.
     locality = find_locality(replace(instance, service=NodeService())) if prefers_zone(instance) else None
     node = replace(instance.node, meta=None, locality=locality)
-    return CheckServiceNode(node, stripped, list(map(_strip_check, instance.checks)))
+    return CheckServiceNode(node, stripped, list(map(_strip_check, instance.checks)), instance.exclusive)
 
 
 def _strip_check(check: HealthCheck) -> HealthCheck:

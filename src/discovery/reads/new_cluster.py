@@ -21,6 +21,8 @@ from contextlib import suppress
 from itertools import compress
 from typing import Final
 
+from msgspec.structs import replace
+
 from discovery.base.bounded_map import BoundedMap
 from discovery.base.errors import DiscoveryError
 from discovery.base.identifiers import fold
@@ -28,6 +30,7 @@ from discovery.model.records import CONSUL_SERVICE, CRITICAL, DirEntry
 from discovery.model.rpc import methods
 from discovery.model.rpc.delegate import Catalog
 from discovery.model.rpc.requests import KVSRequest, NodeSpecificRequest, QueryMeta, QueryOptions, ServiceSpecificRequest
+from discovery.model.selection.exclusive import STANDBY, find_holder
 from discovery.model.selection.narrowing import is_narrowed, widen
 from discovery.model.semaphores import SEMAPHORE_FLAGS
 from discovery.tasks import runtime
@@ -135,6 +138,8 @@ def inherit(record: Record, reply: object, cluster_hash: str) -> bool:
         earlier = {name_instance(each): each for each in instances if each.service.service != CONSUL_SERVICE}
     known = set(map(name_instance, reply.nodes or ())) if earlier and isinstance(reply, InstancesReply) else set()
     inherited = {name: each for name, each in earlier.items() if name not in known}
+    if inherited and isinstance(reply, InstancesReply) and find_holder(reply.nodes or ()):
+        inherited = {name: replace(each, exclusive=STANDBY) for name, each in inherited.items()}
     if not (inherited or record.cluster_hash == cluster_hash or has_content(record.narrow(reply))):
         return False
     record.inherited_at = record.read_at

@@ -284,6 +284,9 @@ class ChangeFeed:
                     self._add_transition(Transition(index, time, node.node, old, new, author))
             elif table is catalog.checks:
                 self._add_check(index, time, key, old, catalog, author)
+            elif table is catalog.claims and (service := catalog.services.rows.get(key)):
+                # Subscribers must get the instance's new mark, although its own rows may be unchanged.
+                self._add(ChangeRecord(index, (SERVICE, *key), (service.service,)))
             elif table is catalog.nodes:
                 node = table.rows.get(key)
                 self._add(ChangeRecord(index, (NODE, key), former_node=old.node if old else ""))

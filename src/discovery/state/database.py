@@ -104,6 +104,7 @@ class Database:
         self.sessions = Sessions(changes, self.topics, sessions, (self.kv.release_locks, self.queries.delete_bound_to))
         self.coordinates = Coordinates(changes, self.topics)
         self.catalog = Catalog(changes, self.topics, self.sessions, self.coordinates)
+        self.catalog.claims.used_capabilities = self.used_capabilities
         # A reference cycle would keep a replaced database in memory.
         self.sessions.on_destroy.append(partial(Catalog.fail_session_checks, weakref.proxy(self.catalog)))
         self.config_entries = ConfigEntries(changes, self.topics)
@@ -147,6 +148,7 @@ class Database:
         """
         return {
             "nodes": Section(self.catalog.nodes, self.catalog.load_nodes),
+            "claims": table_section(self.catalog.claims, lambda row: (row.node, row.service_id)),
             "sessions": table_section(self.sessions.table, lambda row: row.id),
             "coordinates": table_section(self.coordinates.table, lambda row: (fold(row.node), row.segment)),
             "queries": table_section(self.queries.table, lambda row: row.id),

@@ -25,6 +25,8 @@ from discovery.model.mesh.service_kinds import CONNECT_PROXY
 from discovery.model.mesh.virtual_ips import VIRTUAL_TAG
 from discovery.model.query_results import Topic
 from discovery.model.records import CheckServiceNode
+from discovery.model.selection.exclusive import STANDBY
+from discovery.model.selection.instances import PANIC_KEY
 from discovery.server.context import ServerContext
 from discovery.state.catalog.writes import service_topic
 from discovery.state.config_entries import CONFIG_ENTRIES
@@ -74,13 +76,18 @@ def summarize_checks(node: records.Node, service: records.NodeService, checks: S
 def _hide_details(instance: CheckServiceNode) -> CheckServiceNode:
     """Return an instance without indexes, settings of the mesh, and the definitions and outputs of checks."""
     own = instance.service
+    # The protocol has no mark for an exclusive name. A peer of any release omits a critical instance, unless it panics.
+    checks = (
+        [*instance.checks, records.HealthCheck(status=records.CRITICAL)] if instance.exclusive == STANDBY else instance.checks
+    )
+    meta = {key: value for key, value in own.meta.items() if key != PANIC_KEY} if instance.exclusive and own.meta else own.meta
     service = records.NodeService(
         id=own.id,
         service=own.service,
         tags=own.tags,
         address=own.address,
         tagged_addresses={tag: each for tag, each in (own.tagged_addresses or {}).items() if tag != VIRTUAL_TAG},
-        meta=own.meta,
+        meta=meta,
         port=own.port,
         weights=own.weights,
         enable_tag_override=own.enable_tag_override,
@@ -89,7 +96,7 @@ def _hide_details(instance: CheckServiceNode) -> CheckServiceNode:
         ports=own.ports,
         ai=own.ai,
     )
-    return summarize_checks(replace(instance.node, create_index=0, modify_index=0), service, instance.checks)
+    return summarize_checks(replace(instance.node, create_index=0, modify_index=0), service, checks)
 
 
 def _build_proxy(name: str, meta: records.PeerMeta, number: int, gateway: CheckServiceNode) -> CheckServiceNode:

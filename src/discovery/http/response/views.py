@@ -214,7 +214,7 @@ def _present_service_node(item: ServiceNode) -> ServiceNodeView:
 def _present_instance(item: CheckServiceNode) -> CheckServiceNode:
     # While a long instance is encoded in parts, a placeholder stands for its checks.
     checks: Any = list(map(_present_check, item.checks)) if type(item.checks) is list else item.checks
-    return CheckServiceNode(item.node, present(item.service), checks)
+    return CheckServiceNode(item.node, present(item.service), checks, item.exclusive)
 
 
 def _present_query_service(service: QueryService) -> QueryServiceView:

@@ -1,11 +1,11 @@
 """The rule that selects which instances of a service a lookup returns. Every interface calls `select_instances`.
 
-1. Unhealthy instances are omitted.
+1. Unhealthy instances are omitted. If the name is exclusive, only its holder remains, without steps 2 and 3 (`exclusive.py`).
 2. *Panic:* if the healthy fraction of the whole service is below its `panic_threshold`, they are returned after all. Tags and
    filters do not change that decision, or a lookup of a dead release would look healthy (`narrowing.py`).
 3. Otherwise, a service with `prefer_zone` gets only the instances in the caller's zone, if that zone has enough capacity.
 
-Both settings are part of the metadata of the instances, which servers of every release and of Consul store unchanged. The Python
+These settings are part of the metadata of the instances, which servers of every release and of Consul store unchanged. The Python
 client has its own copy of steps 1 and 2, and `tests/agents/catalog/test_selection.py` compares all interfaces.
 """
 
@@ -18,11 +18,11 @@ from typing import Final, NamedTuple
 from discovery.base.identifiers import fold
 from discovery.model.records import FAILING, PASSING, WARNING, CheckServiceNode, Locality, shows_maintenance
 from discovery.model.rpc.requests import Panic
+from discovery.model.selection.exclusive import EXCLUSIVE_KEY, HOLDER, TRUE_TEXTS, find_holder, is_exclusive
 from discovery.syntax.go_text import go_quote
 
 PANIC_KEY: Final = "panic_threshold"
 ZONE_KEY: Final = "prefer_zone"
-_TRUE: Final = frozenset({"1", "t", "T", "true", "True", "TRUE"})
 _FALSE: Final = frozenset({"0", "f", "F", "false", "False", "FALSE"})
 
 
@@ -40,12 +40,14 @@ class Policy(NamedTuple):
 class Omission(Enum):
     UNHEALTHY = auto()
     OTHER_ZONE = auto()
+    STANDBY = auto()
 
 
 class ZoneDecision(Enum):
     """Result of the zone preference. The values complete the sentence "DNS returns ..."."""
 
     PREFERRED = "only the instances in this agent's zone"
+    EXCLUSIVE = "only the holder of the exclusive name, in any zone"
     NO_CALLER_ZONE = "all zones, because only a client agent with a zone prefers one, and only in its own datacenter"
     NOT_UNANIMOUS = f"all zones, because some healthy instances do not set {ZONE_KEY}"
     PANIC = f"all zones, because the service is below its {PANIC_KEY}"
@@ -65,6 +67,12 @@ class Selection(NamedTuple):
 def select_instances(matching: Sequence[CheckServiceNode], policy: Policy, panic: Panic | None = None) -> Selection:
     """Select from the instances that match a lookup. Unless they are the whole service, pass the service's `panic`."""
     healthy, unhealthy = split_by_health(matching, policy)
+    if is_exclusive(matching):
+        # A terminating gateway has no mark. It leads to a holder outside the mesh.
+        mark = HOLDER if find_holder(matching) else ""
+        chosen = [each for each in healthy if each.exclusive == mark][:1]
+        others = [each for each in healthy if not chosen or each is not chosen[0]]
+        return Selection(chosen, False, {Omission.UNHEALTHY: unhealthy, Omission.STANDBY: others}, ZoneDecision.EXCLUSIVE)
     if unhealthy and panic is None:
         panic = decide_panic(matching, policy.ignored_checks)
     if panic is not None and (panic.only_passing if policy.only_passing else panic.with_warnings):
@@ -140,14 +148,15 @@ def _parse_threshold(text: str) -> float | None:
 def find_meta_warnings(meta: Mapping[str, str] | None) -> Iterator[str]:
     """Yield a warning for each key that selects instances, but has an invalid value. Consul accepts any value, so we do too."""
     meta = meta or {}
-    if (text := meta.get(ZONE_KEY)) and text not in _TRUE | _FALSE:
-        yield f'Meta.{ZONE_KEY} has no effect: it is {go_quote(text[:40])}, expected "true" or "false"'
+    for key in (EXCLUSIVE_KEY, ZONE_KEY):
+        if (text := meta.get(key)) and text not in TRUE_TEXTS | _FALSE:
+            yield f'Meta.{key} has no effect: it is {go_quote(text[:40])}, expected "true" or "false"'
     if (text := meta.get(PANIC_KEY)) and _parse_threshold(text) is None:
         yield f"Meta.{PANIC_KEY} has no effect: it is {go_quote(text[:40])}, expected a number from 0 to 1"
 
 
 def prefers_zone(instance: CheckServiceNode) -> bool:
-    return (instance.service.meta or {}).get(ZONE_KEY) in _TRUE
+    return (instance.service.meta or {}).get(ZONE_KEY) in TRUE_TEXTS
 
 
 def find_locality(instance: CheckServiceNode) -> Locality:

@@ -48,6 +48,7 @@ from discovery.server.endpoints.catalog_authors import correct_author, credit_se
 from discovery.server.execution.filter_and_sort import FilterAndSort, filter_instances, filter_rows
 from discovery.server.execution.store_reads import LongCatalogRead, LongRead, as_list
 from discovery.server.leader.admission import judge_registration
+from discovery.server.leader.exclusive_names import enable_for
 from discovery.state.catalog.central_settings import CentralSettings
 from discovery.state.catalog.reads import CatalogReads, read_usage
 from discovery.state.catalog.services import connect_name, with_defaults
@@ -243,6 +244,7 @@ async def _register(server: ServerContext, request: r.RegisterRequest) -> r.Empt
             for removal in removals:
                 await server.propose(removal)
             await server.propose(command, server.metrics.catalog_register, watermark=watermark)
+        await enable_for(server.replica, (request.service,))
         await wait_for_virtual_ips(server, (request.service,))
     return r.Empty()
 
@@ -405,6 +407,7 @@ async def _register_many(server: ServerContext, request: RegisterManyRequest) ->
             else await server.reader.read_in_steps(_find_bulk_watermark, changes)
         )
         result = await server.propose(RegisterMany(encoded, current_time(), is_admitted=True), watermark=watermark)
+    await enable_for(server.replica, (each.service for each in changes))
     await wait_for_virtual_ips(server, (each.service for each in registrations))
     # The command contains only some of the registrations. Errors must refer to the positions in the request.
     errors = [msgspec.structs.replace(error, op_index=positions[error.op_index]) for error in result.errors or ()]
@@ -498,7 +501,7 @@ def _check_service_nodes(store: CatalogState, q: r.ServiceSpecificRequest) -> Qu
     if not q.with_times:
         return result
     add_times = store.reads_of(q.peer_name).add_status_times
-    instances = [CheckServiceNode(row.node, row.service, add_times(row.checks)) for row in result.value]
+    instances = [CheckServiceNode(row.node, row.service, add_times(row.checks), row.exclusive) for row in result.value]
     return QueryResult(result.index, instances, result.topics)
 
 

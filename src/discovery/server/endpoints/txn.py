@@ -21,6 +21,7 @@ from discovery.server.access.call import Rule
 from discovery.server.context import GroupContext
 from discovery.server.execution.sizes import check_repeated_reads
 from discovery.server.leader.admission import judge_operation
+from discovery.server.leader.exclusive_names import enable_for
 from discovery.state.growth import estimate_undo_bytes
 from discovery.state.store import StateStore
 from discovery.state.txn import is_read
@@ -109,6 +110,7 @@ async def _write_transaction(server: GroupContext, prepare: Prepare, request: r.
     if errors := await server.reader.read(_find_errors, server, ops, isinstance(command, c.Txn)):
         return r.TxnResponse(errors=errors)
     outcome = await server.propose(command, server.metrics.txn_apply)
+    await enable_for(server.replica, (op.service.service for op in ops if op.service is not None))
     await wait_for_virtual_ips(server, (op.service.service for op in ops if op.service is not None))
     return await _build_response(outcome)
 

@@ -21,6 +21,7 @@ from discovery.telemetry import Metrics
 from . import propose
 from .autopilot import Autopilot
 from .cluster_id import ClusterIdCreator
+from .exclusive_names import enable_when_needed
 from .long_texts import report_long_texts
 from .old_releases import shut_out_old_releases
 from .reconcile_members import Reconciler
@@ -150,6 +151,7 @@ class MainLeaderTasks(LeaderTasks):
             # so a blocking query would miss it.
             autopilot.run,
             partial(shut_out_old_releases, replica),
+            partial(enable_when_needed, replica),
             self._reconcile,
             self._watch_sessions,
             partial(report_long_texts, replica.reader, log),

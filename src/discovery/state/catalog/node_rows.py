@@ -16,6 +16,7 @@ from discovery.model.records import CheckServiceNode, HealthCheck, Node, NodeSer
 from discovery.state.containers.ordered_map import OrderedMap, View
 from discovery.state.containers.tables import Steps, Table
 
+from .claims import ClaimTable
 from .tables import CheckTable, Key, NodeTable, ServiceTable, with_status_time
 
 
@@ -30,6 +31,8 @@ class NodeRows(msgspec.Struct, frozen=True, gc=False):
     checks: tuple[HealthCheck, ...]
     status_times: tuple[str, ...]
     """The three sequences are tuples, because the garbage collector would visit lists again and again."""
+    marks: dict[str, str] | None = None
+    """Value of `CheckServiceNode.exclusive` for the instances that have one, by their id in lower case."""
 
 
 _OUTDATED: Final = NodeRows(Node(), (), (), ())
@@ -39,7 +42,10 @@ _OUTDATED: Final = NodeRows(Node(), (), (), ())
 class NodeRowsCache:
     """Cache with one `NodeRows` for each node, by the node's name in lower case."""
 
-    def __init__(self, nodes: NodeTable, services: ServiceTable, checks: CheckTable, status_times: Table[Key, str]) -> None:
+    def __init__(
+        self, nodes: NodeTable, services: ServiceTable, checks: CheckTable, status_times: Table[Key, str], claims: ClaimTable
+    ) -> None:
+        self._claims = claims
         self._nodes = nodes
         self._services = services
         self._checks = checks
@@ -51,6 +57,7 @@ class NodeRowsCache:
         services.observers.append(self._on_row_change)
         checks.observers.append(self._on_row_change)
         status_times.observers.append(self._on_row_change)
+        claims.observers.append(self._on_row_change)
 
     def _on_node_change(self, name: str, _old: Node | None, new: Node | None) -> None:
         self._mark(name)
@@ -96,11 +103,13 @@ class NodeRowsCache:
             checks = self._checks.rows
             times = self._status_times
             check_keys = self._checks.by_node[name]
+            claimed = [key for key in self._services.by_node[name] if key in self._claims.rows] if self._claims.rows else ()
             record = NodeRows(
                 node,
                 tuple([services[key] for key in self._services.by_node[name]]),
                 tuple([checks[key] for key in check_keys]),
                 tuple([times.get(key, "") for key in check_keys]),
+                {key[1]: self._claims.get_mark(key) for key in claimed} or None,
             )
             self._records.put(name, record)
         elif name in self._records.rows:
@@ -120,4 +129,8 @@ def list_instances(rows: NodeRows, *, with_times: bool = False) -> list[CheckSer
             by_service.setdefault(fold(check.service_id), []).append(check)
         else:
             node_checks.append(check)
-    return [CheckServiceNode(rows.node, service, node_checks + by_service.get(fold(service.id), [])) for service in rows.services]
+    marks = rows.marks or {}
+    return [
+        CheckServiceNode(rows.node, service, node_checks + by_service.get(key := fold(service.id), []), marks.get(key, ""))
+        for service in rows.services
+    ]

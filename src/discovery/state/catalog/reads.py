@@ -96,7 +96,7 @@ class CatalogReads:
     def _show_rows(self, rows: NodeRows) -> NodeRows:
         if not any(map(may_have_virtual_ips, rows.services)):
             return rows
-        return NodeRows(rows.node, tuple(map(self._show, rows.services)), rows.checks, rows.status_times)
+        return NodeRows(rows.node, tuple(map(self._show, rows.services)), rows.checks, rows.status_times, rows.marks)
 
     def node_services(self, name_or_id: str) -> QueryResult[NodeServices | None]:
         node, topics = self._find_node(name_or_id)
@@ -299,11 +299,13 @@ class CatalogReads:
         services = self._services.rows
         checks = self._checks.rows
         by_instance = self._checks.by_instance
+        claims = self.catalog.claims
         return [
             CheckServiceNode(
                 nodes[key[0]],
                 self._show(services[key]),
                 [checks[check] for check in (*by_instance[(key[0], "")], *by_instance[key])],
+                claims.get_mark(key) if key in claims.rows else "",
             )
             for key in sorted(keys)
         ]

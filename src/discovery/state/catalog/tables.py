@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from discovery.base.identifiers import fold, normalize_host
 from discovery.model.mesh.service_kinds import GATEWAYS
 from discovery.model.records import PASSING, HealthCheck, Node, NodeService
+from discovery.model.selection.exclusive import asks_for_exclusive
 from discovery.state.containers.ordered_map import OrderedMap
 from discovery.state.containers.suffix_index import SuffixIndex
 from discovery.state.containers.tables import Changes, Index, SortedIndex, Table
@@ -92,13 +93,16 @@ class ServiceTable(Table[Key, NodeService]):
             lambda _key, service: (service.address,) if service.address else (), is_large=True
         )
         """Instances that have an address of their own."""
+        self.by_exclusive_name: Index[str, Key, NodeService] = Index(
+            lambda _key, service: (fold(service.service),) if asks_for_exclusive(service) else ()
+        )
+        """Instances that ask for an exclusive name."""
         self.tag_counts: dict[str, dict[str | None, int]] = {}
         """Number of instances by service name (case-sensitive) and tag. The count under the tag None is the service's total."""
         self.tag_bytes: Counter[str] = Counter()
         """Size of the tags of all instances, by service name in lower case."""
-        super().__init__(
-            changes, self.by_node, self.by_name, self.by_connect_name, self.by_upstream, self.by_gateway_kind, self.by_address
-        )
+        mesh = (self.by_connect_name, self.by_upstream, self.by_gateway_kind)
+        super().__init__(changes, self.by_node, self.by_name, self.by_address, self.by_exclusive_name, *mesh)
 
     def _set_row(self, key: Key, old: NodeService | None, new: NodeService | None) -> None:
         super()._set_row(key, old, new)

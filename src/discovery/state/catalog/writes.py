@@ -39,6 +39,7 @@ from discovery.state.coordinate import Coordinates
 from discovery.state.lookup import error_context
 from discovery.state.session import Sessions
 
+from .claims import ClaimTable
 from .node_rows import NodeRowsCache
 from .service_summaries import ServiceSummaries
 from .services import connect_name, with_defaults
@@ -115,6 +116,7 @@ class Catalog:
 
         It is stored apart from the checks, because Consul's replies do not have it.
         """
+        self.claims = ClaimTable(changes, self.services, self.checks, self.status_times)
         self.virtual_ips = VirtualIpTable(changes, topics)
         self.health_cache: dict[str, list[CheckServiceNode]] = {}
         """Cache of each service's instances with their health. The key is the service name in lower case.
@@ -122,7 +124,7 @@ class Catalog:
         An entry is removed when its service's topic changes.
         """
         self.summaries = ServiceSummaries(self.nodes, self.services, self.checks)
-        self.node_rows = NodeRowsCache(self.nodes, self.services, self.checks, self.status_times)
+        self.node_rows = NodeRowsCache(self.nodes, self.services, self.checks, self.status_times, self.claims)
         self._changes = changes
         self._topics = topics
         self._sessions = sessions
@@ -193,6 +195,21 @@ class Catalog:
             for key in self.services.by_node[nodes.popitem()[0]]:
                 self._touch_instance(key)
                 yield
+
+    def settle_claims(self) -> Steps[None]:
+        """Decide on the holders of the exclusive names that a command has affected. Call it after `touch_changed_nodes`."""
+        names = self._changes.changed_claims
+        while names:
+            for key in self.claims.settle(names.popitem()[0]):
+                if key is not None:
+                    self._touch_instance(key)
+                yield
+
+    def review_claims(self) -> Steps[None]:
+        """Decide on the holders of all exclusive names."""
+        self.claims.note_all()
+        self._topics.touch(SERVICES)
+        return self.settle_claims()
 
     # --- Nodes --------------------------------------------------------------------------------------------------------
 
@@ -319,6 +336,7 @@ class Catalog:
         for version in versions:
             name = fold(version.service)
             connect = connect_name(version)
+            self.claims.note_registration(version)
             self.health_cache.pop(name, None)
             self._touch_or_delete(service_topic(name), exists=bool(self.services.by_name[name]))
             if connect is not None:
@@ -442,6 +460,8 @@ class Catalog:
             return
         name = fold(service.service)
         connect = connect_name(service)
+        if self.claims.rows:
+            self.claims.note_health(key)
         self.health_cache.pop(name, None)
         self._topics.touch(service_topic(name))
         if connect is not None:
@@ -454,7 +474,7 @@ class Catalog:
         yield from self.node_rows.release()
         # A read that still builds summaries skips the services that are missing here.
         yield from release_dict(self.services.tag_counts)
-        for table in (self.services, self.checks, self.status_times, self.nodes):
+        for table in (self.services, self.checks, self.status_times, self.claims, self.nodes):
             yield from table.release()
         yield from self.summaries.release()
         yield from release_dict(self.health_cache)

@@ -77,8 +77,8 @@ class Changes:
     """
 
     __slots__ = (
-        "_savepoint", "author", "changed_nodes", "failed_checks", "garbage", "index", "journal", "key_indexes", "keys",
-        "recording", "released_locks", "time", "topics", "transferred_trees", "versions",
+        "_savepoint", "author", "changed_claims", "changed_nodes", "failed_checks", "garbage", "index", "journal", "key_indexes",
+        "keys", "recording", "released_locks", "time", "topics", "transferred_trees", "versions",
     )  # fmt: skip
 
     def __init__(self) -> None:
@@ -108,6 +108,8 @@ class Changes:
         """Keys of the critical or removed checks whose sessions the current command must still destroy."""
         self.changed_nodes: dict[str, None] = {}
         """Nodes whose services the current command must still mark as changed."""
+        self.changed_claims: dict[str, None] = {}
+        """Exclusive names whose holder the current command must still decide on."""
         self.released_locks: list[tuple[str, int]] = []
         """Keys that destroyed sessions had locked, with the lock-delay in nanoseconds."""
         self.garbage: list[Iterator[None]] = []
@@ -120,6 +122,7 @@ class Changes:
         self.journal.clear()
         self.failed_checks.clear()
         self.changed_nodes.clear()
+        self.changed_claims.clear()
         self._savepoint = (len(self.topics), len(self.keys), len(self.versions), len(self.released_locks))
 
     def release_journal(self) -> Iterator[None]:
@@ -143,6 +146,7 @@ class Changes:
                 yield
         self.failed_checks.clear()
         self.changed_nodes.clear()
+        self.changed_claims.clear()
         self.garbage.clear()
         topics, keys, versions, released_locks = self._savepoint
         del self.topics[topics:], self.keys[keys:], self.key_indexes[keys:], self.released_locks[released_locks:]

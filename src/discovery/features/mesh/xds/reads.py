@@ -67,6 +67,7 @@ from discovery.model.records import CONSUL_SERVICE, NO_MESH_GATEWAY, CheckServic
 from discovery.model.rpc import methods
 from discovery.model.rpc import requests as r
 from discovery.model.rpc.delegate import Delegate
+from discovery.model.selection.exclusive import STANDBY
 from discovery.model.selection.instances import Policy, decide_panic, select_instances
 from discovery.syntax.duration import Duration
 from discovery.syntax.filters.syntax import FilterError
@@ -523,4 +524,5 @@ async def _to_endpoints(instances: Sequence[CheckServiceNode], *, only_passing: 
         to_endpoint(item, only_passing=only_passing, is_remote=is_remote)
         async for batch in in_batches(instances)
         for item in batch
+        if item.exclusive != STANDBY
     ]

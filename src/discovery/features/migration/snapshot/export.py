@@ -66,7 +66,7 @@ CLUSTER_INTERNAL: Final = frozenset(
     {
         "key_tombstones", "tree_tombstones", "autopilot", "restore", "scope", "origin", "replication_source",
         "range_table", "range_group", "range_changed_keys", "range_loaded_rows", "range_move_sessions",
-        "history_erasures", "history_recorders", "lock_delays",
+        "history_erasures", "history_recorders", "lock_delays", "claims",
         "peering_secrets", "peer_trust_bundles", "peer_service_names", "peer_nodes", "peer_services", "peer_checks",
     }
 )  # fmt: skip
