@@ -69,6 +69,7 @@ from discovery.model.rpc import requests as r
 from discovery.model.rpc.delegate import Delegate
 from discovery.model.selection.exclusive import STANDBY
 from discovery.model.selection.instances import Policy, decide_panic, select_instances
+from discovery.model.selection.splits import weigh_parts
 from discovery.syntax.duration import Duration
 from discovery.syntax.filters.syntax import FilterError
 from discovery.tasks import in_batches
@@ -486,9 +487,11 @@ async def read_prepared_query(
     datacenter = overrides.datacenter or caller.datacenter
     source = r.QuerySource(datacenter=caller.datacenter, node=caller.node)
     request = r.PreparedQueryExecuteRequest(
-        query_id_or_name=name, connect=True, agent=source, **caller.build_options(0, datacenter)
+        query_id_or_name=name, connect=True, agent=source, all_splits=True, **caller.build_options(0, datacenter)
     )
     reply = await caller.delegate.call(methods.PREPARED_QUERY_EXECUTE, request)
+    if reply.splits:
+        reply = weigh_parts(reply)
     cluster = f"{name}.default.{datacenter}.query.{domain}"
     target = ChainTarget(
         id=name, service=reply.service, namespace="default", datacenter=reply.datacenter, mesh_gateway=NO_MESH_GATEWAY,

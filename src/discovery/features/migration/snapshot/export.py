@@ -35,7 +35,7 @@ from discovery.model.acl import AclPolicy, TokenRow
 from discovery.model.feature import Schema
 from discovery.model.mesh.config_entries import SERVICE_INTENTIONS, FindEntry, with_protocol
 from discovery.model.mesh.virtual_ips import without_virtual_ips
-from discovery.model.records import DirEntry, HealthCheck, NodeService, Session
+from discovery.model.records import DirEntry, HealthCheck, NodeService, PreparedQuery, Session
 from discovery.state.acl import AccessControl, with_hash
 from discovery.state.containers.tables import Changes
 from discovery.state.database import Database, SnapshotLoader
@@ -262,11 +262,21 @@ class Export:
 
     def _select_queries(self) -> None:
         """Leave out the templates that Consul may not compile. It does so when it loads them."""
-        for row in self._sections.pop("queries", ()):
+        for row in map(self._remove_splits, self._sections.pop("queries", ())):
             if is_readable_by_consul(row):
                 self._sections["queries"].append(row)
             else:
                 self._lose("query templates with a regular expression or a variable that Consul may reject", row.name or row.id)
+
+    def _remove_splits(self, query: PreparedQuery) -> PreparedQuery:
+        """Keep the heaviest part. Without any, the query would also return a release that was switched off."""
+        wanted = query.service
+        if not wanted.splits:
+            return query
+        kept = max(wanted.splits, key=lambda each: each.weight).tags or []
+        name = f"{query.name or query.id} (now {','.join(kept)})"
+        self._lose("splits of prepared queries, which keep only their heaviest part", name)
+        return replace(query, service=replace(wanted, tags=[*(wanted.tags or ()), *kept], splits=None))
 
     # --- Access control ---
 
