@@ -27,7 +27,7 @@ from typing import Final, NamedTuple
 from discovery.base.error_kinds import UNAVAILABLE_KINDS, ErrorKind
 from discovery.base.errors import DiscoveryError, RequestFailed
 
-from .commands import OriginChange, UseExclusiveNames, UseNewRules
+from .commands import OriginChange, SplitQueryChange, UseExclusiveNames, UseNewRules
 from .rpc import methods as m
 
 
@@ -67,6 +67,7 @@ DIGESTS: Final = Capability(
 EXCLUSIVE_NAMES: Final = Capability("excl", commands=(UseExclusiveNames,), sections=("claims",))
 NEW_RULES: Final = Capability("rules", commands=(UseNewRules,))
 """Capability that releases before 0.5.0 lack. Each cluster uses it, so that they reject its data."""
+SPLITS: Final = Capability("split", commands=(SplitQueryChange,), methods=(m.PREPARED_QUERY_APPLY_SPLIT,))
 LOCK_DELAYS: Final = Capability("ld", sections=("lock_delays",), disposable=True)
 ORIGIN: Final = Capability(
     "origin",

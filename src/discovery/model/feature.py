@@ -27,7 +27,7 @@ import msgspec
 from discovery.base.errors import NEWER_FORMAT_ADVICE
 from discovery.base.extras import format_install_command
 
-from .capabilities import ACL_CONDITIONS, DELAYS, DIGESTS, EXCLUSIVE_NAMES, LOCK_DELAYS, NEW_RULES, ORIGIN, Capability
+from .capabilities import ACL_CONDITIONS, DELAYS, DIGESTS, EXCLUSIVE_NAMES, LOCK_DELAYS, NEW_RULES, ORIGIN, SPLITS, Capability
 from .commands import CORE_COMMANDS, FIRST_DISPOSABLE, Command, Skipped, UnknownCommand, convert_field
 from .rpc.methods import CORE_METHODS, INTERNAL_CHANGES, Method
 from .rpc.requests import get_followed_prefix, merge_changes
@@ -250,7 +250,7 @@ _CORE = Feature(
     methods=CORE_METHODS,
     key_reads=(KeyRead(INTERNAL_CHANGES, get_followed_prefix, merge_changes, is_feed=True),),
     sections=CORE_SECTIONS,
-    capabilities=(ACL_CONDITIONS, DELAYS, DIGESTS, EXCLUSIVE_NAMES, LOCK_DELAYS, NEW_RULES, ORIGIN),
+    capabilities=(ACL_CONDITIONS, DELAYS, DIGESTS, EXCLUSIVE_NAMES, LOCK_DELAYS, NEW_RULES, ORIGIN, SPLITS),
 )
 
 

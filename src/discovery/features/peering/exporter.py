@@ -77,9 +77,7 @@ def _hide_details(instance: CheckServiceNode) -> CheckServiceNode:
     """Return an instance without indexes, settings of the mesh, and the definitions and outputs of checks."""
     own = instance.service
     # The protocol has no mark for an exclusive name. A peer of any release omits a critical instance, unless it panics.
-    checks = (
-        [*instance.checks, records.HealthCheck(status=records.CRITICAL)] if instance.exclusive == STANDBY else instance.checks
-    )
+    checks = instance.checks + ([records.HealthCheck(status=records.CRITICAL)] if instance.exclusive == STANDBY else [])
     meta = {key: value for key, value in own.meta.items() if key != PANIC_KEY} if instance.exclusive and own.meta else own.meta
     service = records.NodeService(
         id=own.id,
