@@ -747,6 +747,19 @@ tests:
     exp_samples:
     - labels: '{alertname="DiscoveryClientDiskFailing",datacenter="bad"}'
       value: 1
+- name: DiscoverySecondClaimant
+  interval: 1m
+  input_series:
+  - series: consul_health_service_claimants{job="discovery",datacenter="bad",service="db"}
+    values: 1x10 2x19
+  - series: consul_health_service_claimants{job="discovery",datacenter="good",service="db"}
+    values: 1x19 2 1x9
+  promql_expr_test:
+  - expr: count by (alertname, datacenter) (ALERTS{alertstate="firing",severity!="none"})
+    eval_time: 20m
+    exp_samples:
+    - labels: '{alertname="DiscoverySecondClaimant",datacenter="bad"}'
+      value: 1
 - name: DiscoveryRegistrationRejected
   interval: 1m
   input_series:

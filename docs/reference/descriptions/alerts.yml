@@ -7,6 +7,9 @@ Services and nodes:
   DiscoveryServiceGone:
     meaning: The last instance of a service was deregistered. The alert resolves on its own after an hour.
     action: Start the service again. If some services come and go by design, silence the alert for their names.
+  DiscoverySecondClaimant:
+    meaning: More than one instance of an exclusive service is healthy. Lookups return only the holder, but two database primaries may both accept writes.
+    action: Run `discovery status NAME` to see the holder, and demote or stop the others. If all your standbys pass their checks by design, silence the alert for that service.
   DiscoveryRegistrationRejected:
     meaning: The servers keep rejecting an agent's node, service or check, often because its token is gone.
     action: Find the nodes with `discovery status`, and run `discovery doctor` there.

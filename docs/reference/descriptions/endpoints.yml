@@ -311,6 +311,8 @@ GET /v1/internal/ui/kv-search:
   filters: key:read
 GET /v1/internal/ui/frozen-checks:
   filters: node:read service:read
+GET /v1/internal/ui/splits:
+  filters: query:read
 GET /v1/internal/ui/locks:
   filters: key:read
 GET /v1/internal/ui/node-health:

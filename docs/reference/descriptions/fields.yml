@@ -703,12 +703,13 @@ CheckTransition:
   Output: Output of the check at the time.
 CatalogChange:
   Kind: Whether a node or a service instance changed.
+  Override: The instance's override, as flags of `services set`.
 KeyVersion:
   AfterGap: Whether versions just before this one may be missing.
 ObjectChange:
-  Kind: Kind of object, such as `token`, `policy`, `intention` or a config entry kind.
+  Kind: Kind of object, such as `token`, `policy`, `intention`, a config entry kind, or the `holder` or another `claimant` of an exclusive name.
   Name: Name of the object. For an intention, its destination.
-  Source: For an intention, its source.
+  Source: For an intention, its source. For a prepared query, its split. For a holder or claimant, the instance.
 ChangeAuthor:
   AccessorID: Accessor ID of the token that made the change.
   Description: The token's description at the time.
@@ -1491,6 +1492,9 @@ HealthRow:
   Tags: Tags of the service's instances.
   Meta: Metadata, as `key=value` strings.
   Maintenance: Number of instances in maintenance mode.
+  Standby: Number of critical instances whose exclusive name another instance holds. Healthy ones count as `Warning`.
+  Holder: Instance that holds the service's exclusive name.
+  Overrides: Number of the service's instances that have an override.
   Impact: Either `DOWN`, `DEGRADED` or empty. Set only for services.
   ImpactSince: When the impact began.
   OnFailedNodes: Number of instances that are critical because of a node check, by node name.
@@ -1514,6 +1518,7 @@ RecentChange:
   Status: Status of the check after the change.
   PreviousStatus: Status of the check before the change.
   Output: Output of the check.
+  Override: New override of the instance, as flags of `services set`, if the change has altered it.
   SidecarOf: For a change to a sidecar, the service that it belongs to.
   Burst: Similar changes that this entry summarizes.
 Burst:
@@ -1546,6 +1551,16 @@ DnsStatus:
   Source: Service and datacenter that a prepared query selected.
   Service: Local service that the name refers to. Set only if this agent counts lookups.
   Datacenter: Datacenter of that service.
+  Exclusive: Name of the service, if it asks for an exclusive name.
+  Holder: Instance that holds the exclusive name.
+  Claimants: Other healthy instances of the exclusive name.
+  Overrides: Instances that have an override, each with its override.
+  Splits: Splits of the service or prepared query.
+SplitStatus:
+  Name: Name of the prepared query, or its ID if it has no name.
+  Service: Service whose lookups the query splits.
+  Summary: Sentence with the current shares.
+  Impact: Set to `down` if no part gets traffic, and to `degraded` if a part with a weight has no healthy instance.
 Obstacle:
   Cause: Stage of the lookup at which the instance is dropped.
   Reason: Human-readable explanation.

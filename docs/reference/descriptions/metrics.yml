@@ -5,6 +5,7 @@ Service health:
   health.service.down: 1 if a service has a critical instance and none that is passing or warning, otherwise 0. Leader only, Prometheus only. Labeled by `datacenter` and `service`.
   health.service.instances: Number of instances in each status (`passing`, `warning`, `critical` or `maintenance`). Leader only, Prometheus only. Labeled by `datacenter`, `service` and `status`.
   health.services_omitted: Services left out of the two gauges above, which cover at most 2,000 services with names of up to 256 characters. Leader only, Prometheus only. Labeled by `datacenter`.
+  health.service.claimants: Healthy instances of a service with an exclusive name. Leader only, Prometheus only. Labeled by `datacenter` and `service`.
   health.service.query: Health lookups for a service.
   health.service.not-found: Health lookups that returned no instances.
   health.service.panic: Lookups that also returned unhealthy instances because the service was below its panic threshold.

@@ -26,6 +26,9 @@ SESSION_KIND: Final = "session"
 QUERY_KIND: Final = "query"
 UNNAMED_QUERY_KIND: Final = "unnamed-query"
 """Kinds under which the change feed records sessions and prepared queries."""
+HOLDER_KIND: Final = "holder"
+CLAIMANT_KIND: Final = "claimant"
+"""Kinds under which the change feed records the holder of an exclusive name, and its other healthy instances."""
 
 
 class Author(msgspec.Struct, array_like=True, frozen=True, gc=False):

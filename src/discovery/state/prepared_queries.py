@@ -14,6 +14,7 @@ from discovery.model.query_results import QueryResult, Topic
 from discovery.model.records import PreparedQuery, Session
 from discovery.model.rpc.requests import PreparedQueryRequest
 from discovery.model.selection.prepared_queries import matches_several_labels
+from discovery.model.selection.splits import format_splits
 from discovery.state.lookup import error_context
 
 from .containers.suffix_index import SuffixIndex
@@ -45,7 +46,7 @@ def _count_prefix(lengths: PrefixLengths, _id: str, old: PreparedQuery | None, n
 def _list_objects(query_id: str, query: PreparedQuery) -> list[tuple[NamedObject, object]]:
     """Name a query for the change feed. A new name is a deletion and a creation, because a token may read only one name."""
     kind, name = name_query(query_id, query.name, is_template=is_template(query))
-    return [(NamedObject(kind, (query_id, name), name), query)]
+    return [(NamedObject(kind, (query_id, name), name, format_splits(query.service.splits or ())), query)]
 
 
 class PreparedQueries:

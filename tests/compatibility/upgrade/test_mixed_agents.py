@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from dnslib import RCODE
 
-from tests.framework.agents import HTTP_PORT, Cluster, running
+from tests.framework.agents import HTTP_PORT, Agent, Cluster, running
 from tests.framework.command_line import run_in_process
 from tests.framework.waiting import until
 from tests.framework.workloads.service_watchers import watch_one_change
@@ -78,6 +78,22 @@ def test_override_is_refused_where_the_other_release_takes_part(cluster: Cluster
         assert (local.code, "release without overrides" in local.err) == ((1, True) if owner.prefix else (0, False))
         stored = partial(other.http, "GET", f"/v1/catalog/node/{owner.name}")
         until(lambda: stored()["Services"]["canary"]["Weights"]["Passing"] == (1 if owner.prefix else 5), "the weight")  # noqa: B023
+
+
+def test_status_reports_an_exclusive_name_that_the_other_release_ignores(cluster: Cluster) -> None:
+    server, _ = cluster.agents
+    [older] = [agent.name for agent in cluster.agents if agent.prefix]
+
+    def show(agent: Agent, *name: str) -> str:
+        return run_in_process("status", *name, address=f"{agent.address}:{HTTP_PORT}").out
+
+    assert "older release" not in show(server)
+    instance = {"Node": "db-1", "Address": "192.0.2.1", "Service": {"Service": "primary", "Meta": {"exclusive": "true"}}}
+    server.http("PUT", "/v1/catalog/register", instance)
+    sentence = f"exclusive primary may return several instances, because of Consul or an older release on {older}."
+    for agent in cluster.agents:
+        assert sentence in show(agent)
+        assert agent.prefix or sentence in show(agent, "primary")
 
 
 def test_client_reads_the_history_of_the_other_release(cluster: Cluster) -> None:

@@ -173,6 +173,7 @@ SERVICES: Final = Group(
             examples=("-id=web",),
         ),
         "set": LazyCommand("services_set:SET", "Overrides the weight and tags of a running instance"),
+        "wait": LazyCommand("services_wait:WAIT", "Waits until the instances of a service keep passing their checks"),
         "drain": DRAIN,
         "zombies": LazyCommand("services_zombies:ZOMBIES", "Lists instances whose registration may be stale"),
     },

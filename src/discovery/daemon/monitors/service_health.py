@@ -31,6 +31,7 @@ class _Service(NamedTuple):
     name: str
     instances: Counter[str]
     """Number of instances by status."""
+    is_exclusive: bool
 
 
 async def list_health_series(reader: StoreReader, datacenter: str, sees_instance: Callable[[str, str], bool]) -> list[Series]:
@@ -42,7 +43,11 @@ async def list_health_series(reader: StoreReader, datacenter: str, sees_instance
     labels = ("datacenter", "service")
     down = (((datacenter, each.name), float(each.is_down)) for each in services)
     instances = (((datacenter, each.name, status), each.instances[status]) for each in services for status in _STATUSES)
+    claimants = (
+        ((datacenter, each.name), each.instances[PASSING] + each.instances[WARNING]) for each in services if each.is_exclusive
+    )
     return [
+        Series("health.service.claimants", "gauge", "Healthy instances of a service with an exclusive name", labels, claimants),
         Series("health.service.down", "gauge", "1 if an instance is critical, and none is passing or warning", labels, down),
         Series("health.service.instances", "gauge", "Instances by their worst check", (*labels, "status"), instances),
         Series("health.services_omitted", "gauge", "Services without gauges", ("datacenter",), [((datacenter,), omitted)]),
@@ -92,7 +97,7 @@ def _count_instances(
     if oldest is None:
         return None
     is_down = instances[CRITICAL] > 0 and instances[PASSING] + instances[WARNING] == 0
-    return _Service(is_down, -oldest[0], oldest[1], instances)
+    return _Service(is_down, -oldest[0], oldest[1], instances, bool(catalog.services.by_exclusive_name[folded_name]))
 
 
 def _find_status_of(catalog: Catalog, key: Key) -> str:

@@ -118,6 +118,7 @@ class CatalogRow(AuthoredRow, frozen=True, kw_only=True, gc=False):
     node: str
     service: str = ""
     service_id: str = ""
+    override: str = ""
 
     @property
     def item(self) -> str:
@@ -146,7 +147,10 @@ class KeyRow(AuthoredRow, frozen=True, kw_only=True, gc=False):
 
 
 class ObjectRow(AuthoredRow, frozen=True, kw_only=True, gc=False):
-    """Change to a `NamedObject`, such as a token or an intention from `source` to `name`. The content is not recorded."""
+    """Change to a `NamedObject`, such as a token or an intention from `source` to `name`, without its content.
+
+    The `source` of a prepared query is its split, and that of a holder or claimant is the instance.
+    """
 
     kind: str
     name: str

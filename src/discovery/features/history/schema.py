@@ -147,6 +147,7 @@ class CatalogChange(Record, frozen=True):
     node: str
     service_name: str
     service_id: str
+    override: str = ""
     author: ChangeAuthor | None = None
 
 

@@ -35,7 +35,7 @@ _ROW_OVERHEAD_BYTES: Final = 200
 _NAMES: Final = """node TEXT, service TEXT, service_id TEXT,
     item TEXT, node_key TEXT, service_key TEXT, service_id_key TEXT"""
 _AUTHOR: Final = ("author_accessor", "author_description", "author_agent")
-_ADDED_COLUMNS: Final = ((KV, "checksum", "INTEGER"), *((CATALOG, name, "TEXT DEFAULT ''") for name in _AUTHOR))
+_ADDED_COLUMNS: Final = ((KV, "checksum", "INTEGER"), *((CATALOG, name, "TEXT DEFAULT ''") for name in (*_AUTHOR, "override")))
 """Table, name and type of each column that is missing from files created by earlier releases."""
 _COLUMNS: Final = {
     OBJECTS: "item TEXT, kind TEXT, name TEXT, source TEXT, name_key TEXT",
@@ -151,7 +151,7 @@ def _estimate_content_bytes(row: Row) -> int:
     if isinstance(row, KeyRow):
         return _ROW_OVERHEAD_BYTES + 3 * len(row.key.encode()) + len(row.value or b"")
     names = len(f"{row.item}{row.service}{row.service_id}".encode())
-    return _ROW_OVERHEAD_BYTES + 4 * names + (len(row.output.encode()) if isinstance(row, CheckRow) else 0)
+    return _ROW_OVERHEAD_BYTES + 4 * names + len((row.output if isinstance(row, CheckRow) else row.override).encode())
 
 
 def insert(connection: sqlite3.Connection, table: str, rows: Sequence[Row]) -> None:

@@ -18,6 +18,7 @@ FEATURE: Final = Feature(
         "/v1/internal/ui/locks",
         "/v1/internal/ui/permissions",
         "/v1/internal/ui/servers",
+        "/v1/internal/ui/splits",
     ),
     methods=(
         schema.INTERNAL_SERVICE_HEALTH,

@@ -27,6 +27,7 @@ from discovery.cli.terminal import Colour, colourize
 from discovery.model.records import PING_CHECK_ID, SERF_CHECK_ID
 from discovery.model.server_members import ALIVE, PROBLEMS_TAG, SYNC_REJECTED
 
+from .older_agents import describe_older_agents, list_exclusive_names
 from .schema import DEGRADED, DOWN
 
 type _Json = dict[str, Any]
@@ -37,7 +38,7 @@ _EXIT_CODES: Final = {_WELL: 0, _UNKNOWN: 1, DOWN: 2, DEGRADED: 3}
 """Every other failure of a command has the code 1 too, so none of them looks like a result."""
 _COLOURS: Final = {_WELL: Colour.GREEN, _UNKNOWN: Colour.YELLOW, DOWN: Colour.RED, DEGRADED: Colour.YELLOW}
 _ORDER: Final = (DOWN, DEGRADED, "warning", "maintenance")
-_COUNTS: Final = ("Passing", "Warning", "Critical", "Maintenance")
+_COUNTS: Final = ("Passing", "Warning", "Critical", "Maintenance", "Standby")
 _TIMEOUT_SECONDS: Final = 15.0
 _CALLERS_SECONDS: Final = 5.0
 _WATCH_SECONDS: Final = 2.0
@@ -85,6 +86,10 @@ def _read_dns_report(client: Client, name: str) -> _Json:
             frozen = [each for each in read_frozen_checks(client) if external.intersection(each["Services"])]
             sentences = [f"The current health of external instances. {each}" for each in describe_frozen_checks(frozen)]
             reply["NotExamined"] = [*sentences, *reply.get("NotExamined", ())]
+        splits = [each["Name"] for each in reply.get("Splits", ())]
+        exclusive = [reply["Exclusive"]] if "Exclusive" in reply else []
+        if splits or exclusive:
+            reply["OlderAgents"] = list(describe_older_agents(client, splits, lambda: exclusive))
     except RequestError as error:
         is_old = isinstance(error, StatusError) and error.status == 404
         reason = "The agent must run a discovery version newer than 0.3." if is_old else _describe_failure(error)
@@ -96,7 +101,8 @@ def _read_dns_report(client: Client, name: str) -> _Json:
         down = _UNKNOWN if reply["IsPartial"] else DOWN
         return {"Status": down if is_down else DEGRADED, "Summary": summary, **reply}
     if reply["Returned"]:
-        return {"Status": _WELL, "Summary": _describe_presence(name, reply), **reply}
+        is_degraded = reply.get("Claimants") or reply.get("OlderAgents") or any("Impact" in s for s in reply.get("Splits", ()))
+        return {"Status": DEGRADED if is_degraded else _WELL, "Summary": _describe_presence(name, reply), **reply}
     first = reply["Obstacles"][0]
     reason = first["Reason"]
     step = first["NextStep"]
@@ -137,6 +143,10 @@ def _format_dns_report(report: _Json) -> str:
     lines = [f"Excluded: {each['Reason']}: {each['NextStep']}." for each in further]
     if (unlisted := report.get("Instances", 0) - report.get("Returned", 0) - len(obstacles)) > 0:
         lines.append(f"Excluded: {_count(unlisted, 'more instance', 'more instances')}.")
+    lines += [f"Holder: {report['Holder']}"] if "Holder" in report else []
+    lines += [f"Second claimant: {format_names(report['Claimants'])}"] if "Claimants" in report else []
+    lines += [f"Override: {each}" for each in report.get("Overrides", ())]
+    lines += _format_traffic(report)
     lines += [f"Zones: {report['Zones']}"] if report.get("Zones") else []
     lines += [f"Not checked: {each}" for each in report.get("NotExamined", [])]
     lines += _format_rejections(report)
@@ -158,6 +168,8 @@ def _read_report(client: Client) -> _Json:
     peers: list[_Json] = []
     rejected: list[str] = []
     frozen: list[_Json] = []
+    splits: list[_Json] = []
+    older: list[str] = []
     try:
         leader = client.get("/v1/status/leader").json()
         if not leader:
@@ -170,6 +182,8 @@ def _read_report(client: Client) -> _Json:
         peers = _read_failing_peers(client)
         rejected = _read_rejected_nodes(client, str(client.scope.get("dc", "")))
         frozen = read_frozen_checks(client) if leader else []
+        splits = _read_splits(client)
+        older = list(describe_older_agents(client, [each["Name"] for each in splits], partial(list_exclusive_names, client)))
     except RequestError as error:
         unknown.append(_describe_failure(error))
     if health.get("IsPartial"):
@@ -179,8 +193,8 @@ def _read_report(client: Client) -> _Json:
     rows = health.get("Services", [])
     services = sorted((_describe_service(row) for row in rows if "Problem" in row), key=_rank_service)
     nodes = _describe_nodes(health.get("FailedNodes", []), services)
-    found = {service["Status"] for service in services}
-    is_degraded = DEGRADED in found or nodes or peers or rejected or frozen or (cluster and cluster["UnhealthyServers"])
+    found = {service["Status"] for service in services} | {each.get("Impact") for each in splits}
+    is_degraded = DEGRADED in found or nodes or peers or rejected or frozen or older or (cluster and cluster["UnhealthyServers"])
     if unknown:
         status = _UNKNOWN
     elif DOWN in found or closed:
@@ -200,6 +214,10 @@ def _read_report(client: Client) -> _Json:
         "FailingPeers": peers,
         "RejectedNodes": rejected,
         "FrozenChecks": frozen,
+        "Holders": {row["Name"]: row["Holder"] for row in rows if "Holder" in row},
+        "Overrides": {row["Name"]: row["Overrides"] for row in rows if "Overrides" in row},
+        "Splits": splits,
+        "OlderAgents": older,
     }
 
 
@@ -213,6 +231,12 @@ def _read_rejected_nodes(client: Client, datacenter: str) -> list[str]:
         and SYNC_REJECTED in each["Tags"].get(PROBLEMS_TAG, "").split()
         and datacenter in ("", each["Tags"].get("dc"))
     )
+
+
+def _read_splits(client: Client) -> list[_Json]:
+    """Return the splits. Earlier releases cannot list them, and `block_endpoints` may forbid it."""
+    response = client._replace(empty_results=None).get("/v1/internal/ui/splits", accept=(200, 403, 404))
+    return list(response.json()) if response.status == 200 else []
 
 
 def _read_closed_proxies(client: Client) -> list[_Json]:
@@ -305,6 +329,9 @@ def _format_report(report: _Json) -> str:
     remarks = [*report["Unknown"], *([_format_cluster(cluster), *cluster.get("Problems", ())] if cluster else [])]
     remarks += _format_rejections(report)
     remarks += describe_frozen_checks(report["FrozenChecks"])
+    remarks += _format_traffic(report)
+    remarks += [f"Holder of {name}: {holder}" for name, holder in report["Holders"].items()]
+    remarks += [f"Overrides of {name}: {_count(n, 'instance', 'instances')}" for name, n in report["Overrides"].items()]
     services = [
         (each["Name"], each["Status"], f"{each['Healthy']} of {each['Instances']}", _format_since(each), _format_cause(each))
         for each in report["Services"]
@@ -344,8 +371,17 @@ def _list_sentences(report: _Json) -> Iterator[str]:
         yield f"Services shared with {format_names(peers)} may be out of date."
     if frozen := len(report["FrozenChecks"]):
         yield f"{_count(frozen, 'external check does', 'external checks do')} not run."
-    if not (report["Unknown"] or down or degraded or closed or frozen):
+    broken = [each for each in report["Splits"] if "Impact" in each]
+    for each in broken:
+        yield f"The split {each['Name']} {'sends traffic nowhere' if each['Impact'] == DOWN else 'is degraded'}."
+    if report["OlderAgents"]:
+        yield "Some agents need an upgrade."
+    if not (report["Unknown"] or down or degraded or closed or frozen or broken):
         yield f"No service is down or degraded ({report['TotalServices']} registered)."
+
+
+def _format_traffic(report: _Json) -> list[str]:
+    return [*(f"Split: {each['Summary']}" for each in report.get("Splits", ())), *report.get("OlderAgents", ())]
 
 
 def _format_rejections(report: _Json) -> Iterator[str]:
@@ -414,6 +450,9 @@ STATUS: Final = Action(
     "because the token cannot read all services and nodes. NAME is a service or any DNS name. With NAME, the command explains "
     "why the agent does not resolve it and how to fix that. The exit code is then 0 if the name resolves, 2 if it does not, and "
     "1 if that is unknown. While a panic threshold keeps unhealthy instances in DNS, it is 3, or 2 if none is healthy. "
-    "The output also lists any recorded callers.",
+    "The output also lists any recorded callers. "
+    "Both forms show the holders of exclusive names, overrides, and the splits for which the token has `query:read`. The "
+    "critical standbys of a holder are normal. A second healthy instance, a part of a split without a healthy instance, and an "
+    "agent that is too old for either feature give the exit code 3. A split that sends traffic nowhere counts as down.",
     examples=("", "web", "green.web.service.consul"),
 )

@@ -23,6 +23,7 @@ from .schema import (
     KVS_LOCKS,
     KVS_SEARCH,
 )
+from .splits import SplitStatus, list_splits
 
 _DEFAULT_LIMIT: Final = 100
 _MAX_SEARCH_CHARACTERS: Final = 1024
@@ -86,10 +87,19 @@ async def list_service_health(context: RequestContext) -> Reply:
 
 
 def _limit_rows(rows: list[schema.HealthRow], limit: int) -> tuple[list[schema.HealthRow], OmittedRows | None]:
-    """Return the first `limit` rows and all later ones with a problem, and the totals of the others."""
-    sizes = [row.passing for row in rows[limit:] if row.problem is None]
-    kept = rows[:limit] + [row for row in rows[limit:] if row.problem is not None]
+    """Return the first `limit` rows and all later ones with a problem, a holder or overrides, and the totals of the others."""
+    sizes = [row.passing for row in rows[limit:] if not _is_notable(row)]
+    kept = rows[:limit] + [row for row in rows[limit:] if _is_notable(row)]
     return kept, OmittedRows(len(sizes), sum(sizes)) if sizes else None
+
+
+def _is_notable(row: schema.HealthRow) -> bool:
+    return bool(row.problem or row.holder or row.standby or row.overrides)
+
+
+@documented("Lists the splits of prepared queries with their current shares.", params=COMMON, reply=list[SplitStatus])
+async def read_splits(context: RequestContext) -> Reply:
+    return context.json_reply(await list_splits(context, context.datacenter))
 
 
 @documented("Lists nodes with a health summary of their service instances.", params=(*READ, "since"), reply=NodeHealthList)
@@ -189,6 +199,7 @@ ROUTES: Final = without_namespaces(
         handler_decides,
         originals=("/v1/health/service/", "/v1/agent/services", "/v1/agent/checks", "/v1/catalog/node/", "/v1/query/"),
     ),
+    Route("/v1/internal/ui/splits", {"GET": read_splits}, server_decides, originals=("/v1/query", "/v1/query/")),
     Route("/v1/internal/ui/kv-search", {"GET": search_keys}, server_decides, originals=("/v1/kv/",)),
     Route(
         "/v1/internal/ui/locks",

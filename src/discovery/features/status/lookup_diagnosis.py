@@ -44,6 +44,7 @@ from discovery.dns.wire import AAAA, CNAME, NOERROR, PTR, RD, A, Query, format_n
 from discovery.http.endpoints.access import readable
 from discovery.http.request.context import RequestContext
 from discovery.model.agentless import ESM_SERVICE, HealthWriter, find_health_writer
+from discovery.model.overrides import get_override_text
 from discovery.model.records import (
     CONSUL_SERVICE,
     CRITICAL,
@@ -58,13 +59,16 @@ from discovery.model.records import (
 )
 from discovery.model.rpc import methods
 from discovery.model.rpc.requests import PreparedQueryExecuteRequest
+from discovery.model.selection.exclusive import STANDBY, asks_for_exclusive, find_holder, list_rivals
 from discovery.model.selection.instances import Omission, Policy, find_locality, prefers_zone, split_by_health
 from discovery.model.selection.prepared_queries import build_policy, filter_matching
+from discovery.model.selection.splits import is_in_splits
 from discovery.model.server_members import ALIVE, EXTERNAL_CHECKS_TAG
 from discovery.tasks import in_batches
 from discovery.validation.dns_names import Name, explain_dotted_name, explain_service_name, parse_name
 
 from .reads.checks import find_state, shorten_output
+from .splits import SplitStatus, list_splits
 
 _MAX_LISTED: Final = 20
 _MAX_OUTPUT_CHARACTERS: Final = 120
@@ -93,6 +97,8 @@ class Cause(StrEnum):
     PORT = "port"
     QUERY = "query"
     ZONE = "zone"
+    STANDBY = "standby"
+    CLAIMANT = "claimant"
     NOT_SYNCED = "not-synced"
     NODE_FAILED = "node-failed"
     NODE_CHECK = "node-check"
@@ -134,6 +140,9 @@ class DnsStatus(Record, frozen=True):
     of this cluster, and this agent counts lookups. `zones` is a sentence about the zone preference, if the service has one.
     `external_services` have external checks, about which the leader can tell whether they run. `unhealthy` counts the
     instances that are in DNS only because of the panic threshold.
+
+    `exclusive` is the service's name if it asks for an exclusive one. `holder`, `claimants` (its other healthy instances) and
+    `overrides` name instances.
     """
 
     dns_name: str
@@ -149,6 +158,11 @@ class DnsStatus(Record, frozen=True):
     zones: str = ""
     external_services: Sequence[str] = ()
     unhealthy: int = 0
+    exclusive: str = ""
+    holder: str = ""
+    claimants: Sequence[str] = ()
+    overrides: Sequence[str] = ()
+    splits: Sequence[SplitStatus] = ()
 
 
 class _Findings(NamedTuple):
@@ -171,6 +185,10 @@ class _DnsView(NamedTuple):
 
 def _identify(instance: CheckServiceNode) -> tuple[str, str]:
     return fold(instance.node.node), fold(instance.service.id)
+
+
+def _name(instance: CheckServiceNode) -> str:
+    return f"{instance.service.id} on {instance.node.node}"
 
 
 async def examine(context: RequestContext, text: str) -> DnsStatus:
@@ -226,6 +244,8 @@ class _Examination:
         self._is_panic = False
         self._zones = ""
         self._in_other_zones: set[tuple[str, str]] = set()
+        self._visible: Sequence[CheckServiceNode] = ()
+        """Examined instances that the caller may read."""
         self._reads_all = authorizer.allows_all(NODE, Access.READ) and authorizer.allows_all(SERVICE, Access.READ)
 
     @property
@@ -253,7 +273,7 @@ class _Examination:
         service = self._lookup.service if isinstance(self._lookup, ServiceLookup) and not self._peer else ""
         has_callers = bool(service) and "callers" in self._api.options.enabled_features
         frozen = await self._explain_frozen_checks()
-        return DnsStatus(
+        status = DnsStatus(
             dns_name=dns_name,
             instances=found.instances,
             returned=len(found.hosts),
@@ -267,7 +287,30 @@ class _Examination:
             zones=self._zones,
             external_services=sorted(self._external_services) if self._is_local and self._has_leader and not frozen else [],
             unhealthy=found.unhealthy,
+            splits=await self._list_splits(),
         )
+        return await self._add_roles(status)
+
+    async def _add_roles(self, status: DnsStatus) -> DnsStatus:
+        exclusive = holder = ""
+        claimants: list[str] = []
+        overrides: list[str] = []
+        async for batch in in_batches(self._visible):
+            exclusive = exclusive or next((each.service.service for each in batch if asks_for_exclusive(each.service)), "")
+            holder = _name(found) if (found := find_holder(batch)) else holder
+            claimants += map(_name, list_rivals(batch))
+            overrides += (f"{_name(each)}: {text}" for each in batch if (text := get_override_text(each.service)))
+        return replace(status, exclusive=exclusive, holder=holder, claimants=claimants or (), overrides=overrides or ())
+
+    async def _list_splits(self) -> Sequence[SplitStatus]:
+        lookup = self._lookup
+        if self._is_stale or not self._visible or not isinstance(lookup, ServiceLookup | PreparedQueryLookup):
+            return ()
+        if isinstance(lookup, ServiceLookup):
+            found = [] if lookup.peer else await list_splits(self._context, self._datacenter, lookup.service)
+            return [each for each in found if fold(each.service) == fold(lookup.service)] or ()
+        found = await list_splits(self._context, lookup.datacenter or self._api.agent.datacenter, lookup.query)
+        return [each for each in found if fold(each.name) == fold(lookup.query)] or ()
 
     # --- Reads ---
 
@@ -342,6 +385,7 @@ class _Examination:
         if not shown:
             return None
         self._is_stale = True
+        self._visible = [each.instance for each in shown]
         self._is_partial = not self._authorizer.allows_all(NODE, Access.READ)
         return _Findings(hosts=[each.host for each in shown], instances=len(shown), unhealthy=self._count_unhealthy(shown, None))
 
@@ -372,7 +416,7 @@ class _Examination:
         token = self._context.token
         is_stale = self._dns.options.allows_stale_reads
         request = PreparedQueryExecuteRequest(
-            query_id_or_name=lookup.query, datacenter=self._datacenter, token=token, allow_stale=is_stale
+            query_id_or_name=lookup.query, datacenter=self._datacenter, token=token, allow_stale=is_stale, all_splits=True
         )
         try:
             query = await self._read_query(request)
@@ -431,6 +475,8 @@ class _Examination:
         query: PreparedQuery | None = None,
     ) -> _Findings:
         """Return which of the `visible` instances DNS has served, and an obstacle for each other one."""
+        self._visible = visible
+        has_holder = find_holder(visible) is not None
         hosts = [served[key].host for key in map(_identify, visible) if key in served]
         # Whether an alias resolves must not reveal a service that is hidden from the caller.
         is_hidden = bool(hosts) and all(hosts) and not self._reads_all
@@ -445,7 +491,9 @@ class _Examination:
             view.instances.update(key for key in map(_identify, visible) if key not in current)
         async for batch in in_batches(visible):
             obstacles += [
-                self._examine_checks(each, query) or self._examine_lookup(lookup, each, view, query)
+                _examine_role(each, query, has_holder=has_holder)
+                or self._examine_checks(each, query)
+                or self._examine_lookup(lookup, each, view, query)
                 for each in batch
                 if _identify(each) not in served
             ]
@@ -665,6 +713,20 @@ class _Examination:
             yield "DNS on other agents, and your system resolver."
         else:
             yield "Registrations that other agents have not sent to the servers."
+
+
+def _examine_role(instance: CheckServiceNode, query: PreparedQuery | None, *, has_holder: bool) -> Obstacle | None:
+    """Return the obstacle of an instance that a split or an exclusive name leaves out on purpose."""
+    if query is not None and query.service.splits and not is_in_splits(instance, query.service.splits):
+        reason = f"{_name(instance)} is in no part of the split that has a weight"
+        return Obstacle(Cause.QUERY, reason, 'change its tags or run "discovery query split" if it should get traffic')
+    if list_rivals([instance]):
+        reason = f"{_name(instance)} is healthy, but another instance holds the exclusive name"
+        return Obstacle(Cause.CLAIMANT, reason, "make sure that only one instance is active")
+    failed = [each for each in instance.checks if each.status == CRITICAL]
+    if has_holder and instance.exclusive == STANDBY and all(each.service_id and find_state(each) == CRITICAL for each in failed):
+        return Obstacle(Cause.STANDBY, f"{_name(instance)} is a standby", "nothing to fix")
+    return None
 
 
 def _is_pod(instance: CheckServiceNode) -> bool:

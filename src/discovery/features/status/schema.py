@@ -18,14 +18,16 @@ MAX_RESULTS = 1000
 DOWN: Final = "down"
 """Impact on the callers of a service without a healthy instance. An instance with a warning is healthy, as in DNS."""
 DEGRADED: Final = "degraded"
-"""Impact on the callers of a service that has both healthy and critical instances."""
+"""Impact on the callers of a service that has both healthy and critical instances, or a second claimant."""
+CLAIM_CHECK_ID: Final = "_second_claimant"
+"""ID in the `Problem` of a healthy instance whose exclusive name another instance holds. No such check exists."""
 
 
 class Problem(Record, frozen=True, kw_only=True):
     """Check that is not passing, with the beginning of its output. `status` may also be `maintenance`.
 
     `of_sidecar`: the check belongs to the sidecar of the instance, and `service_id` is that of the sidecar.
-    Only the rows of nodes have `service_name`.
+    Only second claimants and the rows of nodes have `service_name`.
     """
 
     node: str
@@ -46,7 +48,10 @@ class HealthRow(Record, frozen=True, kw_only=True):
     which is that of their own checks.
 
     Only services have the following. `impact` is `DOWN`, `DEGRADED` or empty, and began at `impact_since`. `on_failed_nodes`
-    counts the instances that are critical because of a check of their node, by the name of that node.
+    counts the instances that are critical because of a check of their node, by the name of that node. `holder` is
+    the instance that holds an exclusive name, and `overrides` counts the instances with an override.
+
+    While an exclusive name has a holder, its critical instances count as `standby`, and its other healthy ones as `warning`.
     """
 
     name: str
@@ -59,6 +64,9 @@ class HealthRow(Record, frozen=True, kw_only=True):
     warning: int = 0
     critical: int = 0
     maintenance: int = 0
+    standby: int = 0
+    holder: str = ""
+    overrides: int = 0
     impact: str = ""
     impact_since: str = ""
     on_failed_nodes: dict[str, int] | None = None
@@ -135,6 +143,7 @@ class RecentChange(Record, frozen=True, kw_only=True):
     previous_status: str = ""
     output: str = ""
     sidecar_of: str = ""
+    override: str = ""
     burst: Burst | None = None
 
 

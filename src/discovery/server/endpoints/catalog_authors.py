@@ -6,6 +6,7 @@ from msgspec.structs import replace
 
 from discovery.base.errors import DiscoveryError
 from discovery.model.authors import COMMAND_PREFIX, Author
+from discovery.model.overrides import get_override_text
 from discovery.model.records import is_maintenance, is_registered_by_agent
 from discovery.model.rpc import requests as r
 from discovery.server.context import ServerContext
@@ -36,7 +37,13 @@ async def credit_sender(server: ServerContext, sender: Author, request: r.Regist
 
 
 def _changes_registration(store: StateStore, request: r.RegisterRequest) -> bool:
-    """Return whether a request changes a node or an instance, or adds a check. Results of checks and maintenance do not count."""
+    """Return whether a request changes a node or an instance, or adds a check.
+
+    Results of checks, maintenance and overrides do not count.
+    """
+    stored = store.catalog.find_service(request.node, request.service.id) if request.service else None
+    if stored and request.service and get_override_text(stored) != get_override_text(request.service):
+        return False
     checks = ((check, store.catalog.find_check(request.node, check.check_id)) for check in request.checks or ())
     adds_check = any(
         not is_maintenance(new.check_id) and (old is None or old.service_id != new.service_id) for new, old in checks

@@ -400,6 +400,14 @@ groups:
     annotations:
       summary: The last instance of the service {{ $labels.service }} was deregistered in {{ $labels.datacenter }}
       description: Start the service, unless it was removed on purpose. The alert resolves after an hour.
+  - alert: DiscoverySecondClaimant
+    expr: max by (job, datacenter, service) (consul_health_service_claimants{job="discovery"}) > 1
+    for: 1m
+    labels:
+      severity: warning
+    annotations:
+      summary: More than one instance of the exclusive service {{ $labels.service }} is healthy in {{ $labels.datacenter }}
+      description: Run "discovery status {{ $labels.service }}" to see the holder, and demote or stop the others.
   - alert: DiscoveryServicesOmitted
     expr: max by (job, datacenter) (last_over_time(consul_health_services_omitted{job="discovery"}[2m])) > 0
     for: 5m

@@ -8,6 +8,7 @@ from discovery.cli.errors import CommandError
 from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.cli.output import is_json
 from discovery.cli.values import require_arguments
+from discovery.model.authors import CLAIMANT_KIND, HOLDER_KIND, QUERY_KIND
 
 from .erase import ERASE
 from .leak import TokenReport
@@ -55,7 +56,10 @@ def _show_changes(args: Arguments, filters: Params, check_filters: Params) -> No
     ]
     if not filters:
         tables.append(with_type("key", reader.read("kv", {"keys": True}, count)))
-        tables.append(with_type("object", reader.read_unless_blocked("objects", count)))
+        tables.append(with_type("object", reader.read_unless_blocked("objects", {}, count)))
+    elif filters.get("service") and not (filters["service-id"] or filters["node"]):
+        rows = reader.read_unless_blocked("objects", {"name": filters["service"]}, count)
+        tables.append(with_type("object", (row for row in rows if row["Kind"] in (HOLDER_KIND, CLAIMANT_KIND, QUERY_KIND))))
     print_timeline(args, reader, merge(*tables), _HEADER, _format_change)
 
 
@@ -76,7 +80,8 @@ def _format_change(row: Row) -> tuple[str, ...]:
         return "-", "-", f"key {row['Key']}", row["Action"], ""
     place = row["Node"], row["ServiceID"] or "-"
     if row["Type"] == "catalog":
-        return *place, f"{row['Kind']} {row['ServiceName'] or row['Node']}", row["Action"], ""
+        override = shorten(f"override: {row['Override']}") if "Override" in row else ""
+        return *place, f"{row['Kind']} {row['ServiceName'] or row['Node']}", row["Action"], override
     return *place, f"check {row['CheckID']}", _describe_status(row), shorten(row["Output"].strip())
 
 

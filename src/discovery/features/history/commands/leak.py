@@ -376,4 +376,6 @@ def _identify(row: Row) -> _Item:
             return _Item("node", fold(row["Node"]))
         case "catalog", _:
             return _Item("instance", fold(row["ServiceID"]), fold(row["Node"]))
+        case _, "query" | "unnamed-query":
+            return _Item(row["Kind"], row["Name"])
     return _Item(row["Kind"], fold(row["Name"]) if row["Kind"] == "token" else row["Name"], row["Source"])

@@ -69,10 +69,10 @@ class Reader:
                 self.recorded_index = page.get("RecordedIndex", self.recorded_index)
             yield from page["Rows"]
 
-    def read_unless_blocked(self, table: str, page_rows: int) -> Iterator[Row]:
+    def read_unless_blocked(self, table: str, filters: Params, page_rows: int) -> Iterator[Row]:
         """Yield rows like `read`. If the agent's `block_endpoints` blocks the table, print a note and yield nothing."""
         try:
-            yield from self.read(table, {}, page_rows)
+            yield from self.read(table, filters, page_rows)
         except _Blocked:
             print(f"Changes to {table} are omitted: the agent blocks /v1/history/{table}.", file=sys.stderr)
 

@@ -9,7 +9,7 @@ from discovery.acl.permissions import ACL, INTENTION, KEY, MESH, NODE, OPERATOR,
 from discovery.base.identifiers import fold
 from discovery.features.history.records import CATALOG, CHECKS, KV, OBJECTS
 from discovery.features.history.schema import GAPS, HistoryRequest
-from discovery.model.authors import OBJECT_KINDS, QUERY_KIND, SESSION_KIND, UNNAMED_QUERY_KIND
+from discovery.model.authors import CLAIMANT_KIND, HOLDER_KIND, OBJECT_KINDS, QUERY_KIND, SESSION_KIND, UNNAMED_QUERY_KIND
 
 
 def sees_authors(identity: Identity) -> bool:
@@ -66,6 +66,9 @@ class Visibility:
     def _sees_object(self, kind: str, name: str) -> bool:
         if kind in (*OBJECT_KINDS, SESSION_KIND, UNNAMED_QUERY_KIND, QUERY_KIND):
             return self._authorizer.actual.allows(ACL, Access.READ, "") or (kind == QUERY_KIND and self._may_read(QUERY, name))
+        if kind in (HOLDER_KIND, CLAIMANT_KIND):
+            # These rows also name a node.
+            return self._may_read(SERVICE, name) and self._authorizer.allows_all(NODE, Access.READ)
         if kind == INTENTION:
             return self._may_read(INTENTION, name)
         return kind in PUBLIC_KINDS or self._authorizer.allows(*find_read_permission(kind, name))

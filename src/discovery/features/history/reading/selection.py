@@ -102,7 +102,7 @@ _AFTER_GAP: Final = f"""iif(
 )"""
 _TABLES: Final = {
     CHECKS: Table(CHECKS, _CATALOG_NAMES, f"{_CHANGE}, {_CATALOG_NAMES}, check_id, old_status, status, output", _build_check_row),
-    CATALOG: Table(CATALOG, _CATALOG_NAMES, f"{_CHANGE}, kind, {_CATALOG_NAMES}", schema.CatalogChange),
+    CATALOG: Table(CATALOG, _CATALOG_NAMES, f"{_CHANGE}, kind, {_CATALOG_NAMES}, override", schema.CatalogChange),
     KV: Table(KV, "key", f"{_CHANGE}, key, flags, iif(:omits_values, '', hex(value)), {_AFTER_GAP}", _build_key_row),
     OBJECTS: Table(OBJECTS, "kind, name", f"{_CHANGE}, kind, name, source", schema.ObjectChange),
     GAPS: Table(_STORED_AND_OPEN_GAPS, "tables", f"{_PERIOD}, reason, tables", _build_gap),

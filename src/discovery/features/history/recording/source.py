@@ -21,6 +21,7 @@ from discovery.acl.permissions import INTENTION, KEY, MESH, NODE, OPERATOR, SERV
 from discovery.base.structs import replace
 from discovery.features.history import records as r
 from discovery.features.history.reading.access import sees_authors
+from discovery.model.overrides import get_override_text
 from discovery.model.records import PASSING, DirEntry, HealthCheck, Node, NodeService, is_maintenance
 from discovery.model.rpc.requests import QueryOptions
 from discovery.server.access.call import READ, SERVERS_ONLY, Call, Rule
@@ -421,10 +422,10 @@ def _describe_check(check: HealthCheck, action: str, index: int, changed_at: int
 
 
 def _describe_registration(node: str, row: Node | NodeService, action: str, index: int, changed_at: int = 0) -> r.CatalogRow:
-    kind, service, service_id = ("service", row.service, row.id) if isinstance(row, NodeService) else ("node", "", "")
-    return r.CatalogRow(
-        time=changed_at, state_index=index, action=action, kind=kind, node=node, service=service, service_id=service_id
-    )
+    change = r.CatalogRow(time=changed_at, state_index=index, action=action, kind="node", node=node)
+    if isinstance(row, Node):
+        return change
+    return replace(change, kind="service", service=row.service, service_id=row.id, override=get_override_text(row))
 
 
 def _select_continued(versions: Iterable[KeyChange], index: int) -> Iterator[KeyChange]:

@@ -14,10 +14,12 @@ from msgspec.structs import replace
 from discovery.acl.authorizer import Authorizer
 from discovery.acl.permissions import NODE, SERVICE, Access
 from discovery.base.identifiers import fold
-from discovery.features.status.schema import DEGRADED, DOWN, HealthRow, HealthRows, Problem
+from discovery.features.status.schema import CLAIM_CHECK_ID, DEGRADED, DOWN, HealthRow, HealthRows, Problem
 from discovery.model.mesh.service_kinds import CONNECT_PROXY
+from discovery.model.overrides import get_override_text
 from discovery.model.query_results import Topic
 from discovery.model.records import CRITICAL, MAINTENANCE, PASSING, SERF_CHECK_ID, WARNING, NodeService
+from discovery.model.selection.exclusive import STANDBY
 from discovery.state import change_feed
 from discovery.state.catalog.services import destination_id
 from discovery.state.catalog.tables import Key
@@ -93,7 +95,7 @@ def _add_sidecars(catalog: Catalog, sidecars: Iterable[Key], health: _Health) ->
 
 def _rank(problem: Problem) -> tuple[int, bool]:
     """Return the priority as the problem of a row. Failed nodes are listed separately, so they must not hide another cause."""
-    return _URGENCY[problem.status], bool(problem.service_id)
+    return _URGENCY[CRITICAL if problem.check_id == CLAIM_CHECK_ID else problem.status], bool(problem.service_id)
 
 
 class _Totals:
@@ -108,8 +110,26 @@ class _Totals:
         self._last_problem = ""
         self._maintenance_reasons: set[str] = set()
 
-    def add(self, health: _Health) -> None:
-        state = health.state
+    def add_standby(self, catalog: Catalog, key: Key, health: _Health) -> None:
+        """Add an instance whose exclusive name another one holds. It should be critical, and is a problem if it is healthy."""
+        if catalog.claims.rows[key].rank:
+            problem = Problem(
+                node=catalog.nodes.rows[key[0]].node,
+                service_id=catalog.services.rows[key].id,
+                service_name=catalog.services.rows[key].service,
+                check_id=CLAIM_CHECK_ID,
+                status=WARNING,
+                output="Second claimant: healthy, but another instance holds the exclusive name",
+                since=health.changed_at,
+            )
+            self.add(health._replace(problem=problem))
+        elif health.state == CRITICAL and health.problem is not None and health.problem.service_id:
+            self.add(health._replace(problem=None), STANDBY)
+        else:
+            self.add(health)
+
+    def add(self, health: _Health, state: str = "") -> None:
+        state = state or health.state
         problem = health.problem
         self._counts[state] = self._counts.get(state, 0) + 1
         self._changed_at = max(self._changed_at, health.changed_at)
@@ -133,6 +153,9 @@ class _Totals:
         elif CRITICAL in self._counts:
             impact = DEGRADED
             since = self._first_critical
+        elif self._problem is not None and self._problem.check_id == CLAIM_CHECK_ID:
+            impact = DEGRADED
+            since = self._problem.since
         else:
             return {}
         return {"impact": impact, "impact_since": since, "on_failed_nodes": self._on_failed_nodes or None}
@@ -142,6 +165,11 @@ class _Totals:
         if problem is not None and problem.status == MAINTENANCE and len(self._maintenance_reasons) > 1:
             problem = replace(problem, output=f"{len(self._maintenance_reasons)} different reasons")
         return HealthRow(problem=problem, changed_at=self._changed_at, **self._counts, **fields)
+
+
+def _is_standby(catalog: Catalog, key: Key, holder: Key | None) -> bool:
+    """Return whether another instance holds the name. Without a holder, the failed checks are the reason for an outage."""
+    return catalog.claims.get_mark(key) == STANDBY and bool(holder or catalog.claims.rows[key].rank)
 
 
 def _format_meta(meta: dict[str, str] | None) -> list[str]:
@@ -281,6 +309,12 @@ class RowCache(ABC):
             yield
         return sidecars
 
+    def _find_holder(self, catalog: Catalog, name: str) -> Key | None:
+        """Return the instance that holds an exclusive name, unless the token may not read it."""
+        claims = catalog.claims.rows
+        key = next((key for key in catalog.claims.by_service[fold(name)] if claims[key].is_holder and claims[key].rank), None)
+        return key if key and self._may_read(NODE, catalog.nodes.rows[key[0]].node) else None
+
     def _may_read(self, resource: str, name: str) -> bool:
         return self._authorizer is None or self._authorizer.allows(resource, Access.READ, name)
 
@@ -327,6 +361,9 @@ class ServiceRowCache(RowCache):
         catalog = store.catalog
         totals = _Totals()
         kind = None
+        holder = self._find_holder(catalog, name)
+        holder_name = ""
+        overrides = 0
         tags: set[str] = set()
         meta: set[str] = set()
         proxies = catalog.services.by_connect_name[fold(name)]
@@ -343,7 +380,14 @@ class ServiceRowCache(RowCache):
                     continue
             kind = service.kind
             health = _add_checks(catalog, key, self._find_node_health(store, key[0]))
-            totals.add(_add_sidecars(catalog, sidecars[key], health) if key in sidecars else health)
+            health = _add_sidecars(catalog, sidecars[key], health) if key in sidecars else health
+            if _is_standby(catalog, key, holder):
+                totals.add_standby(catalog, key, health)
+            else:
+                totals.add(health)
+            if key == holder:
+                holder_name = f"{service.id} on {catalog.nodes.rows[key[0]].node}"
+            overrides += bool(get_override_text(service))
             if len(tags) < _MAX_LABELS:
                 tags.update(service.tags)
             if len(meta) < _MAX_LABELS:
@@ -352,9 +396,8 @@ class ServiceRowCache(RowCache):
             self._mesh_topics[name] = tuple(topics)
         if kind is None:
             return None
-        return totals.build_row(
-            name=name, kind=kind, tags=sorted(tags) or None, meta=sorted(meta) or None, **totals.rate_service()
-        )
+        labels = {"tags": sorted(tags) or None, "meta": sorted(meta) or None}
+        return totals.build_row(name=name, kind=kind, holder=holder_name, overrides=overrides, **labels, **totals.rate_service())
 
 
 class NodeRowCache(RowCache):
@@ -364,7 +407,12 @@ class NodeRowCache(RowCache):
         return [node.node for node in store.catalog.nodes.rows.values()]
 
     def _list_topics(self, store: StateStore, name: str) -> tuple[Topic, ...]:
-        return node_topic(fold(name)), node_checks_topic(fold(name))
+        claims = filter(None, map(store.catalog.claims.rows.get, store.catalog.services.by_node[fold(name)]))
+        return node_topic(fold(name)), node_checks_topic(fold(name)), *(service_topic(claim.service) for claim in claims)
+
+    def _list_dependents(self, store: StateStore, name: str) -> Iterable[str]:
+        catalog = store.catalog
+        return [catalog.nodes.rows[node].node for node, _ in catalog.claims.by_service[fold(name)]]
 
     def _list_affected(self, store: StateStore, record: ChangeRecord) -> Iterable[str]:
         node = store.catalog.nodes.rows.get(record.item[1])
@@ -386,7 +434,10 @@ class NodeRowCache(RowCache):
                 health = _add_sidecars(catalog, sidecars.get(key, ()), _add_checks(catalog, key, own))
                 if health.problem is not None and health.problem.service_id:
                     health = health._replace(problem=replace(health.problem, service_name=service.service))
-                totals.add(health)
+                if key in catalog.claims.rows and _is_standby(catalog, key, self._find_holder(catalog, service.service)):
+                    totals.add_standby(catalog, key, health)
+                else:
+                    totals.add(health)
         row = totals.build_row(name=name, address=node.address, status=own.state, meta=sorted(_format_meta(node.meta)) or None)
         # A warning of the node must not hide a critical instance.
         is_worse = row.problem is not None and row.problem.service_id and _URGENCY[row.problem.status] > _URGENCY[own.state]

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from discovery.acl import permissions
 from discovery.base.identifiers import fold
 from discovery.features.status.schema import MAX_RESULTS, RecentChange, RecentChanges, RecentChangesRequest, RecentRestore
+from discovery.model.overrides import get_override_text
 from discovery.model.records import HealthCheck, NodeService
 from discovery.state.change_feed import CHECK, KEY, KINDS, NODE, SERVICE, Transition, changes_status
 from discovery.state.containers.tables import Steps
@@ -112,7 +113,10 @@ def describe_transition(transition: Transition) -> RecentChange:
     change = RecentChange(index=transition.index, time=transition.time, kind=NODE, action=action, node=transition.node)
     row = new or old
     if isinstance(row, NodeService):
-        return replace(change, kind=SERVICE, service_name=row.service, service_id=row.id)
+        change = replace(change, kind=SERVICE, service_name=row.service, service_id=row.id)
+        if isinstance(old, NodeService) and get_override_text(old) != get_override_text(row):
+            return replace(change, override=get_override_text(row) or "-reset")
+        return change
     if not isinstance(row, HealthCheck):
         return change
     return replace(

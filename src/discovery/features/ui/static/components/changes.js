@@ -18,6 +18,7 @@ const describeProblem = (change) => `${stateWords(change.Status)}: ${shortReason
 function describeEvent(change) {
   const { Kind: kind, Action: action, Status: status, PreviousStatus: previous } = change;
   if (kind === "key") return action === "deleted" ? "deleted" : "written";
+  if (change.Override) return change.Override === "-reset" ? "override reset" : `override: ${change.Override}`;
   if (kind !== "check") return CATALOG_ACTIONS[action] + (status ? `, ${describeProblem(change)}` : "");
   if (action === "deleted") return previous === "maintenance" ? "maintenance ended" : `check “${change.Name}” removed`;
   if (change.CheckID === AGENT_CHECK) return status === "passing" ? "is back" : "failed: unreachable by its peers";

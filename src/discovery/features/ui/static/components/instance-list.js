@@ -1,6 +1,6 @@
 /** @file Instances, grouped by state. Equal outputs are shown once. */
 import { capitalize, count, number } from "../core/format.js";
-import { checkOutput, hasDelayedOutput, STATES } from "../core/health.js";
+import { checkOutput, hasDelayedOutput, INSTANCE_STATES } from "../core/health.js";
 import { html, useMemo } from "../core/html.js";
 import { link } from "../core/router.js";
 import { CopyButton } from "./dialog.js";
@@ -31,6 +31,13 @@ function describePassingChecks({ checks, problem, sidecars }) {
   return passing ? count(passing, "other check passes", "other checks pass") : "";
 }
 
+function renderChecks(row) {
+  const marks = [row.role === "holder" && "Holder", row.override && "Override"].filter(Boolean).join(", ");
+  return html`
+    ${marks && html`<b title=${row.override}>${marks}</b>`}
+    ${row.problem && html`<b class=${row.state}>${row.problem.Name}</b>`}${describePassingChecks(row)}`;
+}
+
 function renderRow(row, isOnNode) {
   if (row.caption === "group") return html`<h2>${capitalize(row.key)}</h2><span class="quiet cut">${row.text}</span>`;
   if (row.caption) return html`<pre class="clamp">${row.text.slice(0, 1000)}</pre><${CopyButton} text=${row.text} />`;
@@ -41,14 +48,14 @@ function renderRow(row, isOnNode) {
     <a class="name cut" href=${link("services", name, "instances", node, id, tab)} title=${id}>${id}</a>
     <a class="owner cut quiet" href=${isOnNode ? link("services", name) : link("nodes", node)}>${isOnNode ? name : node}</a>
     <span class="address cut">${row.address}</span>
-    <span class="checks cut quiet">${problem && html`<b class=${state}>${problem.Name}</b>`}${describePassingChecks(row)}</span>
+    <span class="checks cut quiet">${renderChecks(row)}</span>
     <span class="version cut quiet">${row.service.Meta?.version}</span>
     ${problem && html`<${Age} since=${problem.StatusChangedAt} />`}`;
 }
 
 /** `isOnNode`: the instances share a node, so the rows name their service instead. */
 export function InstanceList({ instances, isOnNode, ...props }) {
-  const items = useMemo(() => STATES.flatMap((state) => listGroup(instances, state)), [instances]);
+  const items = useMemo(() => INSTANCE_STATES.flatMap((state) => listGroup(instances, state)), [instances]);
   // Each row is a grid of its own, so the browser cannot fit the column to the longest ID.
   const letters = instances.reduce((longest, { id }) => Math.max(longest, id.length), 0);
   return html`

@@ -3,6 +3,8 @@
 export const PROBLEMS = ["critical", "warning", "maintenance"];
 /** All states, in the order of lists. */
 export const STATES = [...PROBLEMS, "passing"];
+/** The states of instances. A standby is critical by its own checks, while another instance holds its exclusive name. */
+export const INSTANCE_STATES = [...STATES, "standby"];
 export const AGENT_CHECK = "serfHealth";
 const MAX_REASON_LENGTH = 300;
 
@@ -45,6 +47,7 @@ export const stateWords = (state) => (state === "maintenance" ? "in maintenance"
 
 /** Return the words that follow a subject, such as "are critical". */
 export function statePredicate(state, subjects) {
+  if (state === "standby") return subjects === 1 ? "is a standby" : "are standbys";
   if (state === "warning") return subjects === 1 ? "has a warning" : "have warnings";
   return `${subjects === 1 ? "is" : "are"} ${stateWords(state)}`;
 }
@@ -65,7 +68,7 @@ export function shortReason(check) {
 /** Return the reason for a row of services or nodes. It names the node or the service if that is not the row's subject. */
 export function summaryReason({ problem, isNode }) {
   const isOfNode = !isNode && !problem.ServiceID && problem.CheckID !== AGENT_CHECK;
-  const owner = isOfNode ? `Node ${problem.Node}` : problem.ServiceName;
+  const owner = isOfNode ? `Node ${problem.Node}` : isNode && problem.ServiceName;
   return `${owner ? `${owner}: ` : ""}${shortReason(problem)}`;
 }
 
@@ -77,7 +80,7 @@ export function toSummaryRow(summary) {
     key: summary.Name,
     summary,
     counts,
-    total: critical + warning + maintenance + passing,
+    total: critical + warning + maintenance + passing + (summary.Standby ?? 0),
     state: summary.Problem?.Status ?? "passing",
     problem: summary.Problem,
     since: summary.ImpactSince ?? summary.Problem?.Since ?? summary.ChangedAt,

@@ -24,7 +24,10 @@ export const hasAgent = (node, checks) =>
 /** Type of the checks into which consul-k8s copies the readiness of a pod. */
 export const READINESS_TYPE = "kubernetes-readiness";
 
-export function toInstance({ Node: node, Service: service, Checks }) {
+const OVERRIDE_KEY = "discovery-override";
+const SECOND_CLAIMANT = { Name: "Second claimant", Output: "Healthy, but another instance holds the exclusive name" };
+
+export function toInstance({ Node: node, Service: service, Checks, Exclusive: role }) {
   const checks = Checks ?? [];
   const health = evaluateChecks(checks);
   return {
@@ -37,6 +40,8 @@ export function toInstance({ Node: node, Service: service, Checks }) {
     tags: service.Tags ?? [],
     meta: Object.entries(service.Meta ?? {}).map((entry) => entry.join("=")),
     service,
+    role,
+    override: service.Meta?.[OVERRIDE_KEY],
     checks,
     hasAgent: hasAgent(node, checks),
     ...health,
@@ -71,6 +76,16 @@ function foldSidecars(instances) {
   return remaining;
 }
 
+/** Rate the instances whose exclusive name another one holds, as the summaries do: critical is normal, and healthy is not. */
+function rateStandbys(instances) {
+  const held = new Set(instances.filter(({ role }) => role === "holder").map(({ name }) => name.toLowerCase()));
+  for (const instance of instances.filter(({ role }) => role === "standby")) {
+    const isNormal = instance.state === "critical" && instance.problem.ServiceID && held.has(instance.name.toLowerCase());
+    if (isHealthy(instance)) Object.assign(instance, { state: "warning", problem: SECOND_CLAIMANT });
+    else if (isNormal) instance.state = "standby";
+  }
+}
+
 export const equalsFilter = (field, text) => `${field} == "${text.replace(/["\\]/g, "\\$&")}"`;
 
 /** Return the endpoint with the instances of a service. */
@@ -95,6 +110,7 @@ export function toInstances(data, proxies = []) {
   const keys = new Set(own.map((instance) => instance.key));
   const others = convert(proxies).filter((proxy) => !keys.has(proxy.key) && isProxy(proxy));
   const instances = foldSidecars([...own, ...others]).filter((instance) => keys.has(instance.key));
+  rateStandbys(instances);
   return instances.sort((a, b) => collator.compare(a.id, b.id) || collator.compare(a.node, b.node));
 }
 
@@ -124,6 +140,11 @@ export function useDnsAnswer(name, instances) {
   const key = instances.length && fitsInPath(name) ? `${target} ${healthy.length} ${instances.length}` : "";
   const { data, error } = useLoad(key, (signal) => read(target, signal), DNS_POLL_MS);
   if (!data || error) return undefined;
-  const candidates = [[], healthy, instances.filter((instance) => instance.ownState !== "maintenance")];
+  const candidates = [
+    [],
+    healthy.filter(({ role }) => role !== "standby"),
+    healthy,
+    instances.filter((instance) => instance.ownState !== "maintenance"),
+  ];
   return { ...data, served: candidates.find(({ length }) => length === data.Returned) };
 }

@@ -10,13 +10,14 @@ import { html } from "../core/html.js";
 import { isProxy, READINESS_TYPE, useDnsAnswer, useInstances } from "../core/instances.js";
 import { link } from "../core/router.js";
 
-function listFacts({ node, address, service, tags }) {
+function listFacts({ node, address, service, tags, role }) {
   const tagged = Object.entries(service.TaggedAddresses ?? {});
   return [
     ["Node", html`<a class="link" href=${link("nodes", node)}>${node}</a>`],
     ["Address", address],
     ...tagged.map(([name, { Address, Port }]) => [`Address ${name}`, hostAndPort(Address, Port)]),
     ["Kind", service.Kind],
+    ["Exclusive name", role],
     ["Tags", tags.join(", ")],
     ...Object.entries(service.Meta ?? {}),
   ];

@@ -19,6 +19,8 @@ const MAX_VALUES = 4;
 function describeState(instances, affected, noun) {
   const total = instances.length;
   if (total === 1) return `: the only ${noun} ${statePredicate(instances[0].state, 1)}.`;
+  const holder = instances.find(({ role }) => role === "holder");
+  if (holder && !affected.length) return `: ${holder.id} on ${holder.node} holds the name.`;
   if (!affected.length) return `: all ${number(total)} ${noun}s are passing.`;
   return `: ${number(affected.length)} of ${number(total)} ${noun}s ${statePredicate(affected[0].state, affected.length)}.`;
 }
@@ -28,7 +30,7 @@ function describeDns(instances, { Returned, Instances, Obstacles }) {
   const healthy = instances.filter(isHealthy).length;
   if (Returned > healthy) return `${share}, because the service is below its panic threshold.`;
   // The page already shows the failed checks.
-  const obstacle = Obstacles.find(({ Cause }) => !/-(check|failed|maintenance)$/.test(Cause));
+  const obstacle = Obstacles.find(({ Cause }) => !/-(check|failed|maintenance)$|^(standby|claimant)$/.test(Cause));
   return obstacle ? `${share}: ${obstacle.Reason}.` : `${share}.`;
 }
 
@@ -99,6 +101,11 @@ function ClientFacts({ name, instances, dns }) {
     const [passing, warning] = [Weights?.Passing ?? 1, Weights?.Warning ?? 1];
     return passing === warning ? `${passing}` : `${passing} (changes to ${warning} if a check warns)`;
   });
+  const holder = instances.find(({ role }) => role === "holder");
+  const overrides = instances.filter(({ override }) => override);
+  const renderOverride = ({ id, node, override }) =>
+    html`<div class="label">${id} on ${node}<div class="quiet">${override}</div></div>`;
+  const renderSplit = ({ Summary, Impact }) => html`<div class="label ${Impact ? "critical" : ""}">${Summary}</div>`;
   const facts = [
     [
       "DNS",
@@ -106,6 +113,9 @@ function ClientFacts({ name, instances, dns }) {
       dns?.served && `gives ${addresses}${ports && `, port ${ports}`}`,
     ],
     ["HTTP", html`<code>${path`/v1/health/service/${name}?passing`}${remote && `&dc=${remote}`}</code>`],
+    ["Exclusive name", holder && `Held by ${holder.id} on ${holder.node}`],
+    ["Splits", dns?.Splits?.map(renderSplit)],
+    ["Overrides", overrides.length > 0 && overrides.map(renderOverride)],
     ["Tags", renderLabels(instances, "tags")],
     ["Metadata", renderLabels(instances, "meta")],
     ["Instance weight", listNames(unique(weights))],

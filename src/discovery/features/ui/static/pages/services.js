@@ -2,7 +2,7 @@
 import { Actions, rule } from "../components/actions.js";
 import { Empty, Headline, listReadRules, Loaded, loginOr } from "../components/page.js";
 import { renderSummary, SummaryList } from "../components/summaries.js";
-import { CURL_PUT, useSummaries } from "../core/api.js";
+import { CURL_PUT, read, useLoad, useSummaries } from "../core/api.js";
 import { atTime, count, listNames, number } from "../core/format.js";
 import { AGENT_CHECK, compareImpact, isDown, shortReason, statePredicate, toSummaryRow } from "../core/health.js";
 import { agent, html } from "../core/html.js";
@@ -11,7 +11,20 @@ import { link, route } from "../core/router.js";
 const MAX_CAUSES = 3;
 const REGISTER_COMMAND = `${CURL_PUT} -d '{"Name": "web", "Port": 8080}' ${location.origin}/v1/agent/service/register`;
 
-const renderRow = (row) => renderSummary(row, link("services", row.key), row.tags.slice(0, 20).join(", "));
+const SPLITS_POLL_MS = 10_000;
+
+function renderRow(row) {
+  const { Holder: holder, Overrides: overrides } = row.summary;
+  const remarks = [holder && `held by ${holder}`, overrides && count(overrides, "override"), ...row.tags.slice(0, 20)];
+  return renderSummary(row, link("services", row.key), remarks.filter(Boolean).join(", "));
+}
+
+/** Return the splits that have a problem. A service can be healthy although its split sends traffic nowhere. */
+function useBrokenSplits() {
+  const { data = [] } = useLoad("splits", (signal) => read("internal/ui/splits", signal), SPLITS_POLL_MS);
+  return data.filter(({ Impact }) => Impact);
+}
+
 const nameRows = (rows) => listNames(rows.map((row) => row.key));
 
 function describeFailedNodes(nodes) {
@@ -44,12 +57,13 @@ function describeWell(total, { isFiltered, hidden }) {
 }
 
 /** Return the sentences about the services with problems, the most important one first. */
-function describeImpact(problems) {
+function describeImpact(problems, splits) {
   const down = problems.filter(isDown);
   const degraded = problems.filter((row) => row.summary.Impact === "degraded").length;
   const sentences = [
     down.length && `${nameRows(down)} ${down.length === 1 ? "is" : "are"} down.`,
     degraded && `${count(degraded, "service is", "services are")} degraded.`,
+    splits.length && `${count(splits.length, "split has", "splits have")} a part without healthy instances.`,
   ].filter(Boolean);
   if (sentences.length || !problems.length) return sentences;
   const affected = problems.filter((row) => row.state === problems[0].state).length;
@@ -58,16 +72,22 @@ function describeImpact(problems) {
 
 function ServicesHeadline({ rows, failedNodes, omitted, query }) {
   const problems = rows.filter((row) => row.problem).sort(compareImpact);
-  const [bold, second] = describeImpact(problems);
+  const splits = useBrokenSplits();
+  const [bold, ...others] = describeImpact(problems, splits);
   const instances = rows.reduce((sum, row) => sum + row.total, omitted.Instances);
   const total = rows.length + omitted.Services;
-  const text = [!bold && describeWell(total, query), second && ` ${second}`, describeFailedNodes(failedNodes)];
+  const text = [
+    !bold && describeWell(total, query),
+    others.map((sentence) => ` ${sentence}`).join(""),
+    describeFailedNodes(failedNodes),
+  ];
   const known = query.isFiltered ? "visible" : "registered";
-  const isCalm = instances > 0 && !problems.some((row) => row.summary.Impact);
+  const isCalm = instances > 0 && !rows.some(({ summary }) => summary.Impact || summary.Standby);
   return html`
     <${Headline} title="Services" ...${total ? { bold, text } : loginOr("the services", { text })}>
       ${isCalm && `${count(instances, "instance is", "instances are")} ${known}, and none is critical. `}
       ${describeNodeCauses(problems, failedNodes)}
+      ${splits.map(({ Service, Summary }) => html`<a href=${link("services", Service)}>${Summary}</a>${" "}`)}
     <//>`;
 }
 
