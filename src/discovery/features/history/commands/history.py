@@ -1,5 +1,6 @@
 """The `history` commands, which list recorded changes, newest first."""
 
+from itertools import islice
 from typing import Final
 
 from discovery.api_client.client import Params
@@ -58,9 +59,17 @@ def _show_changes(args: Arguments, filters: Params, check_filters: Params) -> No
         tables.append(with_type("key", reader.read("kv", {"keys": True}, count)))
         tables.append(with_type("object", reader.read_unless_blocked("objects", {}, count)))
     elif filters.get("service") and not (filters["service-id"] or filters["node"]):
-        rows = reader.read_unless_blocked("objects", {"name": filters["service"]}, count)
-        tables.append(with_type("object", (row for row in rows if row["Kind"] in (HOLDER_KIND, CLAIMANT_KIND, QUERY_KIND))))
+        rows = filter(_directs_traffic, reader.read_unless_blocked("objects", {"name": filters["service"]}, count))
+        if found := list(islice(rows, count)):
+            tables.append(with_type("object", found))
+        else:
+            reader.ignore_gaps("objects")
     print_timeline(args, reader, merge(*tables), _HEADER, _format_change)
+
+
+def _directs_traffic(row: Row) -> bool:
+    """Return whether an object is a claim to an exclusive name, or a prepared query with a split."""
+    return row["Kind"] in (HOLDER_KIND, CLAIMANT_KIND, QUERY_KIND) and bool(row["Source"])
 
 
 def _show_objects(args: Arguments) -> None:

@@ -76,6 +76,9 @@ class Reader:
         except _Blocked:
             print(f"Changes to {table} are omitted: the agent blocks /v1/history/{table}.", file=sys.stderr)
 
+    def ignore_gaps(self, table: str) -> None:
+        self._tables.discard(table)
+
     def list_gaps(self, period: Params) -> list[Row]:
         """Return the gaps in the tables read so far, sorted by end time, newest first. Raises `CommandError`."""
         gaps = (gap for gap in self.read("gaps", period) if not self._tables.isdisjoint(gap["Tables"]))
