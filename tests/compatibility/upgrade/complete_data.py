@@ -129,6 +129,7 @@ def write(cluster: RangeCluster, name: str) -> dict[str, Any]:
     reads = [
         *sample_data.write(server, name),
         *_write_cluster(server, name),
+        *_write_exclusive_name(server, name),
         *_write_exposed_paths(server, name),
         *_write_access_control(server, name),
         *_write_entries(server, name),
@@ -158,6 +159,13 @@ def _write_cluster(server: Agent, name: str) -> Sequence[str]:
     server.http("PUT", f"/v1/{autopilot}", server.http("GET", f"/v1/{autopilot}") | {"MaxTrailingLogs": 300})
     server.http("GET", f"/v1/agent/connect/ca/leaf/{name}")
     return f"health/node/{name}-external", f"coordinate/node/{name}", autopilot, "connect/ca/configuration"
+
+
+def _write_exclusive_name(server: Agent, name: str) -> Sequence[str]:
+    service = {"Service": f"{name}-primary", "Meta": {"exclusive": "true"}}
+    for node in (f"{name}-second", f"{name}-first"):
+        server.http("PUT", "/v1/catalog/register", {"Node": node, "Address": "192.0.2.3", "Service": service})
+    return [f"health/service/{name}-primary"]
 
 
 def _write_exposed_paths(server: Agent, name: str) -> Sequence[str]:

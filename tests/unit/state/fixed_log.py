@@ -69,7 +69,24 @@ RULES_LOG = FixedLog(
     "059565227fa44d6d7c1a39cbd5131c3b421cc52cc3023576926548110f7baa83",
     "30de4079d13d07e4d49dcffcd98d2ceb23c2ab344f72c735b07d71cf5805b975",
 )
-FEATURE_LOGS: list[FixedLog] = [ORIGIN_LOG, RULES_LOG, *collect_cases("FIXED_LOGS")]
+_PRIMARY = service("db", meta={"exclusive": "true"})
+_SPLIT = m.PreparedQuery(id=uuid(52), name="shop", service=m.QueryService(service="shop", splits=[m.QuerySplit(["blue"], 90)]))
+EXCLUSIVE_LOG = FixedLog(
+    "excl",
+    [
+        [registration("n2", service=_PRIMARY), registration("n1", service=_PRIMARY), c.UseExclusiveNames()],
+        [registration("n2", check=serf(m.CRITICAL)), registration("n2", check=serf()), registration("n3", service=service("db"))],
+    ],
+    "6b9510950ad2a7a4d628284571ec8235fd0e0cf6e3c1d0cd2a1e778f23715f92",
+    "41a9078c1c8dabb27eac119c8b4dc7829e573653da9abacb1eec8434046dc895",
+)
+SPLIT_LOG = FixedLog(
+    "split",
+    [[c.SplitQueryChange(r.PreparedQueryRequest(op="create", query=_SPLIT))]],
+    "fc6a883dd071b3fe9e6e6e6d0f27cc3d467cd06da55e3d2c3b0dd6c089f6b283",
+    "01aaa5c6b0d23349798e01e04baaab5dffacc580c543aba0ce6159841dfc94c3",
+)
+FEATURE_LOGS: list[FixedLog] = [ORIGIN_LOG, RULES_LOG, EXCLUSIVE_LOG, SPLIT_LOG, *collect_cases("FIXED_LOGS")]
 
 
 def apply_blocks(store: StateStore, blocks: list[list[c.Command]]) -> Iterator[None]:

@@ -14,6 +14,7 @@ from pathlib import Path
 
 from .history import (
     FIRST_DISK_SEED,
+    FIRST_EXCLUSIVE_SEED,
     FIRST_FEDERATION_SEED,
     FIRST_HALF_APPLIED_SEED,
     FIRST_HOSTILE_SEED,
@@ -45,7 +46,7 @@ def main() -> int:
     profiles += f"; from {FIRST_DISK_SEED} on, only faults of disks"
     profiles += f"; from {FIRST_HALF_APPLIED_SEED} on, reads of a half-applied state"
     profiles += f"; from {FIRST_PEERING_SEED} on, two peered clusters"
-    profiles += f"; from {FIRST_OUTAGE_SEED} on, long outages"
+    profiles += f"; from {FIRST_OUTAGE_SEED} on, long outages; from {FIRST_EXCLUSIVE_SEED} on, exclusive names"
     parser.add_argument("--seed", type=int, default=0, help=f"first seed; {profiles}")
     parser.add_argument("--seeds", type=int, default=1, help="number of seeds")
     parser.add_argument("--all-scenarios", action="store_true", help="mix all scenarios, starting --seed seeds into each")

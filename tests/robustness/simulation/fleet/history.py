@@ -43,6 +43,7 @@ from .workloads.catalog import Catalog
 from .workloads.clients import Clients
 from .workloads.deadlines import Deadlines
 from .workloads.etcd import Etcd
+from .workloads.exclusive_names import ExclusiveNames
 from .workloads.keys import Keys
 from .workloads.management import Management
 from .workloads.ranges import Ranges
@@ -90,7 +91,10 @@ FIRST_PEERING_SEED: Final = 9_000_000
 """The fleets from this seed to `FIRST_OUTAGE_SEED` are two peered clusters."""
 OUTAGE_PARTS: Final = (Operators, Faults, Outages, CurrentAnswers)
 FIRST_OUTAGE_SEED: Final = 10_000_000
-"""The fleets of this seed and all later ones have one datacenter, and long outages of discovery itself."""
+"""The fleets from this seed to `FIRST_EXCLUSIVE_SEED` have one datacenter, and long outages of discovery itself."""
+EXCLUSIVE_PARTS: Final = (Operators, Faults, Snapshots, ExclusiveNames)
+FIRST_EXCLUSIVE_SEED: Final = 11_000_000
+"""The fleets of this seed and all later ones have one datacenter, and services with exclusive names."""
 SCENARIO_WEIGHTS: Final = {
     0: 60,
     FIRST_FEDERATION_SEED: 14,
@@ -103,6 +107,7 @@ SCENARIO_WEIGHTS: Final = {
     FIRST_HALF_APPLIED_SEED: 2,
     FIRST_PEERING_SEED: 6,
     FIRST_OUTAGE_SEED: 8,
+    FIRST_EXCLUSIVE_SEED: 3,
 }
 """Relative number of seeds in a run of all scenarios, by the scenario's first seed."""
 CI_SEEDS: Final = (8814, 15428, 17282, 4798)
@@ -184,6 +189,8 @@ def is_short(seed: int) -> bool:
 
 
 def find_length(seed: int) -> Length:
+    if seed >= FIRST_EXCLUSIVE_SEED:
+        return Length(60, 20)
     if seed >= FIRST_OUTAGE_SEED:
         return Length(6, 10)
     if seed >= FIRST_PEERING_SEED:
@@ -201,6 +208,8 @@ def list_parts(seed: int) -> tuple[type[Part], ...]:
 
 
 def _choose_parts(seed: int) -> tuple[type[Part], ...]:
+    if seed >= FIRST_EXCLUSIVE_SEED:
+        return EXCLUSIVE_PARTS
     if seed >= FIRST_OUTAGE_SEED:
         return (*OUTAGE_PARTS, Sessions) if seed % 4 == 3 else OUTAGE_PARTS
     if seed >= FIRST_PEERING_SEED:
