@@ -204,11 +204,20 @@ MemberInfo:
 AgentToken:
   Token: Secret ID of the token that the agent should use. An empty value removes the token.
 AgentCommand:
-  Action: One of `run-check`, `enable-maintenance`, `disable-maintenance` or `drain`.
+  Action: One of `run-check`, `enable-maintenance`, `disable-maintenance`, `drain` or `override`.
   ServiceID: Service instance to act on. Without it, maintenance mode applies to the whole node.
   CheckID: Check to run, for `run-check`.
   Reason: Reason to record for maintenance mode or a drain.
   Wait: How long to drain before deregistering the instance, such as `30s`.
+  Override: Change to the instance's override, for `override`.
+CommandReply:
+  Check: Result of the check, for `run-check`.
+  Service: The instance with its new override, for `override`.
+ServiceOverride:
+  Weight: Weight while the instance is passing, from 1 to 65535. It also caps the warning weight.
+  AddTags: Tags to add.
+  RemoveTags: Tags to remove.
+  Reset: Discards the earlier overrides first. Otherwise, this change is added to them.
 UserEvent:
   ID: UUID of the event.
   Name: Name of the event.
@@ -694,12 +703,13 @@ CheckTransition:
   Output: Output of the check at the time.
 CatalogChange:
   Kind: Whether a node or a service instance changed.
+  Override: The instance's override, as flags of `services set`.
 KeyVersion:
   AfterGap: Whether versions just before this one may be missing.
 ObjectChange:
-  Kind: Kind of object, such as `token`, `policy`, `intention` or a config entry kind.
+  Kind: Kind of object, such as `token`, `policy`, `intention`, a config entry kind, or the `holder` or another `claimant` of an exclusive name.
   Name: Name of the object. For an intention, its destination.
-  Source: For an intention, its source.
+  Source: For an intention, its source. For a prepared query, its split. For a holder or claimant, the instance.
 ChangeAuthor:
   AccessorID: Accessor ID of the token that made the change.
   Description: The token's description at the time.
@@ -1482,6 +1492,9 @@ HealthRow:
   Tags: Tags of the service's instances.
   Meta: Metadata, as `key=value` strings.
   Maintenance: Number of instances in maintenance mode.
+  Standby: Number of critical instances whose exclusive name another instance holds. Healthy ones count as `Warning`.
+  Holder: Instance that holds the service's exclusive name.
+  Overrides: Number of the service's instances that have an override.
   Impact: Either `DOWN`, `DEGRADED` or empty. Set only for services.
   ImpactSince: When the impact began.
   OnFailedNodes: Number of instances that are critical because of a node check, by node name.
@@ -1505,6 +1518,7 @@ RecentChange:
   Status: Status of the check after the change.
   PreviousStatus: Status of the check before the change.
   Output: Output of the check.
+  Override: New override of the instance, as flags of `services set`, if the change has altered it.
   SidecarOf: For a change to a sidecar, the service that it belongs to.
   Burst: Similar changes that this entry summarizes.
 Burst:
@@ -1537,6 +1551,16 @@ DnsStatus:
   Source: Service and datacenter that a prepared query selected.
   Service: Local service that the name refers to. Set only if this agent counts lookups.
   Datacenter: Datacenter of that service.
+  Exclusive: Name of the service, if it asks for an exclusive name.
+  Holder: Instance that holds the exclusive name.
+  Claimants: Other healthy instances of the exclusive name.
+  Overrides: Instances that have an override, each with its override.
+  Splits: Splits of the service or prepared query.
+SplitStatus:
+  Name: Name of the prepared query, or its ID if it has no name.
+  Service: Service whose lookups the query splits.
+  Summary: Sentence with the current shares.
+  Impact: Set to `down` if no part gets traffic, and to `degraded` if a part with a weight has no healthy instance.
 Obstacle:
   Cause: Stage of the lookup at which the instance is dropped.
   Reason: Human-readable explanation.
