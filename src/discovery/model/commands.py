@@ -217,6 +217,10 @@ class UseNewRules(Command[None], tag=21, frozen=True):
     """Command that changes no data. It keeps releases before 0.5.0 from opening the log (`server.leader.old_releases`)."""
 
 
+class UseExclusiveNames(Command[None], tag=29, frozen=True):
+    """Command from which on the store decides the holders of exclusive names (`state.catalog.claims`)."""
+
+
 class Skipped(Command[None], tag=0, frozen=True):
     """Placeholder for an unknown command of a later release that may be skipped, or for a write that an old release rejected.
 
@@ -243,6 +247,7 @@ CORE_COMMANDS: Final[tuple[type[Command[object]], ...]] = (
     AclBootstrap,
     OriginChange,
     UseNewRules,
+    UseExclusiveNames,
 )
 
 

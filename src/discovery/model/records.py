@@ -517,6 +517,8 @@ class CheckServiceNode(Record, frozen=True):
     node: Node
     service: NodeService
     checks: list[HealthCheck]
+    exclusive: str = ""
+    """`holder` or `standby` if the service's name is exclusive (`model/selection/exclusive.py`). Not part of Consul's RPC."""
 
 
 class GatewayConfig(Record, frozen=True, kw_only=True):

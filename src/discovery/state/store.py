@@ -115,6 +115,7 @@ def restore_scope(target: Database, source: Database, scope: ScopeRow, index: in
     yield from _replace_table(target.sessions.table, source.sessions.table)
     yield from _replace_table(target.queries.table, source.queries.table)
     yield from _replace_table(target.coordinates.table, source.coordinates.table)
+    yield from target.catalog.review_claims()
     target.catalog.health_cache.clear()
     target.topics.touch(START)
     target.kv.graveyard.trees.put("")
@@ -223,6 +224,7 @@ class StateStore(CatalogState):
             c.Register.handled_by(lambda command: database.catalog.register(command.request)),
             c.Skipped.handled_by(lambda _command: None),
             c.UseNewRules.handled_by(lambda _command: None),
+            c.UseExclusiveNames.handled_by(lambda _command: database.catalog.review_claims()),
             c.RegisterMany.handled_by(self._register_many),
             c.Deregister.handled_by(lambda command: database.catalog.deregister(command.request)),
             c.SessionChange.handled_by(lambda command: database.sessions.apply(command.request, database.catalog)),
@@ -311,6 +313,8 @@ class StateStore(CatalogState):
                         yield from self._free_meanwhile(self.catalog.destroy_ended_sessions())
                     if changes.changed_nodes:
                         yield from self.catalog.touch_changed_nodes()
+                    if changes.changed_claims:
+                        yield from self.catalog.settle_claims()
                     results.append(result)
                     # A command may raise its own index.
                     self.index = max(self.index, changes.index)

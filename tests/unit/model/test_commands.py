@@ -55,7 +55,7 @@ def test_command_tags_never_change() -> None:
         "Skipped": 0, "KV": 1, "Register": 2, "Deregister": 3, "SessionChange": 4, "Txn": 5, "PreparedQueryChange": 6,
         "SplitQueryChange": 95,
         "CoordinateBatch": 9, "AutopilotChange": 10, "ReapTombstones": 11, "RestoreChunk": 12, "RegisterMany": 13, "AclSet": 14,
-        "AclDelete": 15, "AclBootstrap": 16, "UseNewRules": 21, "OriginChange": 132,
+        "AclDelete": 15, "AclBootstrap": 16, "UseNewRules": 21, "UseExclusiveNames": 29, "OriginChange": 132,
     }  # fmt: skip
     assert sorted(tags.items()) == sorted([*core.items(), *collect_cases("COMMAND_TAGS")])
 
