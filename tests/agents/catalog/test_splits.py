@@ -121,6 +121,27 @@ def test_part_in_maintenance_gets_no_share(shop: Shop) -> None:
     shop.assert_only("blue")
 
 
+def test_exclusive_name_has_only_its_holder_in_any_part(shop: Shop) -> None:
+    shop.split("blue=70", "green=30", "red=0")
+    shop.register("blue", Meta={"exclusive": "true"})
+    until(lambda: shop.execute("weighted") == ["10.0.1.1"], "the oldest instance to hold the name")
+    shop.assert_only("blue")
+    assert len(shop.resolve("SRV")) == 1
+    assert "exclusive" in shop.operator.run("query", "split", shop.name, "green=1", code=1).err
+    shop.register("blue", "critical", Meta={"exclusive": "true"})
+    shop.assert_only("green")
+    shop.register("green", "critical")
+    shop.register("blue", Meta={"exclusive": "true"})
+    shop.assert_only("")
+
+
+def test_override_moves_an_instance_to_another_part(shop: Shop) -> None:
+    shop.client.http("PUT", "/v1/agent/service/register", {"Name": shop.name, "Address": "10.0.2.9"})
+    shop.operator.run("services", "set", "-add-tag=canary", shop.name)
+    shop.split("canary=1")
+    assert shop.resolve() == ["10.0.2.9"]
+
+
 def test_hidden_part_gets_no_share(shop: Shop) -> None:
     shop.split("blue=70", "green=30", "red=0")
     rules = 'service_prefix "" { policy = "read" } node_prefix "" { policy = "read" } node_prefix "blue" { policy = "deny" }'

@@ -18,6 +18,7 @@ from discovery.cli.output import FORMAT, format_lines, print_result
 from discovery.cli.values import require_arguments
 from discovery.model.records import CheckServiceNode, PreparedQuery, QueryService, QuerySplit
 from discovery.model.rpc.requests import PreparedQueryExplainResponse
+from discovery.model.selection.exclusive import is_exclusive
 from discovery.model.selection.instances import split_by_health
 from discovery.model.selection.prepared_queries import build_policy, filter_matching, select_for_query
 from discovery.model.selection.splits import find_split_problem, format_split, format_splits
@@ -113,6 +114,8 @@ def _read_healthy(client: Client, wanted: QueryService) -> tuple[list[CheckServi
     healthy = split_by_health(selected, build_policy(wanted))[0]
     if "x-consul-results-filtered-by-acls" in response.headers:
         return healthy, explain_filtering(client.endpoint.token_source or "")
+    if is_exclusive(instances):
+        return healthy, "The name is exclusive, so only its holder counts."
     tags = ", ".join(sorted({tag for each in healthy for tag in each.service.tags})[:20])
     required = (
         f" The query also requires each of its Tags that the split does not name: {', '.join(wanted.tags)}."

@@ -23,7 +23,18 @@ from discovery.features.peering.schema import Peering, Secrets
 from discovery.model.acl import AclPolicy, AclToken, AuthMethod, BindingRule, TemplatedPolicy, TokenRow
 from discovery.model.feature import Feature, Schema
 from discovery.model.mesh.virtual_ips import VirtualIp
-from discovery.model.records import DirEntry, HealthCheck, Node, NodeCoordinate, NodeService, ServicePort, Session
+from discovery.model.records import (
+    DirEntry,
+    HealthCheck,
+    Node,
+    NodeCoordinate,
+    NodeService,
+    PreparedQuery,
+    QueryService,
+    QuerySplit,
+    ServicePort,
+    Session,
+)
 from discovery.model.snapshot_rows import ServiceRow, TopicRow
 from discovery.state.config_entries import entry_topic
 from discovery.syntax.timestamp import Timestamp
@@ -362,3 +373,11 @@ def test_command_refuses_wrong_arguments(arguments: tuple[str, ...], error: str,
     result = run_in_process("snapshot", "export", *arguments, directory=tmp_path)
     assert (result.code, error in result.err) == (1, True), result.err
     assert sorted(path.name for path in tmp_path.iterdir()) == ["ours.snap", "short.snap"]
+
+
+def test_split_becomes_its_heaviest_part() -> None:
+    service = QueryService(service="shop", tags=["eu"], splits=[QuerySplit(["green"], 10), QuerySplit(["blue"], 90)])
+    query = PreparedQuery(id="8f246b77-f3e1-4f88-9b48-8ec93abf3e05", name="shop", service=service)
+    sections, losses = export_and_import(NEW, {"queries": [query]})
+    assert [(each.service.tags, each.service.splits) for each in sections["queries"]] == [(["eu", "blue"], None)]
+    assert ["heaviest part" in each and "shop (now blue)" in each for each in losses] == [True]
