@@ -13,6 +13,7 @@ from typing import Final, NamedTuple
 from discovery.api_client.client import Client, RequestError, StatusError
 from discovery.api_client.frozen_checks import read_frozen_checks
 from discovery.api_client.replies import decode_reply
+from discovery.base.error_kinds import ErrorKind
 from discovery.base.identifiers import fold
 from discovery.cli.action import ArgumentFirstAction
 from discovery.cli.client import create_client
@@ -142,8 +143,11 @@ def _wait(args: Arguments) -> None:
             failure = ""
         except RequestError as error:
             failure = f"Error reading the instances: {error}"
-            # An agent may restart during a deployment, but a wrong address or token stays wrong.
-            if not (error.status >= 500 if isinstance(error, StatusError) else has_connected):
+            # An agent may restart during a deployment, but a wrong address, datacenter or token stays wrong.
+            is_temporary = has_connected
+            if isinstance(error, StatusError) and error.kind is not ErrorKind.NO_PATH_TO_DATACENTER:
+                is_temporary = error.status >= 500
+            if not is_temporary:
                 raise CommandError(failure) from None
             waiter.forget()
             results = []

@@ -154,6 +154,6 @@ def test_time_without_servers_does_not_count(site: Site) -> None:
     assert site.seconds > 27
 
 
-@pytest.mark.parametrize("flag", ["-count=0", "-for=1h", "-for=-1s", "-node=", "-http-addr=127.0.0.1:1"])
+@pytest.mark.parametrize("flag", ["-count=0", "-for=1h", "-for=-1s", "-node=", "-datacenter=dc9", "-http-addr=127.0.0.1:1"])
 def test_wrong_flag_fails_at_once(site: Site, flag: str) -> None:
     assert (site.wait(flag).code, site.seconds < 1) == (1, True)
