@@ -1,6 +1,6 @@
 """Every interface selects the same instances from generated catalogs.
 
-The oracle is a second implementation of the rules in docs/guides/zones.md and docs/guides/health-checks.md.
+The oracle is a second implementation of the rules in docs/guides/: zones.md, health-checks.md and database-primary.md.
 """
 
 import asyncio
@@ -57,6 +57,7 @@ class Catalog(NamedTuple):
     instances: Sequence[Instance]
     threshold: str = "0"
     tag: str = ""
+    is_exclusive: bool = False
 
     def match(self) -> dict[int, Instance]:
         return {number: each for number, each in enumerate(self.instances) if each.is_tagged or not self.tag}
@@ -66,6 +67,9 @@ class Catalog(NamedTuple):
         active = {number: each for number, each in self.match().items() if each.status != "maintenance"}
         accepted = ("passing",) if only_passing else ("passing", "warning")
         healthy = {number: each for number, each in active.items() if each.status in accepted}
+        if self.is_exclusive:
+            claimants = [number for number, each in enumerate(self.instances) if each.status in ("passing", "warning")]
+            return healthy.keys() & claimants[:1]
         whole = [each.status in accepted for each in self.instances if each.status != "maintenance"]
         if sum(whole) < Fraction(self.threshold) * len(whole):
             return set(active)
@@ -90,6 +94,9 @@ EXAMPLES = {
     "half": Catalog([Instance("a", source="meta"), *[Instance("b", source="service")] * 3]),
     "below-half": Catalog([Instance("a"), *[Instance("b")] * 4]),
     "warning": Catalog([Instance("a", "warning"), Instance("b")]),
+    "exclusive": Catalog([Instance("a", "critical"), Instance("b", "warning"), Instance("a")], "0.75", is_exclusive=True),
+    "holder-without-the-tag": Catalog([Instance("a", is_tagged=False), Instance("a")], tag="v1", is_exclusive=True),
+    "no-holder": Catalog([Instance("a", "critical")] * 2, "0.5", is_exclusive=True),
 }
 
 
@@ -106,7 +113,7 @@ def generate(seed: int) -> Catalog:
         )
         for _ in range(rng.randint(2, MAX_INSTANCES))
     ]
-    return Catalog(instances, rng.choice(["0", "0", "0.5", "0.75"]), rng.choice(["", "v1"]))
+    return Catalog(instances, rng.choice(["0", "0", "0.5", "0.75"]), rng.choice(["", "v1"]), rng.random() < 0.15)
 
 
 class Handler(BaseHTTPRequestHandler):
@@ -126,6 +133,7 @@ class Site(NamedTuple):
     def register(self, name: str, catalog: Catalog) -> None:
         for number, (each, (address, port)) in enumerate(zip(catalog.instances, self.ports.items(), strict=False)):
             meta = {"panic_threshold": catalog.threshold, "prefer_zone": str(each.opts_in).lower()}
+            meta["exclusive"] = str(catalog.is_exclusive)
             service: dict[str, Any] = {"Service": name, "Port": port, "Tags": ["v1"] * each.is_tagged, "Meta": meta}
             node: dict[str, Any] = {"Node": f"{name}-{number}", "Address": each.address or address}
             # The sources with a lower precedence name another zone.

@@ -39,6 +39,5 @@ async def enable_for(replica: Replica, services: Iterable[NodeService | None]) -
 async def _enable(replica: Replica) -> bool:
     # An older server, a lack of space or an election only postpones it. `status` reports a name that is not in effect.
     with suppress(DiscoveryError):
-        await replica.propose(UseExclusiveNames())
-        return True
+        return await replica.propose(UseExclusiveNames()) is None
     return False

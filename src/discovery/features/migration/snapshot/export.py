@@ -66,7 +66,7 @@ CLUSTER_INTERNAL: Final = frozenset(
     {
         "key_tombstones", "tree_tombstones", "autopilot", "restore", "scope", "origin", "replication_source",
         "range_table", "range_group", "range_changed_keys", "range_loaded_rows", "range_move_sessions",
-        "history_erasures", "history_recorders", "lock_delays", "claims",
+        "history_erasures", "history_recorders", "lock_delays",
         "peering_secrets", "peer_trust_bundles", "peer_service_names", "peer_nodes", "peer_services", "peer_checks",
     }
 )  # fmt: skip
@@ -74,6 +74,7 @@ CLUSTER_INTERNAL: Final = frozenset(
 LOST: Final = {
     **dict.fromkeys(("etcd", "etcd_versions"), "all data of etcd's API"),
     "agent_commands": "commands that agents have not executed yet",
+    "claims": "claims to exclusive names, for which Consul returns all healthy instances",
     "peerings": PEERING_LOSS,
 }
 """Description of the sections that Consul cannot hold. Those that are in none of the three tables are reported by name."""

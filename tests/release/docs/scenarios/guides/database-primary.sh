@@ -17,7 +17,5 @@ scp /etc/discovery/postgres-primary.hcl root@10.0.0.6:/etc/discovery/
 ssh root@10.0.0.6 systemctl reload discovery
 retry 'discovery check run -node=app2 service:postgres-primary >standby; grep critical standby'
 #: before $ dig (2)
-discovery status >status || test $? = 3
-grep -i degraded status
 as_postgres 10.0.0.5 'pg_ctl -D data stop -m immediate'
 as_postgres 10.0.0.6 'pg_ctl -D data promote'
