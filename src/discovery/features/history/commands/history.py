@@ -1,5 +1,6 @@
 """The `history` commands, which list recorded changes, newest first."""
 
+from itertools import islice
 from typing import Final
 
 from discovery.api_client.client import Params
@@ -8,6 +9,7 @@ from discovery.cli.errors import CommandError
 from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.cli.output import is_json
 from discovery.cli.values import require_arguments
+from discovery.model.authors import CLAIMANT_KIND, HOLDER_KIND, QUERY_KIND
 
 from .erase import ERASE
 from .leak import TokenReport
@@ -55,8 +57,19 @@ def _show_changes(args: Arguments, filters: Params, check_filters: Params) -> No
     ]
     if not filters:
         tables.append(with_type("key", reader.read("kv", {"keys": True}, count)))
-        tables.append(with_type("object", reader.read_unless_blocked("objects", count)))
+        tables.append(with_type("object", reader.read_unless_blocked("objects", {}, count)))
+    elif filters.get("service") and not (filters["service-id"] or filters["node"]):
+        rows = filter(_directs_traffic, reader.read_unless_blocked("objects", {"name": filters["service"]}, count))
+        if found := list(islice(rows, count)):
+            tables.append(with_type("object", found))
+        else:
+            reader.ignore_gaps("objects")
     print_timeline(args, reader, merge(*tables), _HEADER, _format_change)
+
+
+def _directs_traffic(row: Row) -> bool:
+    """Return whether an object is a claim to an exclusive name, or a prepared query with a split."""
+    return row["Kind"] in (HOLDER_KIND, CLAIMANT_KIND, QUERY_KIND) and bool(row["Source"])
 
 
 def _show_objects(args: Arguments) -> None:
@@ -76,7 +89,8 @@ def _format_change(row: Row) -> tuple[str, ...]:
         return "-", "-", f"key {row['Key']}", row["Action"], ""
     place = row["Node"], row["ServiceID"] or "-"
     if row["Type"] == "catalog":
-        return *place, f"{row['Kind']} {row['ServiceName'] or row['Node']}", row["Action"], ""
+        override = shorten(f"override: {row['Override']}") if "Override" in row else ""
+        return *place, f"{row['Kind']} {row['ServiceName'] or row['Node']}", row["Action"], override
     return *place, f"check {row['CheckID']}", _describe_status(row), shorten(row["Output"].strip())
 
 
