@@ -23,7 +23,12 @@ from .counting import Work, count_work
 
 TOKEN: Final = "00000000-0000-4000-8000-0000000000b1"
 """Token of the application. A management token would skip most checks of permissions."""
-_RULES: Final = 'key_prefix "app/" { policy = "write" } service_prefix "" { policy = "write" } node_prefix "" { policy = "read" }'
+REPETITIONS: Final = range(6)
+_RULES: Final = """
+    key_prefix "app/" { policy = "write" } service_prefix "" { policy = "write" } node_prefix "" { policy = "read" }
+    service_prefix "job" { policy = "write" intentions = "write" } node_prefix "ext" { policy = "write" }
+    session_prefix "" { policy = "write" } query_prefix "" { policy = "read" }
+"""
 _AFTERMATH_SECONDS: Final = 0.02
 """Time after an operation in which the followers apply its write, and watchers send their next queries."""
 _PAUSE_SECONDS: Final = 0.117

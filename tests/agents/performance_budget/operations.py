@@ -9,10 +9,10 @@ from typing import Final
 
 from tests.robustness.simulation.fleet.fleet import Machine
 
-from .cluster import TOKEN, CountedCluster
+from . import uncached
+from .cluster import REPETITIONS, TOKEN, CountedCluster
 from .counting import Work
 
-_REPETITIONS: Final = range(6)
 _INSTANCES: Final = 5
 _WATCHERS: Final = 100
 _IDLE_MINUTES: Final = 2
@@ -65,7 +65,7 @@ def run_http_check(cluster: CountedCluster) -> None:
         check = {"HTTP": f"http://{client.address}:{_CHECK_PORT}/health", "Interval": f"{_CHECK_SECONDS}s"}
         cluster.call(client, "PUT", "/v1/agent/service/register", {"Name": "checked", "Check": check})
         fleet.sleep(3 * _CHECK_SECONDS)
-        for _ in _REPETITIONS:
+        for _ in REPETITIONS:
             before = len(times)
             with cluster.counting(after_seconds=max(0, times[-1] + _CHECK_SECONDS - 0.01 - fleet.now())):
                 assert len(times) == before, "the check ran before the count began"
@@ -77,7 +77,7 @@ def run_http_check(cluster: CountedCluster) -> None:
 def change_check(cluster: CountedCluster, *, recovers: bool) -> None:
     """Count one direction of a change. If the repetitions had both, the cheaper one would hide a loss in the other."""
     with _registered(cluster, "changed"):
-        for _ in _REPETITIONS:
+        for _ in REPETITIONS:
             _toggle_check(cluster, "changed", not recovers)
             with cluster.counting():
                 expected = _toggle_check(cluster, "changed", recovers)
@@ -100,7 +100,7 @@ def change_watched_check(cluster: CountedCluster, *, at_leader: bool = False) ->
     with _registered(cluster, name):
         watchers = [fleet.spawn(watch(cluster.leader if at_leader else cluster.client, each)) for each in range(_WATCHERS)]
         wait_for_watchers(_INSTANCES)
-        for number in _REPETITIONS:
+        for number in REPETITIONS:
             with cluster.counting():
                 wait_for_watchers(_toggle_check(cluster, name, number))
         for watcher in watchers:
@@ -109,7 +109,7 @@ def change_watched_check(cluster: CountedCluster, *, at_leader: bool = False) ->
 
 def register(cluster: CountedCluster, *, is_new: bool) -> None:
     send = partial(cluster.call, cluster.client, "PUT", "/v1/agent/service/register", _define("new", 0))
-    for _ in _REPETITIONS:
+    for _ in REPETITIONS:
         if not is_new:
             send()
         with cluster.counting():
@@ -119,7 +119,7 @@ def register(cluster: CountedCluster, *, is_new: bool) -> None:
 
 
 def deregister(cluster: CountedCluster) -> None:
-    for _ in _REPETITIONS:
+    for _ in REPETITIONS:
         cluster.call(cluster.client, "PUT", "/v1/agent/service/register", _define("old", 0))
         with cluster.counting():
             cluster.call(cluster.client, "PUT", "/v1/agent/service/deregister/old-0")
@@ -134,7 +134,7 @@ def _resolve(cluster: CountedCluster, machine: Machine, name: str) -> None:
 
 
 def resolve_first(cluster: CountedCluster, *, at_leader: bool = False) -> None:
-    for _ in _REPETITIONS:
+    for _ in REPETITIONS:
         with _registered(cluster, name := f"first{cluster.fleet.tick():04}"):
             _resolve(cluster, cluster.leader if at_leader else cluster.client, name)
 
@@ -143,13 +143,13 @@ def resolve_again(cluster: CountedCluster) -> None:
     with _registered(cluster, "resolved"):
         # Each log writer has a timer that fires one second after the registrations, which could be during the cheapest lookup.
         cluster.fleet.sleep(2)
-        for _ in _REPETITIONS:
+        for _ in REPETITIONS:
             _resolve(cluster, cluster.client, "resolved")
 
 
 def read_health(cluster: CountedCluster, *, at_leader: bool = False, after_change: bool = True) -> None:
     with _registered(cluster, "read"):
-        for number in _REPETITIONS:
+        for number in REPETITIONS:
             expected = _toggle_check(cluster, "read", number) if after_change else _INSTANCES
             with cluster.counting():
                 found = cluster.call(cluster.leader if at_leader else cluster.client, "GET", "/v1/health/service/read?passing")
@@ -157,20 +157,20 @@ def read_health(cluster: CountedCluster, *, at_leader: bool = False, after_chang
 
 
 def write_key(cluster: CountedCluster) -> None:
-    for number in _REPETITIONS:
+    for number in REPETITIONS:
         with cluster.counting():
             assert cluster.call(cluster.client, "PUT", "/v1/kv/app/written", b"%064d" % number)
 
 
 def read_key(cluster: CountedCluster) -> None:
     cluster.call(cluster.client, "PUT", "/v1/kv/app/read", b"x" * 64)
-    for _ in _REPETITIONS:
+    for _ in REPETITIONS:
         with cluster.counting():
             assert cluster.call(cluster.client, "GET", "/v1/kv/app/read")
 
 
 def run_transaction(cluster: CountedCluster) -> None:
-    for number in _REPETITIONS:
+    for number in REPETITIONS:
         writes = [{"KV": {"Verb": "set", "Key": f"app/batch/{each}", "Value": f"{number:064}"}} for each in range(8)]
         with cluster.counting():
             assert len(cluster.call(cluster.client, "PUT", "/v1/txn", writes)["Results"]) == len(writes)
@@ -195,6 +195,7 @@ OPERATIONS: Final[dict[str, Callable[[CountedCluster], None]]] = {
     "key_read": read_key,
     "key_write": write_key,
     "transaction_of_8_writes": run_transaction,
+    **uncached.OPERATIONS,
 }
 
 
