@@ -60,12 +60,14 @@ class NewerFormat(RequestFailed):
 class RemoteError(RequestFailed):
     """Error that another server returned, with the prefix that Consul adds to errors of forwarded calls.
 
-    Consul sends no `kind`. The kind is then derived from the text.
+    The prefix appears once, so that the text does not depend on the request's route. Consul sends no `kind`. The kind is then
+    derived from the text.
     """
 
     def __init__(self, text: str, *, status: int | None = None, kind: ErrorKind | None = None) -> None:
         kind = kind or find_kind(text, status or 0)
-        super().__init__(f"rpc error making call: {text}", status=403 if kind in REFUSAL_KINDS else status, kind=kind)
+        text = "rpc error making call: " + text.removeprefix("rpc error making call: ")
+        super().__init__(text, status=403 if kind in REFUSAL_KINDS else status, kind=kind)
 
 
 class Moved(RequestFailed):

@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 import pytest
 
+from discovery.transport.rpc.server_selection import BUSY_REQUESTS
 from tests.framework.agents import SEEDS, SHORT_TIMEOUTS, Agent, BackEnd, Cluster, background, current_back_end, running
 from tests.framework.features.etcd.helpers import etcd_flag
 from tests.framework.features.etcd.servers import Server
@@ -197,3 +198,22 @@ def test_write_to_a_suspended_range_ends_and_is_not_repeated(tmp_path: Path, bac
         assert outcome.ended_at < started + 10
         until(lambda: client.put("app/next", b"1"), "a write to the next leader")
         assert client.get("app/lost") is None
+
+
+@pytest.mark.parametrize("path", ["/v1/kv/busy", pytest.param("/v1/catalog/nodes", marks=pytest.mark.long)])
+def test_read_of_a_busy_client_continues_when_another_leader_is_known(tmp_path: Path, back_end: BackEnd, path: str) -> None:
+    with running(Cluster(tmp_path, 3, clients=1, flags=[SLOW_LAN])) as cluster:
+        leader, follower, client = cluster.leader(), cluster.followers()[0], cluster.clients[0]
+        choose_server(client, follower, cluster.servers)
+        assert client.put("busy", b"1")
+        for _ in range(3 * BUSY_REQUESTS):
+            assert send(client, "GET", path).status == 200
+        # The follower is not needed any more.
+        current_links().cut(client, [follower], both_ways=False)
+        started = back_end.now()
+        assert send(client, "GET", path).ended_at < started + 0.1
+        current_links().heal(client, [follower])
+        leader.signal(signal.SIGSTOP)
+        outcome = send(client, "GET", path)
+        leader.signal(signal.SIGCONT)
+        assert (outcome.status, outcome.ended_at < started + 15) == (200, True), outcome

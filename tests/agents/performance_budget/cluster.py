@@ -7,6 +7,7 @@ counts. That is the one in which no heartbeat or gossip message happened to be d
 
 import asyncio
 import contextlib
+import math
 import random
 import tempfile
 from collections.abc import Iterator, Sequence
@@ -15,6 +16,7 @@ from typing import Any, Final
 from unittest import mock
 
 from discovery.daemon import server_settings
+from discovery.transport.rpc import server_selection
 from discovery.transport.rpc.server_selection import ServerList
 from tests.framework.virtual.agents import run_virtual_agents
 from tests.robustness.simulation.fleet.fleet import Fleet, Machine, Part
@@ -90,6 +92,7 @@ def run_cluster(*, hcl: str = "", server_hcl: str = "", seed: int = 0) -> Iterat
         tempfile.TemporaryDirectory() as directory,
         run_virtual_agents(seed) as back_end,
         mock.patch.multiple(ServerList, update=update_in_order, rebalance=lambda _: None),
+        mock.patch.object(server_selection, "BUSY_REQUESTS", math.inf),
         mock.patch.object(server_settings, "COORDINATE_UPDATE_PERIOD", _COORDINATE_SECONDS),
     ):
         fleet = Fleet(Path(directory), back_end, random.Random(0))

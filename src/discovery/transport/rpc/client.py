@@ -142,7 +142,7 @@ class RpcPool:
         self._sequence_numbers = itertools.count(1)
         self._closed = False
         self.writes: Counter[str] = Counter()
-        """Number of writes and batches in progress, by address."""
+        """Number of writes and batches in progress, by address. A read that bypasses a follower counts too."""
         self._write_bytes = 0
         self.admit_large_write: Callable[[int], None] = lambda in_flight_bytes: None
         """Function that raises `LowMemory` if no large write fits next to the writes that wait for their replies."""
@@ -262,8 +262,7 @@ class RpcPool:
                 except LowMemory as error:
                     raise RpcError(error.text, error.status, error.kind) from None
             self._write_bytes += len(body)
-            self.writes[address] += 1
-            self.on_write(address)
+            self.watch(address)
         try:
             async with asyncio.timeout(timeout):
                 connection = connection or await self._connect(address)
@@ -278,15 +277,23 @@ class RpcPool:
         finally:
             if method.write:
                 self._write_bytes -= len(body)
-                self.writes[address] -= 1
-                if not self.writes[address]:
-                    del self.writes[address]
+                self.end_watch(address)
         if len(reply) > _SHORT_REPLY_BYTES and (backlog := caller_backlog.get()) is not None:
             backlog.count_forwarded(len(reply))
         try:
             return await decode_message(reply, method.reply_type)
         except go_msgpack.DecodeError as error:
             raise RpcError(f"codec.decoder: {error}") from error
+
+    def watch(self, address: str) -> None:
+        """Count a call in `writes` until `end_watch`, so that it does not wait for a silent server that has been replaced."""
+        self.writes[address] += 1
+        self.on_write(address)
+
+    def end_watch(self, address: str) -> None:
+        self.writes[address] -= 1
+        if not self.writes[address]:
+            del self.writes[address]
 
     async def is_consul(self, address: str) -> bool:
         """Return whether the server at `ip:port` is Consul. Raises `NoReply`."""

@@ -8,7 +8,8 @@ The problem: servers fail and leaders change, and callers should notice this as 
 twice.
 
 The rule: a request is sent again only if it is a read, or if it has certainly not been executed. A client agent sends its
-requests to the first server of its `ServerList`, and moves a server that fails to the end of that list.
+requests to the first server of its `ServerList`, and moves a server that fails to the end of that list. A busy
+agent first tries the leader for what only the leader can execute (`LeaderLookup`).
 
 The *hold time* is the time after which the agent stops retrying and returns the error. It is not a timeout: the agent checks it
 only between attempts, when all servers have been tried or a server reports that it has no leader. So a request can take longer
@@ -50,8 +51,8 @@ from discovery.base.errors import (
 from discovery.model.blocking_waits import MAX_JITTER_FACTOR, RECOVERY_WAIT_NS, get_wait_seconds, is_blocking, reduce_wait
 from discovery.model.records import Record
 from discovery.model.rpc.methods import OPERATOR_TRANSFER_LEADER, Method
+from discovery.model.rpc.requests import QueryOptions
 from discovery.tasks import (
-    LARGE_GROUP,
     interrupted_by,
     replace_outcomes,
     runtime,
@@ -133,6 +134,15 @@ class Forwarder(Sender):
         self._servers.demote(address)
         self._leader.forget(address)
 
+    def _needs_leader(self, method: Method[Any, Any], request: Any) -> bool:
+        """Return whether a follower would only pass the request on to the leader of this datacenter."""
+        if getattr(request, "datacenter", None) not in ("", self._datacenter):
+            return False
+        return method.write or (
+            isinstance(request, QueryOptions)
+            and not (request.allow_stale or request.require_consistent or request.min_query_index)
+        )
+
     def call[Request: msgspec.Struct, Reply](
         self, method: Method[Request, Reply], request: Request
     ) -> Coroutine[Any, Any, Reply]:
@@ -148,17 +158,14 @@ class Forwarder(Sender):
         Return a list with the outcome of each request, and a dict with an awaitable for each position that has no reply yet. The
         awaitable finishes that request, with retries if they are allowed. It returns the reply, or returns or raises
         `DiscoveryError`.
-
-        If there are at least `LARGE_GROUP` requests and only the leader can execute them, they go directly to the leader if it is
-        known. Fewer requests go to the usual server, because a follower combines them with the requests of other agents.
         """
         address = self._servers.first()
         if address is None:
             return [None] * len(requests), {position: self.call(method, each) for position, each in enumerate(requests)}
-        if len(requests) >= LARGE_GROUP and (method.write or not (requests[0].allow_stale or requests[0].require_consistent)):
-            address = self._leader.select(address)
+        if requests and self._needs_leader(method, requests[0]):
+            address = self._leader.select(address, len(requests))
         deadline = runtime.monotonic() + self._hold_time
-        outcomes = await self._batches.call_many(address, method, requests)
+        outcomes = await self._await_reply(address, method, self._batches.call_many(address, method, requests))
 
         async def handle_failure(error: RpcError | NoReply | SendAlone, request: Any) -> Any:
             if isinstance(error, SendAlone):
@@ -191,14 +198,16 @@ class Forwarder(Sender):
             address = self._servers.first()
             if address is None:
                 raise NoServers
+            if not tried and self._needs_leader(method, request):
+                address = self._leader.select(address, 1)
             started = loop.time()
             try:
-                return await self._call(address, method, request)
+                return await self._await_reply(address, method, self._call(address, method, request))
             except OutcomeUnknown:
                 self._avoid(address)
                 raise
             except Retry as retry:
-                self._servers.demote(address)
+                self._avoid(address)
                 tried.add(address)
                 if is_blocking(request) and not retry.pause:
                     deadline += loop.time() - started
@@ -211,6 +220,17 @@ class Forwarder(Sender):
                     await asyncio.sleep(pause_seconds * self._rng.uniform(0.05, 1))
                     # Servers that have just started reject all stale queries at once, and need their CPU for the election.
                     pause_seconds = min(2 * pause_seconds, self._hold_time / 4)
+
+    def _await_reply[T](self, address: str, method: Method[Any, Any], call: Awaitable[T]) -> Awaitable[T]:
+        """Watch a read that bypasses the usual server, which would have moved it from a silent leader to its successor."""
+        return call if method.write or address == self._servers.first() else self._watch(address, call)
+
+    async def _watch[T](self, address: str, call: Awaitable[T]) -> T:
+        self._pool.watch(address)
+        try:
+            return await call
+        finally:
+            self._pool.end_watch(address)
 
     async def _call[Request: msgspec.Struct, Reply](
         self, address: str, method: Method[Request, Reply], request: Request

@@ -10,6 +10,7 @@ from typing import Final
 from discovery.model.rpc.methods import STATUS_LEADER
 from discovery.model.rpc.requests import DCSpecificRequest
 from discovery.tasks import (
+    LARGE_GROUP,
     BackgroundTasks,
     runtime,
 )
@@ -27,10 +28,14 @@ It is also the time limit for each call of a lookup.
 """
 VALID_SECONDS: Final = 2 * REFRESH_SECONDS
 """Time for which the leader's address is used after a lookup has confirmed it."""
+BUSY_REQUESTS: Final = 32
+"""Number of requests for the leader within `REFRESH_SECONDS` at which an agent is busy."""
 
 
 class LeaderLookup:
-    """Background lookup of the leader's address, so that a client agent can send requests directly to the leader.
+    """Background lookup of the leader's address, so that a busy client agent can send requests directly to the leader.
+
+    This saves a follower a whole call. Other agents keep their usual server, or thousands would connect to each new leader.
 
     No request waits for the lookup. An address is used only if it is one of `servers` and the leader itself has replied, because
     an agent may reach the followers but not the leader. An outdated address is safe: every server forwards writes. Closing `pool`
@@ -42,15 +47,24 @@ class LeaderLookup:
         self._servers = servers
         self._request = DCSpecificRequest(datacenter=datacenter, allow_stale=True)
         self._address = ""
-        self._valid_until = self._refresh_at = -math.inf
+        self._valid_until = self._refresh_at = self._busy_until = self._count_until = -math.inf
+        self._count = 0
         self._tasks = BackgroundTasks()
 
-    def select(self, server: str) -> str:
-        """Return the address of the leader if it is known, and otherwise `server`.
+    def select(self, server: str, count: int) -> str:
+        """Return the address for `count` requests that only the leader can execute: that of the leader, or else `server`.
 
         If a new lookup is due, also start it in the background, by asking `server` for its leader.
         """
         now = runtime.monotonic()
+        if now >= self._count_until:
+            self._count = 0
+            self._count_until = now + REFRESH_SECONDS
+        self._count += count
+        if self._count >= BUSY_REQUESTS:
+            self._busy_until = now + VALID_SECONDS
+        elif count < LARGE_GROUP and now >= self._busy_until:
+            return server
         if now >= self._refresh_at and not self._tasks:
             self._refresh_at = now + REFRESH_SECONDS
             self._tasks.spawn(self._look_up(server))
@@ -68,7 +82,7 @@ class LeaderLookup:
                 self._address = leader
                 self._valid_until = runtime.monotonic() + VALID_SECONDS
         except (RpcError, NoReply) as error:
-            log.debug("failed to reach the leader, writes pass through another server", extra=fields(error=error))
+            log.debug("failed to reach the leader, requests pass through another server", extra=fields(error=error))
 
     async def _ask(self, address: str) -> str:
         return await self._pool.call(address, STATUS_LEADER, self._request, REFRESH_SECONDS)
