@@ -1,6 +1,7 @@
 """Connection of the DNS server to the agent's mode and its local services."""
 
 from functools import partial
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -15,6 +16,8 @@ from discovery.model.rpc.requests import QueryOptions
 from discovery.reads.timeouts import limit_wait
 
 from .mode import AgentMode
+
+_CONTACT_NS: Final = 10**9
 
 
 class LookupDelegate:
@@ -42,6 +45,7 @@ def describe_agent(options: Options, mode: AgentMode, local: LocalState) -> Loca
     mode.records.correct = partial(_correct_instance, local, fold(options.node_name))
     return LocalAgent(
         is_catching_up=lambda: options.server and mode.delegate.leader_contact() is None,
+        sees_changes=lambda: (found := mode.delegate.leader_contact()) is not None and found.known and found.age < _CONTACT_NS,
         wait_for_servers=mode.wait_for_servers,
         down_policy=options.acl.down_policy,
     )

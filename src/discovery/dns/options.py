@@ -26,9 +26,9 @@ class DnsOptions(DnsConfig, frozen=True, kw_only=True):
     """ACL token for catalog reads."""
     token_source: str = "acl.tokens.dns"
     """Origin of `token`, for the log."""
-    max_cached_responses: int = 8192
+    max_cached_responses: int = 32_768
     """Maximum number of cached responses, for UDP and TCP each. 0 disables the cache."""
-    max_cached_bytes: int = 16 * 1024 * 1024
+    max_cached_bytes: int = 48 * 1024 * 1024
     max_recursor_sockets: int = 1024
     """Maximum number of sockets that wait for a recursor's response. One client can use a quarter of them."""
     max_tcp_connections: int = 1024

@@ -100,6 +100,8 @@ class LocalAgent(msgspec.Struct, frozen=True, kw_only=True):
 
     is_catching_up: Callable[[], bool] = lambda: False
     """Function that returns whether this is a server that forwards stale reads. Its watches then miss the leader's changes."""
+    sees_changes: Callable[[], bool] = lambda: False
+    """Function that returns whether this is a server that is in contact with its leader."""
     wait_for_servers: Callable[[], Awaitable[None]] | None = None
     down_policy: str = ""
 
@@ -287,7 +289,11 @@ class DnsServer:
 
     def _create_cache(self, options: DnsOptions) -> ResponseCache:
         return ResponseCache(
-            self._delegate.holds_lease, self._rng, max_entries=options.max_cached_responses, max_bytes=options.max_cached_bytes
+            self._delegate.holds_lease,
+            self._rng,
+            max_entries=options.max_cached_responses,
+            max_bytes=options.max_cached_bytes,
+            sees_changes=self._agent.sees_changes,
         )
 
     # --- Interface for `status NAME` ---------------------------------------------------------------------------------

@@ -11,6 +11,7 @@ import pytest
 from discovery.dns.cache import (
     LONG_RESPONSE_BYTES,
     MAX_AGE_SECONDS,
+    MAX_CURRENT_SECONDS,
     MAX_LONG_VARIANTS,
     MAX_VARIANTS,
     REFRESH_SECONDS,
@@ -68,16 +69,41 @@ def next_numbers(cache: ResponseCache, count: int, now: float) -> list[int]:
 def test_cache_rotates_variants_and_renews_them() -> None:
     cache, build = make_cache(), NumberedResponses()
     cache.add(KEY, cached_response(build), 0.0)
-    first = next_numbers(cache, MAX_VARIANTS, 0.5)
-    assert first == list(range(1, MAX_VARIANTS + 1))
-    assert sorted(next_numbers(cache, MAX_VARIANTS, 1.0)) == first
-    assert next_numbers(cache, 1, 0.5 + VARIANT_AGE_SECONDS) == [MAX_VARIANTS + 1]
+    assert next_numbers(cache, MAX_VARIANTS, 0.5) == list(range(1, MAX_VARIANTS + 1))
+    kept = next_numbers(cache, MAX_VARIANTS, 0.5)
+    assert kept == list(range(MAX_VARIANTS + 1, 2 * MAX_VARIANTS + 1))
+    assert sorted(next_numbers(cache, MAX_VARIANTS, 1.0)) == kept
+    assert next_numbers(cache, 1, 0.5 + VARIANT_AGE_SECONDS) == [2 * MAX_VARIANTS + 1]
 
 
 def test_long_responses_have_fewer_variants() -> None:
     cache, build = make_cache(), NumberedResponses()
     cache.add(KEY, cached_response(build, example=b"x" * (LONG_RESPONSE_BYTES + 1)), 0.0)
-    assert sorted(set(next_numbers(cache, 100, 0.5))) == list(range(1, MAX_LONG_VARIANTS + 1))
+    next_numbers(cache, MAX_LONG_VARIANTS, 0.5)
+    assert len(set(next_numbers(cache, 100, 0.5))) == MAX_LONG_VARIANTS
+
+
+def test_only_frequent_names_take_space_for_variants() -> None:
+    cache, example = make_cache(max_entries=100, max_bytes=100_000), b"x" * 1000
+    for key in (*(b"%d" % number for number in range(18)), KEY):
+        cache.add(key, cached_response(NumberedResponses(), example=example), 0.0)
+    for second in range(4):
+        next_numbers(cache, MAX_VARIANTS - 1, second)
+    assert len(cache) == 19
+    next_numbers(cache, MAX_VARIANTS + 1, 4.0)
+    assert (len(cache), cache.get(b"0", 4.0), cache.get(KEY, 4.0) is not None) == (16, None, True)
+
+
+@pytest.mark.parametrize(("valid_seconds", "seconds"), [(math.inf, MAX_CURRENT_SECONDS), (9.0, 9.0)])
+def test_response_stays_while_the_server_follows_its_leader(valid_seconds: float, seconds: float) -> None:
+    has_leader = True
+    cache = ResponseCache(bool, random.Random(1), max_entries=4, max_bytes=1 << 20, sees_changes=lambda: has_leader)
+    for key in (b"kept", b"cut off"):
+        cache.add(key, cached_response(NumberedResponses(), valid_seconds=valid_seconds), 0.0)
+    assert cache.get(b"kept", seconds - 0.1) is not None
+    assert cache.get(b"kept", seconds) is None
+    has_leader = False
+    assert cache.get(b"cut off", REFRESH_SECONDS) is None
 
 
 def test_response_without_variants_is_encoded_once() -> None:
