@@ -22,6 +22,7 @@ from discovery.model.rpc.requests import (
     PreparedQueryExecuteResponse,
     QueryMeta,
     QueryOptions,
+    QuerySource,
     ServiceSpecificRequest,
 )
 from discovery.model.selection.narrowing import narrow_reply
@@ -142,7 +143,9 @@ def remove_options[QueryT: QueryOptions](request: QueryT) -> QueryT:
 
 
 def name_read(method: str, request: QueryOptions, datacenter: str) -> bytes:
-    """Return a hash that is equal for reads of the same data, whatever their token and options. The answer file stores it."""
+    """Return a hash of the data that a read asks for, without its token, options and order. The answer file stores it."""
+    if type(request) is ServiceSpecificRequest and request.source.node:
+        request = replace(request, source=QuerySource())
     shared = replace(request, token="", datacenter=request.datacenter or datacenter, **_CALLER_OPTIONS)
     return hashlib.sha256(method.encode() + _encoder.encode(shared)).digest()
 

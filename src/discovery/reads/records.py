@@ -41,7 +41,7 @@ from discovery.telemetry import fields
 
 from .cluster_tracker import ClusterTracker
 from .new_cluster import inherit, review
-from .record import DNS_PERMISSIONS, Holder, Key, Record, Version, has_content, is_same, name_read, remove_options
+from .record import DNS_PERMISSIONS, Holder, Key, Record, Version, has_content, is_same, name_instance, name_read, remove_options
 
 _log = logging.getLogger(__name__)
 
@@ -248,7 +248,8 @@ class Records:
             if not reply.data_index or reply.index <= identity.changed_index:
                 key = Key(key.read, identity.sharing_key if self.identities.enabled else request.token)
         # Callers empty long lists (`release_in_steps`).
-        await self.publish(key, whole, replace(reply, nodes=reply.nodes.copy()))
+        nodes = sorted(reply.nodes, key=name_instance) if request.source.node else reply.nodes.copy()
+        await self.publish(key, whole, replace(reply, nodes=nodes))
 
     async def review(self, record: Record, request: QueryOptions, catalog: Catalog) -> bool:
         """Stop inheriting instances that the new cluster omits for a good reason. Return whether there were any."""

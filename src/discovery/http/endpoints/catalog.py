@@ -47,7 +47,7 @@ from discovery.validation.check_fields import find_catalog_warnings
 from discovery.validation.unsupported_fields import find_service_gaps
 
 from .access import server_decides
-from .results import sort_by_distance
+from .results import ask_for_order, sort_by_distance
 
 MERGE: Final = "merge-central-config"
 
@@ -128,8 +128,9 @@ async def list_datacenters(context: RequestContext) -> Reply:
 
 @documented("Lists nodes.", params=(*CATALOG, "filter", "near", "node-meta"), reply=list[Node])
 async def list_nodes(context: RequestContext) -> Reply:
+    request = ask_for_order(context, _build_datacenter_request(context))
     reply: IndexedNodes
-    reply, cache_policy = await context.read(methods.CATALOG_LIST_NODES, _build_datacenter_request(context))
+    reply, cache_policy = await context.read(methods.CATALOG_LIST_NODES, request)
     items = await apply_filter(context.params.get("filter"), Node, reply.nodes)
     items = await sort_by_distance(context, items, lambda node: node.node)
     return await context.query_reply(items, reply, consistency=True, cache_policy=cache_policy)
@@ -170,7 +171,8 @@ async def list_connect_instances(context: RequestContext) -> Reply:
 
 
 async def _query_instances(context: RequestContext, *, connect: bool) -> Reply:
-    result = await read_cached(context, methods.CATALOG_SERVICE_NODES, build_service_request(context, connect=connect))
+    request = ask_for_order(context, build_service_request(context, connect=connect))
+    result = await read_cached(context, methods.CATALOG_SERVICE_NODES, request)
     reply: IndexedServiceNodes = result.reply
     context.found = (context.subpath,) if reply.service_nodes else ()
     items = await apply_filter(context.params.get("filter"), ServiceNode, reply.service_nodes)

@@ -33,7 +33,7 @@ from discovery.tasks.filtering import apply_filter
 
 from .access import server_decides
 from .catalog import MERGE, build_service_request
-from .results import sort_by_distance
+from .results import ask_for_order, sort_by_distance
 
 
 @documented(
@@ -123,7 +123,7 @@ async def _query_instances(context: RequestContext, *, connect: bool = False, in
     if gateway_tags := request.list_required_tags() if ingress else []:
         request = replace(request, service_tags=None, tag_filter=False)
     policy = _build_policy(context, request)
-    result = await read_cached(context, methods.HEALTH_SERVICE_NODES, request)
+    result = await read_cached(context, methods.HEALTH_SERVICE_NODES, ask_for_order(context, request))
     reply: IndexedCheckServiceNodes = result.reply
     context.found = (context.subpath,) if reply.nodes else ()
     key = context.find_list_key(result.cache_policy) if policy or "filter" in context.params else None
@@ -141,6 +141,8 @@ async def _query_instances(context: RequestContext, *, connect: bool = False, in
 
     if key is not None:
         selection = await context.api.watched_lists.select_once(key, reply.nodes, (reply.index, reply.panic), select)
+    elif context.shared is None:
+        selection = await select()
     else:
         selection = await context.compute_once("selection", select, lambda found: len(found.instances) * ROW_BYTES)
     items, is_panic, *_ = selection

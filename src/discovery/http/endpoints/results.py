@@ -12,15 +12,26 @@ from discovery.base.identifiers import fold
 from discovery.http.request.context import RequestContext
 from discovery.model.records import CheckServiceNode, HealthCheck, Node, NodeService, Record
 from discovery.model.rpc import methods
-from discovery.model.rpc.requests import DCSpecificRequest, QueryMeta, QuerySource
+from discovery.model.rpc.requests import DCSpecificRequest, QueryMeta, QuerySource, SourcedQuery
 from discovery.model.selection.distance import measure_from
 from discovery.syntax.field_names import always
 from discovery.tasks import in_batches, sort_in_steps
 
 
+def ask_for_order[QueryT: SourcedQuery](context: RequestContext, request: QueryT) -> QueryT:
+    """Let the servers apply `?near`, which saves reading the coordinates of all nodes.
+
+    Not for a read that this agent may answer itself, or whose result callers with different origins may share.
+    """
+    if "near" not in context.params or request.allow_stale or request.use_cache or request.min_query_index or request.peer_name:
+        return request
+    context.is_sorted = True
+    return replace(request, source=QuerySource(datacenter=context.datacenter, node=context.near))
+
+
 async def sort_by_distance[T](context: RequestContext, items: list[T], node_of: Callable[[T], str]) -> list[T]:
     """Sort `items` by their distance from the node in `?near`. Return them unchanged without this parameter."""
-    if not context.near or not items:
+    if "near" not in context.params or context.is_sorted or not (context.near and items):
         return items
     if context.params.get("peer"):
         context.warn(["The parameter ?near has no effect, because the nodes of a cluster peer have no network coordinates."])
